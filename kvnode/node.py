@@ -7,7 +7,6 @@ drained -> flushed -> closed. A fatal error skips all of that: nothing may be ac
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
@@ -38,6 +37,7 @@ from kvnode.protocol.raft import leader
 from kvnode.routing.local import LocalShards
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.closing import close
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.endpoint import Endpoint
 from kvnode.runtime.envelope import Envelopes
@@ -54,7 +54,7 @@ from kvnode.runtime.snapshots import Snapshots
 from kvnode.runtime.transport import CheckedTransport, Transport
 from kvnode.runtime.worker import Worker
 from kvnode.storage import data_format
-from kvnode.storage.disk import Disk, OutOfSpace
+from kvnode.storage.disk import Disk
 from kvnode.storage.log import Log
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.snapshot import remove_leftovers
@@ -67,8 +67,6 @@ logger = structlog.get_logger(__name__)
 
 TICK: Seconds = 0.05
 """Interval of the housekeeping: failure detection, flushes, the clock's bound."""
-SEAL_MAX: Seconds = 0.2
-"""What is kept of a stop's time for the clock's last word."""
 STOP_MAX: Seconds = 2.0
 """How long a node that serves nobody any more may take to end; a full or hanging disk must not keep it."""
 FULL_DISK_TRANSFER_TICKS = 100
@@ -395,35 +393,4 @@ class Node:
             await asyncio.gather(self._housekeeping, return_exceptions=True)
         parts = (self.heartbeats, self.outbox, self.two_phase, self.membership, self.keeper, self.holdings)
         await asyncio.gather(*(part.stop() for part in parts))
-        done = await self._in_time(self.driver.drained(), until, "the log hangs: unacknowledged writes may be lost")
-        # (What comes after the flush is small, and worth more: else the next start's clock is seconds ahead.)
-        done = done and await self._in_time(self._flush(), until - SEAL_MAX, "not flushed: the next start replays the log")
-        self.driver.stop()
-        done = await self._in_time(self._seal_clock(), until, "the next start's clock is seconds ahead") and done
-        await self._in_time(self.transport.close(), until, "connections to peers are not closed")
-        if done:
-            self.ports.log_worker.close()
-            self.ports.store_worker.close()
-            self.log.close()
-            self.store.close()
-        return done
-
-    async def _flush(self) -> None:
-        await self.snapshots.stop()
-        await self.flusher.flush()
-        await self.flusher.stop()
-
-    async def _seal_clock(self) -> None:
-        last_word = clock_record(self.clock.seal())
-        with contextlib.suppress(OutOfSpace):
-            await self.ports.log_worker.submit(self.log.write, [last_word])
-
-    async def _in_time(self, step: Awaitable[object], until: Seconds, otherwise: str) -> bool:
-        """Whether a step of the stop was done by then; if not it goes on, and ends with the process."""
-        task = asyncio.ensure_future(step)
-        finished, _ = await asyncio.wait((task,), timeout=max(0.0, until - self.loop.time()))
-        if not finished:
-            logger.warning(f"not enough time for a clean stop: {otherwise}")
-            return False
-        await task
-        return True
+        return await close(self, until)

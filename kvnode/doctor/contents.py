@@ -17,7 +17,8 @@ from kvnode.doctor.membership import judge_newcomer, judge_way_back, members_of
 from kvnode.doctor.subject import Subject, holder
 from kvnode.errors import KvnodeError, UnknownFormat
 from kvnode.runtime.recovery import Recovered, replay
-from kvnode.shard.state_machine import META, StateMachine
+from kvnode.shard.state import META
+from kvnode.shard.state_machine import StateMachine
 from kvnode.storage import data_format
 from kvnode.storage.directory import STORE_NAME
 from kvnode.storage.disk import DiskFailed, RealDisk

@@ -16,7 +16,8 @@ from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuratio
 from kvnode.protocol.raft.role import ENTRY_COMMAND
 from kvnode.runtime.recovery import MAP_RECORD, Recovered, replay
 from kvnode.shard.place import CLUSTER_MAP
-from kvnode.shard.state_machine import META, StateMachine
+from kvnode.shard.state import META
+from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.log import Log
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord, Record
 from kvnode.storage.store import Store

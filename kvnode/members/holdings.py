@@ -32,7 +32,8 @@ from kvnode.runtime.transport import PeerUnreachable, Transport
 from kvnode.runtime.worker import Worker
 from kvnode.shard.held_rows import LOCAL
 from kvnode.shard.replica import Replica
-from kvnode.shard.state_machine import META, StateMachine
+from kvnode.shard.state import META
+from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.store import Store
 from kvnode.storage.table import Table

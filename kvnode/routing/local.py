@@ -1,15 +1,14 @@
 """Operations on the shards that this node holds: they wait for the core's outcome, within the caller's deadline.
 
-Owns admission (bounded numbers of waiting requests), what a replica shows of the eventual writes it holds, and what every
-answer says was served. Never chooses a node: `router` does.
+Owns admission (bounded numbers of waiting requests), and what every answer says was served. Never chooses a node: `router`
+does.
 """
 
 from __future__ import annotations
 
 import asyncio
-import heapq
-from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Mapping
+from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode import limits
@@ -25,7 +24,6 @@ from kvnode.errors import (
     Unavailable,
 )
 from kvnode.observe.stages import ACKS, LOG_QUEUE, READ_INDEX, REPLY, SESSION_WAIT, UNTIMED, Timeline
-from kvnode.protocol.eventual.verdict import Current, Stamp, verdict
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
@@ -36,12 +34,10 @@ from kvnode.routing.turns import Turns
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.transport import PeerUnreachable, Transport
 from kvnode.runtime.waiting import wait_for_news, wait_for_outcome
-from kvnode.shard.numbers import sum_of
 from kvnode.shard.outcomes import Applied
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id
 from kvnode.shard.transaction_table import Locked
-from kvnode.shard.version import Version
 from kvnode.shard.waits import Waits
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
 
@@ -55,21 +51,6 @@ FATE_WAIT_MAX: Seconds = 0.7
 """How long a node that has said that it stops waits for the fate of its writes; less than its server's time of grace."""
 SCAN_ROWS_PER_TURN = 2_000
 """Rows counted in one turn of the event loop."""
-
-
-class Seen(NamedTuple):
-    """What a replica shows for a key."""
-
-    version: Version
-    tentative: EventualOrigin | None
-    """Of a held write without a place in the log."""
-
-
-class EventualOrigin(NamedTuple):
-    """Which eventual write a tentative value comes from."""
-
-    origin: Origin
-    sequence: int
 
 
 class LocalShards:
@@ -103,7 +84,7 @@ class LocalShards:
 
     def watch(self, replica: Replica) -> None:
         """This node serves from another replica."""
-        replica.on_waiting_size = self._count_proposed
+        replica.waiting.on_size = self._count_proposed
 
     # ---- waiting ----------------------------------------------------------------------------------------------------
 
@@ -356,51 +337,6 @@ class LocalShards:
         timeline.enter(REPLY)
         return True
 
-    # ---- what is seen -----------------------------------------------------------------------------------------------
-
-    def seen(self, replica: Replica, key: bytes, tentative: bool) -> Seen | None:
-        """The key as this replica shows it, a deletion too; None: nothing is known of it. `tentative`: with the eventual writes
-        it holds."""
-        version = replica.machine.version(key)
-        shown = self._overlay(replica, key, version) if tentative else None
-        if shown is None and version is not None:
-            shown = Seen(version, None)
-        return shown
-
-    def _overlay(self, replica: Replica, key: bytes, version: Version | None) -> Seen | None:
-        # (What waits for a transaction to end has its place in the log, and no effect yet.)
-        held = [*replica.machine.waiting.at_key(key), *replica.holder.at_key(key)]
-        shown: Seen | None = None
-        current: Current | None = version.current if version else None
-        for write in sorted(held, key=lambda w: (w.hlc, w.node, w.incarnation)):
-            stamp, adds = Stamp(write.hlc, write.node, write.incarnation), write.HasField("increment")
-            value = None if write.deletion else write.value
-            if adds and (value := sum_of(write, shown.version if shown else version)) is None:
-                continue
-            if adds or verdict(stamp, write.base, current, replica.machine.horizon) is None:
-                strong_index = current.strong_index if current else replica.machine.horizon
-                current = Current(max(stamp, current.stamp) if current else stamp, 0, strong_index)
-                as_version = Version(0, 0, 0, write.hlc, strong_index, write.node, write.incarnation, value)
-                shown = Seen(as_version, EventualOrigin(Origin(write.node, write.incarnation), write.sequence))
-        return shown
-
-    def scan(
-        self, replica: Replica, start: bytes, end: bytes | None, tentative: bool, reverse: bool = False
-    ) -> Iterator[tuple[bytes, Seen | None]]:
-        """The keys of [start, end) in order, or backwards, None for those that do not exist (any more), so that whoever reads
-        can count what it cost; valid while only synchronous code runs."""
-        rows: Iterator[tuple[bytes, Version | None]] = replica.machine.scan(start, end, reverse)
-        waiting = replica.machine.waiting
-        if tentative and (replica.holder.size or waiting):
-            keys = dict.fromkeys([*replica.holder.keys_held(), *waiting.keys()])
-            held = sorted((key for key in keys if start <= key and (end is None or key < end)), reverse=reverse)
-            rows = _merge(rows, iter([(key, None) for key in held]), reverse)
-        for key, version in rows:
-            shown = self._overlay(replica, key, version) if tentative else None
-            if shown is None and version is not None:
-                shown = Seen(version, None)
-            yield key, shown if shown is not None and shown.version.value is not None else None
-
     # ---- what was served --------------------------------------------------------------------------------------------
 
     def served(
@@ -431,14 +367,3 @@ class LocalShards:
             if staleness is not None:
                 served.staleness_ms = int(staleness * 1000) + 1
         return served
-
-
-def _merge(
-    rows: Iterator[tuple[bytes, Version | None]], held: Iterator[tuple[bytes, Version | None]], reverse: bool
-) -> Iterator[tuple[bytes, Version | None]]:
-    """Rows and held keys in key order, each key once; the row wins."""
-    last: bytes | None = None
-    for key, version in heapq.merge(rows, held, key=lambda row: row[0], reverse=reverse):
-        if key != last:
-            yield key, version
-        last = key

@@ -21,6 +21,7 @@ from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing.context import RequestContext
 from kvnode.routing.local import SCAN_ROWS_PER_TURN
 from kvnode.routing.ranges import key_value, range_bounds
+from kvnode.routing.seen import scan
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, Shard
 
@@ -87,9 +88,7 @@ class RangeRouter:
         tentative = request.consistency in (EVENTUAL, SESSION)
         for attempt in itertools.count(1):
             cut = [part for part in remote if part.next_page_token]
-            rows: list[Iterator[tuple[bytes, Any]]] = [
-                self._local.scan(replica, *wanted, tentative, request.reverse) for replica in local
-            ]
+            rows: list[Iterator[tuple[bytes, Any]]] = [scan(replica, *wanted, tentative, request.reverse) for replica in local]
             rows.extend(iter([(item.key, item) for item in part.items]) for part in remote)
             self._fill_page(response, request, heapq.merge(*rows, key=lambda row: row[0], reverse=request.reverse), cut)
             seen, last = wanted, response.next_page_token
@@ -121,7 +120,7 @@ class RangeRouter:
         response = kv_pb2.RangeResponse(reverse=request.reverse)
         try:
             await locks.until_free(replica, Locks(ranges=(wanted,)), context, me, me)
-            self._fill_page(response, part, self._local.scan(replica, *wanted, False, request.reverse), [])
+            self._fill_page(response, part, scan(replica, *wanted, False, request.reverse), [])
         finally:
             locks.give_back(replica, me)
         response.served.append(self._local.served(replica, request.consistency, request.session))
@@ -168,7 +167,7 @@ class RangeRouter:
         total = 0
         while True:
             scanned = 0
-            for key, seen in self._local.scan(replica, start, end, tentative):
+            for key, seen in scan(replica, start, end, tentative):
                 scanned, total, last = scanned + 1, total + (seen is not None), key
                 if scanned == SCAN_ROWS_PER_TURN:
                     break

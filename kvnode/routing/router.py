@@ -28,6 +28,7 @@ from kvnode.routing import session
 from kvnode.routing.context import RequestContext
 from kvnode.routing.local import LocalShards
 from kvnode.routing.range_router import RangeRouter
+from kvnode.routing.seen import look
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.transport import PeerUnreachable, Transport
 from kvnode.runtime.waiting import wait_for_news
@@ -281,7 +282,7 @@ class Router:
     def shown(self, replica: Replica, request: kv_pb2.GetRequest) -> kv_pb2.GetResponse:
         """What this node's replica answers to a get that it may serve."""
         level = request.consistency
-        seen = self.local.seen(replica, request.key, tentative=level in (EVENTUAL, SESSION))
+        seen = look(replica, request.key, tentative=level in (EVENTUAL, SESSION))
         # (A tentative deletion is something that the session has seen, too.)
         writes = {seen.tentative.origin: seen.tentative.sequence} if seen and seen.tentative else None
         served = self.local.served(replica, level, request.session, writes=writes, hlc=seen.version.hlc if seen else 0)

@@ -25,7 +25,8 @@ from kvnode.runtime.worker import Worker
 from kvnode.shard.held_rows import LOCAL
 from kvnode.shard.replica import Replica
 from kvnode.shard.rows import checked
-from kvnode.shard.state_machine import META, Position, StateMachine
+from kvnode.shard.state import META, Position
+from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.disk import Disk, OutOfSpace
 from kvnode.storage.snapshot import Staging, encode_chunks
 from kvnode.storage.store import Store

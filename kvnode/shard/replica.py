@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, NamedTuple
 
 from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode import limits
@@ -26,6 +25,7 @@ from kvnode.shard import collection
 from kvnode.shard.freshness import Freshness
 from kvnode.shard.held_rows import HeldRows
 from kvnode.shard.place import Table
+from kvnode.shard.proposals import Proposals, Waiting
 from kvnode.shard.sequencer import Sequencer
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.waits import Waits
@@ -35,14 +35,6 @@ UNKNOWN_AFTER: Seconds = 2.0
 """How long a proposal of a deposed leader waits to learn its fate before its outcome is called unknown."""
 QUORUM_AGE_UNKNOWN = (1 << 64) - 1
 """`ShardLead.quorum_age_ms` of a leader that does not know yet what earlier ones committed: its commit index bounds nothing."""
-
-
-class Waiting(NamedTuple):
-    """A proposal on its way through the log."""
-
-    term: Term
-    token: Any
-    size_bytes: int
 
 
 class Replica:
@@ -87,10 +79,7 @@ class Replica:
         )
         self.holder = Holder(shard, me, limits.PENDING_EVENTUAL_PER_SHARD_MAX, relay_after)
         self.flushed: Index = self.machine.applied
-        self.waiting: dict[Index, Waiting] = {}
-        self.waiting_size_bytes = 0
-        """Of all proposals whose fate is not known yet, whoever still waits for it."""
-        self.on_waiting_size: Callable[[int], None] = lambda change_bytes: None
+        self.waiting = Proposals()
         self.on_configured: Callable[[Replica], None] = lambda replica: None
         """Told when the shard's replicas have changed, as this one knows them."""
         self._configured = self.raft.configuration
@@ -155,18 +144,12 @@ class Replica:
             return
         index = leader.propose(self.raft, [data for _, data in proposals], now)
         for token, data in proposals:
-            replaced = self.waiting.get(index)
+            replaced = self.waiting.take(index)
             if replaced is not None:
                 # An earlier term's proposal lost its place here, but another replica may still bring it back (figure 3.7).
                 self._replies.append(Reply(replaced.token, self._unknown()))
-                self._count_waiting(-replaced.size_bytes)
-            self.waiting[index] = Waiting(self.raft.term, token, len(data))
-            self._count_waiting(len(data))
+            self.waiting.add(index, Waiting(self.raft.term, token, len(data)))
             index += 1
-
-    def _count_waiting(self, change_bytes: int) -> None:
-        self.waiting_size_bytes += change_bytes
-        self.on_waiting_size(change_bytes)
 
     def configure(self, configuration: Configuration, now: Seconds) -> None:
         """Leader: changes the shard's replicas, which is in force at once. Only where `leader.may_configure` says so."""
@@ -428,18 +411,15 @@ class Replica:
             self._sequencer.start()
         if entry.kind == ENTRY_CONFIGURATION:
             self.raft.configurations.on_applied(entry.index)
-        waiting = self.waiting.pop(entry.index, None)
+        waiting = self.waiting.take(entry.index)
         if waiting is not None:
-            self._count_waiting(-waiting.size_bytes)
             # Another term's entry took the place: ours can never be committed (Log Matching, section 3.5).
             outcome = result if waiting.term == entry.term else self._no_leader()
             self._replies.append(Reply(waiting.token, outcome))
 
     def _give_up_waiting(self, lost: Callable[[Index, Waiting], bool]) -> None:
         """Proposals that are `lost` here: whether another replica brings them back, nobody can know."""
-        for index in [index for index, waiting in self.waiting.items() if lost(index, waiting)]:
-            waiting = self.waiting.pop(index)
-            self._count_waiting(-waiting.size_bytes)
+        for waiting in self.waiting.take_all(lost):
             self._replies.append(Reply(waiting.token, self._unknown()))
 
     def _unknown(self) -> KvnodeError:

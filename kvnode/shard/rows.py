@@ -22,7 +22,7 @@ from kvnode.shard.version import decode_version
 from kvnode.types import Index, Term
 
 if TYPE_CHECKING:
-    from kvnode.shard.state_machine import Position
+    from kvnode.shard.state import Position
 
 META_FIELDS = struct.Struct(">QQQQQQQ")
 HORIZON_FIELDS = struct.Struct(">QQQQ")

@@ -1,161 +1,35 @@
 """What a committed entry does to a shard: committed command -> writes + result.
 
-Owns the meaning of every row of the shard's table. Deterministic: the same entries give the same rows, results and
+Owns the meaning of every command. Deterministic: the same entries give the same rows, results and
 `state_hash` on every replica (invariant 13); it reads no clock, the time of an entry is in the entry.
-
-Rows, by the first byte of their key:
-  d + key                       the key's version (`version.py`)
-  t + place (8 bytes) + key     a tombstone, so that collection finds the oldest first
-  s + number (8 bytes)          a superseded eventual write; the latest `SUPERSEDED_KEPT_PER_SHARD` are kept
-  w + number (8 bytes)          an eventual write that waits for a transaction to end
-  p + start (8 bytes) + id      a transaction that this shard has voted for
-  e + number (8 bytes)          how a transaction ended; the latest `TRANSACTIONS_ENDED_PER_SHARD_MAX` are kept
-  c + session                   what became of a client's writes
-  m                             applied index and term, hash, counters, watermarks
-  n                             horizons and counters of transactions and clients
-                                (p, e, c, m and n are written when the table is frozen)
-  h                             which history this is: the stamp of the log's first entry
-  v                             the shard's replicas, once they have changed
-  g                             in shard 0: the cluster's map
-  l + …                         local to this replica, not part of the replicated state: held eventual writes
 """
 
 from __future__ import annotations
 
 import struct
-from collections import OrderedDict
-from collections.abc import Iterator
-from typing import NamedTuple
-
-import xxhash
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, NotANumber, Overloaded, SessionExpired
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.verdict import NOT_A_NUMBER, Stamp, Superseded, verdict
-from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.shard.client_sessions import ClientSessions, ComparedInVain, Result, WriteResult
+from kvnode.shard.client_sessions import ComparedInVain, Result, WriteResult
 from kvnode.shard.evaluate import Operations, Reading, effects_of, locks_of
 from kvnode.shard.numbers import sum_of
 from kvnode.shard.outcomes import Applied, Decision
-from kvnode.shard.place import Place, Table
-from kvnode.shard.rows import HORIZON_FIELDS, META_FIELDS, readable
-from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
-from kvnode.shard.transaction_table import End, Ended, Locked, Prepared, TransactionTable, Vote
-from kvnode.shard.version import Version, decode_version, encode_version
-from kvnode.shard.waiting_writes import WaitingWrites
-from kvnode.types import Entry, Hlc, Index, Origin, Term
+from kvnode.shard.state import HISTORY, WAITING, State
+from kvnode.shard.superseded import Settled, SupersededRecord
+from kvnode.shard.transaction_table import End, Ended, Locked, Prepared, Vote
+from kvnode.shard.version import Version
+from kvnode.types import Entry, Hlc, Index, Origin
 
-DATA, TOMBSTONE, SUPERSEDED, META = b"d", b"t", b"s", b"m"
-WAITING, PREPARED, ENDED, CLIENT, HORIZONS, HISTORY = b"w", b"p", b"e", b"c", b"n", b"h"
 _U64 = struct.Struct(">Q")
 
 
-class Position(NamedTuple):
-    """A place in the log."""
-
-    index: Index  # type: ignore[assignment]
-    term: Term
-
-
-class StateMachine:
-    """One shard's replicated state over a `Table`."""
-
-    def __init__(self, table: Table) -> None:
-        self.table = table
-        self.transactions = TransactionTable()
-        self.reload()
-
-    @readable("the stored state of a shard")
-    def reload(self) -> None:
-        """Reads what the table's last freeze, or a snapshot, says about the whole."""
-        self.applied: Index = 0
-        self.applied_term: Term = 0
-        self.state_hash = self.horizon = self.superseded_total = self.keys = self.tombstones = 0
-        self.sequenced = Watermarks()
-        self.settled: list[Settled] = []
-        """Eventual writes that somebody may want to hear of, since `Replica.ready` took them."""
-        row = self.table.get(META)
-        if row is not None:
-            (
-                self.applied,
-                self.applied_term,
-                self.state_hash,
-                self.horizon,
-                self.superseded_total,
-                self.keys,
-                self.tombstones,
-            ) = META_FIELDS.unpack_from(row)
-            self.sequenced = decode_watermarks(row[META_FIELDS.size :])
-        history = self.table.get(HISTORY)
-        self.history: Hlc = _U64.unpack(history)[0] if history else 0
-        """The same on all replicas for ever, and another one in a cluster that is made anew; 0: nothing is applied yet."""
-        self.place = Place(self.table)
-        self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
-        self.placed: OrderedDict[tuple[Origin, int], tuple[Index, bytes]] = OrderedDict()
-        """Where the latest eventual writes took effect, and on which key; not part of the state: it only answers questions."""
-        for value in self._rows(SUPERSEDED):
-            record = decode_superseded(value)
-            self.superseded[record.origin, record.sequence] = record
-        horizons = self.table.get(HORIZONS)
-        session_horizon, session_time, horizon, ends = HORIZON_FIELDS.unpack(horizons) if horizons else (0, 0, 0, 0)
-        self.clients = ClientSessions()
-        self.clients.restore(self._rows(CLIENT), session_horizon, session_time)
-        # (Whoever waits for an end looks again: it may have come with these rows.)
-        self.transactions = TransactionTable(releases=self.transactions.releases + 1)
-        self.transactions.restore(self._rows(PREPARED), self._rows(ENDED), horizon, ends)
-        self.waiting = WaitingWrites()
-        for key, row in self.table.scan(WAITING, _after(WAITING)):
-            self.waiting.restore(_U64.unpack_from(key, 1)[0], replication_pb2.EventualWrite.FromString(row))
-
-    def _rows(self, space: bytes) -> Iterator[bytes]:
-        return (row for _, row in self.table.scan(space, _after(space)))
-
-    @staticmethod
-    @readable("the stored position of a shard")
-    def position(meta_row: bytes | None) -> Position:
-        """What a flushed META row stands for; (0, 0) without one."""
-        return Position(0, 0) if meta_row is None else Position(*META_FIELDS.unpack_from(meta_row)[:2])
-
-    def before_freeze(self) -> None:
-        """Writes what the applied index implies into the table, so that it is flushed in the same transaction."""
-        meta = META_FIELDS.pack(
-            self.applied, self.applied_term, self.state_hash, self.horizon, self.superseded_total, self.keys, self.tombstones
-        )
-        self.table.put(META, meta + self.sequenced.encode())
-        clients, transactions = self.clients, self.transactions
-        horizons = (clients.horizon, clients.time, transactions.horizon, transactions.ends)
-        if any(horizons):
-            self.table.put(HORIZONS, HORIZON_FIELDS.pack(*horizons))
-        for name, row in clients.rows_due():
-            self._put_or_delete(CLIENT + name, row)
-        for txn, row in transactions.prepared_rows_due():
-            self._put_or_delete(PREPARED + _U64.pack(txn.start) + txn.id, row)
-        for number, row in transactions.ended_rows_due():
-            self._put_or_delete(ENDED + _U64.pack(number), row)
-
-    def _put_or_delete(self, key: bytes, row: bytes | None) -> None:
-        if row is None:
-            self.table.delete(key)
-        else:
-            self.table.put(key, row)
-
-    # ---- reading ----------------------------------------------------------------------------------------------------
-
-    def version(self, key: bytes) -> Version | None:
-        """The key's version, a tombstone too; None where nothing is remembered."""
-        row = self.table.get(DATA + key)
-        return None if row is None else decode_version(row)
-
-    def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, Version]]:
-        """Versions with start <= key < end in key order, or backwards, tombstones too."""
-        for key, row in self.table.scan(DATA + start, _after(DATA) if end is None else DATA + end, reverse):
-            yield key[1:], decode_version(row)
-
-    # ---- applying ---------------------------------------------------------------------------------------------------
+class StateMachine(State):
+    """Feed with `apply`, entry by entry."""
 
     def apply(self, entry: Entry) -> Applied:
         """Applies the next entry. Answers the outcome of what a client or a coordinator asked for, or the eventual writes that
@@ -378,64 +252,3 @@ class StateMachine:
             self.placed[origin, write.sequence] = (index, write.key)
             if len(self.placed) > limits.PLACED_KEPT_PER_SHARD:
                 self.placed.popitem(last=False)
-
-    def _write(
-        self,
-        index: Index,
-        key: bytes,
-        value: bytes | None,
-        old: Version | None,
-        hlc: Hlc,
-        strong: Index,
-        node: str,
-        incarnation: int,
-    ) -> None:
-        existed = old is not None and old.value is not None
-        create = old.create_revision if old is not None and existed and value is not None else index
-        number = old.version + 1 if old is not None and existed and value is not None else 1
-        row = encode_version(index, create, number, hlc, strong, node, incarnation, value)
-        self.table.put(DATA + key, row)
-        self.keys += (value is not None) - existed
-        if value is None:
-            tombstone = TOMBSTONE + _U64.pack(max(index, strong)) + key
-            # (One entry may write a key twice: where writes have waited for a transaction.)
-            self.tombstones += self.table.get(tombstone) is None
-            self.table.put(tombstone, b"")
-        self._mix(key + row)
-
-    def _collect(self, horizon: Index) -> None:
-        for row_key, _ in list(self.table.scan(TOMBSTONE, TOMBSTONE + _U64.pack(horizon + 1))):
-            place, key = _U64.unpack_from(row_key, 1)[0], row_key[9:]
-            self.table.delete(row_key)
-            self.tombstones -= 1
-            version = self.version(key)
-            if version is not None and version.value is None and version.place == place:
-                self.table.delete(DATA + key)
-                self._mix(key)
-        self.horizon = max(self.horizon, horizon)
-
-    def oldest_tombstones(self, count: int, up_to: Index) -> Index:
-        """The horizon that collects at most `count` tombstones, none newer than `up_to`; 0 when there is none."""
-        horizon = 0
-        for row_key, _ in self.table.scan(TOMBSTONE, TOMBSTONE + _U64.pack(up_to + 1)):
-            horizon = _U64.unpack_from(row_key, 1)[0]
-            count -= 1
-            if count <= 0:
-                break
-        return horizon
-
-    def _remember_superseded(self, record: SupersededRecord) -> None:
-        self.superseded_total += 1
-        self.table.put(SUPERSEDED + _U64.pack(self.superseded_total), encode_superseded(record))
-        self.superseded[record.origin, record.sequence] = record
-        if len(self.superseded) > limits.SUPERSEDED_KEPT_PER_SHARD:
-            self.superseded.popitem(last=False)
-            self.table.delete(SUPERSEDED + _U64.pack(self.superseded_total - limits.SUPERSEDED_KEPT_PER_SHARD))
-        self._mix(record.key)
-
-    def _mix(self, data: bytes) -> None:
-        self.state_hash = xxhash.xxh3_64_intdigest(data, seed=self.state_hash)
-
-
-def _after(space: bytes) -> bytes:
-    return bytes([space[0] + 1])

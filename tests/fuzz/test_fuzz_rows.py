@@ -14,7 +14,8 @@ from kvnode.runtime.history import LEADERSHIPS, NODE_EVENTS
 from kvnode.runtime.journal import Journal, Kind
 from kvnode.runtime.recovery import Identity, replay
 from kvnode.shard.rows import checked
-from kvnode.shard.state_machine import DATA, META, Position, StateMachine
+from kvnode.shard.state import DATA, META, Position
+from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord
 from kvnode.storage.snapshot import decode_chunk, encode_chunks
 from kvnode.storage.table import Table

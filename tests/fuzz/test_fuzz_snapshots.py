@@ -13,7 +13,8 @@ from hypothesis import strategies as st
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import KvnodeError
 from kvnode.shard.held_rows import LOCAL
-from kvnode.shard.state_machine import META, StateMachine
+from kvnode.shard.state import META
+from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.snapshot import encode_chunks
 from tests.fuzz.profile import fuzz
 from tests.fuzz.worlds import Cluster, in_a_cluster

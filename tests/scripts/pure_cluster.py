@@ -21,7 +21,8 @@ from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply
 from kvnode.runtime.recovery import SNAPSHOT_MARK, replay
 from kvnode.shard.held_rows import LOCAL
 from kvnode.shard.replica import Replica
-from kvnode.shard.state_machine import META, StateMachine
+from kvnode.shard.state import META
+from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
 from kvnode.storage.table import Table

@@ -130,7 +130,8 @@ class Schedule(PureCluster):
         return self._flushed(name) >= entry.index
 
     def _flushed(self, name: NodeName) -> Index:
-        from kvnode.shard.state_machine import META, StateMachine
+        from kvnode.shard.state import META
+        from kvnode.shard.state_machine import StateMachine
         from tests.scripts.pure_cluster import SHARD
 
         return StateMachine.position(self.nodes[name].disk.store.get(SHARD, META)).index
@@ -153,8 +154,8 @@ class Schedule(PureCluster):
             if node.up:
                 self._check_staleness(node)
                 self._check_held(node)
-                waiting = sum(one.size_bytes for one in node.replica.waiting.values())
-                assert node.replica.waiting_size_bytes == waiting, f"{node.name} counts the bytes of its proposals wrongly"
+                waiting = sum(one.size_bytes for one in node.replica.waiting.by_index.values())
+                assert node.replica.waiting.size_bytes == waiting, f"{node.name} counts the bytes of its proposals wrongly"
 
     def _check_staleness(self, node: PureNode) -> None:
         bound = node.replica.staleness(self.now(node.name))

@@ -35,7 +35,7 @@ Queue = tuple[str, int, int]
 def of_replica(node: Node, replica: Replica) -> list[Queue]:
     """What waits for a shard on one node."""
     # (What nobody waits for is not a request: the word that decisions may be forgotten.)
-    asked = len([1 for waiting in replica.waiting.values() if waiting.token is not None])
+    asked = len([1 for waiting in replica.waiting.by_index.values() if waiting.token is not None])
     return [
         ("proposals", asked, limits.PROPOSALS_PER_SHARD_MAX),
         ("strong reads", len(replica.raft.reads), limits.READS_PER_SHARD_MAX),
@@ -61,7 +61,7 @@ def of_node(node: Node) -> list[Queue]:
     router, coordinators, shards = node.router, node.two_phase.coordinators, node.config.cluster.shards
     size = 0
     for replica in node.replicas.values():
-        for one in replica.waiting.values():
+        for one in replica.waiting.by_index.values():
             if one.token is not None:
                 size += one.size_bytes
     pushed = 2 * shards * pushes.AT_ONCE_PER_ANCHOR_MAX
@@ -84,7 +84,7 @@ def left_waiting(node: Node) -> Iterator[str]:
         waits, where = replica.waits, f"in shard {shard}"
         counts = {
             "proposals": len(replica.waiting),
-            "bytes of proposals": replica.waiting_size_bytes,
+            "bytes of proposals": replica.waiting.size_bytes,
             "strong reads": len(replica.raft.reads),
             "waits for an index": len(waits._for_applied),
             "waits for a change": len(waits._for_change),

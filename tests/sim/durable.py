@@ -14,7 +14,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from kvapi.v1 import replication_pb2
-from kvnode.shard.state_machine import META, StateMachine
+from kvnode.shard.state import META
+from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
 from kvnode.types import Index, NodeName, Origin, Shard, Term

@@ -10,6 +10,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
+from kvnode.shard.proposals import Proposals
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
@@ -62,7 +63,7 @@ class FakeWorld:
             progress=progress,
         )
         machine = SimpleNamespace(transactions=SimpleNamespace(prepared=self.prepared))
-        replica = SimpleNamespace(shard=0, raft=raft, takes_proposals=True, machine=machine, waiting={})
+        replica = SimpleNamespace(shard=0, raft=raft, takes_proposals=True, machine=machine, waiting=Proposals())
         worker = SimpleNamespace(_hung=False)
         return SimpleNamespace(
             name=name,
@@ -91,8 +92,8 @@ def test_queue_beyond_its_limit_is_found(monkeypatch: pytest.MonkeyPatch, waitin
     world = FakeWorld()
     sim = world.nodes["n1"]
     replica = sim.node.replicas[0]
-    replica.waiting.update({index: SimpleNamespace(token=object()) for index in range(waiting)})
-    replica.waiting[99] = SimpleNamespace(token=None)
+    replica.waiting.by_index.update({index: SimpleNamespace(token=object()) for index in range(waiting)})
+    replica.waiting.by_index[99] = SimpleNamespace(token=None)
     locks = LockWaits(None, lambda: 0)  # type: ignore[arg-type]
     node: Any = SimpleNamespace(local=SimpleNamespace(locks=locks))
     BoundsPromises(world).check(sim, 0, of_replica(node, replica))  # type: ignore[arg-type]
@@ -130,7 +131,7 @@ def test_node_that_bounds_nothing_is_found(monkeypatch: pytest.MonkeyPatch) -> N
     waiting = {1: SimpleNamespace(token=object(), size_bytes=3)}
     node: Any = SimpleNamespace(
         config=SimpleNamespace(cluster=SimpleNamespace(shards=1)),
-        replicas={0: SimpleNamespace(waiting=waiting)},
+        replicas={0: SimpleNamespace(waiting=SimpleNamespace(by_index=waiting))},
         router=SimpleNamespace(_forwards=1, _leader_waits=1),
         two_phase=SimpleNamespace(coordinators=SimpleNamespace(_running=1), pushes=SimpleNamespace(_tasks=range(33))),
         outbox=SimpleNamespace(_links={"n2": SimpleNamespace(_in_flight=1)}),
@@ -192,7 +193,7 @@ def test_lock_between_leaders_that_were_parted_is_judged_from_then_on() -> None:
             progress=first.raft.progress,
         )
         nothing = SimpleNamespace(transactions=SimpleNamespace(prepared={}))
-        sim.node.replicas[1] = SimpleNamespace(shard=1, raft=raft, takes_proposals=True, machine=nothing, waiting={})
+        sim.node.replicas[1] = SimpleNamespace(shard=1, raft=raft, takes_proposals=True, machine=nothing, waiting=Proposals())
     age = LockAge(world)  # type: ignore[arg-type]
     world.prepared[Txn(1, b"a")] = SimpleNamespace(command=SimpleNamespace(anchor=1, participants=[0, 1]))
     link = world._link("n1", "n2")

@@ -9,7 +9,7 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvnode.node import Node
-from kvnode.shard.state_machine import DATA
+from kvnode.shard.state import DATA
 from tests.unit.observe.whole_nodes import SHARDS, WholeNodes, on_whole_nodes
 
 

@@ -140,7 +140,7 @@ MUTANTS = (
         ("crashes", "transactions", "mixed"),
         (
             Change(
-                "kvnode.shard.state_machine",
+                "kvnode.shard.state",
                 "            self._put_or_delete(CLIENT + name, row)\n",
                 "            pass\n",
             ),

@@ -14,7 +14,7 @@ from kvnode.doctor.asking import Answer
 from kvnode.doctor.contents import ReadOnlyDisk, check_contents
 from kvnode.doctor.finding import Level
 from kvnode.runtime.recovery import MAP_RECORD, Identity
-from kvnode.shard.state_machine import META
+from kvnode.shard.state import META
 from kvnode.storage.disk import Disk, claim
 from kvnode.storage.records import EntryRecord, NodeRecord
 from kvnode.storage.store import LmdbStore

@@ -168,7 +168,7 @@ async def test_metrics_of_a_node_without_its_peers_show_what_waits(nodes: WholeN
     shown = exposed(metrics_of(leader).read())
     assert value(shown, "kvnode_queue_length", queue="proposals") == 5
     assert value(shown, "kvnode_queue_fill_ratio", queue="proposals") == 5 / limits.PROPOSALS_PER_SHARD_MAX
-    assert value(shown, "kvnode_proposed_bytes") == leader.replicas[shard].waiting_size_bytes > 0
+    assert value(shown, "kvnode_proposed_bytes") == leader.replicas[shard].waiting.size_bytes > 0
     peer = next(other for other in nodes.nodes if other != name)
     assert value(shown, "kvnode_replication_lag_entries", shard=str(shard), peer=peer) == 5
     await nodes.until(lambda: nodes.loop.time() > now + 4)

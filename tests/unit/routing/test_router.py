@@ -17,9 +17,9 @@ from kvapi.v1 import failure_detection_pb2, kv_pb2, replication_pb2
 from kvnode.errors import DeadlineExpired, InvalidRequest, NoLeader, NotLeader, OutcomeUnknown, SessionLost, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.routing.context import RequestContext
-from kvnode.routing.local import Seen
 from kvnode.routing.range_router import RangeRouter
 from kvnode.routing.router import Router
+from kvnode.routing.seen import Seen
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.transport import PeerUnreachable
 from kvnode.shard.replica import Replica

@@ -124,7 +124,7 @@ def test_write_whose_place_the_same_leader_gives_away_later_is_unknown(monkeypat
     drain(cluster.nodes["1"])
     cluster.settle()
     assert isinstance(cluster.outcomes["given away"], OutcomeUnknown)
-    assert (cluster.outcomes["new"], replica.waiting_size_bytes) == (WriteResult(4, False), 0)
+    assert (cluster.outcomes["new"], replica.waiting.size_bytes) == (WriteResult(4, False), 0)
 
 
 def test_write_covered_by_a_snapshot_is_unknown() -> None:

@@ -1,0 +1,85 @@
+"""What a replica shows of a key: its version, and over that, for who wants them, the eventual writes that it holds; pure."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from kvnode.protocol.eventual.verdict import Current, Stamp, verdict
+from kvnode.shard.numbers import sum_of
+from kvnode.shard.replica import Replica
+from kvnode.shard.version import Version
+from kvnode.types import Origin
+
+
+class Seen(NamedTuple):
+    """What a replica shows for a key."""
+
+    version: Version
+    tentative: EventualOrigin | None
+    """Of a held write without a place in the log."""
+
+
+class EventualOrigin(NamedTuple):
+    """Which eventual write a tentative value comes from."""
+
+    origin: Origin
+    sequence: int
+
+
+def look(replica: Replica, key: bytes, tentative: bool) -> Seen | None:
+    """The key as this replica shows it, a deletion too; None: nothing is known of it. `tentative`: with the eventual writes
+    it holds."""
+    version = replica.machine.version(key)
+    shown = _overlay(replica, key, version) if tentative else None
+    if shown is None and version is not None:
+        shown = Seen(version, None)
+    return shown
+
+
+def _overlay(replica: Replica, key: bytes, version: Version | None) -> Seen | None:
+    # (What waits for a transaction to end has its place in the log, and no effect yet.)
+    held = [*replica.machine.waiting.at_key(key), *replica.holder.at_key(key)]
+    shown: Seen | None = None
+    current: Current | None = version.current if version else None
+    for write in sorted(held, key=lambda w: (w.hlc, w.node, w.incarnation)):
+        stamp, adds = Stamp(write.hlc, write.node, write.incarnation), write.HasField("increment")
+        value = None if write.deletion else write.value
+        if adds and (value := sum_of(write, shown.version if shown else version)) is None:
+            continue
+        if adds or verdict(stamp, write.base, current, replica.machine.horizon) is None:
+            strong_index = current.strong_index if current else replica.machine.horizon
+            current = Current(max(stamp, current.stamp) if current else stamp, 0, strong_index)
+            as_version = Version(0, 0, 0, write.hlc, strong_index, write.node, write.incarnation, value)
+            shown = Seen(as_version, EventualOrigin(Origin(write.node, write.incarnation), write.sequence))
+    return shown
+
+
+def scan(
+    replica: Replica, start: bytes, end: bytes | None, tentative: bool, reverse: bool = False
+) -> Iterator[tuple[bytes, Seen | None]]:
+    """The keys of [start, end) in order, or backwards, None for those that do not exist (any more), so that whoever reads
+    can count what it cost; valid while only synchronous code runs."""
+    rows: Iterator[tuple[bytes, Version | None]] = replica.machine.scan(start, end, reverse)
+    waiting = replica.machine.waiting
+    if tentative and (replica.holder.size or waiting):
+        keys = dict.fromkeys([*replica.holder.keys_held(), *waiting.keys()])
+        held = sorted((key for key in keys if start <= key and (end is None or key < end)), reverse=reverse)
+        rows = _merge(rows, iter([(key, None) for key in held]), reverse)
+    for key, version in rows:
+        shown = _overlay(replica, key, version) if tentative else None
+        if shown is None and version is not None:
+            shown = Seen(version, None)
+        yield key, shown if shown is not None and shown.version.value is not None else None
+
+
+def _merge(
+    rows: Iterator[tuple[bytes, Version | None]], held: Iterator[tuple[bytes, Version | None]], reverse: bool
+) -> Iterator[tuple[bytes, Version | None]]:
+    """Rows and held keys in key order, each key once; the row wins."""
+    last: bytes | None = None
+    for key, version in heapq.merge(rows, held, key=lambda row: row[0], reverse=reverse):
+        if key != last:
+            yield key, version
+        last = key

@@ -1,0 +1,51 @@
+"""A leader's proposals whose fate is not known yet: who waits for which index, and how many bytes that is."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from kvnode.types import Index, Term
+
+
+class Waiting(NamedTuple):
+    """A proposal on its way through the log."""
+
+    term: Term
+    token: Any
+    size_bytes: int
+
+
+class Proposals:
+    """Of one replica, whether or not their callers still wait."""
+
+    def __init__(self) -> None:
+        self.by_index: dict[Index, Waiting] = {}
+        self.size_bytes = 0
+        self.on_size: Callable[[int], None] = lambda change_bytes: None
+
+    def __len__(self) -> int:
+        return len(self.by_index)
+
+    def add(self, index: Index, waiting: Waiting) -> None:
+        """One more, at an index that has none."""
+        self.by_index[index] = waiting
+        self._count(waiting.size_bytes)
+
+    def take(self, index: Index) -> Waiting | None:
+        """The one at this index, which waits no more."""
+        waiting = self.by_index.pop(index, None)
+        if waiting is not None:
+            self._count(-waiting.size_bytes)
+        return waiting
+
+    def take_all(self, which: Callable[[Index, Waiting], bool]) -> list[Waiting]:
+        """The same for several."""
+        chosen = {index: waiting for index, waiting in self.by_index.items() if which(index, waiting)}
+        for index in chosen:
+            self.take(index)
+        return list(chosen.values())
+
+    def _count(self, change_bytes: int) -> None:
+        self.size_bytes += change_bytes
+        self.on_size(change_bytes)
