@@ -26,7 +26,7 @@ REAL := $(wildcard tests/nemesis tests/integration tests/packaging)
 # Unit tests and simulated runs once more, on compiled modules: they compute and sync by the thousand, which clusters would wait for.
 COMPILED := $(wildcard tests/packaging/test_compiled.py)
 # Of the clusters' tests what goes through every part of a transport, once more on the one that is not the default.
-ON_BOTH := $(addprefix tests/integration/,test_serve.py test_bad_input.py)
+ON_BOTH := $(addprefix tests/integration/,test_serve.py test_bad_input.py test_watch.py)
 # What notices first that a dependency behaves otherwise: all that runs without a cluster and without waiting, and one cluster.
 QUICK := tests/unit tests/scripts $(wildcard tests/wire/test_tls_*.py tests/wire/test_interop_*.py) tests/integration/test_serve.py
 # Whole machines, with systemd: they need root and namespaces, and are skipped elsewhere.

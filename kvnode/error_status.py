@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import grpc
@@ -66,13 +66,14 @@ def from_rpc_error(error: grpc.RpcError) -> KvnodeError | None:
     for detail in status.details:
         info = error_details_pb2.ErrorInfo()
         if detail.Unpack(info) and info.domain == DOMAIN:
-            return _rebuild(info, status.message)
+            return rebuilt(info.reason, status.message, info.metadata)
     return None
 
 
-def _rebuild(info: error_details_pb2.ErrorInfo, message: str) -> KvnodeError:
-    cls = _CLASSES.get(info.reason, KvnodeError)
+def rebuilt(reason: str, message: str, metadata: Mapping[str, str]) -> KvnodeError:
+    """The error that another node has said this of."""
+    cls = _CLASSES.get(reason, KvnodeError)
     if cls is InvalidRequest:
-        field = info.metadata.get("field", "request")
+        field = metadata.get("field", "request")
         return InvalidRequest(field, message.removeprefix(f"{field}: "))
-    return cls(message, **dict(info.metadata))
+    return cls(message, **dict(metadata))

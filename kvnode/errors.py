@@ -93,6 +93,12 @@ class SessionLost(KvnodeError):
     code, reason, definite = 9, "SESSION_LOST", True
 
 
+class Compacted(KvnodeError):
+    """This replica does not remember the changes that a watch would have to be told next."""
+
+    code, reason, definite = 11, "COMPACTED", True
+
+
 class Overloaded(KvnodeError):
     """A queue is full. Nothing was stored."""
 

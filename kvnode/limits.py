@@ -121,3 +121,15 @@ COLLECT_TOMBSTONES_MAX = 1_000
 """Tombstones that one log entry collects: bounds the work of its apply."""
 APPLY_ENTRIES_MAX = 256
 """Entries applied in one turn of the event loop, so that a catching-up shard leaves time for heartbeats."""
+
+WATCHES_MAX = 100_000
+"""Of one node; a watch counts once for each of its shards. Beyond: OVERLOADED."""
+WATCH_FILTERS_ALIKE_MAX = 1_024
+"""Different filters in one shard for the same key, or whose bounds begin alike: a write there looks at all of them."""
+WATCH_PAGE_EVENTS_MAX = 256
+WATCH_PAGE_SIZE_BYTES_MAX = 64 * 1024
+"""Of one response; a larger event goes alone."""
+WATCH_STALENESS_MS_MIN = 1_000
+"""Staleness is known from heartbeats: with a bound near their interval a watch would end all the time."""
+WATCH_STALENESS_MS_DEFAULT = 5_000
+WATCH_MARK_MS_MIN = 100

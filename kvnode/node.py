@@ -62,6 +62,7 @@ from kvnode.storage.store import Store
 from kvnode.transactions.shard_leaders import ShardLeaders
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import Hlc, NodeName, Origin, Seconds
+from kvnode.watch.watches import Watches
 
 logger = structlog.get_logger(__name__)
 
@@ -268,7 +269,9 @@ class Node:
         self.keeper.prepare_level = partial(data_format.raise_to, self.disk)
         self.moves = Moves(self.driver, self.replicas, detector, self.keeper.report_moved)
         self.calls = Calls(recorder, self.observer.tracing)
-        self.kv = KvService(self.router, self.two_phase.router, self.calls)
+        self.watches = Watches(self.router, self.transport, recorder, config.watch.history_size_bytes, rng)
+        self.watches.on_traced = episodes.on_delivered
+        self.kv = KvService(self.router, self.two_phase.router, self.watches, self.calls)
         parts = self.heartbeats, self.membership, self.snapshots
         others = {
             **self.two_phase.participants.handlers,
@@ -327,6 +330,7 @@ class Node:
             if self.holdings.is_empty:
                 self.keeper.report_departed()
             self.two_phase.pushes.step()
+            self.watches.step()
             self.membership.detector.set_own_state(self.state, self.loop.time())
             self.driver.watch_disk(self.config.election.timeout_ms_min / 1000)
             self._keep_clock_bound()
@@ -376,6 +380,7 @@ class Node:
         """Leaves the cluster, as `runtime.handover` says: gives its leaderships away, within `LEAVE_MAX`."""
         await self.handover.leave(self._on_goodbye)
         self.local.stop_serving()
+        self.watches.end_streams()
 
     def _on_goodbye(self) -> None:
         self.stopping = True
@@ -391,6 +396,6 @@ class Node:
         if self._housekeeping is not None:
             self._housekeeping.cancel()
             await asyncio.gather(self._housekeeping, return_exceptions=True)
-        parts = (self.heartbeats, self.outbox, self.two_phase, self.membership, self.keeper, self.holdings)
+        parts = (self.heartbeats, self.outbox, self.two_phase, self.membership, self.keeper, self.holdings, self.watches)
         await asyncio.gather(*(part.stop() for part in parts))
         return await close(self, until)

@@ -58,7 +58,7 @@ SERVER = (
         f"kvnode/shard/{name}.py"
         for name in (
             *("client_sessions", "collection", "evaluate", "freshness", "held_rows", "numbers", "outcomes", "place", "replica"),
-            *("proposals", "rows", "sequencer", "state"),
+            *("events", "proposals", "rows", "sequencer", "state"),
             *("state_machine", "superseded", "transaction_table", "version", "waiting_writes", "waits"),
         )
     ),

@@ -19,14 +19,19 @@ from opentelemetry.trace import TracerProvider
 from kvclient import errors
 from kvclient._async.batch import AsyncBatch
 from kvclient._async.client import AsyncClient
+from kvclient._async.mirror import AsyncMirror
 from kvclient._async.session import AsyncSession
 from kvclient._async.transaction import AsyncTransaction
 from kvclient._async.txn import AsyncTxn
+from kvclient._async.watch import AsyncWatch
 from kvclient._sync.batch import Batch
 from kvclient._sync.client import Client
+from kvclient._sync.mirror import Mirror
 from kvclient._sync.session import Session
 from kvclient._sync.transaction import Transaction
 from kvclient._sync.txn import Txn
+from kvclient._sync.watch import Watch
+from kvclient.changes import Cause, Change, ChangeKind, Delay, Resync
 from kvclient.errors import CompareFailed, Conflict, KvError, OutcomeUnknown
 from kvclient.expressions import Compare, Delete, Get, Increment, Key, Operation, Put, Range
 from kvclient.types import (
@@ -53,15 +58,21 @@ from kvclient.uri import parse_uri
 __all__ = [
     "AsyncBatch",
     "AsyncClient",
+    "AsyncMirror",
     "AsyncSession",
     "AsyncTransaction",
     "AsyncTxn",
+    "AsyncWatch",
     "Batch",
+    "Cause",
+    "Change",
+    "ChangeKind",
     "Client",
     "Compare",
     "CompareFailed",
     "Conflict",
     "Consistency",
+    "Delay",
     "Delete",
     "DeleteResult",
     "Get",
@@ -72,6 +83,7 @@ __all__ = [
     "KeyValue",
     "KvError",
     "Location",
+    "Mirror",
     "Operation",
     "OperationResult",
     "OperationState",
@@ -81,6 +93,7 @@ __all__ = [
     "PutResult",
     "Range",
     "RangePage",
+    "Resync",
     "Role",
     "Served",
     "Session",
@@ -90,6 +103,7 @@ __all__ = [
     "Txn",
     "TxnResult",
     "Value",
+    "Watch",
     "connect",
     "connect_sync",
     "errors",

@@ -212,6 +212,25 @@ def range_call(
     return Call(RANGE, request, None, consistency)
 
 
+def watch_request(
+    key: Bytes | None,
+    prefix: Bytes | None,
+    start: Bytes | None,
+    end: Bytes | None,
+    level: Consistency,
+    max_staleness: float | None,
+) -> kv_pb2.WatchRequest:
+    """Which keys are watched, and how. Raises `InvalidArgument`."""
+    bounds = {"prefix": prefix, "start": start, "end": end}
+    given: dict[str, Any] = {name: _bytes(name, bound) for name, bound in bounds.items() if bound is not None}
+    if (key is None) == (not given):
+        raise invalid("key", 'give either a key, or prefix, start or end; every key has prefix=""')
+    request = kv_pb2.WatchRequest(key=b"" if key is None else key_bytes(key), consistency=int(level), **given)  # type: ignore[arg-type]
+    if max_staleness is not None or level is Consistency.BOUNDED:
+        request.max_staleness_ms = staleness_ms(Consistency.BOUNDED, max_staleness)
+    return request
+
+
 def txn_call(
     compares: Sequence[kv_pb2.Compare],
     then: Sequence[kv_pb2.BatchOperation],

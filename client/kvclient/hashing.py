@@ -41,6 +41,11 @@ def shard_of(key: bytes, shards: int) -> int:
     return xxhash.xxh3_64_intdigest(hashed_part(key)) % shards
 
 
+def shards_of_prefix(prefix: bytes, shards: int) -> list[int]:
+    """Where keys that begin with `prefix` may be: a complete `{tag}` in it decides the shard of all of them."""
+    return [shard_of(prefix, shards)] if hashed_part(prefix) != prefix else list(range(shards))
+
+
 def anchor_key(request: kv_pb2.TxnRequest) -> bytes:
     """The key whose shard coordinates a transaction and remembers what came of it: the same in every attempt.
 

@@ -355,12 +355,19 @@ def increment_result_from(pb: kv_pb2.IncrementResponse) -> IncrementResult:
     return IncrementResult(value, pb.out_of_bounds, pb.revision, pb.operation_id, pb.acks, served_from(pb.served))
 
 
+def key_value_from(pb: kv_pb2.KeyValue) -> KeyValue:
+    """Decode one key."""
+    return KeyValue(pb.key, pb.value, pb.revision, pb.create_revision, pb.version, pb.hlc, pb.tentative)
+
+
+def superseded_reason_from(number: int) -> SupersededReason:
+    """Decode; a reason from a newer server becomes NONE."""
+    return _REASONS.get(number, SupersededReason.NONE)
+
+
 def range_page_from(pb: kv_pb2.RangeResponse) -> RangePage:
     """Decode a page."""
-    items = tuple(
-        KeyValue(item.key, item.value, item.revision, item.create_revision, item.version, item.hlc, item.tentative)
-        for item in pb.items
-    )
+    items = tuple(map(key_value_from, pb.items))
     return RangePage(items, pb.next_page_token, tuple(served_from(served) for served in pb.served))
 
 
@@ -381,7 +388,7 @@ def txn_result_from(pb: kv_pb2.TxnResponse, keys: Sequence[bytes]) -> TxnResult:
 def operation_result_from(pb: kv_pb2.OperationResponse) -> OperationResult:
     """Decode what became of a write; a state or reason from a newer server becomes UNSPECIFIED or NONE."""
     state = _STATES.get(pb.state, OperationState.UNSPECIFIED)
-    reason = _REASONS.get(pb.reason, SupersededReason.NONE)
+    reason = superseded_reason_from(pb.reason)
     return OperationResult(state, pb.revision, reason, pb.superseded_by, pb.key, served_from(pb.served))
 
 

@@ -20,6 +20,7 @@ from kvctl.streams import prepare
 COMMANDS = (
     *(
         "keys",
+        "watch",
         "txn",
         "exchange",
         "status",

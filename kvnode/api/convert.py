@@ -12,6 +12,7 @@ WRITE_LEVELS = (STRONG, EVENTUAL)
 REQUEST_SESSION_SIZE_BYTES = 16
 """Of a client's session, and of a transaction in a line."""
 Write = kv_pb2.PutRequest | kv_pb2.DeleteRequest | kv_pb2.IncrementRequest
+Read = kv_pb2.GetRequest | kv_pb2.RangeRequest | kv_pb2.WatchRequest
 READ_LEVELS = (STRONG, EVENTUAL, kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_BOUNDED)
 
 
@@ -73,26 +74,58 @@ def check_range(request: kv_pb2.RangeRequest, shards: int) -> None:
     for name in ("prefix", "start", "end"):
         take_text(request, name, f"{name}_text")
     check_range_limits(request)
-    if request.end and request.start >= request.end:
-        raise InvalidRequest("end", "must be above start; leave it empty for no bound")
+    _check_place(request, shards)
     if len(request.page_token) > limits.KEY_SIZE_BYTES_MAX:
         raise InvalidRequest("page_token", "not a token of this server")
-    if request.HasField("shard") and request.shard >= shards:
-        raise InvalidRequest("shard", f"there is no shard {request.shard}, the cluster has {shards}")
     _check_level(request, READ_LEVELS)
     _check_staleness(request)
 
 
 def check_range_limits(request: kv_pb2.RangeRequest) -> None:
     """Raises `InvalidRequest` for bounds that no key has, or a page that is too large."""
-    for name in ("prefix", "start", "end"):
-        if len(getattr(request, name)) > limits.KEY_SIZE_BYTES_MAX + 1:
-            raise InvalidRequest(name, f"longer than any key, which has at most {limits.KEY_SIZE_BYTES_MAX} bytes")
+    _check_lengths(request)
     if request.limit > limits.RANGE_LIMIT_MAX:
         raise InvalidRequest(
             "limit",
             f"{request.limit}, a page has at most {limits.RANGE_LIMIT_MAX} keys; ask for the next page with page_token",
         )
+
+
+def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
+    """As `check_put`, for the beginning of a watch."""
+    for name in ("key", "prefix", "start", "end"):
+        take_text(request, name, f"{name}_text")
+    _check_lengths(request)
+    _check_place(request, shards)
+    if request.key:
+        check_key(request.key)
+        if request.prefix or request.start or request.end:
+            raise InvalidRequest("key", "a watch is of one key, or has a prefix and bounds; give one of them")
+    _check_level(request, READ_LEVELS)
+    if request.max_staleness_ms and request.consistency == EVENTUAL:
+        raise InvalidRequest("max_staleness_ms", "not for eventual watches, which go on where a replica is cut off")
+    for name, least in (("max_staleness_ms", limits.WATCH_STALENESS_MS_MIN), ("mark_ms", limits.WATCH_MARK_MS_MIN)):
+        if 0 < getattr(request, name) < least:
+            raise InvalidRequest(name, f"{getattr(request, name)}; for a watch it is at least {least}")
+    if any(not kv_pb2.EVENT_KIND_PUT <= kind <= kv_pb2.EVENT_KIND_SUPERSEDED for kind in request.only):
+        raise InvalidRequest("only", "it takes EVENT_KIND_PUT, EVENT_KIND_DELETE and EVENT_KIND_SUPERSEDED")
+    try:
+        session.decode(request.resume)
+    except InvalidRequest:
+        raise InvalidRequest("resume", "these bytes are not a token of a watch; begin without, and with a snapshot") from None
+
+
+def _check_lengths(request: kv_pb2.RangeRequest | kv_pb2.WatchRequest) -> None:
+    for name in ("prefix", "start", "end"):
+        if len(getattr(request, name)) > limits.KEY_SIZE_BYTES_MAX + 1:
+            raise InvalidRequest(name, f"longer than any key, which has at most {limits.KEY_SIZE_BYTES_MAX} bytes")
+
+
+def _check_place(request: kv_pb2.RangeRequest | kv_pb2.WatchRequest, shards: int) -> None:
+    if request.end and request.start >= request.end:
+        raise InvalidRequest("end", "must be above start; leave it empty for no bound")
+    if request.HasField("shard") and request.shard >= shards:
+        raise InvalidRequest("shard", f"there is no shard {request.shard}, the cluster has {shards}")
 
 
 def check_batch(request: kv_pb2.BatchRequest) -> None:
@@ -133,7 +166,7 @@ def check_value(value: bytes) -> None:
         raise InvalidRequest("value", f"{len(value)} bytes, a value has at most {limits.VALUE_SIZE_BYTES_MAX}")
 
 
-def _check_level(request: Write | kv_pb2.GetRequest | kv_pb2.RangeRequest, allowed: tuple[int, ...]) -> None:
+def _check_level(request: Write | Read, allowed: tuple[int, ...]) -> None:
     if request.consistency == kv_pb2.CONSISTENCY_UNSPECIFIED:
         request.consistency = STRONG
     elif request.consistency not in allowed:
@@ -142,7 +175,7 @@ def _check_level(request: Write | kv_pb2.GetRequest | kv_pb2.RangeRequest, allow
     check_session(request)
 
 
-def check_session(request: Write | kv_pb2.GetRequest | kv_pb2.RangeRequest | kv_pb2.TxnRequest) -> None:
+def check_session(request: Write | Read | kv_pb2.TxnRequest) -> None:
     """Raises `InvalidRequest` for bytes that are not a session token."""
     if request.session:
         # Here, and not when the answer's token is made: by then a write has taken effect.

@@ -63,7 +63,7 @@ class _SafeHandler(grpc.GenericRpcHandler):
 def _safe(handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
     deserialize, serialize = _deserializer(handler.request_deserializer), handler.response_serializer
     if handler.request_streaming and handler.response_streaming:
-        return grpc.stream_stream_rpc_method_handler(_stream_stream(handler.stream_stream), deserialize, serialize)
+        return grpc.stream_stream_rpc_method_handler(_stream_stream(handler.stream_stream), deserialize, _serializer(serialize))
     if handler.request_streaming:
         return grpc.stream_unary_rpc_method_handler(_stream_unary(handler.stream_unary), deserialize, serialize)
     if handler.response_streaming:
@@ -79,6 +79,11 @@ def _deserializer(inner: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
             return Unreadable(str(error))
 
     return deserialize
+
+
+def _serializer(inner: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
+    """What many callers get is serialized once, by the service."""
+    return lambda response: response if type(response) is bytes else inner(response)
 
 
 def _unreadable(request: Unreadable) -> InvalidRequest:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, TypeVar
 
 import grpc
@@ -13,6 +13,7 @@ from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvnode import limits
 from kvnode.api import check_txn, convert
 from kvnode.api.overload import Overload
+from kvnode.api.watch_call import serve_watches
 from kvnode.error_status import abort, to_operation_error
 from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, Overloaded
 from kvnode.invariant import InvariantViolated
@@ -22,6 +23,7 @@ from kvnode.routing.context import HOPS_MAX, RequestContext, time_to_serve
 from kvnode.routing.router import Router
 from kvnode.transactions.router import TransactionRouter
 from kvnode.types import Seconds
+from kvnode.watch.watches import Watches
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 _HOPS = {str(count): count for count in range(1, HOPS_MAX + 1)}
@@ -43,8 +45,9 @@ Response = TypeVar("Response")
 class KvService(kv_pb2_grpc.KVServicer):
     """The servicer, for any transport that has grpc.aio's interface."""
 
-    def __init__(self, router: Router, transactions: TransactionRouter, calls: Calls) -> None:
+    def __init__(self, router: Router, transactions: TransactionRouter, watches: Watches, calls: Calls) -> None:
         self.router, self._transactions, self.calls = router, transactions, calls
+        self._watches = watches
         self._loop = router.local.driver.loop
         self.overload = Overload(router.me)
 
@@ -84,6 +87,10 @@ class KvService(kv_pb2_grpc.KVServicer):
     async def Operation(self, request: kv_pb2.OperationRequest, context: Any) -> kv_pb2.OperationResponse:
         """Tells what became of an eventual write."""
         return await self._serve("operation", 0, self.router.operation, request, context)
+
+    def Watch(self, requests: AsyncIterator[kv_pb2.WatchRequest], context: Any) -> AsyncIterator[Any]:
+        """Follows keys."""
+        return serve_watches(self._watches, self.router.map.shards, requests, context)
 
     async def _serve(
         self,

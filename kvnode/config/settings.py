@@ -194,6 +194,14 @@ class Transactions(Section):
     longer than this, to wait for its locks and to vote, is aborted and tried again."""
 
 
+class Watch(Section):
+    """What watches go on from."""
+
+    history_size_bytes: Size = Field(default=64 * MIB, ge=64 * KIB, le=64 * GIB)
+    """Memory for the latest changes of all shards, about 1 KB each beside their values; twice that while snapshots are read.
+    A watch that is further behind gets the rows again."""
+
+
 class Storage(Section):
     """The log and the store on disk. Sizes are bytes, or text as "64MiB"."""
 
@@ -280,6 +288,7 @@ class Config(Section):
     replication: Replication = Replication()
     eventual: Eventual = Eventual()
     transactions: Transactions = Transactions()
+    watch: Watch = Watch()
     storage: Storage = Storage()
     clock: Clock = Clock()
     faults: Faults = Faults()

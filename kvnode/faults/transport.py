@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from kvapi.v1 import replication_pb2
+from kvclient.feeds import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
 from kvnode.faults.links import GIVEN_UP_AFTER, IN, ORDERED, OUT, Lanes, Links
 from kvnode.runtime.transport import PeerUnreachable, PostsByCall, Transport
@@ -48,6 +49,18 @@ class FaultyTransport(PostsByCall):
 
         response: replication_pb2.InstallSnapshotResponse = await self._carry(to, timeout, send)
         return response
+
+    def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
+        """See `Transport.watch`. A stream has no gaps: once it has met a cut it stays silent."""
+        was_cut = False
+
+        def arrive(response: Any) -> None:
+            nonlocal was_cut
+            was_cut = was_cut or self._links.is_cut(to, IN) or self._links.is_cut(to, OUT)
+            if not was_cut:
+                on_response(response)
+
+        return self._transport.watch(to, arrive, on_end)
 
     def set_peers(self, addresses: Mapping[NodeName, str]) -> None:
         """See `Transport.set_peers`."""

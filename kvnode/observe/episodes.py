@@ -91,6 +91,12 @@ class Episodes:
         }
         self._ended("kvnode.snapshot.install", seconds, attributes)
 
+    def on_delivered(self, shard: Shard, traceparent: str, applied_at: float, blocked_us: int) -> None:
+        """A write's event leaves for a watch; the trace is the time since its apply, in the observer's clock."""
+        if (link := _link(traceparent)) is not None:
+            attributes = {"kvnode.shard": shard, "kvnode.watch.blocked_us": blocked_us}
+            self._recorder.episode("kvnode.watch.deliver", applied_at, self._observer.clock(), attributes, links=[link])
+
     # ---- eventual writes ---------------------------------------------------------------------------------------------
 
     def on_replicated(self, peer: NodeName, writes: Sequence[replication_pb2.EventualWrite], sent: float) -> None:
@@ -131,4 +137,4 @@ class Episodes:
 
 def _link(traceparent: str) -> Link | None:
     span = span_context_of(traceparent) if traceparent else None
-    return Link(span) if span is not None else None
+    return Link(span) if span is not None and span.trace_flags.sampled else None

@@ -166,6 +166,17 @@ OLDEST_TRANSACTION = _gauge(
 )
 LOCKS = _gauge("kvnode_locks", "Locks of keys and ranges in shards that this node leads.")
 
+_section("Watches")
+WATCHES = _gauge("kvnode_watches", "Watches that this node serves; each counts once for each of its shards.")
+WATCH_STREAMS = _gauge("kvnode_watch_streams", "Calls that carry them.")
+WATCH_EVENTS = _counter("kvnode_watch_events", "Events and rows that were sent to watches.")
+WATCH_DELAY = _histogram(
+    "kvnode_watch_delay_seconds", "From an event's apply until it is sent, without the time in which its caller did not read."
+)
+WATCH_RESYNCS = _counter("kvnode_watch_resyncs", "How often a watch got a shard's rows again, since its history was gone.")
+WATCH_ENDS = _counter("kvnode_watch_ends", 'Watches that this node ended or refused, by the reason, as "COMPACTED".', "reason")
+WATCH_HISTORY = _gauge("kvnode_watch_history_bytes", "Memory of the latest changes, from which watches go on.")
+
 _section("Storage")
 LOG_SIZE = _gauge("kvnode_log_size_bytes", "The log on disk.")
 STORE_SIZE = _gauge("kvnode_store_size_bytes", "The store on disk.")

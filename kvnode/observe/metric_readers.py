@@ -106,6 +106,7 @@ def read_all(sources: Sources) -> Iterator[Reading]:
     yield from _peers(node)
     yield from _clock(node)
     yield from _transactions(node)
+    yield from _watches(node)
     yield from _storage(node)
     if sources.loop_lag is not None:
         yield Reading(families.LOOP_LAG, (), sources.loop_lag.lags.copy())
@@ -237,6 +238,18 @@ def _transactions(node: Node) -> Iterator[Reading]:
     yield Reading(families.PREPARED, (), sum(len(transactions.prepared) for transactions in led.values()))
     yield Reading(families.OLDEST_TRANSACTION, (), max(ages, default=0.0))
     yield Reading(families.LOCKS, (), sum(transactions.locks.count for transactions in led.values()))
+
+
+def _watches(node: Node) -> Iterator[Reading]:
+    watches = node.watches
+    yield Reading(families.WATCHES, (), watches.count)
+    yield Reading(families.WATCH_STREAMS, (), len(watches.streams))
+    yield Reading(families.WATCH_EVENTS, (), watches.events_sent)
+    yield Reading(families.WATCH_DELAY, (), watches.delays.copy())
+    yield Reading(families.WATCH_RESYNCS, (), watches.resyncs)
+    for reason, count in {"COMPACTED": 0, **watches.ended}.items():
+        yield Reading(families.WATCH_ENDS, (reason,), count)
+    yield Reading(families.WATCH_HISTORY, (), watches.history_size_bytes)
 
 
 def _storage(node: Node) -> Iterator[Reading]:

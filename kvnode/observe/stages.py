@@ -182,9 +182,9 @@ class Timeline:
 
     @property
     def traceparent(self) -> str:
-        """What links later work to it, if it is sampled; else empty."""
-        span = self.span
-        if span is None or not span.trace_flags & TraceFlags.SAMPLED:
+        """What links later work to it, if it is sampled or part of its caller's trace; else empty."""
+        span = self.span or self.parent
+        if span is None or (self.parent is None and not span.trace_flags & TraceFlags.SAMPLED):
             return ""
         return traceparent_of(span)
 

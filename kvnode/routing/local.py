@@ -158,6 +158,8 @@ class LocalShards:
         self._check_writable()
         limits.admit(len(replica.waiting) + 1, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
         command.hlc = self._clock()
+        if traceparent := timeline.traceparent:
+            command.traceparent = traceparent
         data = command.SerializeToString()
         size = self.proposed_size_bytes + len(data)
         limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)

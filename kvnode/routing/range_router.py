@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import kv_pb2
-from kvclient.hashing import hashed_part
+from kvclient.hashing import shards_of_prefix
 from kvnode import limits
 from kvnode.errors import Unavailable
 from kvnode.observe.stages import COLLECT, REPLY
@@ -45,7 +45,7 @@ class RangeRouter:
     async def range(self, request: kv_pb2.RangeRequest, context: RequestContext) -> kv_pb2.RangeResponse:
         """Reads a page of a range, or counts it: every shard's part here or on another node, merged by key."""
         start, end = range_bounds(request)
-        shards = [request.shard] if request.HasField("shard") else self._shards_of(request)
+        shards = [request.shard] if request.HasField("shard") else shards_of_prefix(request.prefix, self._router.map.shards)
         if len(shards) > 1:
             context.timeline.enter(COLLECT)
         each = context.untimed() if len(shards) > 1 else context
@@ -141,12 +141,6 @@ class RangeRouter:
             return False
         staleness = self._local.replicas[shard].staleness(self._local.driver.loop.time())
         return staleness is None or staleness * 1000 > request.max_staleness_ms
-
-    def _shards_of(self, request: kv_pb2.RangeRequest) -> list[Shard]:
-        # A complete {tag} in the prefix decides the shard of every key in the range.
-        if hashed_part(request.prefix) != request.prefix:
-            return [self._router.map.shard_of(request.prefix)]
-        return list(range(self._router.map.shards))
 
     async def _prepare_part(
         self, shard: Shard, request: kv_pb2.RangeRequest, context: RequestContext

@@ -73,6 +73,8 @@ class Driver:
         self.out_of_space = False
         self.on_space_wanted: Callable[[], None] = lambda: None
         self.on_settled: Callable[[Shard, Sequence[Any]], None] = lambda shard, settled: None
+        self.on_watched: Callable[[Shard], None] = lambda shard: None
+        """Told whenever a shard that somebody watches may have applied, or come to hold, something."""
         self.on_disk_moves_again: Callable[[Seconds], None] = lambda seconds: None
         self.batches_written = 0
         self._log, self._log_worker, self._on_fatal = log, log_worker, on_fatal
@@ -188,7 +190,11 @@ class Driver:
             replica = self.replicas.get(shard)
             if replica is None:  # This node has given it up.
                 continue
+            events = replica.machine.events
+            events.now = self.times.clock()
             ready = replica.ready(now)
+            if events.is_watched:
+                self.on_watched(shard)
             self._deadlines[shard] = ready.deadline
             if ready.replies:
                 self.times.on_apply(shard, replica.applied)

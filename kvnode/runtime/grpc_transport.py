@@ -16,7 +16,10 @@ import grpc
 
 import kvwire
 from kvapi.v1 import replication_pb2
+from kvclient.errors import Unavailable
+from kvclient.feeds import OnEnd, OnResponse, WatchStream
 from kvclient.transport import insecure_channel
+from kvclient.watch_stream import AsyncWatchStream
 from kvnode import limits
 from kvnode.error_status import from_rpc_error
 from kvnode.observe.calls import HOPS
@@ -291,6 +294,13 @@ class GrpcTransport:
         """See `Transport.forward`."""
         call = self._peer(to).bulk.methods[type(request)]
         return await self._unary(to, call(request, timeout=timeout, metadata=[(HOPS, str(hops)), *inject()]))
+
+    def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
+        """See `Transport.watch`."""
+        if to not in self._peers:
+            raise Unavailable(str(_stranger(to)))
+        address = self._peers[to].address
+        return AsyncWatchStream(insecure_channel(self._carrier, address, CHANNEL_OPTIONS), address, on_response, on_end)
 
     async def install_snapshot(
         self, to: NodeName, requests: Iterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds

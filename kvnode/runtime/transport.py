@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, Protocol
 
 from kvapi.v1 import replication_pb2
+from kvclient.feeds import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
 from kvnode.runtime.envelope import Envelopes
 from kvnode.types import NodeName, Seconds
@@ -49,6 +50,10 @@ class Transport(Protocol):
 
     async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
         """Passes a client's `KV` request on. Raises `PeerUnreachable`, or the `KvnodeError` that the node answered."""
+        ...
+
+    def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
+        """A call of `KV.Watch`, on a connection of its own. Raises `KvError` for who is no member."""
         ...
 
     def set_peers(self, addresses: Mapping[NodeName, str]) -> None:
@@ -127,6 +132,10 @@ class CheckedTransport:
     async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
         """See `Transport.forward`."""
         return await self._transport.forward(to, request, timeout, hops)
+
+    def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
+        """See `Transport.watch`."""
+        return self._transport.watch(to, on_response, on_end)
 
     def set_peers(self, addresses: Mapping[NodeName, str]) -> None:
         """See `Transport.set_peers`."""

@@ -371,6 +371,7 @@ class Replica:
     def _complete(self, answer: Answer) -> Answer:
         if isinstance(answer.message, replication_pb2.ShardAppendResult):
             answer.message.applied = self.applied
+            answer.message.watched = self.machine.events.is_watched
             answer.message.eventual_floor = self.holder.own_floor(self.applied)
             answer.message.unplaced_life = self.holder.unplaced_life()
         return answer

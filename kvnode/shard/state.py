@@ -32,6 +32,7 @@ from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
 from kvnode.shard.client_sessions import ClientSessions
+from kvnode.shard.events import Events
 from kvnode.shard.place import Place, Table
 from kvnode.shard.rows import HORIZON_FIELDS, META_FIELDS, readable
 from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
@@ -58,6 +59,7 @@ class State:
     def __init__(self, table: Table) -> None:
         self.table = table
         self.transactions = TransactionTable()
+        self.events = Events()
         self.reload()
 
     @readable("the stored state of a shard")
@@ -81,6 +83,7 @@ class State:
                 self.tombstones,
             ) = META_FIELDS.unpack_from(row)
             self.sequenced = decode_watermarks(row[META_FIELDS.size :])
+        self.events.reset(self.applied)
         history = self.table.get(HISTORY)
         self.history: Hlc = _U64.unpack(history)[0] if history else 0
         """The same on all replicas for ever, and another one in a cluster that is made anew; 0: nothing is applied yet."""
@@ -164,6 +167,7 @@ class State:
         number = old.version + 1 if old is not None and existed and value is not None else 1
         row = encode_version(index, create, number, hlc, strong, node, incarnation, value)
         self.table.put(DATA + key, row)
+        self.events.add(self.applied + 1, key, row, old if existed else None)
         self.keys += (value is not None) - existed
         if value is None:
             tombstone = TOMBSTONE + _U64.pack(max(index, strong)) + key

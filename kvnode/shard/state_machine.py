@@ -7,6 +7,7 @@ Owns the meaning of every command. Deterministic: the same entries give the same
 from __future__ import annotations
 
 import struct
+from typing import Final
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
@@ -17,14 +18,18 @@ from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.client_sessions import ComparedInVain, Result, WriteResult
 from kvnode.shard.evaluate import Operations, Reading, effects_of, locks_of
+from kvnode.shard.events import Source
 from kvnode.shard.numbers import sum_of
 from kvnode.shard.outcomes import Applied, Decision
 from kvnode.shard.state import HISTORY, WAITING, State
 from kvnode.shard.superseded import Settled, SupersededRecord
 from kvnode.shard.transaction_table import End, Ended, Locked, Prepared, Vote
-from kvnode.shard.version import Version
+from kvnode.shard.version import Version, encode_version
 from kvnode.types import Entry, Hlc, Index, Origin
 
+WRITE: Final[int] = kv_pb2.EVENT_CAUSE_WRITE
+TRANSACTION: Final[int] = kv_pb2.EVENT_CAUSE_TRANSACTION
+EVENTUAL: Final[int] = kv_pb2.EVENT_CAUSE_EVENTUAL
 _U64 = struct.Struct(">Q")
 
 
@@ -64,6 +69,8 @@ class StateMachine(State):
 
     def _execute(self, index: Index, command: replication_pb2.Command) -> Applied:
         operation = command.WhichOneof("operation")
+        writer = command.request.session if command.HasField("request") else b""
+        self.events.source = Source(TRANSACTION if operation == "transact" else WRITE, "", command.traceparent, writer)
         if operation == "put":
             put = command.put
             expected = put.if_revision if put.HasField("if_revision") else None
@@ -203,6 +210,7 @@ class StateMachine(State):
             return
         if end.committed:
             part = prepared.command.part
+            self.events.source = Source(TRANSACTION, str(txn_of(transaction)), part.traceparent, part.writer)
             self._take_effect(part.then if end.succeeded else part.otherwise, prepared.index, index, end.committed_at)
         released = locks_of(prepared.command.part) if self.waiting else Locks()
         for number, write in self.waiting.take_unlocked(released, self.transactions.locks.is_locked):
@@ -229,6 +237,7 @@ class StateMachine(State):
     def _eventual(self, index: Index, now: Hlc, write: replication_pb2.EventualWrite) -> None:
         origin = Origin(write.node, write.incarnation)
         old = self.version(write.key)
+        self.events.source = source_of(write)
         # A stamp from a clock far ahead counts as the leader's time plus the tolerated skew.
         hlc = min(write.hlc, now + (limits.CLOCK_SKEW_MS_MAX << 16))
         adds = write.HasField("increment")
@@ -245,6 +254,7 @@ class StateMachine(State):
         if lost is not None or write.traceparent:
             self.settled.append(Settled(write, index, lost))
         if lost is not None:
+            self.events.add(index, write.key, encode_version(0, 0, 0, hlc, 0, "", 0, value), None, lost)
             self._remember_superseded(SupersededRecord(origin, write.sequence, write.key, index, lost, hlc))
         else:
             strong_index = old.strong_index if old else self.horizon
@@ -252,3 +262,8 @@ class StateMachine(State):
             self.placed[origin, write.sequence] = (index, write.key)
             if len(self.placed) > limits.PLACED_KEPT_PER_SHARD:
                 self.placed.popitem(last=False)
+
+
+def source_of(write: replication_pb2.EventualWrite) -> Source:
+    """What the events of an eventual write say of it."""
+    return Source(EVENTUAL, f"{write.node}.{write.incarnation}.{write.sequence}", write.traceparent)

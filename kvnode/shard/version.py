@@ -75,3 +75,8 @@ def decode_version(row: bytes) -> Version:
         raise Corrupt(f"a version of {len(row)} bytes has flags {flags}, which fit no version")
     value = None if flags & _TOMBSTONE else row[begin:]
     return Version(revision, create_revision, version, hlc, strong_index, node, incarnation, value)
+
+
+def is_tombstone(row: bytes) -> bool:
+    """Whether the row is a deletion's, without decoding it."""
+    return bool(row[0] & _TOMBSTONE)

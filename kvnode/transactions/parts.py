@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvapi.v1 import kv_pb2, two_phase_commit_pb2
-from kvclient.hashing import anchor_key, hashed_part
+from kvclient.hashing import anchor_key, shards_of_prefix
 from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.attempt import Attempt, Votes
@@ -77,9 +77,7 @@ def _shards_of(operation: kv_pb2.BatchOperation, shard_map: ShardMap) -> list[Sh
         return [shard_map.shard_of(operation.increment.key)]
     if which == "get":
         return [shard_map.shard_of(operation.get.key)]
-    prefix = operation.range.prefix
-    # A complete {tag} in the prefix decides the shard of every key in the range.
-    return [shard_map.shard_of(prefix)] if hashed_part(prefix) != prefix else list(range(shard_map.shards))
+    return shards_of_prefix(operation.range.prefix, shard_map.shards)
 
 
 ShardResults = two_phase_commit_pb2.PrepareResponse | two_phase_commit_pb2.CollectResponse

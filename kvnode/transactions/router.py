@@ -47,6 +47,8 @@ class TransactionRouter:
             return forwarded
         if len(parts.parts) == 1 and not parts.reads_only:
             return await self._transact(request, parts, context)
+        for part in parts.parts.values():
+            part.traceparent, part.writer = context.timeline.traceparent, request.request.session
         return await self._coordinators.run(request, parts, context)
 
     async def _read_only(self, request: kv_pb2.TxnRequest, parts: Parts, context: RequestContext) -> kv_pb2.TxnResponse | None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -18,11 +19,12 @@ import pytest
 
 from kvnode import limits
 from tests.scripts.cluster_script import ScriptCluster
+from tests.scripts.nodes_script import ScriptNodes
 from tests.scripts.two_phase_script import ScriptShards
 
 SEPARATOR = "----"
-STAGES: Mapping[str, Callable[..., Any]] = {"cluster": ScriptCluster.begin, "shards": ScriptShards.begin}
-"""By the command that begins a script: replicas of one shard, or shards with transactions."""
+STAGES: Mapping[str, Callable[..., Any]] = {"cluster": ScriptCluster.begin, "shards": ScriptShards.begin, "nodes": ScriptNodes}
+"""By the command that begins a script: replicas of one shard, shards with transactions, or whole nodes."""
 
 
 def run(text: str) -> str:
@@ -30,7 +32,7 @@ def run(text: str) -> str:
     stage: Any = None
     result: list[str] = []
     inside = False
-    with pytest.MonkeyPatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch, ExitStack() as stages:
         for line in text.splitlines():
             if inside:
                 # The old output.
@@ -48,6 +50,8 @@ def run(text: str) -> str:
                 name, *words = line.split()
                 if name in STAGES:
                     stage = STAGES[name](*words)
+                    if isinstance(stage, ExitStack):
+                        stages.enter_context(stage)
                 elif name == "limit":
                     patch.setattr(limits, words[0], int(words[1]))
                 else:

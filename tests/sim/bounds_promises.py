@@ -99,6 +99,8 @@ def left_waiting(node: Node) -> Iterator[str]:
             "decisions that are not known everywhere": len(replica.machine.transactions.spreading),
         }
         yield from (f"{count} {what} {where}" for what, count in counts.items() if count)
+    if node.watches.count:
+        yield f"{node.watches.count} watches"
     if node.local.proposed_size_bytes:
         yield f"{node.local.proposed_size_bytes} bytes of proposals, as they were counted"
     if node.two_phase.coordinators._tasks:

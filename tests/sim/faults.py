@@ -42,6 +42,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "lost-disk": (*PROCESS, *NETWORK, *LOST),
     "damage": (*PROCESS, *DAMAGE),
     "members": (*MEMBERS, *PROCESS, *NETWORK),
+    "watches": (*MEMBERS[:3], *PROCESS, *NETWORK),
     "founding": ("disk wiped", "old copy", *PROCESS, *NETWORK),
 }
 

@@ -24,6 +24,8 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.message import Message
 
 from kvapi.v1.replication_pb2 import InstallSnapshotRequest, InstallSnapshotResponse
+from kvclient.feeds import OnEnd, OnResponse
+from kvclient.watch_stream import AsyncWatchStream
 from kvnode.errors import KvnodeError
 from kvnode.runtime.transport import PeerUnreachable, PostsByCall
 
@@ -575,6 +577,12 @@ class Endpoint(PostsByCall):
     async def forward(self, to: str, request: Any, timeout: float, hops: int) -> Any:
         """Pass a client's request on. Raises PeerUnreachable, or the KvnodeError that the node answered."""
         return await self._network._forward(self, to, request, timeout, hops)
+
+    def watch(self, to: str, on_response: OnResponse, on_end: OnEnd) -> AsyncWatchStream:
+        """A call of `KV.Watch`."""
+        from .wire import SimulatedChannel
+
+        return AsyncWatchStream(SimulatedChannel(self._network, self, to, f"{to}:1"), f"{to}:1", on_response, on_end)
 
     async def close(self) -> None:
         """Close: calls that wait fail, and no others begin."""

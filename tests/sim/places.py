@@ -59,7 +59,7 @@ BETWEEN_NODES = (
     "forwarded Operation",
     "forwarded Increment",
 )
-FROM_CLIENTS = ("Put", "Get", "Delete", "Txn", "Range", "Batch", "Operation", "Topology", "Increment")
+FROM_CLIENTS = ("Put", "Get", "Delete", "Txn", "Range", "Batch", "Operation", "Topology", "Increment", "Watch")
 SENT, ARRIVED, ANSWERED, HEARD = "leaves", "has arrived", "is about to be answered", "was answered"
 COMMANDS = tuple(field.name for field in replication_pb2.Command.DESCRIPTOR.oneofs_by_name["operation"].fields)
 NODE_RECORDS = {

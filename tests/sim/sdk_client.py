@@ -12,7 +12,7 @@ import os
 import random
 import sys
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -91,19 +91,23 @@ class SdkClient(Client):
         self._sessions: dict[bytes, AsyncSession] = {}
         self.kv = self._connect()
 
-    def _connect(self) -> AsyncClient:
+    def _connect(self, given: Sequence[str] = ()) -> AsyncClient:
         self._made += 1
         rng = self.world.loop.random(f"sdk {self.name} {self._made}")
         members = self.world.config.cluster.members
         addresses = [members[name] for name in self.world.founders]
-        endpoints = rng.sample(addresses, rng.randint(1, len(addresses)))
+        endpoints = given or rng.sample(addresses, rng.randint(1, len(addresses)))
         return AsyncClient(parse_uri(f"kv://{','.join(endpoints)}?pipeline={rng.choice((1, 2, 2, 8))}"), None, rng)
 
-    async def reconnect(self) -> None:
-        """Closes the client, whatever it is doing, and makes another."""
-        kv, self.kv = self.kv, self._connect()
+    async def reconnect(self, given: Sequence[str] = ()) -> None:
+        """Closes the client, whatever it is doing, and makes another: of these addresses, or of some founders'."""
+        kv, self.kv = self.kv, self._connect(given)
         self._sessions.clear()
         await kv.close()
+
+    def enter(self) -> None:
+        """What the running task does with `kv` from now on comes from this client's place in the network."""
+        _asking.set(self.endpoint)
 
     def session(self, token: bytes) -> AsyncSession:
         """The session that has come to this token; or another that goes on from there."""
@@ -139,7 +143,7 @@ class SdkClient(Client):
     async def told(self, work: Awaitable[Any], timeout: float, request: object) -> Any:
         """What the SDK gives, in time. Raises `KvnodeError`."""
         world, started = self.world, self.world.loop.time()
-        _asking.set(self.endpoint)
+        self.enter()
         try:
             return await work
         except errors.KvError as error:

@@ -46,6 +46,7 @@ from .session_guarantees import check_read_your_writes, check_writes_follow_read
 from .sums import SumWorkload
 from .trace import Trace
 from .transactions import TransactionWorkload
+from .watchers import Watchers
 from .workload import WeakRead, Workload, kind_of
 from .world import World, log_to
 
@@ -88,7 +89,7 @@ class Simulation:
         nodes, factor = rng.choice(((3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
         shards = rng.choice((2, 3, 4) if scenario == "transactions" else (1, 2, 4))
         leases = True if scenario == "leases" else None
-        spares = rng.choice((2, 3, 4)) if scenario == "members" else 0
+        spares = rng.choice((2, 3, 4)) if scenario in ("members", "watches") else 0
         self.world = World(
             loop, trace, nodes=nodes, shards=shards, replication_factor=factor, leader_lease=leases, spares=spares
         )
@@ -96,11 +97,12 @@ class Simulation:
         self.faults = Faults(self.world, scenario, without=without, interval_s_mean=rng.choice((0.1, 0.3, 1.0, 3.0)))
         clients = rng.choice((2, 4, 8, 12))
         self.workload = Workload(self.world, clients=clients, pause_s_mean=clients / rng.choice((20.0, 60.0, 200.0)))
-        self.transactions = TransactionWorkload(self.world, self.workload, always=scenario == "transactions")
+        self.transactions = TransactionWorkload(self.world, self.workload, always=scenario in ("transactions", "watches"))
         if "transactions" in without:
             self.transactions.leave_out()
         self.sdk = SdkWorkload(self.world, self.workload, self.transactions, self.faults, leave_out="sdk" in without)
         self.sums = SumWorkload(self.world, clients=self.world.loop.random("sums").choice((2, 4, 8)) * (scenario == "counters"))
+        self.watchers = Watchers(self.world, clients=5 * (scenario == "watches"))
         self.fault_time = rng.uniform(5.0, 20.0)
         election_s = self.world.config.election.timeout_ms_max / 1000
         detection_s = self.world.config.failure_detection.silence_ms_max / 1000
@@ -119,6 +121,7 @@ class Simulation:
         self.transactions.start()
         self.sdk.start()
         self.sums.start()
+        self.watchers.start()
         faults = self.loop.create_task(self.faults.run(), name="faults")
         await world.sleep_unless_broken(self.fault_time)
         self.faults.running = False
@@ -141,6 +144,7 @@ class Simulation:
         if self.scenario == "hot" and not world.violations:
             await check_hot_key(world)
         await self._converge()
+        await self.watchers.stop(self.progress_bound)
         if not world.violations:
             await self._drain()
             await check_outcomes(world, self.workload)

@@ -14,11 +14,10 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient.hashing import shard_of
-from kvnode.config.settings import Cluster, Config
-from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import KvnodeError
 from kvnode.runtime.transport import PeerUnreachable
 from tests.sim.loop import SimulatedLoop, run
+from tests.sim.stand import DefaultWorld
 from tests.sim.trace import Trace
 from tests.sim.world import World
 
@@ -46,17 +45,6 @@ def _cuts() -> list[tuple[tuple[str, str], ...]]:
 
 def _name(cut: tuple[tuple[str, str], ...]) -> str:
     return " ".join(f"{a}>{b}" for a, b in cut)
-
-
-class DefaultWorld(World):
-    """Three nodes with the time-outs that users get."""
-
-    def _random_config(self, nodes: int, shards: int, replication_factor: int) -> Config:
-        members = {name: f"127.0.0.1:{7401 + n}" for n, name in enumerate(NAMES)}
-        return Config(
-            node=NodeConfig(name="n1", listen=members["n1"], data_dir="simulated"),  # type: ignore[arg-type]
-            cluster=Cluster(id="sim", shards=shards, replication_factor=replication_factor, members=members),
-        )
 
 
 class Writer:

@@ -10,12 +10,12 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.shard.proposals import Proposals
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
 from kvnode.routing import local
 from kvnode.routing.lock_waits import LockWaits
+from kvnode.shard.proposals import Proposals
 from kvnode.shard.replica import Replica
 from kvnode.transactions.pushes import Pushes
 from kvnode.types import Txn

@@ -317,11 +317,11 @@ def test_wire_server_stops_lets_calls_end_within_its_grace() -> None:
 
 
 def test_wire_stream_is_asked_for_raises() -> None:
-    """Nothing pretends to carry streams."""
+    """Nothing pretends to carry a stream that goes one way only."""
 
     async def main(world: World) -> None:
-        open_stream: Any = world.channel.stream_stream("/kvapi.v1.Replication/Append")
-        with pytest.raises(NotImplementedError, match="Append"):
+        open_stream: Any = world.channel.stream_unary("/kvapi.v1.Replication/InstallSnapshot")
+        with pytest.raises(NotImplementedError, match="InstallSnapshot"):
             open_stream()
 
     simulated(main)

@@ -1,7 +1,7 @@
 """gRPC without its bytes on a wire: a server that takes grpc.aio's servicers, and channels for its stubs, over `network`.
 
 Owns: connections (made, refused, lost, given up), unary calls on them with deadlines, cancellation, status and metadata, and
-what grpcio answers by itself. Never: looks into a message, or carries a stream of messages: who opens one gets an error.
+what grpcio answers by itself. Calls with a stream each way have `streams` for their messages. Never: looks into a message.
 
 Both sides are as grpcio has them, since the SDK concludes from gRPC's own words what may have happened:
 - A call waits for its channel's connection. Only where that could not be made at all gRPC says "failed to connect", and then
@@ -15,6 +15,7 @@ Both sides are as grpcio has them, since the SDK concludes from gRPC's own words
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import math
 from collections.abc import Callable, Generator, Iterable
@@ -29,6 +30,7 @@ from kvnode.runtime.transport import PeerUnreachable
 
 from .network import Endpoint, Network
 from .places import ANSWERED, ARRIVED
+from .streams import Pipe
 
 CONNECT_S_MAX = 1.0
 """An attempt to connect lasts at most so long; both of kvnode's kinds of channels have about that."""
@@ -131,6 +133,12 @@ class ServerContext:
         """As grpc.aio has it: not at all."""
         raise NotImplementedError("grpc.aio does not implement abort_with_status")
 
+    def add_done_callback(self, callback: Callable[[Any], None]) -> None:
+        """Follows when the handler's task has ended."""
+        task = asyncio.current_task()
+        assert task is not None
+        task.add_done_callback(callback)
+
     def status_of(self, response: bytes) -> Status:
         """How the call ends whose handler has returned."""
         return Status(self._code, self._details, self._trailing, response if self._code is Code.OK else b"")
@@ -179,6 +187,7 @@ class _ServerCall:
         self.connection, self.number, self.path, self.metadata, self.timeout = connection, number, path, metadata, timeout
         self.task: asyncio.Task[None] | None = None
         self.answered = False
+        self.pipes = connection.pipes.pop(number, None)
 
     def answer(self, status: Status) -> None:
         """Sends the status to the caller, once."""
@@ -244,8 +253,9 @@ class SimulatedServer:
         if handler is None:
             call.answer(Status(Code.UNIMPLEMENTED, "Method not found!"))
             return
-        if handler.request_streaming or handler.response_streaming:
-            raise NotImplementedError(f"{call.path} is a stream: streams are not simulated")
+        if call.pipes is not None:
+            await self._serve_stream(call, handler, *call.pipes)
+            return
         request = handler.request_deserializer(data)
         watched = self._watch(request) if self._watch is not None else None
         peer = f"simulated:{call.connection.source}"
@@ -271,6 +281,16 @@ class SimulatedServer:
         if watched is not None:
             watched(response)
         call.answer(context.status_of(handler.response_serializer(response)))
+
+    async def _serve_stream(self, call: _ServerCall, handler: Any, requests: Pipe, responses: Pipe) -> None:
+        responses.on_dead = call.cancel
+        ends: list[Status] = []
+        context = ServerContext(self._network, call.metadata, call.timeout, ends.append, f"simulated:{call.connection.source}")
+        with contextlib.suppress(grpc.aio.AbortError):
+            async for response in handler.stream_stream(requests.messages(handler.request_deserializer), context):
+                await responses.write(handler.response_serializer(response))
+        await responses.drain()
+        call.answer(ends[0] if ends else context.status_of(b""))
 
     async def stop(self, grace: float) -> None:
         """Tells its connections that it goes, waits for calls under way, and cancels what is left after `grace` seconds.
@@ -298,6 +318,8 @@ class _Connection:
         self.network, self.source, self.target = channel.network, channel.endpoint.name, channel.target
         self._channel, self._endpoint = channel, channel.endpoint
         self.calls: dict[int, SimulatedCall] = {}
+        self.pipes: dict[int, tuple[Pipe, Pipe]] = {}
+        """Of streams that are on their way to the server."""
         self.ready = self.ended = self.leaving = False
         self._life = -1
         self._server: SimulatedServer | None = None
@@ -384,6 +406,8 @@ class _Connection:
 
     def _transmit(self, call: SimulatedCall) -> None:
         call.sent = True
+        if isinstance(call, SimulatedStream):
+            self.pipes[call.number] = call.requests, call.responses
         arguments = call.number, call.path, call.data, call.metadata, call.deadline - self.network._loop.now
         self._send(self.source, self.target, len(call.data), self._on_request, *arguments)
 
@@ -506,13 +530,31 @@ class SimulatedChannel:
 
         return call
 
-    def _refuse_streams(self, method: str, *_: Any, **__: Any) -> Callable[..., NoReturn]:
-        def call(*_: Any, **__: Any) -> NoReturn:
-            raise NotImplementedError(f"{method} is a stream: streams are not simulated")
+    def stream_stream(
+        self,
+        method: str,
+        request_serializer: Callable[[Any], bytes],
+        response_deserializer: Callable[[bytes], Any],
+        _registered_method: bool | None = False,
+    ) -> Callable[[], SimulatedStream]:
+        """A stub's method."""
+
+        def call() -> SimulatedStream:
+            self._number += 1
+            made = SimulatedStream(self, self._number, method, request_serializer, response_deserializer)
+            self._calls[made] = None
+            self.network._loop.call_soon(self._begin, made)
+            return made
 
         return call
 
-    unary_stream = stream_unary = stream_stream = _refuse_streams
+    def _refuse_streams(self, method: str, *_: Any, **__: Any) -> Callable[..., NoReturn]:
+        def call(*_: Any, **__: Any) -> NoReturn:
+            raise NotImplementedError(f"{method} has a stream one way only: that is not simulated")
+
+        return call
+
+    unary_stream = stream_unary = _refuse_streams
 
     def _begin(self, call: SimulatedCall) -> None:
         if call.done():
@@ -665,3 +707,44 @@ class SimulatedCall:
     async def trailing_metadata(self) -> grpc.aio.Metadata:
         """What came with the status."""
         return grpc.aio.Metadata(*(await asyncio.shield(self._status)).trailing)
+
+
+class SimulatedStream(SimulatedCall):
+    """`grpc.aio.StreamStreamCall`, without a deadline."""
+
+    def __init__(
+        self,
+        channel: SimulatedChannel,
+        number: int,
+        path: str,
+        serialize: Callable[[Any], bytes],
+        parse: Callable[[bytes], Any],
+    ) -> None:
+        super().__init__(channel, number, path, b"", None, math.inf, ())
+        self._serialize, self._parse = serialize, parse
+        self.requests = Pipe(channel.network, channel.endpoint.name, channel.target)
+        self.responses = Pipe(channel.network, channel.target, channel.endpoint.name)
+        self.requests.on_dead = lambda: self._give_up(Status(Code.UNAVAILABLE, "keepalive watchdog timeout"))
+
+    def finish(self, status: Status) -> None:
+        """The call has ended."""
+        super().finish(status)
+        self.requests.break_off()
+        self.responses.break_off()
+
+    async def write(self, request: Any) -> None:
+        """Sends one."""
+        if self.done():
+            raise asyncio.InvalidStateError("RPC already finished.")
+        await self.requests.write(self._serialize(request))
+
+    async def done_writing(self) -> None:
+        """Half-closes."""
+        await self.requests.write(None)
+
+    async def read(self) -> Any:
+        """The next response, or EOF. Raises what the call failed with."""
+        if (data := await self.responses.read()) is not None:
+            return self._parse(data)
+        await self
+        return grpc.aio.EOF

@@ -48,6 +48,18 @@ class Stamped(NamedTuple):
     counted: Hlc
 
 
+class Written(NamedTuple):
+    """A write as a watch must tell it."""
+
+    place: Index
+    ordinal: int
+    kind: str
+    key: bytes
+    value: bytes
+    before: bytes | None
+    is_eventual: bool
+
+
 class Witness:
     """Of one run."""
 
@@ -55,6 +67,7 @@ class Witness:
         self._world = world
         self.hashes: dict[tuple[Shard, Index], tuple[int, NodeName]] = {}
         self.applied: dict[Shard, dict[Index, list[AppliedWrite]]] = {}
+        self.written: dict[Shard, list[Written]] = {}
         self.placed_values: dict[bytes, Index] = {}
         """The place of every eventual put that took effect, by its (unique) value."""
         self.places: dict[str, Index] = {}
@@ -198,10 +211,17 @@ class Witness:
         def is_first() -> bool:
             return (shard, machine.applied + 1) not in self.hashes
 
+        def note(kind: str, key: bytes, value: bytes | None, old: Version | None, is_eventual: bool) -> None:
+            written, place = self.written.setdefault(shard, []), machine.applied + 1
+            ordinal = written[-1].ordinal + 1 if written and written[-1].place == place else 1
+            written.append(Written(place, ordinal, kind, key, value or b"", old.value if old else None, is_eventual))
+
         def write_and_note(
             revision: Index, key: bytes, value: bytes | None, old: Version | None, hlc: int, strong: Index, *origin: Any
         ) -> None:
             write(revision, key, value, old, hlc, strong, *origin)
+            if is_first():
+                note("delete" if value is None else "put", key, value, old, bool(placed))
             if is_first() and not (placed and placed[0].HasField("increment")):  # (`sums` checks what was added.)
                 applied = AppliedWrite(key, revision, hlc, not placed, forgotten=old is None, place=machine.applied + 1)
                 if placed:
@@ -219,6 +239,7 @@ class Witness:
             if lost is not None and lost.revision == index and is_first():
                 self.superseded[operation_id(shard, origin, eventual.sequence)] = (index, lost.outcome.by)
                 self._world.counts["superseded"] += 1
+                note("superseded", eventual.key, eventual.value, None, True)
 
         def collect_and_note(horizon: Index) -> None:
             collect(horizon)

@@ -47,6 +47,31 @@ class SupersededReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SUPERSEDED_REASON_LATER_WRITE: _ClassVar[SupersededReason]
     SUPERSEDED_REASON_HORIZON: _ClassVar[SupersededReason]
     SUPERSEDED_REASON_NOT_A_NUMBER: _ClassVar[SupersededReason]
+
+class EventKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    EVENT_KIND_UNSPECIFIED: _ClassVar[EventKind]
+    EVENT_KIND_PUT: _ClassVar[EventKind]
+    EVENT_KIND_DELETE: _ClassVar[EventKind]
+    EVENT_KIND_SUPERSEDED: _ClassVar[EventKind]
+    EVENT_KIND_UNCHANGED: _ClassVar[EventKind]
+
+class EventCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    EVENT_CAUSE_UNSPECIFIED: _ClassVar[EventCause]
+    EVENT_CAUSE_WRITE: _ClassVar[EventCause]
+    EVENT_CAUSE_TRANSACTION: _ClassVar[EventCause]
+    EVENT_CAUSE_EVENTUAL: _ClassVar[EventCause]
+
+class WatchState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    WATCH_STATE_UNSPECIFIED: _ClassVar[WatchState]
+    WATCH_STATE_EVENTS: _ClassVar[WatchState]
+    WATCH_STATE_MARK: _ClassVar[WatchState]
+    WATCH_STATE_RESET: _ClassVar[WatchState]
+    WATCH_STATE_ROWS: _ClassVar[WatchState]
+    WATCH_STATE_SYNCED: _ClassVar[WatchState]
+    WATCH_STATE_ENDED: _ClassVar[WatchState]
 CONSISTENCY_UNSPECIFIED: Consistency
 CONSISTENCY_EVENTUAL: Consistency
 CONSISTENCY_STRONG: Consistency
@@ -73,6 +98,22 @@ SUPERSEDED_REASON_STRONG_WRITE: SupersededReason
 SUPERSEDED_REASON_LATER_WRITE: SupersededReason
 SUPERSEDED_REASON_HORIZON: SupersededReason
 SUPERSEDED_REASON_NOT_A_NUMBER: SupersededReason
+EVENT_KIND_UNSPECIFIED: EventKind
+EVENT_KIND_PUT: EventKind
+EVENT_KIND_DELETE: EventKind
+EVENT_KIND_SUPERSEDED: EventKind
+EVENT_KIND_UNCHANGED: EventKind
+EVENT_CAUSE_UNSPECIFIED: EventCause
+EVENT_CAUSE_WRITE: EventCause
+EVENT_CAUSE_TRANSACTION: EventCause
+EVENT_CAUSE_EVENTUAL: EventCause
+WATCH_STATE_UNSPECIFIED: WatchState
+WATCH_STATE_EVENTS: WatchState
+WATCH_STATE_MARK: WatchState
+WATCH_STATE_RESET: WatchState
+WATCH_STATE_ROWS: WatchState
+WATCH_STATE_SYNCED: WatchState
+WATCH_STATE_ENDED: WatchState
 
 class Served(_message.Message):
     __slots__ = ("node", "role", "consistency", "shard", "revision", "hlc", "staleness_ms", "session", "epoch")
@@ -107,18 +148,22 @@ class OriginPosition(_message.Message):
     def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class SessionPosition(_message.Message):
-    __slots__ = ("shard", "revision", "origins", "hlc", "history")
+    __slots__ = ("shard", "revision", "origins", "hlc", "history", "ordinal", "synced")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
     ORIGINS_FIELD_NUMBER: _ClassVar[int]
     HLC_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
+    ORDINAL_FIELD_NUMBER: _ClassVar[int]
+    SYNCED_FIELD_NUMBER: _ClassVar[int]
     shard: int
     revision: int
     origins: _containers.RepeatedCompositeFieldContainer[OriginPosition]
     hlc: int
     history: int
-    def __init__(self, shard: _Optional[int] = ..., revision: _Optional[int] = ..., origins: _Optional[_Iterable[_Union[OriginPosition, _Mapping]]] = ..., hlc: _Optional[int] = ..., history: _Optional[int] = ...) -> None: ...
+    ordinal: int
+    synced: int
+    def __init__(self, shard: _Optional[int] = ..., revision: _Optional[int] = ..., origins: _Optional[_Iterable[_Union[OriginPosition, _Mapping]]] = ..., hlc: _Optional[int] = ..., history: _Optional[int] = ..., ordinal: _Optional[int] = ..., synced: _Optional[int] = ...) -> None: ...
 
 class SessionToken(_message.Message):
     __slots__ = ("positions",)
@@ -510,3 +555,123 @@ class OperationResponse(_message.Message):
     key: bytes
     served: Served
     def __init__(self, state: _Optional[_Union[OperationState, str]] = ..., revision: _Optional[int] = ..., reason: _Optional[_Union[SupersededReason, str]] = ..., superseded_by: _Optional[int] = ..., key: _Optional[bytes] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+
+class WatchRequest(_message.Message):
+    __slots__ = ("prefix", "start", "end", "consistency", "key", "watch", "stop", "snapshot", "resume", "resync", "only", "previous", "keys_only", "superseded", "not_writer", "max_staleness_ms", "mark_ms", "shard", "text", "key_text", "prefix_text", "start_text", "end_text", "session", "credit", "grant", "combine", "direct")
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    START_FIELD_NUMBER: _ClassVar[int]
+    END_FIELD_NUMBER: _ClassVar[int]
+    CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    WATCH_FIELD_NUMBER: _ClassVar[int]
+    STOP_FIELD_NUMBER: _ClassVar[int]
+    SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
+    RESUME_FIELD_NUMBER: _ClassVar[int]
+    RESYNC_FIELD_NUMBER: _ClassVar[int]
+    ONLY_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_ONLY_FIELD_NUMBER: _ClassVar[int]
+    SUPERSEDED_FIELD_NUMBER: _ClassVar[int]
+    NOT_WRITER_FIELD_NUMBER: _ClassVar[int]
+    MAX_STALENESS_MS_FIELD_NUMBER: _ClassVar[int]
+    MARK_MS_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
+    KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_TEXT_FIELD_NUMBER: _ClassVar[int]
+    START_TEXT_FIELD_NUMBER: _ClassVar[int]
+    END_TEXT_FIELD_NUMBER: _ClassVar[int]
+    SESSION_FIELD_NUMBER: _ClassVar[int]
+    CREDIT_FIELD_NUMBER: _ClassVar[int]
+    GRANT_FIELD_NUMBER: _ClassVar[int]
+    COMBINE_FIELD_NUMBER: _ClassVar[int]
+    DIRECT_FIELD_NUMBER: _ClassVar[int]
+    prefix: bytes
+    start: bytes
+    end: bytes
+    consistency: Consistency
+    key: bytes
+    watch: int
+    stop: bool
+    snapshot: bool
+    resume: bytes
+    resync: bool
+    only: _containers.RepeatedScalarFieldContainer[EventKind]
+    previous: bool
+    keys_only: bool
+    superseded: bool
+    not_writer: int
+    max_staleness_ms: int
+    mark_ms: int
+    shard: int
+    text: bool
+    key_text: str
+    prefix_text: str
+    start_text: str
+    end_text: str
+    session: bytes
+    credit: int
+    grant: int
+    combine: bool
+    direct: bool
+    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key: _Optional[bytes] = ..., watch: _Optional[int] = ..., stop: bool = ..., snapshot: bool = ..., resume: _Optional[bytes] = ..., resync: bool = ..., only: _Optional[_Iterable[_Union[EventKind, str]]] = ..., previous: bool = ..., keys_only: bool = ..., superseded: bool = ..., not_writer: _Optional[int] = ..., max_staleness_ms: _Optional[int] = ..., mark_ms: _Optional[int] = ..., shard: _Optional[int] = ..., text: bool = ..., key_text: _Optional[str] = ..., prefix_text: _Optional[str] = ..., start_text: _Optional[str] = ..., end_text: _Optional[str] = ..., session: _Optional[bytes] = ..., credit: _Optional[int] = ..., grant: _Optional[int] = ..., combine: bool = ..., direct: bool = ...) -> None: ...
+
+class WatchEvent(_message.Message):
+    __slots__ = ("kind", "item", "previous", "place", "ordinal", "more", "cause", "transaction_id", "operation_id", "reason", "superseded_by", "traceparent", "writer", "token")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    ITEM_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_FIELD_NUMBER: _ClassVar[int]
+    PLACE_FIELD_NUMBER: _ClassVar[int]
+    ORDINAL_FIELD_NUMBER: _ClassVar[int]
+    MORE_FIELD_NUMBER: _ClassVar[int]
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    TRANSACTION_ID_FIELD_NUMBER: _ClassVar[int]
+    OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    SUPERSEDED_BY_FIELD_NUMBER: _ClassVar[int]
+    TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
+    WRITER_FIELD_NUMBER: _ClassVar[int]
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    kind: EventKind
+    item: KeyValue
+    previous: KeyValue
+    place: int
+    ordinal: int
+    more: bool
+    cause: EventCause
+    transaction_id: str
+    operation_id: str
+    reason: SupersededReason
+    superseded_by: int
+    traceparent: str
+    writer: int
+    token: bytes
+    def __init__(self, kind: _Optional[_Union[EventKind, str]] = ..., item: _Optional[_Union[KeyValue, _Mapping]] = ..., previous: _Optional[_Union[KeyValue, _Mapping]] = ..., place: _Optional[int] = ..., ordinal: _Optional[int] = ..., more: bool = ..., cause: _Optional[_Union[EventCause, str]] = ..., transaction_id: _Optional[str] = ..., operation_id: _Optional[str] = ..., reason: _Optional[_Union[SupersededReason, str]] = ..., superseded_by: _Optional[int] = ..., traceparent: _Optional[str] = ..., writer: _Optional[int] = ..., token: _Optional[bytes] = ...) -> None: ...
+
+class WatchResponse(_message.Message):
+    __slots__ = ("watch", "state", "events", "waited_us", "blocked_us", "error", "commit_us", "commit_node", "cost", "also", "again", "served")
+    WATCH_FIELD_NUMBER: _ClassVar[int]
+    STATE_FIELD_NUMBER: _ClassVar[int]
+    EVENTS_FIELD_NUMBER: _ClassVar[int]
+    WAITED_US_FIELD_NUMBER: _ClassVar[int]
+    BLOCKED_US_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_US_FIELD_NUMBER: _ClassVar[int]
+    COMMIT_NODE_FIELD_NUMBER: _ClassVar[int]
+    COST_FIELD_NUMBER: _ClassVar[int]
+    ALSO_FIELD_NUMBER: _ClassVar[int]
+    AGAIN_FIELD_NUMBER: _ClassVar[int]
+    SERVED_FIELD_NUMBER: _ClassVar[int]
+    watch: int
+    state: WatchState
+    events: _containers.RepeatedCompositeFieldContainer[WatchEvent]
+    waited_us: int
+    blocked_us: int
+    error: OperationError
+    commit_us: int
+    commit_node: str
+    cost: int
+    also: _containers.RepeatedScalarFieldContainer[int]
+    again: bool
+    served: Served
+    def __init__(self, watch: _Optional[int] = ..., state: _Optional[_Union[WatchState, str]] = ..., events: _Optional[_Iterable[_Union[WatchEvent, _Mapping]]] = ..., waited_us: _Optional[int] = ..., blocked_us: _Optional[int] = ..., error: _Optional[_Union[OperationError, _Mapping]] = ..., commit_us: _Optional[int] = ..., commit_node: _Optional[str] = ..., cost: _Optional[int] = ..., also: _Optional[_Iterable[int]] = ..., again: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...

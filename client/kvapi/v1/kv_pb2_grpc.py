@@ -75,6 +75,11 @@ class KVStub(object):
                 request_serializer=kvapi_dot_v1_dot_kv__pb2.OperationRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_kv__pb2.OperationResponse.FromString,
                 _registered_method=True)
+        self.Watch = channel.stream_stream(
+                '/kvapi.v1.KV/Watch',
+                request_serializer=kvapi_dot_v1_dot_kv__pb2.WatchRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_kv__pb2.WatchResponse.FromString,
+                _registered_method=True)
 
 
 class KVServicer(object):
@@ -138,6 +143,14 @@ class KVServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Watch(self, request_iterator, context):
+        """Follows keys: each change once, in each shard in the order of its log. One stream carries any number of watches. Half-closing
+        ends none of them; such a stream ends with its last watch, and with that one's error.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_KVServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -180,6 +193,11 @@ def add_KVServicer_to_server(servicer, server):
                     servicer.Operation,
                     request_deserializer=kvapi_dot_v1_dot_kv__pb2.OperationRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_kv__pb2.OperationResponse.SerializeToString,
+            ),
+            'Watch': grpc.stream_stream_rpc_method_handler(
+                    servicer.Watch,
+                    request_deserializer=kvapi_dot_v1_dot_kv__pb2.WatchRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_kv__pb2.WatchResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -399,6 +417,33 @@ class KV(object):
             '/kvapi.v1.KV/Operation',
             kvapi_dot_v1_dot_kv__pb2.OperationRequest.SerializeToString,
             kvapi_dot_v1_dot_kv__pb2.OperationResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Watch(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(
+            request_iterator,
+            target,
+            '/kvapi.v1.KV/Watch',
+            kvapi_dot_v1_dot_kv__pb2.WatchRequest.SerializeToString,
+            kvapi_dot_v1_dot_kv__pb2.WatchResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -6,6 +6,7 @@ The public key-value service: what applications call.
 From a terminal, with nothing but an address (the server answers reflection):
   grpcurl -plaintext -d '{"key_text":"greeting","value_text":"hello"}' HOST:PORT kvapi.v1.KV/Put
   grpcurl -plaintext -d '{"key_text":"greeting","text":true}'          HOST:PORT kvapi.v1.KV/Get
+  grpcurl -plaintext -d '{"prefix_text":"greet","text":true}'          HOST:PORT kvapi.v1.KV/Watch
 """
 
 from collections import abc as _abc
@@ -56,6 +57,10 @@ class KVStub:
     """
     Operation: _grpc.UnaryUnaryMultiCallable[_kv_pb2.OperationRequest, _kv_pb2.OperationResponse]
     """What became of an eventual write."""
+    Watch: _grpc.StreamStreamMultiCallable[_kv_pb2.WatchRequest, _kv_pb2.WatchResponse]
+    """Follows keys: each change once, in each shard in the order of its log. One stream carries any number of watches. Half-closing
+    ends none of them; such a stream ends with its last watch, and with that one's error.
+    """
 
 @_typing.type_check_only
 class KVAsyncStub(KVStub):
@@ -80,6 +85,10 @@ class KVAsyncStub(KVStub):
     """
     Operation: _aio.UnaryUnaryMultiCallable[_kv_pb2.OperationRequest, _kv_pb2.OperationResponse]  # type: ignore[assignment]
     """What became of an eventual write."""
+    Watch: _aio.StreamStreamMultiCallable[_kv_pb2.WatchRequest, _kv_pb2.WatchResponse]  # type: ignore[assignment]
+    """Follows keys: each change once, in each shard in the order of its log. One stream carries any number of watches. Half-closing
+    ends none of them; such a stream ends with its last watch, and with that one's error.
+    """
 
 class KVServicer(metaclass=_abc_1.ABCMeta):
     """Operations on keys. Any node takes any request and forwards it if need be."""
@@ -149,5 +158,15 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.OperationResponse, _abc.Awaitable[_kv_pb2.OperationResponse]]:
         """What became of an eventual write."""
+
+    @_abc_1.abstractmethod
+    def Watch(
+        self,
+        request_iterator: _MaybeAsyncIterator[_kv_pb2.WatchRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_abc.Iterator[_kv_pb2.WatchResponse], _abc.AsyncIterator[_kv_pb2.WatchResponse]]:
+        """Follows keys: each change once, in each shard in the order of its log. One stream carries any number of watches. Half-closing
+        ends none of them; such a stream ends with its last watch, and with that one's error.
+        """
 
 def add_KVServicer_to_server(servicer: KVServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

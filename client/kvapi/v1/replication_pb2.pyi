@@ -55,7 +55,7 @@ class AppendRequest(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., appends: _Optional[_Iterable[_Union[ShardAppend, _Mapping]]] = ...) -> None: ...
 
 class ShardAppendResult(_message.Message):
-    __slots__ = ("shard", "term", "success", "index", "hint_index", "hint_term", "applied", "eventual_floor", "out_of_space", "unplaced_life")
+    __slots__ = ("shard", "term", "success", "index", "hint_index", "hint_term", "applied", "eventual_floor", "out_of_space", "unplaced_life", "watched")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     SUCCESS_FIELD_NUMBER: _ClassVar[int]
@@ -66,6 +66,7 @@ class ShardAppendResult(_message.Message):
     EVENTUAL_FLOOR_FIELD_NUMBER: _ClassVar[int]
     OUT_OF_SPACE_FIELD_NUMBER: _ClassVar[int]
     UNPLACED_LIFE_FIELD_NUMBER: _ClassVar[int]
+    WATCHED_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     success: bool
@@ -76,7 +77,8 @@ class ShardAppendResult(_message.Message):
     eventual_floor: int
     out_of_space: bool
     unplaced_life: int
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., success: bool = ..., index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., applied: _Optional[int] = ..., eventual_floor: _Optional[int] = ..., out_of_space: bool = ..., unplaced_life: _Optional[int] = ...) -> None: ...
+    watched: bool
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., success: bool = ..., index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., applied: _Optional[int] = ..., eventual_floor: _Optional[int] = ..., out_of_space: bool = ..., unplaced_life: _Optional[int] = ..., watched: bool = ...) -> None: ...
 
 class AppendTiming(_message.Message):
     __slots__ = ("total_us", "log_queue_us", "log_write_us", "fsync_us")
@@ -279,7 +281,7 @@ class ConfigureCommand(_message.Message):
     def __init__(self, voters: _Optional[_Iterable[str]] = ..., outgoing: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("hlc", "term_start", "put", "delete", "sequence", "collect", "transact", "prepare", "decide", "resolve", "forget", "configure", "cluster", "retire", "made_up", "request")
+    __slots__ = ("hlc", "term_start", "put", "delete", "sequence", "collect", "transact", "prepare", "decide", "resolve", "forget", "configure", "cluster", "retire", "made_up", "request", "traceparent")
     HLC_FIELD_NUMBER: _ClassVar[int]
     TERM_START_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -296,6 +298,7 @@ class Command(_message.Message):
     RETIRE_FIELD_NUMBER: _ClassVar[int]
     MADE_UP_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
+    TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     hlc: int
     term_start: TermStartCommand
     put: PutCommand
@@ -312,7 +315,8 @@ class Command(_message.Message):
     retire: RetireCommand
     made_up: TermStartCommand
     request: _kv_pb2.RequestId
-    def __init__(self, hlc: _Optional[int] = ..., term_start: _Optional[_Union[TermStartCommand, _Mapping]] = ..., put: _Optional[_Union[PutCommand, _Mapping]] = ..., delete: _Optional[_Union[DeleteCommand, _Mapping]] = ..., sequence: _Optional[_Union[SequenceCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., transact: _Optional[_Union[TransactCommand, _Mapping]] = ..., prepare: _Optional[_Union[PrepareCommand, _Mapping]] = ..., decide: _Optional[_Union[DecideCommand, _Mapping]] = ..., resolve: _Optional[_Union[ResolveCommand, _Mapping]] = ..., forget: _Optional[_Union[ForgetCommand, _Mapping]] = ..., configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., cluster: _Optional[_Union[_members_pb2.ClusterCommand, _Mapping]] = ..., retire: _Optional[_Union[RetireCommand, _Mapping]] = ..., made_up: _Optional[_Union[TermStartCommand, _Mapping]] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ...) -> None: ...
+    traceparent: str
+    def __init__(self, hlc: _Optional[int] = ..., term_start: _Optional[_Union[TermStartCommand, _Mapping]] = ..., put: _Optional[_Union[PutCommand, _Mapping]] = ..., delete: _Optional[_Union[DeleteCommand, _Mapping]] = ..., sequence: _Optional[_Union[SequenceCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., transact: _Optional[_Union[TransactCommand, _Mapping]] = ..., prepare: _Optional[_Union[PrepareCommand, _Mapping]] = ..., decide: _Optional[_Union[DecideCommand, _Mapping]] = ..., resolve: _Optional[_Union[ResolveCommand, _Mapping]] = ..., forget: _Optional[_Union[ForgetCommand, _Mapping]] = ..., configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., cluster: _Optional[_Union[_members_pb2.ClusterCommand, _Mapping]] = ..., retire: _Optional[_Union[RetireCommand, _Mapping]] = ..., made_up: _Optional[_Union[TermStartCommand, _Mapping]] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., traceparent: _Optional[str] = ...) -> None: ...
 
 class PreparedTransaction(_message.Message):
     __slots__ = ("command", "index", "matched")

@@ -37,14 +37,18 @@ class TransactionId(_message.Message):
     def __init__(self, start: _Optional[int] = ..., id: _Optional[bytes] = ...) -> None: ...
 
 class TransactionPart(_message.Message):
-    __slots__ = ("compare", "then", "otherwise")
+    __slots__ = ("compare", "then", "otherwise", "traceparent", "writer")
     COMPARE_FIELD_NUMBER: _ClassVar[int]
     THEN_FIELD_NUMBER: _ClassVar[int]
     OTHERWISE_FIELD_NUMBER: _ClassVar[int]
+    TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
+    WRITER_FIELD_NUMBER: _ClassVar[int]
     compare: _containers.RepeatedCompositeFieldContainer[_kv_pb2.Compare]
     then: _containers.RepeatedCompositeFieldContainer[_kv_pb2.BatchOperation]
     otherwise: _containers.RepeatedCompositeFieldContainer[_kv_pb2.BatchOperation]
-    def __init__(self, compare: _Optional[_Iterable[_Union[_kv_pb2.Compare, _Mapping]]] = ..., then: _Optional[_Iterable[_Union[_kv_pb2.BatchOperation, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[_kv_pb2.BatchOperation, _Mapping]]] = ...) -> None: ...
+    traceparent: str
+    writer: bytes
+    def __init__(self, compare: _Optional[_Iterable[_Union[_kv_pb2.Compare, _Mapping]]] = ..., then: _Optional[_Iterable[_Union[_kv_pb2.BatchOperation, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[_kv_pb2.BatchOperation, _Mapping]]] = ..., traceparent: _Optional[str] = ..., writer: _Optional[bytes] = ...) -> None: ...
 
 class PrepareRequest(_message.Message):
     __slots__ = ("message", "transaction", "shard", "anchor", "participants", "part", "turn")

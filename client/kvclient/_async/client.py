@@ -28,9 +28,11 @@ from kvclient import _requests as requests
 from kvclient import _retry, types
 from kvclient._async.admission import Admissions
 from kvclient._async.connection import Connection
+from kvclient._async.following import Streams
 from kvclient._async.group import Group
 from kvclient._async.operations import AsyncOperations
 from kvclient._async.session import AsyncSession
+from kvclient._async.watching import Watching
 from kvclient._backend import async_ as _backend
 from kvclient._request_ids import RequestIds
 from kvclient._requests import LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
@@ -39,7 +41,7 @@ from kvclient._search import Search
 from kvclient._statistics import Counters
 from kvclient._tracing import Recording, Tracing
 from kvclient._window import Admission
-from kvclient.errors import ClientClosed, KvError, SessionExpired, Unavailable
+from kvclient.errors import ClientClosed, KvError, SessionExpired, Unavailable, Unsupported
 from kvclient.types import Bytes
 from kvclient.uri import ClusterUri
 
@@ -53,7 +55,7 @@ REFRESH_NODES_MAX = 3
 """Nodes that one refresh asks before it gives up; the next failure starts another."""
 
 
-class AsyncClient(AsyncOperations):
+class AsyncClient(AsyncOperations, Watching):
     """A connection to a cluster: make one with `kvclient.connect` and share it.
 
     It connects with its first operation, or at once in `async with` or by `open`, so that a wrong address shows early.
@@ -80,6 +82,7 @@ class AsyncClient(AsyncOperations):
         self._refreshed_at = 0.0
         self._refreshing_until = 0.0
         self._closed = False
+        self._streams = Streams(self)
 
     def __del__(self) -> None:
         connections = list(getattr(self, "_connections", {}).values())
@@ -123,6 +126,7 @@ class AsyncClient(AsyncOperations):
             self._connections = {}
         if is_home_gone:
             return  # What ran there ended with it, and nobody waits.
+        await self._streams.close()
         for connection in connections:
             await connection.close()
         await self._background.close()
@@ -153,6 +157,9 @@ class AsyncClient(AsyncOperations):
         """As `deadline_of` for a single operation: `math.inf` without a `timeout`, as the client's begins with its turn."""
         self._home.check()
         return math.inf if timeout is None else time.monotonic() + requests.timeout_seconds(timeout)
+
+    def _carrier(self) -> tuple[AsyncClient, bytes]:
+        return self, b""
 
     # One operation: its span, its attempts.
 
@@ -298,6 +305,13 @@ class AsyncClient(AsyncOperations):
             finally:
                 with self._mutex:
                     self._seekers.pop(news, None)
+
+    async def _count_shards(self, deadline: float) -> int:
+        """For what only works where this client knows the shard of a key. Raises `Unsupported` where it does not."""
+        await self._open(deadline)
+        if self._router.map is None or not self._router.map.shards:
+            raise Unsupported("the cluster spreads its keys by a rule that this client does not know; upgrade the client")
+        return self._router.map.shards
 
     def _on_searched(self, node: str, error: KvError | None) -> None:
         """A given address told its map, or did not: all who wait look again."""

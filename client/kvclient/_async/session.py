@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from kvclient._async.operations import AsyncOperations
+from kvclient._async.watching import Watching
 from kvclient._backend import async_ as _backend
 from kvclient._requests import OPERATION, RANGE, TXN, TXN_READ_ONLY, Call, token_bytes
 from kvclient._session import SessionToken
@@ -21,7 +22,7 @@ OVERLAPPING_MAX = 64
 """Operations of one session under way at once: every one may leave a token to be joined, and tokens have a maximum size."""
 
 
-class AsyncSession(AsyncOperations):
+class AsyncSession(AsyncOperations, Watching):
     """The client's operations, with reads that default to session consistency: read your writes, and never go back.
 
     It costs nothing to open, holds nothing on the servers, and need not be closed. `token` can be handed to another process,
@@ -46,6 +47,9 @@ class AsyncSession(AsyncOperations):
     def deadline_of(self, timeout: float | None) -> float:
         """As the client's."""
         return self._client.deadline_of(timeout)
+
+    def _carrier(self) -> tuple[AsyncClient, bytes]:
+        return self._client, self.token
 
     async def _execute(self, call: Call, timeout: float | None) -> Any:
         until = self._client.until(timeout)

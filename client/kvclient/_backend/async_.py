@@ -11,7 +11,7 @@ import inspect
 import math
 import os
 import time
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any
 
 import grpc
@@ -22,8 +22,10 @@ from kvclient._tracing import Metadata
 from kvclient.errors import InvalidArgument
 from kvclient.transport import insecure_channel
 from kvclient.types import Bytes
+from kvclient.watch_stream import AsyncWatchStream
 
 Channel = grpc.aio.Channel
+WatchStream = AsyncWatchStream
 OnDone = Callable[[Any, Exception | None], None]
 Pairs = Mapping[Any, Any] | Iterable[tuple[Bytes, Any]] | AsyncIterable[tuple[Bytes, Any]]
 """Keys and values, one after the other."""
@@ -136,6 +138,49 @@ class Outcome:
             await self._future
         finally:
             timer.cancel()
+
+
+class Condition:
+    """Wakes those who wait for something to change; `mutex` guards it, and is held for both."""
+
+    __slots__ = ("_waiters",)
+
+    def __init__(self, mutex: Mutex) -> None:
+        self._waiters: list[asyncio.Future[None]] = []
+
+    def notify_all(self) -> None:
+        """It has changed."""
+        for waiter in self._waiters:
+            _wake(waiter)
+
+    async def wait(self, deadline: float) -> None:
+        """Until then, or about the monotonic time `deadline`."""
+        loop = asyncio.get_running_loop()
+        waiter = loop.create_future()
+        timer = None if deadline == math.inf else loop.call_later(max(0.001, deadline - time.monotonic()), _wake, waiter)
+        self._waiters.append(waiter)
+        try:
+            await waiter
+        finally:
+            self._waiters.remove(waiter)
+            if timer is not None:
+                timer.cancel()
+
+
+def _wake(waiter: asyncio.Future[None]) -> None:
+    if not waiter.done():
+        waiter.set_result(None)
+
+
+class Job:
+    """Something that runs beside the callers, and ends by itself."""
+
+    def __init__(self, run: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
+        self._task = asyncio.get_running_loop().create_task(run(), name=name)
+
+    async def ended(self) -> None:
+        """Wait for that."""
+        await asyncio.wait((self._task,))
 
 
 class Pace:

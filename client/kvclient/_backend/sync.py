@@ -1,6 +1,6 @@
 """Primitives on threads: the callers' own, and gRPC's, which runs the callbacks of calls that nobody waits for.
 
-Owns nothing of the protocol and starts no thread.
+Owns nothing of the protocol. Only what goes on between operations, as a watch, has threads of its own.
 """
 
 from __future__ import annotations
@@ -20,8 +20,10 @@ from kvclient._tracing import Metadata
 from kvclient.errors import InvalidArgument
 from kvclient.transport import blocking_channel
 from kvclient.types import Bytes
+from kvclient.watch_stream import BlockingWatchStream
 
 Channel = grpc.Channel
+WatchStream = BlockingWatchStream
 OnDone = Callable[[Any, Exception | None], None]
 Pairs = Mapping[Any, Any] | Iterable[tuple[Bytes, Any]]
 """Keys and values, one after the other."""
@@ -78,6 +80,35 @@ class Outcome:
             self._lock.acquire()
         else:
             self._lock.acquire(timeout=max(0.0, deadline - time.monotonic()))
+
+
+class Condition:
+    """Wakes those who wait for something to change; `mutex` guards it, and is held for both."""
+
+    __slots__ = ("_condition",)
+
+    def __init__(self, mutex: threading.Lock) -> None:
+        self._condition = threading.Condition(mutex)
+
+    def notify_all(self) -> None:
+        """It has changed."""
+        self._condition.notify_all()
+
+    def wait(self, deadline: float) -> None:
+        """Until then, or about the monotonic time `deadline`."""
+        self._condition.wait(None if deadline == math.inf else max(0.0, deadline - time.monotonic()))
+
+
+class Job:
+    """Something that runs beside the callers, and ends by itself."""
+
+    def __init__(self, run: Callable[[], None], name: str) -> None:
+        self._thread = threading.Thread(target=run, name=name, daemon=True)
+        self._thread.start()
+
+    def ended(self) -> None:
+        """Wait for that."""
+        self._thread.join()
 
 
 class Pace:

@@ -35,12 +35,14 @@ from kvclient._search import Search
 from kvclient._statistics import Counters
 from kvclient._sync.admission import Admissions
 from kvclient._sync.connection import Connection
+from kvclient._sync.following import Streams
 from kvclient._sync.group import Group
 from kvclient._sync.operations import Operations
 from kvclient._sync.session import Session
+from kvclient._sync.watching import Watching
 from kvclient._tracing import Recording, Tracing
 from kvclient._window import Admission
-from kvclient.errors import ClientClosed, KvError, SessionExpired, Unavailable
+from kvclient.errors import ClientClosed, KvError, SessionExpired, Unavailable, Unsupported
 from kvclient.types import Bytes
 from kvclient.uri import ClusterUri
 
@@ -54,7 +56,7 @@ REFRESH_NODES_MAX = 3
 """Nodes that one refresh asks before it gives up; the next failure starts another."""
 
 
-class Client(Operations):
+class Client(Operations, Watching):
     """A connection to a cluster: make one with `kvclient.connect_sync` and share it.
 
     It connects with its first operation, or at once in `with` or by `open`, so that a wrong address shows early.
@@ -81,6 +83,7 @@ class Client(Operations):
         self._refreshed_at = 0.0
         self._refreshing_until = 0.0
         self._closed = False
+        self._streams = Streams(self)
 
     def __del__(self) -> None:
         connections = list(getattr(self, "_connections", {}).values())
@@ -122,6 +125,7 @@ class Client(Operations):
             self._connections = {}
         if is_home_gone:
             return  # What ran there ended with it, and nobody waits.
+        self._streams.close()
         for connection in connections:
             connection.close()
         self._background.close()
@@ -152,6 +156,9 @@ class Client(Operations):
         """As `deadline_of` for a single operation: `math.inf` without a `timeout`, as the client's begins with its turn."""
         self._home.check()
         return math.inf if timeout is None else time.monotonic() + requests.timeout_seconds(timeout)
+
+    def _carrier(self) -> tuple[Client, bytes]:
+        return self, b""
 
     # One operation: its span, its attempts.
 
@@ -297,6 +304,13 @@ class Client(Operations):
             finally:
                 with self._mutex:
                     self._seekers.pop(news, None)
+
+    def _count_shards(self, deadline: float) -> int:
+        """For what only works where this client knows the shard of a key. Raises `Unsupported` where it does not."""
+        self._open(deadline)
+        if self._router.map is None or not self._router.map.shards:
+            raise Unsupported("the cluster spreads its keys by a rule that this client does not know; upgrade the client")
+        return self._router.map.shards
 
     def _on_searched(self, node: str, error: KvError | None) -> None:
         """A given address told its map, or did not: all who wait look again."""

@@ -12,6 +12,7 @@ from kvclient._backend import sync as _backend
 from kvclient._requests import OPERATION, RANGE, TXN, TXN_READ_ONLY, Call, token_bytes
 from kvclient._session import SessionToken
 from kvclient._sync.operations import Operations
+from kvclient._sync.watching import Watching
 from kvclient.errors import DeadlineExceeded, KvError
 from kvclient.types import Consistency
 
@@ -22,7 +23,7 @@ OVERLAPPING_MAX = 64
 """Operations of one session under way at once: every one may leave a token to be joined, and tokens have a maximum size."""
 
 
-class Session(Operations):
+class Session(Operations, Watching):
     """The client's operations, with reads that default to session consistency: read your writes, and never go back.
 
     It costs nothing to open, holds nothing on the servers, and need not be closed. `token` can be handed to another process,
@@ -47,6 +48,9 @@ class Session(Operations):
     def deadline_of(self, timeout: float | None) -> float:
         """As the client's."""
         return self._client.deadline_of(timeout)
+
+    def _carrier(self) -> tuple[Client, bytes]:
+        return self._client, self.token
 
     def _execute(self, call: Call, timeout: float | None) -> Any:
         until = self._client.until(timeout)

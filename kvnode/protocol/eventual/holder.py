@@ -183,6 +183,20 @@ class Holder:
             for _, write in queue.writes:
                 yield write
 
+    def shown_after(self, told: dict[Origin, int]) -> list[EventualWrite]:
+        """The held writes that may be shown, behind these sequences; each origin's in order."""
+        found: list[EventualWrite] = []
+        for origin, queue in self._queues.items():
+            known, shown = told.get(origin, 0), self.shown(origin)
+            newest_first: list[EventualWrite] = []
+            for _, write in reversed(queue.writes):
+                if write.sequence <= known:
+                    break
+                if write.sequence <= shown:
+                    newest_first.append(write)
+            found.extend(reversed(newest_first))
+        return found
+
     def positions(self) -> dict[Origin, int]:
         """Of each origin with held writes the last one that may be shown: who saw all of them saw these."""
         return {

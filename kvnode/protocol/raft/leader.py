@@ -183,12 +183,14 @@ def on_append_result(r: Raft, peer: NodeName, result: replication_pb2.ShardAppen
     progress.applied = max(progress.applied, result.applied)
     progress.eventual_floor = result.eventual_floor
     progress.unplaced_life = result.unplaced_life
+    progress.watched = result.watched
     if result.success:
         if progress.on_success(result.index):
             if progress.mode is Mode.SNAPSHOT and progress.match >= r.log.offset:
                 progress.on_log_reached()
             maybe_commit(r, now)
             _maybe_tell_successor(r, now)
+            _maybe_tell_watched(r)
         if progress.next <= r.log.last_index:
             r.append_wanted[peer] = None
     elif result.out_of_space:
@@ -250,10 +252,19 @@ def maybe_commit(r: Raft, now: Seconds) -> None:
         if not has_committed_in_term(r):
             leadership.on_serving(r, now)
         r.commit = held
+        _maybe_tell_watched(r)
         if r.commit_news_at is None:
             r.commit_news_at = now + COMMIT_NEWS_DELAY
             r.deadline = min(r.deadline, r.commit_news_at)
         release_reads(r, now)
+
+
+def _maybe_tell_watched(r: Raft) -> None:
+    """Followers with watchers hear of a commit at once, unless more entries are under way: then more news is about to come."""
+    if r.commit == r.log.last_index:
+        for peer, progress in r.progress.items():
+            if progress.watched and progress.commit_sent < r.commit:
+                r.append_wanted[peer] = None
 
 
 def has_committed_in_term(r: Raft) -> bool:

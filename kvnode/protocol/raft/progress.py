@@ -45,6 +45,8 @@ class Progress:
     """Bases of its own waiting eventual writes are not below this."""
     unplaced_life: int = 0
     """Its own eventual writes of lives before this one have their places."""
+    watched: bool = False
+    """Somebody there waits for what is applied."""
 
     def probe(self, next_index: Index) -> None:
         """Back to finding the match: one append at a time from `next_index`."""

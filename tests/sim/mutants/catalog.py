@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from . import commits, disks, elections, eventual, members, replication, requests
+from . import commits, disks, elections, eventual, members, replication, requests, watches
 from .mutant import Mutant
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -13,6 +13,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *requests.MUTANTS,
     *commits.MUTANTS,
     *members.MUTANTS,
+    *watches.MUTANTS,
 )
 
 

@@ -16,6 +16,7 @@ import pytest
 from kvapi.v1 import failure_detection_pb2, kv_pb2, replication_pb2
 from kvnode.errors import DeadlineExpired, InvalidRequest, NoLeader, NotLeader, OutcomeUnknown, SessionLost, Unavailable
 from kvnode.protocol.raft import leader
+from kvnode.routing import range_router
 from kvnode.routing.context import RequestContext
 from kvnode.routing.range_router import RangeRouter
 from kvnode.routing.router import Router
@@ -307,14 +308,14 @@ async def test_range_backwards_reads_no_more_than_it_gives(stand: Stand, monkeyp
     """The last ten of many keys cost ten rows, and the one that shows that there are more."""
     for number in range(200):
         await stand.router.put(put(b"k%03d" % number), context(stand))
-    scan, read = stand.local.scan, list[bytes]()
+    scan, read = range_router.scan, list[bytes]()
 
     def counted(*arguments: Any) -> Iterator[tuple[bytes, Seen | None]]:
         for row in scan(*arguments):
             read.append(row[0])
             yield row
 
-    monkeypatch.setattr(stand.local, "scan", counted)
+    monkeypatch.setattr(range_router, "scan", counted)
     page = await stand.router.range(kv_pb2.RangeRequest(limit=10, consistency=STRONG, reverse=True), context(stand))
     assert [item.key for item in page.items] == [b"k%03d" % number for number in range(199, 189, -1)]
     assert len(read) == 11

@@ -118,7 +118,7 @@ def test_write_whose_place_the_same_leader_gives_away_later_is_unknown(monkeypat
     monkeypatch.setattr(cluster, "drain", lambda node: None if node.replica is replica and replica.is_leader else drain(node))
     cluster.campaign("1")
     cluster.settle()
-    assert (replica.is_leader, sorted(replica.waiting)) == (True, [3, 4])
+    assert (replica.is_leader, sorted(replica.waiting.by_index)) == (True, [3, 4])
     cluster.propose("1", put(), "new")
     monkeypatch.undo()
     drain(cluster.nodes["1"])

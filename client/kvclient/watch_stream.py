@@ -1,0 +1,98 @@
+"""A call of `KV.Watch` as `feeds` wants it, on asyncio and on threads: it owns its channel, and is always read."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import queue
+import threading
+from typing import Any
+
+import grpc
+
+from kvapi.v1 import kv_pb2, kv_pb2_grpc
+from kvclient._status import error_from, failure_of_call
+from kvclient.errors import KvError, Unavailable
+from kvclient.feeds import OnEnd, OnResponse
+
+
+class AsyncWatchStream:
+    """Two tasks: one writes, one reads."""
+
+    def __init__(self, channel: Any, address: str, on_response: OnResponse, on_end: OnEnd) -> None:
+        stub: Any = kv_pb2_grpc.KVStub(channel)
+        self._call = stub.Watch()
+        self._requests: asyncio.Queue[kv_pb2.WatchRequest] = asyncio.Queue()
+        self._reader = asyncio.get_running_loop().create_task(self._read(channel, address, on_response, on_end))
+
+    def send(self, request: kv_pb2.WatchRequest) -> None:
+        """Behind those before it."""
+        self._requests.put_nowait(request)
+
+    def cancel(self) -> None:
+        """Ends the call, and with it its tasks and its channel."""
+        self._call.cancel()
+
+    async def ended(self) -> None:
+        """Waits for that."""
+        await asyncio.wait((self._reader,))
+
+    async def _write(self) -> None:
+        with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):  # The reader sees why.
+            while True:
+                await self._call.write(await self._requests.get())
+
+    async def _read(self, channel: Any, address: str, on_response: OnResponse, on_end: OnEnd) -> None:
+        writer = asyncio.get_running_loop().create_task(self._write())
+        failure = None
+        try:
+            while (response := await self._call.read()) is not grpc.aio.EOF:
+                on_response(response)
+        except grpc.RpcError as error:
+            failure = error
+        finally:
+            writer.cancel()
+            on_end(_error_of(failure, address))
+            await channel.close()
+
+
+class BlockingWatchStream:
+    """A thread that reads, and gRPC's, which writes."""
+
+    def __init__(self, channel: grpc.Channel, address: str, on_response: OnResponse, on_end: OnEnd) -> None:
+        self._requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
+        self._call: Any = kv_pb2_grpc.KVStub(channel).Watch(iter(self._requests.get, None))
+        arguments = channel, address, on_response, on_end
+        self._reader = threading.Thread(target=self._read, args=arguments, name=f"kvclient watches at {address}", daemon=True)
+        self._reader.start()
+
+    def send(self, request: kv_pb2.WatchRequest) -> None:
+        """Behind those before it."""
+        self._requests.put_nowait(request)
+
+    def cancel(self) -> None:
+        """Ends the call, and with it its threads and its channel."""
+        self._call.cancel()
+
+    def ended(self) -> None:
+        """Waits for that."""
+        self._reader.join()
+
+    def _read(self, channel: grpc.Channel, address: str, on_response: OnResponse, on_end: OnEnd) -> None:
+        failure = None
+        try:
+            for response in self._call:
+                on_response(response)
+        except grpc.RpcError as error:
+            failure = error
+        finally:
+            self._requests.put(None)
+            channel.close()
+            on_end(_error_of(failure, address))
+
+
+def _error_of(caught: Any, address: str) -> KvError:
+    if caught is None:
+        return Unavailable("the stream of watches has ended", node=address)
+    failure = failure_of_call(caught.code(), caught.details() or "", caught.trailing_metadata() or (), address)
+    return error_from(failure, is_write=False, key=None, node=address)

@@ -1,0 +1,127 @@
+"""What a shard's latest entries did to its keys, in memory: the history that watches read.
+
+The log cannot serve for that: it holds commands, and only apply knows which comparison, branch or verdict held. Not part of the
+replicated state, but the same on all replicas as far back as each has it, so that a position means the same everywhere.
+
+Invariant: every event of every entry above `floor` is here, in order.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from operator import attrgetter
+from typing import Final
+
+from kvnode.protocol.eventual.verdict import Superseded
+from kvnode.shard.version import Version
+from kvnode.types import Index
+
+Position = int
+"""An event's place in the log and its ordinal in that entry, as one number that orders them."""
+ORDINAL_BITS: Final = 20
+WHOLE: Final = (1 << ORDINAL_BITS) - 1
+"""The ordinal behind all that an entry can have."""
+EVENT_OVERHEAD_BYTES: Final = 450
+"""What an event takes in memory beside key and values, about; once more where it keeps an older version."""
+_POSITION: Final = attrgetter("position")
+
+
+def behind(place: Index, ordinal: int = WHOLE) -> Position:
+    """The position of who has been told this event, or the whole entry."""
+    return place << ORDINAL_BITS | ordinal
+
+
+def complete(position: Position) -> Index:
+    """The last entry that has been told whole."""
+    return ((position + 1) >> ORDINAL_BITS) - 1
+
+
+class Source:
+    """What made events."""
+
+    __slots__ = ("cause", "name", "traceparent", "writer")
+
+    def __init__(self, cause: int, name: str = "", traceparent: str = "", writer: bytes = b"") -> None:
+        """`cause`: an `EventCause`; `name`: of a transaction over shards, or of an eventual write without its shard; `writer`:
+        a `RequestId.session`."""
+        self.cause, self.name, self.traceparent, self.writer = cause, name, traceparent, writer
+
+
+class Event:
+    """One write of one key; `row` is its encoded `Version`. With `lost` it took no effect."""
+
+    __slots__ = ("at", "key", "lost", "old", "position", "row", "source")
+
+    def __init__(
+        self,
+        position: Position,
+        key: bytes,
+        row: bytes,
+        old: Version | None,
+        source: Source,
+        lost: Superseded | None,
+        at: float,
+    ) -> None:
+        self.position, self.key, self.row, self.source, self.lost = position, key, row, source, lost
+        self.old = old
+        """What the key held before; None: it did not exist."""
+        self.at = at
+        """When it was applied here, by the clock of stages."""
+
+    @property
+    def place(self) -> Index:
+        """Its entry."""
+        return self.position >> ORDINAL_BITS
+
+    @property
+    def size_bytes(self) -> int:
+        """In memory."""
+        before = 0 if self.old is None else EVENT_OVERHEAD_BYTES + len(self.old.value or b"")
+        return EVENT_OVERHEAD_BYTES + len(self.key) + len(self.row) + before
+
+
+class Events:
+    """Of one replica. Its node says how much it may keep (`forget`)."""
+
+    def __init__(self) -> None:
+        self.kept: list[Event] = []
+        self.floor: Index = 0
+        self.size_bytes = 0
+        self.source = Source(0)
+        """Of what is added now."""
+        self.now = 0.0
+        self.is_watched = False
+        self._last: Position = 0
+
+    def reset(self, applied: Index) -> None:
+        """The state is that of `applied`, and how it came about is not known."""
+        self.kept, self.floor, self.size_bytes, self._last = [], applied, 0, 0
+
+    def add(self, place: Index, key: bytes, row: bytes, old: Version | None, lost: Superseded | None = None) -> None:
+        """The next event of the entry that is being applied."""
+        self._last = max(self._last, behind(place, 0)) + 1
+        event = Event(self._last, key, row, old, self.source, lost, self.now)
+        self.kept.append(event)
+        self.size_bytes += event.size_bytes
+
+    def reaches(self, position: Position) -> bool:
+        """Whether everything behind the position is here."""
+        return position >= behind(self.floor)
+
+    def after(self, position: Position) -> int:
+        """Where in `kept` the first event behind the position is."""
+        return bisect_right(self.kept, position, key=_POSITION)
+
+    def forget(self, size_bytes: int, up_to: Index) -> int:
+        """Drops the oldest entries' events until so much is free, but none above `up_to`; answers how much that was."""
+        freed = count = 0
+        for event in self.kept:
+            place = event.place
+            if place > self.floor and (freed >= size_bytes or place > up_to):
+                break
+            self.floor = place
+            freed += event.size_bytes
+            count += 1
+        del self.kept[:count]
+        self.size_bytes -= freed
+        return freed

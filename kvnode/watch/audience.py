@@ -1,0 +1,138 @@
+"""Who watches one replica, by what they want: an event wakes those that it concerns, and costs the others nothing.
+
+Cursors with equal filters are a *group*. One that has been told everything is *idle*: it has no position of its own, but is
+wherever the replica is, so a quiet watch never falls out of the history.
+
+Invariant: of what is applied up to `applied`, a group wants nothing behind its `last`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from kvnode import limits
+from kvnode.shard.events import Position, behind
+from kvnode.shard.replica import Replica
+from kvnode.types import Index, Origin, Seconds
+from kvnode.watch.filter import Filter
+from kvnode.watch.page import Page
+
+if TYPE_CHECKING:
+    from kvnode.watch.cursor import Cursor
+
+
+class Group:
+    """The cursors of one filter."""
+
+    __slots__ = ("filter", "idle", "last", "members")
+
+    def __init__(self, wanted: Filter, last: Position) -> None:
+        self.filter, self.last = wanted, last
+        self.members: dict[Cursor, None] = {}
+        self.idle: dict[Cursor, None] = {}
+
+    def on_news(self, since: Position, last: Position) -> None:
+        """There is something for it behind `since`, up to `last`."""
+        self.last = last
+        if self.idle:
+            idle, self.idle = self.idle, {}
+            for cursor in idle:
+                cursor.on_news(since)
+
+
+Pages = dict[tuple[Group | None, Position], tuple[Page, Position]]
+"""By group (None: a mark) and position, each with the position behind it."""
+
+
+class Audience:
+    """Of one replica."""
+
+    def __init__(self, replica: Replica) -> None:
+        self.replica, self.events = replica, replica.machine.events
+        self.applied: Index = replica.applied
+        self.pages: Pages = {}
+        """What was encoded of late."""
+        self.resyncs = 0
+        self.scanning: dict[Cursor, None] = {}
+        """Who reads rows, or what has happened since: the history is kept for them."""
+        self.fresh_at: Seconds = -math.inf
+        """When the replica was last known to have what its leader had."""
+        self._groups: dict[bytes, dict[Filter, Group]] = {}
+        """By their filters' stems."""
+        self._stem_lengths = Counter[int]()
+        self._tentative = 0
+        self._held: dict[Origin, int] = {}
+
+    def join(self, cursor: Cursor, wanted: Filter) -> Group:
+        """Raises `Overloaded`."""
+        self.advance()
+        stem = wanted.stem
+        alike = self._groups.setdefault(stem, {})
+        if wanted not in alike:
+            what = "different watches begin with the same bytes"
+            limits.admit(len(alike) + 1, limits.WATCH_FILTERS_ALIKE_MAX, what, shard=self.replica.shard)
+            alike[wanted] = Group(wanted, behind(self.applied))
+            self._stem_lengths[len(stem)] += 1
+            self._tentative += wanted.tentative
+        group = alike[wanted]
+        group.members[cursor] = None
+        self.events.is_watched = True
+        return group
+
+    def leave(self, cursor: Cursor, group: Group) -> None:
+        """The reverse."""
+        for among in (group.members, group.idle, self.scanning):
+            among.pop(cursor, None)
+        if not group.members:
+            stem = group.filter.stem
+            del self._groups[stem][group.filter]
+            if not self._groups[stem]:
+                del self._groups[stem]
+            self._stem_lengths -= Counter([len(stem)])
+            self._tentative -= group.filter.tentative
+            self.events.is_watched = bool(self._groups)
+
+    def cursors(self) -> list[Cursor]:
+        """All."""
+        return [cursor for group in self._all() for cursor in group.members]
+
+    def staleness(self, now: Seconds) -> Seconds:
+        """How far the replica may be behind; unlike the replica it remembers that through an election."""
+        known = self.replica.staleness(now)
+        if known is not None:
+            self.fresh_at = max(self.fresh_at, now - known)
+        return max(0.0, now - self.fresh_at)
+
+    def advance(self) -> None:
+        """Wakes those that are concerned by what the replica has applied, or come to hold, since the last time."""
+        since, self.applied = behind(self.applied), self.replica.applied
+        if not self.events.reaches(since):  # A snapshot was installed: anything may have changed.
+            for group in self._all():
+                group.on_news(since, behind(self.applied))
+        elif self._groups and since < behind(self.applied):
+            for event in self.events.kept[self.events.after(since) :]:
+                for group in self._near(event.key):
+                    if group.filter.wants(event):
+                        group.on_news(behind(event.place - 1), event.position)
+        if self._tentative:
+            self._announce_held()
+
+    def _announce_held(self) -> None:
+        holder = self.replica.holder
+        keys = [write.key for write in holder.shown_after(self._held)]
+        self._held = {origin: holder.shown(origin) for origin in holder.positions()}
+        for group in {group: None for key in keys for group in self._near(key) if group.filter.tentative}:
+            for cursor in group.members:
+                cursor.on_held()
+
+    def _near(self, key: bytes) -> Iterator[Group]:
+        """The groups whose stem the key begins with: a look for each length that is in use."""
+        for length in self._stem_lengths:
+            if length <= len(key) and (alike := self._groups.get(key[:length])):
+                yield from alike.values()
+
+    def _all(self) -> Iterator[Group]:
+        return (group for alike in self._groups.values() for group in alike.values())

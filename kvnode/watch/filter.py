@@ -1,0 +1,109 @@
+"""Which events a watch wants, and how they are shown to it; pure. Watches with equal filters get the same bytes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import xxhash
+
+from kvapi.v1 import kv_pb2
+from kvnode.routing.ranges import range_bounds
+from kvnode.shard.events import WHOLE, Event, Source
+from kvnode.shard.state_machine import EVENTUAL
+from kvnode.shard.version import Version, decode_version, is_tombstone
+from kvnode.types import Shard
+
+PUT, DELETE = kv_pb2.EVENT_KIND_PUT, kv_pb2.EVENT_KIND_DELETE
+SUPERSEDED, UNCHANGED = kv_pb2.EVENT_KIND_SUPERSEDED, kv_pb2.EVENT_KIND_UNCHANGED
+
+
+@dataclass(frozen=True, slots=True)
+class Filter:
+    """The keys of [start, end), `end` None: without a bound; the rest as in `WatchRequest`."""
+
+    start: bytes
+    end: bytes | None
+    kinds: frozenset[int]
+    not_writer: int
+    previous: bool
+    keys_only: bool
+    text: bool
+    tentative: bool
+
+    @classmethod
+    def of(cls, request: kv_pb2.WatchRequest) -> Filter:
+        """Of a checked request."""
+        bounds = kv_pb2.RangeRequest(prefix=request.prefix, start=request.start, end=request.end)
+        start, end = (request.key, request.key + b"\0") if request.key else range_bounds(bounds)
+        tentative = request.consistency == kv_pb2.CONSISTENCY_EVENTUAL
+        kinds = frozenset(request.only or ((PUT, DELETE, SUPERSEDED) if request.superseded or tentative else (PUT, DELETE)))
+        return cls(start, end, kinds, request.not_writer, request.previous, request.keys_only, request.text, tentative)
+
+    @property
+    def stem(self) -> bytes:
+        """What all its keys begin with."""
+        start, end = self.start, self.end
+        if end is None:
+            return b""
+        # (The keys below "ab" begin with "aa" at most.)
+        last = end[:-1] + bytes([end[-1] - 1]) if end[-1] else end[:-1]
+        length = min(len(start), len(last))
+        return start[: next((at for at in range(length) if start[at] != last[at]), length)]
+
+    def has(self, key: bytes) -> bool:
+        """Whether the key is one of its."""
+        return self.start <= key and (self.end is None or key < self.end)
+
+    def wants(self, event: Event) -> bool:
+        """Whether the event is told."""
+        if not self.has(event.key) or (kind := _kind_of(event)) not in self.kinds:
+            return False
+        if kind == DELETE and event.old is None:
+            # Deleting an absent key is no event, but who was told of it as tentative must hear what became of it.
+            return self.tentative and event.source.cause == EVENTUAL
+        return not self.not_writer or _writer_of(event.source) != self.not_writer
+
+    def show_event(self, into: kv_pb2.WatchResponse, shard: Shard, event: Event) -> kv_pb2.WatchEvent:
+        """Adds an event to a response; one without a position is tentative."""
+        source = event.source
+        shown = into.events.add(
+            kind=_kind_of(event),
+            place=event.place,
+            ordinal=event.position & WHOLE,
+            cause=source.cause,
+            traceparent=source.traceparent,
+            writer=_writer_of(source),
+        )
+        self._show(shown.item, event.key, decode_version(event.row))
+        if source.cause == EVENTUAL:
+            shown.operation_id, shown.item.tentative = f"{shard}.{source.name}", not event.position
+        elif source.name:
+            shown.transaction_id = source.name
+        if event.lost is not None:
+            shown.reason, shown.superseded_by = event.lost
+        if self.previous and event.old is not None:
+            self._show(shown.previous, event.key, event.old)
+        return shown
+
+    def show_row(self, into: kv_pb2.WatchResponse, key: bytes, version: Version, is_known: bool) -> None:
+        """Adds a row to a response; without its value if the caller knows that."""
+        shown = into.events.add(kind=UNCHANGED if is_known else PUT, place=version.place)
+        self._show(shown.item, key, version._replace(value=b"") if is_known else version)
+
+    def _show(self, item: kv_pb2.KeyValue, key: bytes, version: Version) -> None:
+        item.key, item.revision, item.hlc = key, version.revision, version.hlc
+        if version.value is not None:
+            item.create_revision, item.version = version.create_revision, version.version
+            if not self.keys_only:
+                item.value = version.value
+        if self.text:
+            item.key_text, item.value_text = key.decode(errors="replace"), item.value.decode(errors="replace")
+
+
+def _kind_of(event: Event) -> Any:
+    return SUPERSEDED if event.lost is not None else DELETE if is_tombstone(event.row) else PUT
+
+
+def _writer_of(source: Source) -> int:
+    return xxhash.xxh3_64_intdigest(source.writer) if source.writer else 0

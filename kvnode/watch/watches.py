@@ -1,0 +1,246 @@
+"""All watches of a node: who feeds each, whose turn it is, and how much history is kept.
+
+Invariant 21: watches are bounded in number and memory, and get a bounded share of each turn of the event loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import random
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable, Sequence
+
+from kvapi.v1 import kv_pb2
+from kvclient.feeds import Feeds
+from kvclient.hashing import shards_of_prefix
+from kvclient.histogram import Histogram
+from kvnode import limits
+from kvnode.errors import KvnodeError, StaleShardMap, Unavailable
+from kvnode.observe.outcomes import outcome_of
+from kvnode.observe.recorder import Recorder
+from kvnode.routing.context import RequestContext
+from kvnode.routing.router import Router
+from kvnode.runtime.tasks import BackgroundTasks
+from kvnode.runtime.transport import Transport
+from kvnode.shard.events import complete
+from kvnode.types import Index, NodeName, Seconds, Shard
+from kvnode.watch.audience import Audience
+from kvnode.watch.cursor import Cursor
+from kvnode.watch.page import Budget, Page, Reader
+from kvnode.watch.relay import Relay
+from kvnode.watch.start import open_cursor
+from kvnode.watch.stream import Stream, Subscription
+
+OPEN_WITHIN: Seconds = 2.5
+"""An election fits in, and the caller hears why it failed before it takes the silence for a dead node."""
+OPENING_PER_SHARD_MAX = 32
+"""Watches that ask a shard's leader at once; the others wait for them."""
+
+
+class Watches:
+    """Call `step` regularly."""
+
+    def __init__(
+        self, router: Router, transport: Transport, recorder: Recorder, history_size_bytes: int, rng: random.Random
+    ) -> None:
+        self._router, self._local, self._driver, self._recorder = router, router.local, router.local.driver, recorder
+        self.loop, self.clock = self._driver.loop, self._driver.times.clock
+        self.history_size_bytes_max = history_size_bytes
+        self.streams: dict[Stream, None] = {}
+        self.count = self.events_sent = self.resyncs = 0
+        """Subscriptions now; events and rows ever sent; how often a watch got the rows for want of history."""
+        self.ended = Counter[str]()
+        self.delays = Histogram()
+        """From apply to sending, without what callers are to blame for."""
+        self.on_traced: Callable[[Shard, str, float, int], None] = lambda shard, traceparent, applied_at, blocked_us: None
+        self._audiences: dict[Shard, Audience] = {}
+        self._ready: OrderedDict[Stream, None] = OrderedDict()
+        self._is_scheduled = False
+        self._context = contextvars.copy_context()
+        self._tasks = BackgroundTasks(self.loop, self._driver.fatal)
+        self._gates: dict[Shard, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(OPENING_PER_SHARD_MAX))
+        self._feeds = Feeds(transport.watch, self._other_replicas, self.loop.time, rng)
+        self._driver.on_watched = self._on_watched
+
+    def stream(self) -> Stream:
+        """For a call. Raises `Unavailable`."""
+        self._local.check_serving()
+        stream = Stream(self)
+        self.streams[stream] = None
+        return stream
+
+    def end_streams(self) -> None:
+        """This node stops."""
+        for stream in list(self.streams):
+            stream.close(Unavailable(f"{self._router.me} is stopping; resume the watch at another node"))
+        self._feeds.close()
+
+    async def stop(self) -> None:
+        """The same, and waits for its tasks."""
+        self.end_streams()
+        await self._tasks.stop()
+
+    # ---- who feeds a watch ------------------------------------------------------------------------------------------
+
+    def admit(self, request: kv_pb2.WatchRequest) -> Sequence[Shard]:
+        """The shards of a watch. Raises `Overloaded`, `Unavailable`."""
+        self._local.check_serving()
+        shard_map = self._router.map
+        if request.HasField("shard"):
+            shards = [request.shard]
+        else:
+            shards = [shard_map.shard_of(request.key)] if request.key else shards_of_prefix(request.prefix, shard_map.shards)
+        limits.admit(self.count + len(shards), limits.WATCHES_MAX, "watches of shards run", node=self._router.me)
+        return shards
+
+    def open(self, part: Subscription) -> None:
+        """Finds it a reader, or ends its watch."""
+        self.count += 1
+        part.opening = self._tasks.start(self._open(part), "open a watch")
+
+    def close(self, part: Subscription) -> None:
+        """The reverse."""
+        self.count -= 1
+        if part.opening is not None:
+            part.opening.cancel()
+        if part.reader is not None:
+            part.reader.close()
+        part.opening = part.reader = None
+
+    def reopen(self, part: Subscription) -> bool:
+        """Its shard has moved away: it goes on from another node, unless its caller would rather go there itself."""
+        if part.request.direct or not isinstance(part.reader, Cursor):
+            return False
+        request = kv_pb2.WatchRequest()
+        request.CopyFrom(part.request)
+        request.resume = part.reader.token or request.resume
+        part.request = request
+        self.close(part)
+        self.open(part)
+        return True
+
+    async def _open(self, part: Subscription) -> None:
+        try:
+            async with self._gates[part.shard]:
+                part.reader, part.opening = await self._reader(part), None
+            part.wake()
+        except KvnodeError as error:
+            part.opening = None
+            part.stream.end(part.number, error)
+
+    async def _reader(self, part: Subscription) -> Reader:
+        audience, request = self._audience(part.shard), part.request
+        if audience is None:
+            if request.direct:
+                raise self._not_here(part.shard)
+            return Relay(self._feeds, request, part.shard, part.wake)
+        timeline = self._recorder.begin("watch", request.consistency, None)
+        context = RequestContext(self.loop.time() + OPEN_WITHIN, timeline=timeline)
+        try:
+            cursor = await open_cursor(self._router, audience, request, part.wake, context)
+        except KvnodeError as error:
+            self._recorder.end(timeline, *outcome_of(error))
+            raise
+        self._recorder.end(timeline)
+        if self._audience(part.shard) is not audience:
+            cursor.end(self._not_here(part.shard))
+        return cursor
+
+    def _audience(self, shard: Shard) -> Audience | None:
+        """Of the replica that serves the shard here now. That of one which was given up is sent away."""
+        replica, audience = self._local.replicas.get(shard), self._audiences.get(shard)
+        if audience is not None and audience.replica is not replica:
+            for cursor in self._audiences.pop(shard).cursors():
+                cursor.end(self._not_here(shard))
+        if replica is not None and shard not in self._audiences:
+            self._audiences[shard] = Audience(replica)
+        return self._audiences.get(shard)
+
+    def _not_here(self, shard: Shard) -> KvnodeError:
+        return StaleShardMap(f"{self._router.me} holds no replica of shard {shard}; resume the watch at one", shard=shard)
+
+    def _other_replicas(self, shard: Shard) -> dict[NodeName, bool]:
+        others = [name for name in self._router.map.replicas[shard] if name != self._router.me]
+        return dict.fromkeys(sorted(others, key=lambda name: not self._local.answers(name)), True)
+
+    # ---- turns ------------------------------------------------------------------------------------------------------
+
+    def _on_watched(self, shard: Shard) -> None:
+        if (audience := self._audiences.get(shard)) is not None:
+            audience.advance()
+
+    def on_ready(self, stream: Stream) -> None:
+        """It has something to send, and its caller takes it."""
+        self._ready[stream] = None
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if self._ready and not self._is_scheduled:
+            self._is_scheduled = True
+            self.loop.call_soon(self._driver.run, self._turn, context=self._context)
+
+    def _turn(self) -> None:
+        budget = Budget()
+        while self._ready and budget.left_us > 0:
+            self._ready.popitem(last=False)[0].take_turn(budget)
+        self._is_scheduled = False
+        self._schedule()
+
+    def on_sent(self, shard: Shard, page: Page, head: kv_pb2.WatchResponse) -> None:
+        """A page of events leaves."""
+        self.delays.record(max(0, head.waited_us - head.blocked_us))
+        if not page.was_sent:
+            page.was_sent = True
+            for event in page.events:
+                if event.source.traceparent:
+                    self.on_traced(shard, event.source.traceparent, event.at, head.blocked_us)
+
+    # ---- housekeeping -----------------------------------------------------------------------------------------------
+
+    def step(self) -> None:
+        """Ends the watches that this node can serve no more, and forgets history."""
+        self._feeds.step()
+        for shard in list(self._audiences):
+            if (audience := self._audience(shard)) is not None:
+                audience.advance()
+                audience.pages.clear()
+                self.resyncs, audience.resyncs = self.resyncs + audience.resyncs, 0
+                self._end_stale(audience)
+                for cursor in audience.scanning:  # (They wait while a snapshot is installed.)
+                    cursor.wake()
+        self._forget(self.history_size_bytes_max, self._not_needed)
+        self._forget(2 * self.history_size_bytes_max, lambda shard: self._driver.replicas[shard].applied)
+
+    def _end_stale(self, audience: Audience) -> None:
+        replica = audience.replica
+        staleness = audience.staleness(self.loop.time()) if audience.events.is_watched else 0.0
+        if staleness * 1000 > limits.WATCH_STALENESS_MS_MIN:
+            error = Unavailable(
+                f"shard {replica.shard}: {self._router.me} may be {staleness:.1f} s behind its leader"
+                f"{self._local.who_is_silent(replica)}; resume the watch at another node",
+                shard=replica.shard,
+            )
+            for cursor in audience.cursors():
+                if staleness > cursor.staleness_max:
+                    cursor.end(error)
+
+    @property
+    def history_size_bytes(self) -> int:
+        """Of all shards."""
+        return sum(replica.machine.events.size_bytes for replica in self._driver.replicas.values())
+
+    def _not_needed(self, shard: Shard) -> Index:
+        scanning = self._audiences[shard].scanning if shard in self._audiences else ()
+        replica = self._driver.replicas[shard]
+        positions = (cursor.position for cursor in scanning if replica.machine.events.reaches(cursor.position))
+        return min(map(complete, positions), default=replica.applied)
+
+    def _forget(self, size_bytes_max: int, up_to: Callable[[Shard], Index]) -> None:
+        """The shard that has most gives first, and none of its equal share."""
+        replicas, excess = self._driver.replicas, self.history_size_bytes - size_bytes_max
+        if excess > 0:
+            for replica in sorted(replicas.values(), key=lambda replica: -replica.machine.events.size_bytes):
+                events = replica.machine.events
+                spare = events.size_bytes - size_bytes_max // len(replicas)
+                excess -= events.forget(min(excess, spare), up_to(replica.shard))

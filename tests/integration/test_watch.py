@@ -1,0 +1,141 @@
+"""Watches on real processes: both SDKs and transports, grpcurl, kvctl, and what operators see of them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import grpc
+import pytest
+
+import kvclient
+from kvapi.v1 import cluster_pb2_grpc, kv_pb2, observability_pb2
+from kvctl.playground.cluster import Playground
+from tests.integration import harness
+
+TRACE = "4bf92f3577b34da6a3ce929d0e0e47"
+
+
+def metric(cluster: Playground, name: str) -> float:
+    """Its sum over all nodes."""
+    total = 0.0
+    for address in cluster.endpoints:
+        with grpc.insecure_channel(address) as channel:
+            text = cluster_pb2_grpc.ClusterStub(channel).Stats(observability_pb2.StatsRequest(), timeout=10).metrics
+        total += float(next(line for line in text.splitlines() if line.startswith(f"{name} ")).split()[1])
+    return total
+
+
+@contextmanager
+def running(*command: object) -> Iterator[subprocess.Popen[str]]:
+    """A program whose output is read."""
+    with subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
+async def test_loop_left_by_break_ends_its_watch_at_the_nodes(cluster: Playground, transport: str) -> None:
+    """While the client stays open; and its streams end with the client."""
+    async with harness.connect(cluster, transport=transport) as kv:
+        await kv.put("break/1", "v")
+        async for change in kv.watch(prefix="break/", snapshot=True):
+            assert (change.key, await asyncio.to_thread(metric, cluster, "kvnode_watches")) == (b"break/1", cluster.shards)
+            break
+        await asyncio.to_thread(harness.until, lambda: not metric(cluster, "kvnode_watches"))
+    await asyncio.to_thread(harness.until, lambda: not metric(cluster, "kvnode_watch_streams"))
+
+
+def test_watch_and_mirror_on_threads_follow_and_leave_nothing_behind(cluster: Playground) -> None:
+    """The largest value too, with its predecessor."""
+    large = bytes(1024 * 1024)
+    with kvclient.connect_sync(cluster.uri) as kv:
+        kv.put("threads/1", large)
+        with kv.mirror("threads/") as mirror:
+            for change in kv.watch(prefix="threads/", snapshot=True, previous=True):
+                if change.previous is not None:
+                    break
+                kv.put("threads/1", large[1:])
+            assert (change.value, change.previous.value) == (large[1:], large)
+            mirror.wait_for(lambda: mirror["threads/1"].value == large[1:], timeout=10)
+        harness.until(lambda: not metric(cluster, "kvnode_watches"))
+    assert not [thread.name for thread in threading.enumerate() if thread.name.startswith("kvclient")]
+
+
+async def test_watch_through_a_kill_and_a_stop_tells_each_write_once(cluster: Playground) -> None:
+    """Of each key the numbers come one after the other."""
+    async with harness.connect(cluster, timeout_s=30) as kv, kv.watch(prefix="count/") as watch:
+
+        def upset() -> None:
+            for end, name in ((cluster.kill, "n1"), (cluster.stop, "n2")):
+                end(name)
+                harness.heal(cluster)
+
+        upsetting, keys, rounds = asyncio.create_task(asyncio.to_thread(upset)), [b"count/%d" % n for n in range(16)], 0
+        while not upsetting.done():
+            await asyncio.gather(*map(kv.increment, keys), asyncio.sleep(0.02))
+            rounds += 1
+        await upsetting
+        told: dict[bytes, list[int]] = {key: [] for key in keys}
+        for _ in range(rounds * len(keys)):
+            change = await watch.next(timeout=20)
+            told[change.key].append(int(change.value))
+    assert told == dict.fromkeys(keys, list(range(1, rounds + 1)))  # noqa: RUF024
+
+
+async def test_change_has_its_writers_trace_and_the_parts_of_its_delay(
+    cluster: Playground, client: kvclient.AsyncClient
+) -> None:
+    """Sampled or not, whichever way the write took; the delivery of a sampled one is a span."""
+    puts = [kv_pb2.PutRequest(key=b"traced/%d" % number) for number in range(6)]
+    async with client.watch(prefix="traced/") as watch, harness.connect_node(cluster.endpoints[0]) as node:
+        for flags in ("00", "01"):
+            metadata = [("traceparent", f"00-{TRACE}{flags}-00f067aa0ba902b7-{flags}")]
+            await node.kv.Put(puts[0], metadata=metadata)
+            await node.kv.Put(kv_pb2.PutRequest(key=b"traced/e", consistency=kv_pb2.CONSISTENCY_EVENTUAL), metadata=metadata)
+            await node.kv.Txn(kv_pb2.TxnRequest(then=[{"put": put} for put in puts]), metadata=metadata)
+            changes = [await watch.next(timeout=10) for _ in range(8)]
+            assert {change.traceparent[3:35] for change in changes} == {TRACE + flags}
+            assert all(0 < change.delay.commit < change.delay.total < 10 for change in changes)
+    async with harness.connect_node(cluster.node(changes[0].node).address) as node:
+        traces = await node.cluster.Traces(observability_pb2.TracesRequest())
+    assert "kvnode.watch.deliver" in "".join(traces.lines)
+    assert metric(cluster, "kvnode_watch_events_total") >= 16
+
+
+def test_grpcurl_with_one_line_follows_a_prefix_as_text(
+    cluster: Playground, sync_client: kvclient.Client, grpcurl: Path
+) -> None:
+    """It half-closes at once."""
+    request = '{"prefix_text":"{curl}","text":true}'
+    with running(grpcurl, "-plaintext", "-d", request, cluster.endpoints[0], "kvapi.v1.KV/Watch") as process:
+        assert any("WATCH_STATE_MARK" in line for line in process.stdout)
+        sync_client.put("{curl}1", "hello")
+        assert any('": "hello"' in line for line in process.stdout)
+
+
+def test_kvctl_watch_prints_a_line_a_change_until_ctrl_c(cluster: Playground, sync_client: kvclient.Client) -> None:
+    """At once, also into a pipe; and goes on behind a line of JSON."""
+    watch = [sys.executable, "-m", "kvctl", "watch", "cli/", "-e", ",".join(cluster.endpoints)]
+    sync_client.put("cli/a", "two\nlines")
+    with running(*watch, "--snapshot", "--previous", "--explain") as text, running(*watch, "-s", "-n", 2, "-o", "json") as data:
+        assert text.stdout.readline() == "put\tcli/a\ttwo\\nlines\n"
+        assert json.loads(data.stdout.readline())["value"] == "two\nlines"
+        sync_client.put("cli/a", "2")
+        sync_client.delete("cli/a")
+        assert " ms late: " in text.stdout.readline()
+        assert text.stdout.readline().startswith("delete\tcli/a\t\twas 2; ")
+        text.send_signal(signal.SIGINT)
+        assert (text.wait(10), text.stderr.read(), data.wait(10)) == (0, "", 0)
+        token = json.loads(data.stdout.readline())["token"]
+    with running(*watch, "--resume", token) as resumed:
+        assert next(line for line in resumed.stdout if not line.startswith("resync")) == "delete\tcli/a\n"

@@ -1,0 +1,135 @@
+"""`KV.Watch` without the SDK, on whole nodes in virtual time: what it costs, what it refuses, how it ends."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import grpc
+import pytest
+
+from kvapi.v1 import kv_pb2
+from kvclient import AsyncClient, Put
+from kvnode import limits
+from kvnode.protocol.raft.leader import COMMIT_NEWS_DELAY
+from kvnode.watch import page
+from kvnode.watch.filter import Filter
+from tests.sim.stand import Stand, on_a_stand
+
+
+async def begin(call: Any, **fields: Any) -> kv_pb2.WatchResponse:
+    """The first response of a watch."""
+    await call.write(kv_pb2.WatchRequest(**fields))
+    return await call.read()
+
+
+def counted(monkeypatch: pytest.MonkeyPatch, method: str) -> list[object]:
+    """Grows with each call of a filter's method."""
+    calls, original = list[object](), getattr(Filter, method)
+    monkeypatch.setattr(Filter, method, lambda *arguments: (calls.append(None), original(*arguments))[1])
+    return calls
+
+
+@on_a_stand(nodes=1)
+async def test_event_for_many_is_encoded_once_and_sent_in_turns(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Invariant 21; and watches of other keys are not even looked at."""
+    watches, calls = stand.node("n1").watches, [stand.stub("n1").Watch() for _ in range(400)]
+    for number, call in enumerate(calls):
+        await begin(call, key=b"hot")
+        await begin(call, watch=1, key=b"%d" % number)
+    encoded, asked, sent, turn = counted(monkeypatch, "show_event"), counted(monkeypatch, "wants"), [0], watches._turn
+    monkeypatch.setattr(watches, "_turn", lambda: (turn(), sent.append(watches.events_sent)))
+    await kv.put("hot", "v")
+    assert {(await call.read()).events[0].item.value for call in calls} == {b"v"}
+    assert (len(encoded), len(asked)) == (1, 2)
+    assert 0 < sent[1] <= page.TURN_US / page.RESPONSE_US < sent[-1]
+
+
+@on_a_stand(nodes=1)
+async def test_equal_watches_of_a_stream_get_one_response_if_they_ask(stand: Stand, kv: AsyncClient) -> None:
+    """Others get one each."""
+    call = stand.stub("n1").Watch()
+    for number in range(4):
+        await begin(call, watch=number, key=b"k", combine=number > 0)
+    await kv.put("k", "v")
+    assert [(one.watch, list(one.also)) for one in (await call.read(), await call.read())] == [(0, []), (1, [2, 3])]
+
+
+@on_a_stand()
+async def test_follower_with_a_watch_hears_of_commits_at_once(stand: Stand, kv: AsyncClient) -> None:
+    """Whether or not its own disk was the one that counted."""
+    call, waits = stand.stub("n3").Watch(), []
+    await begin(call)
+    for _ in range(20):
+        await kv.put("k", "v")
+        answered = stand.loop.now
+        await call.read()
+        waits.append(stand.loop.now - answered)
+        await asyncio.sleep(0.05)
+    assert sorted(waits)[-3] < COMMIT_NEWS_DELAY / 2
+
+
+@on_a_stand(nodes=4)
+async def test_node_without_the_shard_is_fed_by_one_replica_after_the_other(stand: Stand, kv: AsyncClient) -> None:
+    """Unless its caller would rather go there itself."""
+    call = stand.stub(next(name for name in stand.nodes if not stand.node(name).replicas)).Watch()
+    assert (await begin(call, direct=True)).error.reason == "WRONG_SHARD"
+    stand.nodes[(await begin(call, watch=7)).served.node].kill()
+    await kv.put("k", "v")
+    response = await call.read()
+    assert (response.watch, response.events[0].item.key) == (7, b"k")
+
+
+@on_a_stand(shards=2)
+async def test_watch_leaves_out_one_writer_also_in_transactions(stand: Stand, kv: AsyncClient) -> None:
+    """A participant knows the writer from the vote."""
+    call, other = stand.stub("n1").Watch(), stand.stub("n1").Watch()
+    await begin(call, key=b"0")
+    await kv.put("0", "mine")
+    await begin(other, not_writer=(await call.read()).events[0].writer)
+    await other.read()
+    assert (await kv.txn().then(*(Put(str(number), "mine") for number in range(8))).run()).transaction_id
+    await asyncio.sleep(1)
+    await stand.stub("n1").Put(kv_pb2.PutRequest(key=b"0", value=b"theirs"))
+    assert (await other.read()).events[0].item.value == b"theirs"
+
+
+@pytest.mark.parametrize("position", [{"revision": 1_000}, {"revision": 1, "history": 7}])
+@on_a_stand()
+async def test_token_of_another_history_is_never_waited_for(stand: Stand, kv: AsyncClient, position: Any) -> None:
+    """All rows come again, with their values."""
+    await kv.put("k", "v")
+    call, token = stand.stub("n2").Watch(), kv_pb2.SessionToken(positions=[position]).SerializeToString()
+    assert (await begin(call, resume=token)).error.reason == "COMPACTED"
+    assert (await begin(call, resume=token, resync=True)).again
+    assert (await call.read()).events[0].item.value == b"v"
+
+
+@pytest.mark.parametrize("limit", ["WATCHES_MAX", "WATCH_FILTERS_ALIKE_MAX"])
+@on_a_stand(nodes=1)
+async def test_watch_beyond_a_limit_is_refused_until_another_stops(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    """Invariant 21. The stream goes on."""
+    monkeypatch.setattr(limits, limit, 1)
+    call = stand.stub("n1").Watch()
+    await begin(call, watch=1, start=b"a")
+    assert (await begin(call, watch=2, start=b"b")).error.reason == "OVERLOADED"
+    await call.write(kv_pb2.WatchRequest(watch=1, stop=True))
+    assert (await begin(call, watch=2, start=b"b")).state == kv_pb2.WATCH_STATE_MARK
+
+
+@on_a_stand()
+async def test_stream_that_is_half_closed_ends_with_its_last_watch(stand: Stand, kv: AsyncClient) -> None:
+    """With that one's error as its status, so that grpcurl ends, and says why."""
+    call = stand.stub("n3").Watch()
+    await begin(call)
+    await call.done_writing()
+    await kv.put("k", "v")
+    assert (await call.read()).events
+    stand.cut_off("n3")
+    assert (await call.read()).error.reason == "UNAVAILABLE"
+    with pytest.raises(grpc.RpcError, match="behind its leader"):
+        await call.read()
