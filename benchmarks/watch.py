@@ -127,7 +127,7 @@ async def many_keys(systems: list[System]) -> None:
 
 async def rate(system: System, seconds: float) -> float:
     """Strong puts a second, of 32 callers."""
-    return float((await asyncio.to_thread(system.load, PUT_STRONG, 32, 1, seconds, 64))["per_s"])
+    return float((await asyncio.to_thread(system.load, PUT_STRONG, 32, 1, seconds, 64))["per_second"])
 
 
 async def writers(systems: list[System]) -> None:

@@ -1,0 +1,124 @@
+"""The model of "never early" (invariant 19): the real clock and the holder's real rule, over a log as Raft guarantees it.
+
+An adversary chooses the rates of all clocks, and changes them; how long requests travel; when leaders pause, start their clocks
+and are replaced; and how much of what a leader had not committed survives it. Each of the argument's premises is then taken
+away, and the model must find a lease that ends early.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+
+import pytest
+
+from kvclient.lease_rules import holds_until
+from kvnode.protocol.lease_clock import STEP_MAX, LeaseClock, expiry
+
+TTL_MS = 2_000
+RUNS, STEPS = 400, 150
+
+
+@dataclass
+class Entry:
+    """Any may end the lease; one with `promised` renews it first."""
+
+    age_ms: int
+    proposed: float
+    promised: float | None
+    """The holder's deadline, should it hear of this renewal; as `proposed` on the holder's clock."""
+
+
+class Model:
+    """Three nodes' clocks and the holder's, the last; `flaw` names a premise that does not hold."""
+
+    def __init__(self, seed: int, flaw: str = "") -> None:
+        self.rng, self.flaw = random.Random(seed), flaw
+        self.drift = self.rng.choice((0.0, 0.01, 0.05))
+        self.is_worst = self.rng.random() < 0.5
+        self.times = [self.rng.uniform(0, 1e4) for _ in range(4)]
+        self.cached = list(self.times)
+        self.clocks = [LeaseClock() for _ in range(3)]
+        self.leader, self.term, self.committed = 0, 1, 0
+        self.log: list[Entry] = []
+        self.travelling: list[float] = []
+
+    def wait(self, seconds: float) -> None:
+        """True time passes."""
+        self.cached = list(self.times)
+        for who in range(4):
+            worst = -self.drift if who == 3 else self.drift
+            self.times[who] += seconds * (1 + (worst if self.is_worst else self.rng.uniform(-self.drift, self.drift)))
+
+    def propose(self, sent: float | None = None) -> None:
+        """An entry; with `sent`, a renewal."""
+        age_ms = self.clocks[self.leader].read(self.term)
+        promised = None
+        if sent is not None:
+            age_ms *= self.flaw != "renewals carry no age"
+            sent = self.times[3] + 0.1 if self.flaw == "counted from the answer" else sent
+            promised = holds_until(sent, TTL_MS / 1000, 0.0 if self.flaw == "no drift" else self.drift)
+        self.log.append(Entry(age_ms, self.times[3], promised))
+
+    def start_clock(self) -> None:
+        """The leader has applied its first entry, and so all before."""
+        leader, clock = self.leader, self.clocks[self.leader]
+        self.committed = len(self.log)
+        age_ms = max((entry.age_ms for entry in self.log), default=0)
+        if clock.term != self.term:
+            if self.flaw == "goes on from its own last term":
+                age_ms = max(age_ms, clock.read(clock.term))
+            clock.start(self.term, age_ms, lambda: (self.cached if self.flaw == "cached time" else self.times)[leader])
+
+    def step(self) -> None:
+        """Whatever the adversary likes."""
+        rng, what = self.rng, self.rng.random()
+        if what < 0.7:
+            self.wait(rng.choice((0.0004, 0.05, 0.05, 0.3, 0.45)) if rng.random() < 0.98 else 5.0)
+            if rng.random() < 0.8:
+                self.propose()
+        elif what < 0.76:
+            self.travelling.append(self.times[3])
+            while self.travelling and rng.random() < 0.8:
+                self.propose(self.travelling.pop(rng.randrange(len(self.travelling))))
+        elif what < 0.95:
+            self.start_clock()
+        else:
+            del self.log[rng.randint(self.committed, len(self.log)) :]
+            self.leader, self.term = rng.randrange(3), self.term + 1
+
+    def margins(self) -> list[float]:
+        """Runs; for each time that the lease ended, how long behind its holder's deadline that entry was proposed."""
+        for _ in range(STEPS):
+            self.step()
+        age_ms, expires, deadline, margins = 0, None, 0.0, []
+        for entry in self.log:
+            age_ms = max(age_ms, entry.age_ms)
+            if entry.promised is not None:
+                expires, deadline = expiry(age_ms, TTL_MS), max(deadline, entry.promised)
+            elif expires is not None and expires <= age_ms:
+                margins.append(entry.proposed - deadline)
+                expires = None
+        return margins
+
+
+def test_lease_over_leaders_pauses_and_drift_never_ends_early() -> None:
+    """And the adversary comes close."""
+    margins = [margin for seed in range(RUNS) for margin in Model(seed).margins()]
+    assert len(margins) > RUNS
+    assert 0 <= min(margins) < 0.005
+
+
+@pytest.mark.parametrize(
+    "flaw", ["renewals carry no age", "counted from the answer", "no drift", "goes on from its own last term", "cached time"]
+)
+def test_model_without_a_premise_finds_an_early_end(flaw: str) -> None:
+    """Each is needed, and the model can tell."""
+    assert any(margin < 0 for seed in range(RUNS) for margin in Model(seed, flaw).margins())
+
+
+def test_clock_of_a_paused_leader_takes_one_step() -> None:
+    """And says nothing in another term."""
+    clock = LeaseClock()
+    clock.start(3, 1_000, iter((10.0, 10.25, 70.0)).__next__)
+    assert [clock.read(3), clock.read(3), clock.read(4)] == [1_250, 1_250 + STEP_MAX * 1000, 0]
