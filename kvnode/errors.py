@@ -93,6 +93,18 @@ class SessionLost(KvnodeError):
     code, reason, definite = 9, "SESSION_LOST", True
 
 
+class LeaseEnded(KvnodeError):
+    """The lease has expired or was revoked, for good; nothing was written."""
+
+    code, reason, definite = 9, "LEASE_ENDED", True
+
+
+class Unsupported(KvnodeError):
+    """The cluster's level does not have this yet."""
+
+    code, reason, definite = 12, "UNSUPPORTED", True
+
+
 class Compacted(KvnodeError):
     """This replica does not remember the changes that a watch would have to be told next."""
 

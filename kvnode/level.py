@@ -10,10 +10,12 @@ from __future__ import annotations
 import os
 from typing import Final
 
-NEWEST: Final = 1
+EXPIRY: Final = 2
+"""Keys that expire, leases, sequential keys."""
+NEWEST: Final = EXPIRY
 """Of this release."""
 OLDEST: Final = 1
-"""Nothing was released before."""
+"""Of the release before."""
 TEST_NEXT_LEVEL: Final = "KVNODE_TEST_NEXT_LEVEL"
 """An environment variable that only tests set: this process is of a made-up next release, which knows a command more."""
 

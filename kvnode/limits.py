@@ -121,6 +121,8 @@ COLLECT_TOMBSTONES_MAX = 1_000
 """Tombstones that one log entry collects: bounds the work of its apply."""
 APPLY_ENTRIES_MAX = 256
 """Entries applied in one turn of the event loop, so that a catching-up shard leaves time for heartbeats."""
+APPLY_EVENTS_MAX = 512
+"""The same in keys, for entries that write many; the last one goes beyond it."""
 
 WATCHES_MAX = 100_000
 """Of one node; a watch counts once for each of its shards. Beyond: OVERLOADED."""
@@ -133,3 +135,14 @@ WATCH_STALENESS_MS_MIN = 1_000
 """Staleness is known from heartbeats: with a bound near their interval a watch would end all the time."""
 WATCH_STALENESS_MS_DEFAULT = 5_000
 WATCH_MARK_MS_MIN = 100
+
+KEY_TTL_MS_MIN, KEY_TTL_MS_MAX = 100, 100 * 366 * 86_400_000
+LEASE_TTL_MS_MIN, LEASE_TTL_MS_MAX = 5_000, 86_400_000
+"""An election must fit between two renewals."""
+LEASE_TTL_MS_DEFAULT = 15_000
+LEASES_PER_SHARD_MAX = 200_000
+"""They are in memory. Beyond: OVERLOADED; so it is with more renewals than this that wait for one entry."""
+RENEW_LEASES_MAX = 10_000
+LEASES_PAGE_MAX = 256
+EXPIRE_MAX = 256
+"""Leases that one entry ends, and keys that it deletes: bounds the work of its apply."""

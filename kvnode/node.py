@@ -16,6 +16,7 @@ from typing import Any
 import structlog
 
 from kvapi.v1 import failure_detection_pb2, gossip_pb2, members_pb2, message_pb2
+from kvnode import limits
 from kvnode.api.check_peer import PeerChecks
 from kvnode.api.kv_service import KvService
 from kvnode.config.settings import Config
@@ -34,9 +35,11 @@ from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureD
 from kvnode.protocol.gossip import Gossip, GossipSettings
 from kvnode.protocol.placement.cluster_map import ClusterMap, replicas_of
 from kvnode.protocol.raft import leader
+from kvnode.routing.lease_router import LeaseRouter
 from kvnode.routing.local import LocalShards
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
+from kvnode.routing.timekeeper import Timekeeper
 from kvnode.runtime.closing import close
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.endpoint import Endpoint
@@ -93,6 +96,8 @@ class Ports:
     on_fatal: Callable[[BaseException], None]
     observer: Observer = field(default_factory=Observer)
     watch_replay: Callable[[Iterator[Record]], Iterator[Record]] = iter
+    monotonic: Callable[[], Seconds] | None = None
+    """The time now, where the loop's is that of its turn's beginning."""
 
 
 class Node:
@@ -271,7 +276,9 @@ class Node:
         self.calls = Calls(recorder, self.observer.tracing)
         self.watches = Watches(self.router, self.transport, recorder, config.watch.history_size_bytes, rng)
         self.watches.on_traced = episodes.on_delivered
-        self.kv = KvService(self.router, self.two_phase.router, self.watches, self.calls)
+        self.timekeeper = Timekeeper(self.local, ports.monotonic or self.loop.time)
+        leases = LeaseRouter(self.router, self.timekeeper, config.election.clock_drift_max)
+        self.kv = KvService(self.router, self.two_phase.router, leases, self.watches, self.calls)
         parts = self.heartbeats, self.membership, self.snapshots
         others = {
             **self.two_phase.participants.handlers,
@@ -331,6 +338,8 @@ class Node:
                 self.keeper.report_departed()
             self.two_phase.pushes.step()
             self.watches.step()
+            self.timekeeper.step()
+            self._collect()
             self.membership.detector.set_own_state(self.state, self.loop.time())
             self.driver.watch_disk(self.config.election.timeout_ms_min / 1000)
             self._keep_clock_bound()
@@ -353,20 +362,23 @@ class Node:
         self._clock_write = None
         self.clock.set_bound(bound)
 
+    def _collect(self) -> None:
+        """Once a second; in every tick where more tombstones wait than one entry takes, as when many keys expire."""
+        state, failed = self.membership.detector.state, message_pb2.NODE_STATE_FAILED
+        for shard, replica in self.replicas.items():
+            if replica.is_leader and (self.ticks % 20 == 0 or replica.machine.tombstones > limits.COLLECT_TOMBSTONES_MAX):
+                live = [name for name in self.shard_map.members if name == self.me.node or state(name) != failed]
+                replica.maybe_collect(live, self.loop.time())
+                self.driver.wake(shard)
+
     def _every_second(self) -> None:
         now, detector = self.loop.time(), self.membership.detector
-        live = [
-            name
-            for name in self.shard_map.members
-            if name == self.me.node or detector.state(name) != message_pb2.NODE_STATE_FAILED
-        ]
         leads = 0
         for shard, replica in self.replicas.items():
             if replica.is_leader:
                 leads += 1
                 preferred = replica.raft.configuration.voters[0]
                 well = preferred != self.me.node and detector.healthy(preferred) and detector.state(preferred) == ACTIVE
-                replica.maybe_collect(live, now)
                 if not self.driver.out_of_space:
                     leader.maybe_rebalance(replica.raft, well, now)
                 elif self.ticks % FULL_DISK_TRANSFER_TICKS == 0 and self.handover.others_are_a_majority(replica):

@@ -42,7 +42,7 @@ SERVER = (
     *(f"kvnode/observe/{name}.py" for name in ("calls", "log_times", "recorder", "stages")),
     *(
         f"kvnode/protocol/{name}.py"
-        for name in ("clock", "ready", "eventual/holder", "eventual/verdict", "eventual/watermarks")
+        for name in ("clock", "lease_clock", "ready", "eventual/holder", "eventual/verdict", "eventual/watermarks")
     ),
     *(f"kvnode/protocol/two_phase_commit/{name}.py" for name in ("lock_queue", "locks")),
     *(
@@ -58,7 +58,7 @@ SERVER = (
         f"kvnode/shard/{name}.py"
         for name in (
             *("client_sessions", "collection", "evaluate", "freshness", "held_rows", "numbers", "outcomes", "place", "replica"),
-            *("events", "proposals", "rows", "sequencer", "state"),
+            *("events", "expiry", "leases", "proposals", "rows", "sequencer", "state"),
             *("state_machine", "superseded", "transaction_table", "version", "waiting_writes", "waits"),
         )
     ),

@@ -30,7 +30,7 @@ RULES: tuple[tuple[re.Pattern[str], str], ...] = tuple(
         (r"\b__aiter__\b", "__iter__"),
         (r"\b__aexit__\b", "__exit__"),
         (r"\bAsyncIterator\b", "Iterator"),
-        (r"\bAsync(Batch|Client|Mirror|Operations|Session|Transaction|Txn|Watch)\b", r"\1"),
+        (r"\bAsync(Batch|Client|Lease|Lock|Mirror|Operations|Session|Transaction|Txn|Watch)\b", r"\1"),
         (r"\bkvclient\._async\b", "kvclient._sync"),
         (r"\b_backend import async_ as\b", "_backend import sync as"),
         (r"for (\w+) in (.+):\n +yield \1\n", r"yield from \2\n"),

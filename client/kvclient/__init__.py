@@ -19,6 +19,8 @@ from opentelemetry.trace import TracerProvider
 from kvclient import errors
 from kvclient._async.batch import AsyncBatch
 from kvclient._async.client import AsyncClient
+from kvclient._async.lease import AsyncLease
+from kvclient._async.lock import AsyncLock
 from kvclient._async.mirror import AsyncMirror
 from kvclient._async.session import AsyncSession
 from kvclient._async.transaction import AsyncTransaction
@@ -26,13 +28,15 @@ from kvclient._async.txn import AsyncTxn
 from kvclient._async.watch import AsyncWatch
 from kvclient._sync.batch import Batch
 from kvclient._sync.client import Client
+from kvclient._sync.lease import Lease
+from kvclient._sync.lock import Lock
 from kvclient._sync.mirror import Mirror
 from kvclient._sync.session import Session
 from kvclient._sync.transaction import Transaction
 from kvclient._sync.txn import Txn
 from kvclient._sync.watch import Watch
 from kvclient.changes import Cause, Change, ChangeKind, Delay, Resync
-from kvclient.errors import CompareFailed, Conflict, KvError, OutcomeUnknown
+from kvclient.errors import CompareFailed, Conflict, KvError, LeaseEnded, LockLost, LockTimeout, OutcomeUnknown
 from kvclient.expressions import Compare, Delete, Get, Increment, Key, Operation, Put, Range
 from kvclient.types import (
     Consistency,
@@ -40,6 +44,7 @@ from kvclient.types import (
     GetResult,
     IncrementResult,
     KeyValue,
+    LeaseStatus,
     Location,
     OperationResult,
     OperationState,
@@ -58,6 +63,8 @@ from kvclient.uri import parse_uri
 __all__ = [
     "AsyncBatch",
     "AsyncClient",
+    "AsyncLease",
+    "AsyncLock",
     "AsyncMirror",
     "AsyncSession",
     "AsyncTransaction",
@@ -82,7 +89,13 @@ __all__ = [
     "Key",
     "KeyValue",
     "KvError",
+    "Lease",
+    "LeaseEnded",
+    "LeaseStatus",
     "Location",
+    "Lock",
+    "LockLost",
+    "LockTimeout",
     "Mirror",
     "Operation",
     "OperationResult",

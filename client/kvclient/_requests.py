@@ -69,7 +69,7 @@ class Call:
     __slots__ = (
         *("anchor", "attempt_deadline", "attempts", "consistency", "continues", "deadline", "executes_once", "in_doubt"),
         *("is_repeatable", "key", "method", "queued_s", "recording", "renewals", "request", "request_id", "size_bytes"),
-        *("started", "strong"),
+        *("sent", "started", "strong"),
     )
 
     def __init__(
@@ -111,6 +111,8 @@ class Call:
         self.started = time.monotonic()
         """When its caller began to wait."""
         self.attempts = 0
+        self.sent = 0.0
+        """Of one that is never batched: `boot_time` before its latest attempt left."""
         self.queued_s = 0.0
         """How long it waited for a slot of a lane, in all attempts."""
         self.recording: Recording | None = None

@@ -50,11 +50,17 @@ _BY_REASON: dict[str, type[KvError]] = {
         errors.InvalidArgument,
         errors.DeadlineExceeded,
         errors.Compacted,
+        errors.LeaseEnded,
         errors.Corrupt,
         errors.WrongCluster,
         errors.PermissionDenied,
     )
-} | {"NOT_A_MEMBER": errors.Unavailable, "CHANGE_REFUSED": KvError, "OLD_COPY": errors.WrongCluster}
+} | {
+    "NOT_A_MEMBER": errors.Unavailable,
+    "UNSUPPORTED": errors.Unsupported,
+    "CHANGE_REFUSED": KvError,
+    "OLD_COPY": errors.WrongCluster,
+}
 """The last two are said to those who change the cluster's members, and to members: no class of their own is worth it here."""
 _DEFINITE_REASONS = frozenset(_BY_REASON)
 """All that the server has a name for, save INTERNAL and OUTCOME_UNKNOWN, it decides before proposing or at apply."""

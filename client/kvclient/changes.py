@@ -29,6 +29,9 @@ class Cause(StrEnum):
     WRITE = "write"
     TRANSACTION = "transaction"
     EVENTUAL = "eventual"
+    EXPIRED = "expired"
+    """The key's time was over, or its lease's."""
+    REVOKED = "revoked"
 
 
 class Delay(NamedTuple):

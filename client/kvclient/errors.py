@@ -226,6 +226,27 @@ class NotSentInTime(DeadlineExceeded):
     """The deadline passed in this client; the node heard nothing."""
 
 
+class LeaseEnded(KvError):
+    """The lease has expired or was revoked, for good, or its holder cannot be sure of it any more; nothing was written."""
+
+    default_code, default_reason, default_definite = grpc.StatusCode.FAILED_PRECONDITION, "LEASE_ENDED", True
+    advice = "Take a new lease, and put its keys again."
+
+
+class LockLost(LeaseEnded):
+    """The lock, or the place in its line, is gone: somebody else may hold it by now."""
+
+    default_reason = "LOCK_LOST"
+    advice = "What was done under it may be half done; see docs/locks.md."
+
+
+class LockTimeout(DeadlineExceeded):
+    """Others held the lock, or were missing at the barrier, until the time was over."""
+
+    default_reason = "LOCK_TIMEOUT"
+    advice = ""
+
+
 class Compacted(KvError):
     """The history asked for is no longer kept."""
 

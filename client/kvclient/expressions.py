@@ -12,10 +12,21 @@ Invariant: a comparison is never taken for a truth value: what it says is known 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Generic, NoReturn, TypeVar
+from typing import Any, Generic, NoReturn, TypeVar
 
 from kvapi.v1 import kv_pb2
-from kvclient._requests import increment_request, invalid, key_bytes, number_of, range_call, revision_of, value_bytes
+from kvclient._lease_requests import Duration, lease_number, ttl_ms
+from kvclient._requests import (
+    MISSING,
+    content,
+    increment_request,
+    invalid,
+    key_bytes,
+    number_of,
+    range_call,
+    revision_of,
+    value_bytes,
+)
 from kvclient.types import Bytes, Consistency
 
 T = TypeVar("T")
@@ -156,17 +167,33 @@ class RevisionOf(_Operand[int]):
 
 @dataclass(frozen=True, slots=True, init=False)
 class Put:
-    """Write a key."""
+    """Write a key; options as for the client's `put`, `lease` by its id."""
 
     key: bytes
     value: bytes
+    ttl_ms: int
+    lease: int
+    sequential: bool
 
-    def __init__(self, key: Bytes, value: Bytes) -> None:
-        _set(self, key=key_bytes(key), value=value_bytes(value))
+    def __init__(
+        self,
+        key: Bytes,
+        value: Bytes = MISSING,
+        *,
+        json: Any = MISSING,
+        ttl: Duration | None = None,
+        lease: int | None = None,
+        sequential: bool = False,
+    ) -> None:
+        _set(self, key=key_bytes(key), value=value_bytes(content(value, json)))
+        _set(self, ttl_ms=ttl_ms(ttl), lease=lease_number(lease), sequential=bool(sequential))
 
     def encoded(self) -> kv_pb2.BatchOperation:
         """As the protocol has it."""
-        return kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=self.key, value=self.value))
+        put = kv_pb2.PutRequest(
+            key=self.key, value=self.value, ttl_ms=self.ttl_ms, lease=self.lease, sequential=self.sequential
+        )
+        return kv_pb2.BatchOperation(put=put)
 
 
 @dataclass(frozen=True, slots=True, init=False)
@@ -206,14 +233,19 @@ class Increment:
     by: int
     min: int | None
     max: int | None
+    ttl_ms: int
 
-    def __init__(self, key: Bytes, by: int = 1, *, min: int | None = None, max: int | None = None) -> None:
+    def __init__(
+        self, key: Bytes, by: int = 1, *, min: int | None = None, max: int | None = None, ttl: Duration | None = None
+    ) -> None:
         request = increment_request(key, by, min, max)
-        _set(self, key=request.key, by=by, min=min, max=max)
+        _set(self, key=request.key, by=by, min=min, max=max, ttl_ms=ttl_ms(ttl))
 
     def encoded(self) -> kv_pb2.BatchOperation:
         """As the protocol has it."""
-        return kv_pb2.BatchOperation(increment=increment_request(self.key, self.by, self.min, self.max))
+        request = increment_request(self.key, self.by, self.min, self.max)
+        request.ttl_ms = self.ttl_ms
+        return kv_pb2.BatchOperation(increment=request)
 
 
 @dataclass(frozen=True, slots=True, init=False)

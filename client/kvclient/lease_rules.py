@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 SHARD_BITS = 10
 """A lease's id ends with its shard."""
 
@@ -18,3 +20,8 @@ def holds_until(sent: float, ttl: float, drift: float) -> float:
     `drift`, and the leaders' as fast.
     """
     return sent + ttl * (1 - drift) / (1 + drift)
+
+
+def boot_time() -> float:
+    """Seconds on a clock that goes on while the machine sleeps, where it has one."""
+    return time.clock_gettime(time.CLOCK_BOOTTIME) if hasattr(time, "CLOCK_BOOTTIME") else time.monotonic()

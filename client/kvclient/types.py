@@ -130,6 +130,9 @@ class Value(NamedTuple):
     """From an eventual write that has no place in the log yet: it may still be superseded."""
     served: Served
     key: bytes = b""
+    ttl: float | None = None
+    """Seconds that are left of its time, or its lease's; None: it stays."""
+    lease: int = 0
 
     @property
     def text(self) -> str:
@@ -159,6 +162,9 @@ class KeyValue(NamedTuple):
     version: int
     hlc: int
     tentative: bool
+    ttl: float | None = None
+    """Seconds that are left of its time, or its lease's; None: it stays, or a watch has told it."""
+    lease: int = 0
 
     @property
     def text(self) -> str:
@@ -190,6 +196,8 @@ class PutResult(NamedTuple):
     acks: int
     """Eventual: replicas that hold the write durably."""
     served: Served
+    key: bytes = b""
+    """Of a sequential put: the key that was written."""
 
 
 class DeleteResult(NamedTuple):
@@ -260,6 +268,16 @@ class OperationResult(NamedTuple):
     key: bytes
     """The write's key, where known."""
     served: Served
+
+
+class LeaseStatus(NamedTuple):
+    """A lease that lives, in one shard."""
+
+    id: int
+    ttl: float
+    left: float
+    keys: tuple[bytes, ...]
+    """Its first four."""
 
 
 class Location(NamedTuple):
@@ -336,12 +354,23 @@ def value_from(pb: kv_pb2.GetResponse, key: bytes) -> Value | None:
     """Decode the answer to a read of `key`, without what was served where there is no value."""
     if not pb.found:
         return None
-    return Value(pb.value, pb.revision, pb.create_revision, pb.version, pb.hlc, pb.tentative, served_from(pb.served), key)
+    return Value(
+        pb.value,
+        pb.revision,
+        pb.create_revision,
+        pb.version,
+        pb.hlc,
+        pb.tentative,
+        served_from(pb.served),
+        key,
+        _ttl(pb),
+        pb.lease,
+    )
 
 
 def put_result_from(pb: kv_pb2.PutResponse) -> PutResult:
     """Decode a write's answer."""
-    return PutResult(pb.revision, pb.operation_id, pb.acks, served_from(pb.served))
+    return PutResult(pb.revision, pb.operation_id, pb.acks, served_from(pb.served), pb.key)
 
 
 def delete_result_from(pb: kv_pb2.DeleteResponse) -> DeleteResult:
@@ -357,7 +386,7 @@ def increment_result_from(pb: kv_pb2.IncrementResponse) -> IncrementResult:
 
 def key_value_from(pb: kv_pb2.KeyValue) -> KeyValue:
     """Decode one key."""
-    return KeyValue(pb.key, pb.value, pb.revision, pb.create_revision, pb.version, pb.hlc, pb.tentative)
+    return KeyValue(pb.key, pb.value, pb.revision, pb.create_revision, pb.version, pb.hlc, pb.tentative, _ttl(pb), pb.lease)
 
 
 def superseded_reason_from(number: int) -> SupersededReason:
@@ -398,6 +427,10 @@ _OF_TXN: dict[str, Callable[[Any], OfTxn]] = {
     "increment": increment_result_from,
     "range": range_page_from,
 }
+
+
+def _ttl(pb: kv_pb2.GetResponse | kv_pb2.KeyValue) -> float | None:
+    return pb.ttl_ms / 1e3 if pb.HasField("ttl_ms") else None
 
 
 def _json(key: bytes, value: bytes) -> Any:

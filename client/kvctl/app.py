@@ -21,6 +21,8 @@ COMMANDS = (
     *(
         "keys",
         "watch",
+        "lock",
+        "lease",
         "txn",
         "exchange",
         "status",

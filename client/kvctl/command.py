@@ -36,7 +36,7 @@ KEYS, CLUSTER, PLAYGROUND = "Keys", "Cluster", "Playground"
 EPILOG = (
     "Exit codes: 0 ok, 1 not found, 2 usage, 3 compare failed, 4 unavailable or no leader, 5 outcome unknown, "
     "6 refused (overloaded, no space, conflict), 7 internal error, 8 playground or demo failed, "
-    "9 standard output full or closed."
+    "9 standard output full or closed, 75 lock busy, 76 lock lost."
 )
 
 app = typer.Typer(

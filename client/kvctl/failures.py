@@ -42,6 +42,10 @@ class ExitCode(IntEnum):
     """A playground's daemon died or cannot be started, or a claim of the demo did not hold."""
     OUTPUT = 9
     """Standard output is full or closed: the command did what it does, and its answer is lost."""
+    LOCK_BUSY = 75
+    """Somebody else holds the lock: the command was not run. (EX_TEMPFAIL; far from what commands answer themselves.)"""
+    LOCK_LOST = 76
+    """The lock was lost: the command was ended, and may be half done."""
     INTERRUPTED = 130
     """Ctrl-C."""
 
@@ -67,6 +71,10 @@ CODES_BY_REASON = {
     "OVERLOADED": ExitCode.REFUSED,
     "NO_SPACE": ExitCode.REFUSED,
     "COMPACTED": ExitCode.REFUSED,
+    "LEASE_ENDED": ExitCode.REFUSED,
+    "UNSUPPORTED": ExitCode.REFUSED,
+    "LOCK_TIMEOUT": ExitCode.LOCK_BUSY,
+    "LOCK_LOST": ExitCode.LOCK_LOST,
     "PERMISSION_DENIED": ExitCode.REFUSED,
     "WRONG_CLUSTER": ExitCode.REFUSED,
     "CORRUPT": ExitCode.INTERNAL,

@@ -43,6 +43,8 @@ def item_json(call: Call, key: bytes, item: Any) -> dict[str, Any]:
         "hlc": item.hlc,
         "time": hlc_time(item.hlc),
         "tentative": item.tentative,
+        **({} if item.ttl is None else {"ttl_s": item.ttl}),
+        **({"lease": str(item.lease)} if item.lease else {}),
     }
 
 

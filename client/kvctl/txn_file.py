@@ -12,6 +12,7 @@ cluster. What the transaction may contain beyond its form is the cluster's to sa
 from __future__ import annotations
 
 import difflib
+import math
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -33,10 +34,10 @@ CONDITIONS = {
     "absent": "if absent KEY",
 }
 OPERATIONS = {
-    "put": "put KEY VALUE",
+    "put": "put KEY VALUE [ttl SECONDS]",
     "get": "get KEY",
     "delete": "delete KEY",
-    "increment": "increment KEY [BY] [min NUMBER] [max NUMBER]",
+    "increment": "increment KEY [BY] [min NUMBER] [max NUMBER] [ttl SECONDS]",
     "range": "range PREFIX [limit NUMBER] [keys-only]",
 }
 """What may follow `then` and `else`."""
@@ -44,6 +45,7 @@ OPERATIONS = {
 _QUOTED = r"""'([^']*+)'|"((?:[^"\\]++|\\.)*+)"|\\(.)"""
 _TOKEN = re.compile(rf"""(?P<comment>\#.*)|(?P<word>(?:[^\s'"\\]++|{_QUOTED})++)|(?P<unfinished>['"\\])""", re.ASCII)
 """What a line consists of, between its blanks."""
+_SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]+)?")
 _NUMBER = re.compile(r"-?[0-9]{1,20}")
 
 
@@ -72,6 +74,7 @@ class Operation(NamedTuple):
     """Of an increment, as its bounds."""
     low: int | None = None
     high: int | None = None
+    ttl: float | None = None
 
 
 @dataclass(frozen=True)
@@ -166,6 +169,10 @@ class _Line:
         if verb not in OPERATIONS:
             raise self.choose(clause, verb, list(OPERATIONS), "; ".join(f"{clause} {form}" for form in OPERATIONS.values()))
         form = f"{clause} {OPERATIONS[verb]}"
+        if len(words) >= {"put": 5, "increment": 4}.get(verb, math.inf) and words[-2] == "ttl":
+            if not _SECONDS.fullmatch(words[-1]) or float(words[-1]) < 0.1:
+                raise self.wrong(f"{words[-1]!r} is not a number of seconds, 0.1 or more", form)
+            return self.operation(clause, words[:-2])._replace(ttl=float(words[-1]))
         if verb == "put":
             key, value = self.exactly(2, f"{clause} put", words[1:], form)
             return Operation(verb, self.key(key), self.bytes(value, "VALUE"))

@@ -12,7 +12,7 @@ from typing import Any
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
-from kvnode.api import check_txn, convert
+from kvnode.api import check_expiry, check_txn, convert
 from kvnode.errors import InvalidRequest, StaleShardMap
 from kvnode.protocol.placement.cluster_map import why_not_map
 from kvnode.protocol.raft import validation
@@ -167,6 +167,7 @@ class PeerChecks:
         with check_txn.inside(path):
             self._check_key(batch.shard, write.key)
             convert.check_value(write.value)
+            check_expiry.check_ttl(write.ttl_ms)
 
     def _held(self, answer: replication_pb2.ReplicateEventualResponse) -> None:
         for number, held in enumerate(answer.held):
@@ -209,6 +210,7 @@ class PeerChecks:
             for path, key in check_txn.check_operations(part.compare, part.then, part.otherwise):
                 if self._map.shard_of(key) != shard:
                     raise InvalidRequest(path, f"key {key!r} belongs to shard {self._map.shard_of(key)}, not to {shard}")
+            check_expiry.check_txn(part, self._map)
 
     @staticmethod
     def _decide(request: two_phase_commit_pb2.DecideRequest) -> None:

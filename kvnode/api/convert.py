@@ -124,8 +124,13 @@ def _check_lengths(request: kv_pb2.RangeRequest | kv_pb2.WatchRequest) -> None:
 def _check_place(request: kv_pb2.RangeRequest | kv_pb2.WatchRequest, shards: int) -> None:
     if request.end and request.start >= request.end:
         raise InvalidRequest("end", "must be above start; leave it empty for no bound")
-    if request.HasField("shard") and request.shard >= shards:
-        raise InvalidRequest("shard", f"there is no shard {request.shard}, the cluster has {shards}")
+    check_shard(request.shard, shards)
+
+
+def check_shard(shard: int, shards: int) -> None:
+    """Raises `InvalidRequest` for one that there is not."""
+    if shard >= shards:
+        raise InvalidRequest("shard", f"there is no shard {shard}, the cluster has {shards}")
 
 
 def check_batch(request: kv_pb2.BatchRequest) -> None:

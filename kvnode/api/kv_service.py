@@ -11,7 +11,7 @@ import grpc
 import kvwire
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvnode import limits
-from kvnode.api import check_txn, convert
+from kvnode.api import check_expiry, check_txn, convert
 from kvnode.api.overload import Overload
 from kvnode.api.watch_call import serve_watches
 from kvnode.error_status import abort, to_operation_error
@@ -20,6 +20,7 @@ from kvnode.invariant import InvariantViolated
 from kvnode.observe.calls import Calls, Headers, headers_of
 from kvnode.observe.stages import OPERATIONS, REPLY, Timeline
 from kvnode.routing.context import HOPS_MAX, RequestContext, time_to_serve
+from kvnode.routing.lease_router import LeaseRouter
 from kvnode.routing.router import Router
 from kvnode.transactions.router import TransactionRouter
 from kvnode.types import Seconds
@@ -45,9 +46,11 @@ Response = TypeVar("Response")
 class KvService(kv_pb2_grpc.KVServicer):
     """The servicer, for any transport that has grpc.aio's interface."""
 
-    def __init__(self, router: Router, transactions: TransactionRouter, watches: Watches, calls: Calls) -> None:
+    def __init__(
+        self, router: Router, transactions: TransactionRouter, leases: LeaseRouter, watches: Watches, calls: Calls
+    ) -> None:
         self.router, self._transactions, self.calls = router, transactions, calls
-        self._watches = watches
+        self._leases, self._watches = leases, watches
         self._loop = router.local.driver.loop
         self.overload = Overload(router.me)
 
@@ -88,6 +91,22 @@ class KvService(kv_pb2_grpc.KVServicer):
         """Tells what became of an eventual write."""
         return await self._serve("operation", 0, self.router.operation, request, context)
 
+    async def Grant(self, request: kv_pb2.GrantRequest, context: Any) -> kv_pb2.GrantResponse:
+        """Makes a lease."""
+        return await self._serve("grant", STRONG, self.grant, request, context)
+
+    async def Renew(self, request: kv_pb2.RenewRequest, context: Any) -> kv_pb2.RenewResponse:
+        """Renews leases."""
+        return await self._serve("renew", STRONG, self.renew, request, context)
+
+    async def Revoke(self, request: kv_pb2.RevokeRequest, context: Any) -> kv_pb2.RevokeResponse:
+        """Ends a lease."""
+        return await self._serve("revoke", STRONG, self.revoke, request, context)
+
+    async def Leases(self, request: kv_pb2.LeasesRequest, context: Any) -> kv_pb2.LeasesResponse:
+        """Lists leases."""
+        return await self._serve("leases", STRONG, self.leases, request, context)
+
     def Watch(self, requests: AsyncIterator[kv_pb2.WatchRequest], context: Any) -> AsyncIterator[Any]:
         """Follows keys."""
         return serve_watches(self._watches, self.router.map.shards, requests, context)
@@ -100,7 +119,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         request: Request,
         call: grpc.aio.ServicerContext[Any, Any],
     ) -> Response:
-        if self.overload.refuses(self._loop.time()):
+        if name != "renew" and self.overload.refuses(self._loop.time()):
             self.calls.refuse(name, self.overload.error)
             await abort(call, self.overload.error)
         headers = headers_of(call.invocation_metadata())  # type: ignore[arg-type]
@@ -144,6 +163,7 @@ class KvService(kv_pb2_grpc.KVServicer):
     def put(self, request: kv_pb2.PutRequest, context: RequestContext) -> Awaitable[kv_pb2.PutResponse]:
         """Checks and serves a put. Raises `KvnodeError`."""
         convert.check_put(request)
+        check_expiry.check_put(request, self.router.map)
         self.router.local.check_session(request.session)
         return self.router.put(request, context)
 
@@ -165,6 +185,7 @@ class KvService(kv_pb2_grpc.KVServicer):
     def increment(self, request: kv_pb2.IncrementRequest, context: RequestContext) -> Awaitable[kv_pb2.IncrementResponse]:
         """Checks and serves an increment."""
         convert.check_increment(request)
+        check_expiry.check_increment(request, self.router.map)
         self.router.local.check_session(request.session)
         return self.router.increment(request, context)
 
@@ -181,11 +202,32 @@ class KvService(kv_pb2_grpc.KVServicer):
     async def txn(self, request: kv_pb2.TxnRequest, context: RequestContext) -> kv_pb2.TxnResponse:
         """Checks and serves a transaction."""
         check_txn.check_txn(request)
+        check_expiry.check_txn(request, self.router.map)
         self.router.local.check_session(request.session)
         response = await self._transactions.txn(request, context)
         if request.text:
             check_txn.show_text(request, response)
         return response
+
+    def grant(self, request: kv_pb2.GrantRequest, context: RequestContext) -> Awaitable[kv_pb2.GrantResponse]:
+        """Checks and serves a grant."""
+        check_expiry.check_grant(request, self.router.map)
+        return self._leases.grant(request, context)
+
+    def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> Awaitable[kv_pb2.RenewResponse]:
+        """Checks and serves a renewal."""
+        check_expiry.check_leases("leases", request.leases, self.router.map)
+        return self._leases.renew(request, context)
+
+    def revoke(self, request: kv_pb2.RevokeRequest, context: RequestContext) -> Awaitable[kv_pb2.RevokeResponse]:
+        """Checks and serves a revocation."""
+        check_expiry.check_leases("lease", [request.lease], self.router.map)
+        return self._leases.revoke(request, context)
+
+    def leases(self, request: kv_pb2.LeasesRequest, context: RequestContext) -> Awaitable[kv_pb2.LeasesResponse]:
+        """Checks and serves a page of leases."""
+        convert.check_shard(request.shard, self.router.map.shards)
+        return self._leases.leases(request, context)
 
     async def batch(self, request: kv_pb2.BatchRequest, context: RequestContext) -> kv_pb2.BatchResponse:
         """Serves independent operations at once; each has its own outcome."""
@@ -277,6 +319,10 @@ class KvService(kv_pb2_grpc.KVServicer):
             kv_pb2.RangeRequest: self.range,
             kv_pb2.BatchRequest: self.batch,
             kv_pb2.TxnRequest: self.txn,
+            kv_pb2.GrantRequest: self.grant,
+            kv_pb2.RenewRequest: self.renew,
+            kv_pb2.RevokeRequest: self.revoke,
+            kv_pb2.LeasesRequest: self.leases,
             kv_pb2.OperationRequest: self.router.operation,
         }
         return await handlers[type(request)](request, context)

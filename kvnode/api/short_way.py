@@ -21,7 +21,7 @@ from google.protobuf.message import DecodeError
 import kvwire
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode import limits
-from kvnode.api import convert
+from kvnode.api import check_expiry, convert
 from kvnode.api.kv_service import KvService
 from kvnode.error_status import DETAILS_KEY, to_operation_error, to_status
 from kvnode.errors import KvnodeError, NoLeader
@@ -123,6 +123,7 @@ class ShortWay:
     def _put(self, request: kv_pb2.PutRequest, caller: _Caller) -> bool:
         router, local = self._router, self.local
         convert.check_put(request)
+        check_expiry.check_put(request, router.map)
         replica = local.replicas.get(router.map.shard_of(request.key))
         if replica is None:
             return False
@@ -138,7 +139,7 @@ class ShortWay:
             put.index = local.start(replica, router.command(request, request.value), put, put.timeline)
         else:
             put = _EventualPut(self, caller, request, replica, self._timeline("put", EVENTUAL, caller))
-            local.start_eventual(replica, request.key, request.value, 1, request.session, put, put.timeline)
+            local.start_eventual(replica, request.key, request.value, 1, request.session, put, put.timeline, request.ttl_ms)
         self._wait(put)
         return True
 

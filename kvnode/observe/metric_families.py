@@ -177,6 +177,14 @@ WATCH_RESYNCS = _counter("kvnode_watch_resyncs", "How often a watch got a shard'
 WATCH_ENDS = _counter("kvnode_watch_ends", 'Watches that this node ended or refused, by the reason, as "COMPACTED".', "reason")
 WATCH_HISTORY = _gauge("kvnode_watch_history_bytes", "Memory of the latest changes, from which watches go on.")
 
+_section("Expiry")
+LEASES = _gauge("kvnode_leases", "Leases that live in shards that this node leads.")
+EXPIRING = _gauge("kvnode_expiring_keys", "Keys with a time of their own in shards that this node leads.")
+EXPIRED = _counter(
+    "kvnode_expired_keys", "Keys that were deleted for their time, or their lease's end; each replica counts all.", "shard"
+)
+TOMBSTONES = _gauge("kvnode_tombstones", "Deleted keys that this node's replicas still remember.")
+
 _section("Storage")
 LOG_SIZE = _gauge("kvnode_log_size_bytes", "The log on disk.")
 STORE_SIZE = _gauge("kvnode_store_size_bytes", "The store on disk.")

@@ -107,6 +107,7 @@ def read_all(sources: Sources) -> Iterator[Reading]:
     yield from _clock(node)
     yield from _transactions(node)
     yield from _watches(node)
+    yield from _expiry(node)
     yield from _storage(node)
     if sources.loop_lag is not None:
         yield Reading(families.LOOP_LAG, (), sources.loop_lag.lags.copy())
@@ -250,6 +251,15 @@ def _watches(node: Node) -> Iterator[Reading]:
     for reason, count in {"COMPACTED": 0, **watches.ended}.items():
         yield Reading(families.WATCH_ENDS, (reason,), count)
     yield Reading(families.WATCH_HISTORY, (), watches.history_size_bytes)
+
+
+def _expiry(node: Node) -> Iterator[Reading]:
+    led = [replica.machine.expiry for replica in node.replicas.values() if replica.is_leader]
+    yield Reading(families.LEASES, (), sum(len(expiry.leases.living) for expiry in led))
+    yield Reading(families.EXPIRING, (), sum(expiry.keys for expiry in led))
+    for shard, replica in node.replicas.items():
+        yield Reading(families.EXPIRED, (str(shard),), replica.machine.expiry.expired_total)
+    yield Reading(families.TOMBSTONES, (), sum(replica.machine.tombstones for replica in node.replicas.values()))
 
 
 def _storage(node: Node) -> Iterator[Reading]:

@@ -35,7 +35,7 @@ PENDING_MAX = 10_000
 """Requests whose spans are to be made."""
 WINDOW = 2_000
 """Requests of one kind after which what is slow for it is decided anew."""
-EXPECTED = frozenset({"OK", "INVALID_ARGUMENT", "COMPARE_FAILED", "CANCELLED"})
+EXPECTED = frozenset({"OK", "INVALID_ARGUMENT", "COMPARE_FAILED", "LEASE_ENDED", "CANCELLED"})
 """Outcomes that are not a failure of the store: their spans are not kept for them."""
 
 

@@ -229,6 +229,7 @@ class Process:
             on_fatal=self._on_fatal,
             observer=Observer(tracing, time.perf_counter, loop.call_later, _wall_ms),
             watch_replay=partial(replaying, manager=self._manager),
+            monotonic=time.monotonic,
         )
 
     def _measure(self) -> dict[str, str]:

@@ -118,7 +118,8 @@ class LocalShards:
     def _stopping(self) -> Unavailable:
         return Unavailable(f"{self._me} is stopping; use another node")
 
-    def _check_writable(self) -> None:
+    def check_writable(self) -> None:
+        """Raises why nothing can be written here now."""
         self.check_serving()
         if self.is_rejected():
             raise Unavailable(
@@ -155,9 +156,11 @@ class LocalShards:
     def start(self, replica: Replica, command: replication_pb2.Command, token: Any, timeline: Timeline) -> Index:
         """Proposes a command, whose outcome goes to `token`; answers its place in the log. Raises why it cannot be written now,
         and nothing has changed then."""
-        self._check_writable()
+        self.check_writable()
         limits.admit(len(replica.waiting) + 1, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
         command.hlc = self._clock()
+        if age_ms := replica.age_ms():
+            command.age_ms = age_ms
         if traceparent := timeline.traceparent:
             command.traceparent = traceparent
         data = command.SerializeToString()
@@ -233,7 +236,7 @@ class LocalShards:
     # ---- eventual ---------------------------------------------------------------------------------------------------
 
     async def accept(
-        self, replica: Replica, key: bytes, change: Change, acks: int, token: bytes, context: RequestContext
+        self, replica: Replica, key: bytes, change: Change, acks: int, token: bytes, context: RequestContext, ttl_ms: int = 0
     ) -> tuple[replication_pb2.EventualWrite, int]:
         """Accepts an eventual write here; answers it, and how many replicas hold it durably.
 
@@ -242,7 +245,7 @@ class LocalShards:
         self._check_deadline(context)
         future = self._loop.create_future()
         timeline = context.timeline
-        self.start_eventual(replica, key, change, acks, token, future, timeline)
+        self.start_eventual(replica, key, change, acks, token, future, timeline, ttl_ms)
         write = await wait_for_outcome(future, context.deadline, lambda: self.late_write(replica))
         timeline.accepted(self._times, replica.shard, write.sequence)
         if acks <= 1:
@@ -261,9 +264,10 @@ class LocalShards:
         session_token: bytes,
         token: Any,
         timeline: Timeline,
+        ttl_ms: int = 0,
     ) -> None:
         """Accepts an eventual write, which goes to `token` once it is durable here. Raises why it cannot be accepted."""
-        self._check_writable()
+        self.check_writable()
         replicas = len(replica.raft.configuration.replicas)
         if acks > replicas:
             raise InvalidRequest("acks", f"{acks}, shard {replica.shard} has {replicas} replicas")
@@ -277,7 +281,7 @@ class LocalShards:
         # (A token is a client's word: no stamp of the future comes in by it.)
         above = min(seen.hlc, self._clock() + (limits.CLOCK_SKEW_MS_MAX << 16)) if seen else 0
         timeline.enter(LOG_QUEUE)
-        replica.accept(key, change, above, token, self._loop.time(), timeline.traceparent)
+        replica.accept(key, change, above, token, self._loop.time(), timeline.traceparent, ttl_ms)
         self.driver.wake(replica.shard)
 
     async def _wait_acks(self, replica: Replica, sequence: int, acks: int, context: RequestContext) -> int:

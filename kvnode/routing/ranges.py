@@ -33,4 +33,6 @@ def key_value(key: bytes, seen: Seen, keys_only: bool) -> kv_pb2.KeyValue:
         version=version.version,
         hlc=version.hlc,
         tentative=seen.tentative is not None,
+        ttl_ms=seen.ttl_ms,
+        lease=version.lease,
     )

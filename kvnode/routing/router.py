@@ -33,6 +33,7 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.transport import PeerUnreachable, Transport
 from kvnode.runtime.waiting import wait_for_news
 from kvnode.shard.client_sessions import WriteResult
+from kvnode.shard.evaluate import sequential_key
 from kvnode.shard.numbers import number_of
 from kvnode.shard.outcomes import Applied
 from kvnode.shard.replica import Replica
@@ -173,7 +174,8 @@ class Router:
             return await self.forward(to, request, context, is_write=True)
         replica = self.local.replicas[shard]
         if request.consistency == EVENTUAL:
-            write, acks = await self.local.accept(replica, request.key, value, request.acks, request.session, context)
+            ttl_ms = 0 if value is None else request.ttl_ms
+            write, acks = await self.local.accept(replica, request.key, value, request.acks, request.session, context, ttl_ms)
             return response(**self.accepted(replica, request, write, acks))
         wanted = Locks(writes=(request.key,))
         result = await self.local.execute(replica, self.command(request, value), wanted, context)
@@ -195,9 +197,11 @@ class Router:
         replica, by = self.local.replicas[shard], request.by if request.HasField("by") else 1
         if request.consistency == EVENTUAL:
             number_of(request.key, replica.machine.version(request.key))
-            write, acks = await self.local.accept(replica, request.key, by, request.acks, request.session, context)
+            write, acks = await self.local.accept(
+                replica, request.key, by, request.acks, request.session, context, request.ttl_ms
+            )
             return kv_pb2.IncrementResponse(**self.accepted(replica, request, write, acks))
-        bare = kv_pb2.IncrementRequest(key=request.key, by=by)
+        bare = kv_pb2.IncrementRequest(key=request.key, by=by, ttl_ms=request.ttl_ms)
         for bound in ("min", "max"):
             if request.HasField(bound):
                 setattr(bare, bound, getattr(request, bound))
@@ -229,6 +233,7 @@ class Router:
         write.key = request.key
         if value is not None:
             write.value = value
+            write.ttl_ms, write.lease, write.sequential = request.ttl_ms, request.lease, request.sequential
         if request.HasField("if_revision"):
             write.if_revision = request.if_revision
         if request.HasField("request"):
@@ -242,7 +247,8 @@ class Router:
         served = self.local.served(replica, STRONG, request.session, revision=result.revision)
         if value is None:
             return kv_pb2.DeleteResponse(revision=result.revision, served=served, found=result.existed)
-        return kv_pb2.PutResponse(revision=result.revision, served=served)
+        key = sequential_key(request.key, result.revision) if request.sequential else None
+        return kv_pb2.PutResponse(revision=result.revision, key=key, served=served)
 
     # ---- reads ------------------------------------------------------------------------------------------------------
 
@@ -297,6 +303,8 @@ class Router:
             version=version.version,
             hlc=version.hlc,
             tentative=seen.tentative is not None,
+            ttl_ms=seen.ttl_ms,
+            lease=version.lease,
             served=served,
         )
 

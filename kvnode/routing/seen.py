@@ -19,6 +19,8 @@ class Seen(NamedTuple):
     version: Version
     tentative: EventualOrigin | None
     """Of a held write without a place in the log."""
+    ttl_ms: int | None = None
+    """What is left of its time."""
 
 
 class EventualOrigin(NamedTuple):
@@ -34,8 +36,13 @@ def look(replica: Replica, key: bytes, tentative: bool) -> Seen | None:
     version = replica.machine.version(key)
     shown = _overlay(replica, key, version) if tentative else None
     if shown is None and version is not None:
-        shown = Seen(version, None)
+        shown = _stored(replica, version)
     return shown
+
+
+def _stored(replica: Replica, version: Version) -> Seen:
+    is_timed = version.expires or version.lease
+    return Seen(version, None, replica.machine.expiry.left_ms(version, replica.age_ms()) if is_timed else None)
 
 
 def _overlay(replica: Replica, key: bytes, version: Version | None) -> Seen | None:
@@ -52,7 +59,9 @@ def _overlay(replica: Replica, key: bytes, version: Version | None) -> Seen | No
             strong_index = current.strong_index if current else replica.machine.horizon
             current = Current(max(stamp, current.stamp) if current else stamp, 0, strong_index)
             as_version = Version(0, 0, 0, write.hlc, strong_index, write.node, write.incarnation, value)
-            shown = Seen(as_version, EventualOrigin(Origin(write.node, write.incarnation), write.sequence))
+            before = (shown or (version and _stored(replica, version))) if adds else None
+            ttl_ms = before.ttl_ms if before and before.ttl_ms is not None else write.ttl_ms or None
+            shown = Seen(as_version, EventualOrigin(Origin(write.node, write.incarnation), write.sequence), ttl_ms)
     return shown
 
 
@@ -70,7 +79,7 @@ def scan(
     for key, version in rows:
         shown = _overlay(replica, key, version) if tentative else None
         if shown is None and version is not None:
-            shown = Seen(version, None)
+            shown = _stored(replica, version)
         yield key, shown if shown is not None and shown.version.value is not None else None
 
 

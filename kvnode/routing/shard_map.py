@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from kvclient.hashing import KEY_HASH, shard_of
+from kvnode.level import NEWEST
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.protocol.placement.dealing import deal
 from kvnode.types import NodeName, Shard
@@ -21,6 +22,7 @@ class ShardMap:
     epoch: int
     members: Mapping[NodeName, str]
     replicas: tuple[tuple[NodeName, ...], ...]
+    level: int = NEWEST
 
     @classmethod
     def of(cls, cluster_map: ClusterMap) -> ShardMap:
@@ -31,7 +33,7 @@ class ShardMap:
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Becomes what a newer map says. Nodes that do not serve a shard yet are left out."""
-        self.epoch = cluster_map.epoch
+        self.epoch, self.level = cluster_map.epoch, cluster_map.level
         self.members = {member.name: member.address for member in cluster_map.members}
         self.replicas = tuple((*shard.now.voters, *shard.now.followers) for shard in cluster_map.shards)
 

@@ -7,7 +7,7 @@ many bytes of results, so many rows.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import xxhash
 
@@ -15,6 +15,7 @@ from kvapi.v1 import kv_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
+from kvnode.shard.expiry import Expiry
 from kvnode.shard.numbers import added, number_of
 from kvnode.shard.version import Version
 from kvnode.types import Index
@@ -28,6 +29,7 @@ class State(Protocol):
     """What is evaluated against; the state machine is one."""
 
     horizon: Index
+    expiry: Expiry
 
     def version(self, key: bytes) -> Version | None: ...
     def scan(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, Version]]: ...
@@ -51,19 +53,53 @@ def written_keys(operations: Operations) -> Iterator[bytes]:
             yield operation.increment.key
 
 
-def effects_of(operations: Operations, state: State) -> Iterator[tuple[bytes, bytes | None, Version | None]]:
-    """Keys and new values, None for a deletion, with what was there before."""
+class Effect(NamedTuple):
+    """A write: the key, its new value or None for a deletion, what was there before, and the new version's expiry and lease."""
+
+    key: bytes
+    value: bytes | None
+    old: Version | None
+    lifetime: tuple[int, int] = (0, 0)
+
+
+def effects_of(operations: Operations, state: State) -> Iterator[Effect]:
+    """What the operations write."""
     for operation in operations:
         which = operation.WhichOneof("operation")
         if which == "put":
-            yield operation.put.key, operation.put.value, state.version(operation.put.key)
+            put = operation.put
+            yield Effect(put.key, put.value, state.version(put.key), state.expiry.lifetime(put.ttl_ms, put.lease, None))
         elif which == "delete":
-            yield operation.delete.key, None, state.version(operation.delete.key)
+            yield Effect(operation.delete.key, None, state.version(operation.delete.key))
         elif which == "increment":
-            old = state.version(operation.increment.key)
-            total = added(operation.increment, number_of(operation.increment.key, old))
+            increment = operation.increment
+            old = state.version(increment.key)
+            total = added(increment, number_of(increment.key, old))
             if total is not None:
-                yield operation.increment.key, b"%d" % total, old
+                yield Effect(increment.key, b"%d" % total, old, state.expiry.lifetime(increment.ttl_ms, 0, old))
+
+
+def sequential_key(key: bytes, revision: Index) -> bytes:
+    """See `PutRequest.sequential`."""
+    return key + f"{(1 << 64) - 1 - revision:016x}".encode()
+
+
+def name_sequential(part: two_phase_commit_pb2.TransactionPart, revision: Index) -> None:
+    """Gives the part's sequential puts their whole keys."""
+    for operations in (part.then, part.otherwise):
+        for operation in operations:
+            if operation.put.sequential:
+                operation.put.key = sequential_key(operation.put.key, revision)
+
+
+def check_puts(operations: Operations, state: State) -> None:
+    """What only its entry can tell of a branch. Raises `LeaseEnded`, and `InvalidRequest` where a sequential key has become one
+    that the branch writes besides."""
+    for operation in operations:
+        put = operation.put
+        state.expiry.check_lease(put.key, put.lease)
+        if put.sequential and list(written_keys(operations)).count(put.key) > 1:
+            raise InvalidRequest("then", f"key {put.key!r} is written twice in one branch, once as a sequential one")
 
 
 def locks_of(part: two_phase_commit_pb2.TransactionPart) -> Locks:
@@ -134,6 +170,8 @@ class Reading:
             which = operation.WhichOneof("operation")
             if which == "put":
                 result = kv_pb2.BatchResult(put=kv_pb2.PutResponse(revision=revision))
+                if operation.put.sequential:
+                    result.put.key = operation.put.key
             elif which == "delete":
                 version = self._version(operation.delete.key)
                 found = version is not None and version.value is not None
@@ -141,7 +179,7 @@ class Reading:
             elif which == "increment":
                 result = kv_pb2.BatchResult(increment=self._increment(operation.increment, revision))
             elif which == "get":
-                result = kv_pb2.BatchResult(get=get_response(self._version(operation.get.key)))
+                result = kv_pb2.BatchResult(get=get_response(self._version(operation.get.key), self._state.expiry))
             else:
                 result = kv_pb2.BatchResult(range=self._range(operation.range))
             size += result.ByteSize()
@@ -193,6 +231,8 @@ class Reading:
                     create_revision=version.create_revision,
                     version=version.version,
                     hlc=version.hlc,
+                    ttl_ms=self._state.expiry.left_ms(version),
+                    lease=version.lease,
                 )
         response.count = len(response.items)
         return response
@@ -223,7 +263,7 @@ def _holds(compare: kv_pb2.Compare, version: Version | None) -> bool:
     return greater if operator == kv_pb2.COMPARE_OPERATOR_GREATER else not greater and actual != expected
 
 
-def get_response(version: Version | None) -> kv_pb2.GetResponse:
+def get_response(version: Version | None, expiry: Expiry) -> kv_pb2.GetResponse:
     """A version as a get shows it."""
     if version is None or version.value is None:
         return kv_pb2.GetResponse(found=False)
@@ -234,4 +274,6 @@ def get_response(version: Version | None) -> kv_pb2.GetResponse:
         create_revision=version.create_revision,
         version=version.version,
         hlc=version.hlc,
+        ttl_ms=expiry.left_ms(version),
+        lease=version.lease,
     )

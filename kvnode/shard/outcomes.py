@@ -23,7 +23,31 @@ class Decision(NamedTuple):
     """It is too old: how it ended, nobody knows any more."""
 
 
+class Expired(NamedTuple):
+    """What an entry that ends things has done."""
+
+    unknown: frozenset[int]
+    """Leases that it was to renew or revoke, and that had ended."""
+    is_full: bool
+    """It has deleted as many keys as one entry may: more may be due."""
+
+
 Sequenced = list[tuple[Origin, int]]
-Applied = WriteResult | bytes | Vote | Ended | Locked | Decision | MapChanged | KvnodeError | Sequenced | Origin | None
+Applied = (
+    WriteResult
+    | bytes
+    | Vote
+    | Ended
+    | Locked
+    | Decision
+    | MapChanged
+    | KvnodeError
+    | Sequenced
+    | Origin
+    | int
+    | Expired
+    | None
+)
 """Of a strong write; of a transaction (a serialized `TxnResponse`); of a vote; of a decision; of a new map; of eventual writes:
-those that got their place; the last life of a node that is retired."""
+those that got their place; the last life of a node that is retired; the id of a new lease; of
+an expiry or a revocation."""

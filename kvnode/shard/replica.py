@@ -15,6 +15,7 @@ from kvnode.errors import KvnodeError, NoLeader, OutcomeUnknown
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.holder import Holder
 from kvnode.protocol.eventual.watermarks import EVERYTHING
+from kvnode.protocol.lease_clock import LeaseClock
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.core import Raft, RaftSettings
@@ -93,6 +94,7 @@ class Replica:
         self._eventual_due: list[replication_pb2.EventualWrite] = []
         self.waits = Waits(self.applied)
         self.freshness = Freshness()
+        self.lease_clock = LeaseClock()
         self._led_term: Term = 0
         self._all_applied: tuple[Term, Seconds] = (0, 0.0)
         """In which term it led, and when it had applied all that was committed, the last time."""
@@ -135,6 +137,10 @@ class Replica:
         """Whether it leads and has applied everything that earlier leaders committed."""
         return self.is_leader and self.applied >= self.raft.term_start_index
 
+    def age_ms(self) -> int:
+        """What an entry says of the shard's age that is proposed now: every one must that gives a key or a lease its time."""
+        return self.lease_clock.read(self.raft.term)
+
     # ---- local requests ---------------------------------------------------------------------------------------------
 
     def propose(self, proposals: Sequence[tuple[object, bytes]], now: Seconds) -> None:
@@ -169,7 +175,9 @@ class Replica:
         if is_last_word or not self.is_leader:
             self._give_up_waiting(lambda index, waiting: True)
 
-    def accept(self, key: bytes, change: Change, above: Hlc, token: object, now: Seconds, traceparent: str = "") -> None:
+    def accept(
+        self, key: bytes, change: Change, above: Hlc, token: object, now: Seconds, traceparent: str = "", ttl_ms: int = 0
+    ) -> None:
         """An eventual write of a local client, stamped above `above`: replied with the write once it is durable here."""
         hlc = max(self.clock(), above + 1)
         version = self.machine.version(key)
@@ -177,7 +185,7 @@ class Replica:
         if not isinstance(change, int):  # (What is added is never superseded.)
             hlc = max(hlc, (version.hlc if version else 0) + 1, *(w.hlc + 1 for w in self._pending_at(key)), 0)
         write = self.holder.accept(key, change, hlc, self.applied, now)
-        write.traceparent = traceparent
+        write.traceparent, write.ttl_ms = traceparent, ttl_ms
         self._eventual_due.append(write)
         self._accepted.append(Reply(token, write))
 
@@ -319,6 +327,7 @@ class Replica:
             self._all_applied = (raft.term, now)
         while self.takes_proposals and (writes := self._sequencer.next(now)):
             command = replication_pb2.Command(hlc=self.clock(), sequence=replication_pb2.SequenceCommand(writes=writes))
+            command.age_ms = self.age_ms()
             leader.propose(raft, [command.SerializeToString()], now)
         for read in raft.out_reads:
             if read.index is None:
@@ -393,11 +402,14 @@ class Replica:
         if self.installing or machine.applied >= last:
             return False
         end = min(last, machine.applied + limits.APPLY_ENTRIES_MAX)
+        enough = len(machine.events.kept) + limits.APPLY_EVENTS_MAX
         for index in range(machine.applied + 1, end + 1):
             entry = raft.log.entry(index)
             self._after_apply(entry, machine.apply(entry))
+            if len(machine.events.kept) >= enough:
+                break
         self.freshness.on_applied(self.applied)
-        return end < last
+        return machine.applied < last
 
     def _after_apply(self, entry: Entry, result: object) -> None:
         if isinstance(result, list):

@@ -17,6 +17,8 @@ from kvapi.v1 import members_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt
 from kvnode.protocol.eventual.watermarks import decode_watermarks
+from kvnode.shard.expiry import AGE_FIELDS
+from kvnode.shard.leases import LEASE_FIELDS
 from kvnode.shard.superseded import decode_superseded
 from kvnode.shard.version import decode_version
 from kvnode.types import Index, Term
@@ -95,6 +97,12 @@ def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
         decode_watermarks(row[META_FIELDS.size :])
         counts.meta = row
         return not rest
+    if space in (b"x", b"k"):
+        return len(rest) > _NUMBER.size and not row
+    if space == b"q":
+        return len(rest) == _NUMBER.size and len(row) > 0 and len(row) % LEASE_FIELDS.size == 0
+    if space == b"a":
+        return not rest and len(row) == AGE_FIELDS.size
     if space == b"h":
         return not rest and len(row) == _NUMBER.size
     if space == b"n":

@@ -10,9 +10,13 @@ Rows, by the first byte of their key:
   p + start (8 bytes) + id      a transaction that this shard has voted for
   e + number (8 bytes)          how a transaction ended; the latest `TRANSACTIONS_ENDED_PER_SHARD_MAX` are kept
   c + session                   what became of a client's writes
+  x + age (8 bytes) + key       a key that expires then (`expiry.py`)
+  k + lease (8 bytes) + key     a key of that lease
+  q + number (8 bytes)          leases (`leases.py`)
+  a                             the shard's age, and counters of expiry
   m                             applied index and term, hash, counters, watermarks
   n                             horizons and counters of transactions and clients
-                                (p, e, c, m and n are written when the table is frozen)
+                                (p, e, c, q, a, m and n are written when the table is frozen)
   h                             which history this is: the stamp of the log's first entry
   v                             the shard's replicas, once they have changed
   g                             in shard 0: the cluster's map
@@ -33,6 +37,7 @@ from kvnode import limits
 from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
 from kvnode.shard.client_sessions import ClientSessions
 from kvnode.shard.events import Events
+from kvnode.shard.expiry import Expiry
 from kvnode.shard.place import Place, Table
 from kvnode.shard.rows import HORIZON_FIELDS, META_FIELDS, readable
 from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
@@ -88,6 +93,7 @@ class State:
         self.history: Hlc = _U64.unpack(history)[0] if history else 0
         """The same on all replicas for ever, and another one in a cluster that is made anew; 0: nothing is applied yet."""
         self.place = Place(self.table)
+        self.expiry = Expiry(self.table)
         self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
         self.placed: OrderedDict[tuple[Origin, int], tuple[Index, bytes]] = OrderedDict()
         """Where the latest eventual writes took effect, and on which key; not part of the state: it only answers questions."""
@@ -120,6 +126,7 @@ class State:
             self.applied, self.applied_term, self.state_hash, self.horizon, self.superseded_total, self.keys, self.tombstones
         )
         self.table.put(META, meta + self.sequenced.encode())
+        self.expiry.before_freeze()
         clients, transactions = self.clients, self.transactions
         horizons = (clients.horizon, clients.time, transactions.horizon, transactions.ends)
         if any(horizons):
@@ -161,11 +168,14 @@ class State:
         strong: Index,
         node: str,
         incarnation: int,
+        expires: int = 0,
+        lease: int = 0,
     ) -> None:
         existed = old is not None and old.value is not None
         create = old.create_revision if old is not None and existed and value is not None else index
         number = old.version + 1 if old is not None and existed and value is not None else 1
-        row = encode_version(index, create, number, hlc, strong, node, incarnation, value)
+        row = encode_version(index, create, number, hlc, strong, node, incarnation, value, expires, lease)
+        self.expiry.on_write(key, old, expires, lease)
         self.table.put(DATA + key, row)
         self.events.add(self.applied + 1, key, row, old if existed else None)
         self.keys += (value is not None) - existed
@@ -176,8 +186,12 @@ class State:
             self.table.put(tombstone, b"")
         self._mix(key + row)
 
+    def _tombstones(self, up_to: Index) -> Iterator[tuple[bytes, bytes]]:
+        # (Not from the beginning: until the next flush that would pass over all that were collected.)
+        return self.table.scan(TOMBSTONE + _U64.pack(min(self.horizon, up_to)), TOMBSTONE + _U64.pack(up_to + 1))
+
     def _collect(self, horizon: Index) -> None:
-        for row_key, _ in list(self.table.scan(TOMBSTONE, TOMBSTONE + _U64.pack(horizon + 1))):
+        for row_key, _ in list(self._tombstones(horizon)):
             place, key = _U64.unpack_from(row_key, 1)[0], row_key[9:]
             self.table.delete(row_key)
             self.tombstones -= 1
@@ -190,7 +204,7 @@ class State:
     def oldest_tombstones(self, count: int, up_to: Index) -> Index:
         """The horizon that collects at most `count` tombstones, none newer than `up_to`; 0 when there is none."""
         horizon = 0
-        for row_key, _ in self.table.scan(TOMBSTONE, TOMBSTONE + _U64.pack(up_to + 1)):
+        for row_key, _ in self._tombstones(up_to):
             horizon = _U64.unpack_from(row_key, 1)[0]
             count -= 1
             if count <= 0:

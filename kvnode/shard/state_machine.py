@@ -11,16 +11,18 @@ from typing import Final
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
-from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, NotANumber, Overloaded, SessionExpired
+from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, LeaseEnded, NotANumber, Overloaded, SessionExpired
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.verdict import NOT_A_NUMBER, Stamp, Superseded, verdict
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.client_sessions import ComparedInVain, Result, WriteResult
-from kvnode.shard.evaluate import Operations, Reading, effects_of, locks_of
+from kvnode.shard.evaluate import Operations, Reading, check_puts, effects_of, locks_of, name_sequential, sequential_key
 from kvnode.shard.events import Source
+from kvnode.shard.expiry import Due
+from kvnode.shard.leases import lease_id
 from kvnode.shard.numbers import sum_of
-from kvnode.shard.outcomes import Applied, Decision
+from kvnode.shard.outcomes import Applied, Decision, Expired
 from kvnode.shard.state import HISTORY, WAITING, State
 from kvnode.shard.superseded import Settled, SupersededRecord
 from kvnode.shard.transaction_table import End, Ended, Locked, Prepared, Vote
@@ -44,6 +46,7 @@ class StateMachine(State):
         if entry.index == 1:
             self.history = command.hlc
             self.table.put(HISTORY, _U64.pack(self.history))
+        self.expiry.age_ms = max(self.expiry.age_ms, command.age_ms)
         result = self._execute_once(entry.index, command)
         self.applied, self.applied_term = entry.index, entry.term
         self._mix(_U64.pack(entry.index))
@@ -74,7 +77,8 @@ class StateMachine(State):
         if operation == "put":
             put = command.put
             expected = put.if_revision if put.HasField("if_revision") else None
-            return self._strong(index, command.hlc, put.key, put.value, expected)
+            key = sequential_key(put.key, index) if put.sequential else put.key
+            return self._strong(index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease)
         if operation == "delete":
             delete = command.delete
             expected = delete.if_revision if delete.HasField("if_revision") else None
@@ -91,6 +95,12 @@ class StateMachine(State):
             end, prepared = self.transactions.on_resolve(command.resolve)
             self._end(index, command.hlc, command.resolve.transaction, end, prepared)
             return Decision(end)
+        if operation == "grant":
+            return self._grant(index, command.grant)
+        if operation == "revoke":
+            return self._revoke(index, command.revoke.lease)
+        if operation == "expire":
+            return self._expire(index, list(command.expire.renew))
         if operation == "forget":
             self.transactions.on_forget(txn_of(one) for one in command.forget.transactions)
         elif operation == "collect":
@@ -108,7 +118,7 @@ class StateMachine(State):
         return None
 
     def _strong(
-        self, index: Index, hlc: Hlc, key: bytes, value: bytes | None, expected: Index | None
+        self, index: Index, hlc: Hlc, key: bytes, value: bytes | None, expected: Index | None, ttl_ms: int = 0, lease: int = 0
     ) -> WriteResult | KvnodeError | Locked:
         if self.transactions.locks and (locked := self._locked(Locks(writes=(key,)))) is not None:
             return locked
@@ -118,7 +128,11 @@ class StateMachine(State):
         if expected is not None and actual != expected:
             what = f"has revision {actual}" if actual else "does not exist"
             return CompareFailed(f"key {key!r} {what}, not the expected {expected}", revision=actual)
-        self._strong_write(index, index, hlc, key, value, old)
+        try:
+            self.expiry.check_lease(key, lease)
+        except LeaseEnded as ended:
+            return ended
+        self._strong_write(index, index, hlc, key, value, old, self.expiry.lifetime(ttl_ms, lease, None))
         return WriteResult(index, existed)
 
     def _locked(self, wanted: Locks) -> Locked | None:
@@ -126,16 +140,57 @@ class StateMachine(State):
         return Locked(holders) if holders else None
 
     def _strong_write(
-        self, revision: Index, place: Index, hlc: Hlc, key: bytes, value: bytes | None, old: Version | None
+        self,
+        revision: Index,
+        place: Index,
+        hlc: Hlc,
+        key: bytes,
+        value: bytes | None,
+        old: Version | None,
+        lifetime: tuple[int, int],
     ) -> None:
         # Deleting an absent key leaves a tombstone too: an eventual write that has not seen it must not undo it.
         # Above what it replaces, whatever the clocks said (docs/protocols/eventual.md).
-        self._write(revision, key, value, old, max(hlc, old.hlc + 1 if old else 0), place, "", 0)
+        self._write(revision, key, value, old, max(hlc, old.hlc + 1 if old else 0), place, "", 0, lifetime[0], lifetime[1])
+
+    # ---- leases and expiry ------------------------------------------------------------------------------------------
+
+    def _grant(self, index: Index, command: replication_pb2.GrantCommand) -> int:
+        lease = lease_id(self.history, index, command.shard)
+        self.expiry.leases.grant(lease, command.ttl_ms, self.expiry.age_ms)
+        return lease
+
+    def _revoke(self, index: Index, lease: int) -> Expired:
+        unknown = self._unknown_of([lease])
+        return Expired(unknown, self._delete_due(index, self.expiry.revoke(lease, self.transactions.locks.is_locked)))
+
+    def _expire(self, index: Index, renewed: list[int]) -> Expired:
+        """Renewals come first: what has reached the leader in time is not too late."""
+        for lease in renewed:
+            self.expiry.leases.renew(lease, self.expiry.age_ms)
+        is_full = self._delete_due(index, self.expiry.expire(self.transactions.locks.is_locked))
+        return Expired(self._unknown_of(renewed), is_full)
+
+    def _unknown_of(self, leases: list[int]) -> frozenset[int]:
+        return frozenset([lease for lease in leases if lease not in self.expiry.leases.living])
+
+    def _delete_due(self, index: Index, due: Due) -> bool:
+        for key, cause in due:
+            old = self.version(key)
+            invariant(old is not None and old.value is not None, "a key expires that does not exist")
+            assert old is not None
+            self.events.source = Source(cause)
+            # Right behind what expires: an eventual write that would have replaced that is not superseded by its end.
+            self._write(index, key, None, old, old.hlc + 1, old.strong_index, old.node, old.incarnation)
+        self.expiry.expired_total += len(due)
+        self._mix(_U64.pack(self.expiry.age_ms) + _U64.pack(len(self.expiry.leases.living)))
+        return len(due) == limits.EXPIRE_MAX
 
     # ---- transactions -----------------------------------------------------------------------------------------------
 
     def _transact(self, index: Index, hlc: Hlc, part: two_phase_commit_pb2.TransactionPart) -> bytes | Locked | KvnodeError:
         """A transaction inside this shard."""
+        name_sequential(part, index)
         locked = self._locked(locks_of(part))
         if locked is not None:
             return locked
@@ -143,15 +198,16 @@ class StateMachine(State):
         try:
             succeeded = reading.matches(part.compare, part.then)
             branch = part.then if succeeded else part.otherwise
+            check_puts(branch, self)
             results = reading.results(branch, index)
-        except (InvalidRequest, NotANumber) as error:
+        except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
         self._take_effect(branch, index, index, hlc)
         return kv_pb2.TxnResponse(succeeded=succeeded, results=results).SerializeToString()
 
     def _take_effect(self, branch: Operations, revision: Index, place: Index, hlc: Hlc) -> None:
-        for key, value, old in list(effects_of(branch, self)):
-            self._strong_write(revision, place, hlc, key, value, old)
+        for key, value, old, lifetime in list(effects_of(branch, self)):
+            self._strong_write(revision, place, hlc, key, value, old, lifetime)
 
     def _prepare(self, index: Index, command: replication_pb2.PrepareCommand) -> Vote | Ended | Locked | KvnodeError:
         """Phase one: takes the locks and votes, or changes nothing. While the locks are held, a repeated vote is the same."""
@@ -160,6 +216,7 @@ class StateMachine(State):
         end = transactions.end_of(txn)
         if end is not None:
             return Ended(end, transactions.horizon)
+        name_sequential(part, index if known is None else known.index)
         wanted = locks_of(part)
         locked = self._locked(wanted) if known is None else None
         if locked is not None:
@@ -173,7 +230,10 @@ class StateMachine(State):
             matched = reading.matches(part.compare, part.then) if known is None else known.matched
             then = reading.results(part.then, index) if matched else []
             vote = Vote(index, matched, then, reading.results(part.otherwise, index))
-        except (InvalidRequest, NotANumber) as error:
+            if known is None:
+                check_puts(part.then if matched else [], self)
+                check_puts(part.otherwise, self)
+        except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
         if known is None:
             transactions.on_prepare(command, index, matched, wanted)
@@ -258,7 +318,8 @@ class StateMachine(State):
             self._remember_superseded(SupersededRecord(origin, write.sequence, write.key, index, lost, hlc))
         else:
             strong_index = old.strong_index if old else self.horizon
-            self._write(index, write.key, value, old, hlc, strong_index, *origin)
+            expires, lease = self.expiry.lifetime(0 if value is None else write.ttl_ms, 0, old if adds else None)
+            self._write(index, write.key, value, old, hlc, strong_index, origin.node, origin.incarnation, expires, lease)
             self.placed[origin, write.sequence] = (index, write.key)
             if len(self.placed) > limits.PLACED_KEPT_PER_SHARD:
                 self.placed.popitem(last=False)

@@ -10,7 +10,8 @@ from kvnode.protocol.eventual.verdict import Current, Stamp
 from kvnode.types import Hlc, Index, NodeName
 
 _HEADER = struct.Struct(">BQQQQQQB")
-_TOMBSTONE = 1
+_TOMBSTONE, _EXPIRES, _LEASED = 1, 2, 4
+_END = struct.Struct(">Q")
 
 
 class Version(NamedTuple):
@@ -30,6 +31,10 @@ class Version(NamedTuple):
     incarnation: int
     value: bytes | None
     """None: a tombstone."""
+    expires: int = 0
+    """The shard's age at which it is deleted, milliseconds; 0: none."""
+    lease: int = 0
+    """Or the lease with whose end it is."""
 
     @property
     def place(self) -> Index:
@@ -51,11 +56,15 @@ def encode_version(
     node: NodeName,
     incarnation: int,
     value: bytes | None,
+    expires: int = 0,
+    lease: int = 0,
 ) -> bytes:
-    """The table row of a `Version` with these fields: a header of 50 bytes, the origin's name, the value."""
+    """The table row of a `Version` with these fields: a header of 50 bytes, the origin's name, expiry or lease, the value."""
     name = node.encode()
-    flags = _TOMBSTONE if value is None else 0
+    flags = _TOMBSTONE if value is None else _LEASED if lease else _EXPIRES if expires else 0
     header = _HEADER.pack(flags, revision, create_revision, version, hlc, strong_index, incarnation, len(name))
+    if flags > _TOMBSTONE:
+        name += _END.pack(lease or expires)
     return header + name + (value or b"")
 
 
@@ -71,6 +80,11 @@ def decode_version(row: bytes) -> Version:
         node = row[_HEADER.size : begin].decode()
     except UnicodeDecodeError as error:
         raise Corrupt(f"a version of {len(row)} bytes has an origin that is not a name") from error
+    if flags in (_EXPIRES, _LEASED) and len(row) >= begin + _END.size and (end := _END.unpack_from(row, begin)[0]):
+        expires, lease = (end, 0) if flags == _EXPIRES else (0, end)
+        return Version(
+            revision, create_revision, version, hlc, strong_index, node, incarnation, row[begin + _END.size :], expires, lease
+        )
     if flags & ~_TOMBSTONE or (flags and len(row) > begin):
         raise Corrupt(f"a version of {len(row)} bytes has flags {flags}, which fit no version")
     value = None if flags & _TOMBSTONE else row[begin:]

@@ -94,7 +94,7 @@ class Filter:
     def _show(self, item: kv_pb2.KeyValue, key: bytes, version: Version) -> None:
         item.key, item.revision, item.hlc = key, version.revision, version.hlc
         if version.value is not None:
-            item.create_revision, item.version = version.create_revision, version.version
+            item.create_revision, item.version, item.lease = version.create_revision, version.version, version.lease
             if not self.keys_only:
                 item.value = version.value
         if self.text:

@@ -11,6 +11,7 @@ import itertools
 import json
 import os
 import shutil
+import subprocess
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
@@ -329,3 +330,13 @@ async def verify(client: kvclient.AsyncClient, ledger: Ledger, name: str) -> Non
 async def _settled(client: kvclient.AsyncClient, operation_id: str) -> bool:
     found = await client.operation(operation_id)
     return found.state in (kvclient.OperationState.APPLIED, kvclient.OperationState.SUPERSEDED, kvclient.OperationState.SETTLED)
+
+
+@contextmanager
+def running(*command: object) -> Iterator[subprocess.Popen[str]]:
+    """A program whose output is read."""
+    with subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()

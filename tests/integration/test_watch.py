@@ -5,11 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-import subprocess
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import grpc
@@ -19,6 +16,7 @@ import kvclient
 from kvapi.v1 import cluster_pb2_grpc, kv_pb2, observability_pb2
 from kvctl.playground.cluster import Playground
 from tests.integration import harness
+from tests.integration.harness import running
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e47"
 
@@ -31,16 +29,6 @@ def metric(cluster: Playground, name: str) -> float:
             text = cluster_pb2_grpc.ClusterStub(channel).Stats(observability_pb2.StatsRequest(), timeout=10).metrics
         total += float(next(line for line in text.splitlines() if line.startswith(f"{name} ")).split()[1])
     return total
-
-
-@contextmanager
-def running(*command: object) -> Iterator[subprocess.Popen[str]]:
-    """A program whose output is read."""
-    with subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
 
 
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])

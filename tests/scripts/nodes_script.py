@@ -9,7 +9,8 @@ from contextlib import ExitStack
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvclient import Delete, Put
+from kvclient import AsyncLock, Delete, KvError, Put
+from tests.sim.loop import Group
 from tests.sim.stand import standing
 
 SETTLE_S = 0.1
@@ -36,6 +37,10 @@ class ScriptNodes(ExitStack):
         self._context = contextvars.copy_context()
         self._kv = self._run(self._stand.client())
         self._cost = 0
+        self._leases: dict[str, int] = {}
+        self._holders: dict[str, tuple[Group, asyncio.Event]] = {}
+        self._locks: dict[str, AsyncLock] = {}
+        self._began = self._stand.loop.now
         self._calls: dict[str, Any] = {}
         self._tokens: dict[str, dict[int, bytes]] = {}
 
@@ -52,8 +57,26 @@ class ScriptNodes(ExitStack):
         self._run(asyncio.sleep(float(seconds) - SETTLE_S))
 
     def do_kill(self, name: str) -> None:
-        """kill -9."""
-        self._stand.nodes[name].kill()
+        """kill -9, of a node or a holder."""
+        (self._stand.nodes.get(name) or self._holders[name][0]).kill()
+
+    def do_pause(self, name: str) -> None:
+        """SIGSTOP."""
+        self._group(name).pause()
+
+    def do_resume(self, name: str) -> None:
+        """SIGCONT."""
+        self._group(name).resume()
+
+    def _group(self, name: str) -> Any:
+        return self._holders[name][0] if name in self._holders else self._stand.nodes[name].group
+
+    def do_start(self, name: str) -> None:
+        """A node comes back."""
+        self._stand.outside(0.0, self._stand.nodes[name].start)
+
+    def _say(self, text: str) -> None:
+        self.output.append(f"{self._stand.loop.now - self._began:4.1f} s  {text}")
 
     def do_cut(self, name: str) -> None:
         """A node hears no other."""
@@ -76,7 +99,17 @@ class ScriptNodes(ExitStack):
 
     def do_put(self, key: str, value: str, *words: str) -> None:
         """With the SDK's options."""
-        self._run(self._kv.put(key, value, **_options(words)))
+        options = {name: self._leases[one] if name == "lease" else one for name, one in _options(words).items()}
+        try:
+            self._run(self._kv.put(key, value, **options))
+        except KvError as error:
+            self._say(f"put {key}: {error.reason}")
+
+    def do_get(self, key: str) -> None:
+        """With what is left of its time, and who leads."""
+        found = self._run(self._kv.get_result(key))
+        what = "is gone" if found.value is None else "stays" if found.value.ttl is None else f"has {found.value.ttl:.1f} s left"
+        self._say(f"{key} {what}, says {found.served.node}")
 
     def do_delete(self, key: str) -> None:
         """Strongly."""
@@ -94,6 +127,55 @@ class ScriptNodes(ExitStack):
             await self._stand.stub(name).Put(request)
 
         self._run(put())
+
+    # ---- leases and locks -------------------------------------------------------------------------------------------
+
+    def do_grant_lease(self, lease: str, seconds: str) -> None:
+        """At n1; nobody renews it by itself."""
+        request = kv_pb2.GrantRequest(key=b"any", ttl_ms=int(seconds) * 1000)
+        self._leases[lease] = self._run(asyncio.wait_for(self._stand.stub("n1").Grant(request), 5)).lease
+
+    def do_renew(self, lease: str, name: str = "n1") -> None:
+        """At that node; the answer is shown when it comes."""
+
+        async def renew() -> None:
+            response = await self._stand.stub(name).Renew(kv_pb2.RenewRequest(leases=[self._leases[lease]]))
+            self._say(f"{lease} {'has ended' if response.ended else 'is renewed'}")
+
+        self._stand.loop.create_task(renew())
+        self._run(asyncio.sleep(0))
+
+    def do_lock(self, who: str, *words: str) -> None:
+        """A process of that name wants the lock, with the SDK's options, and keeps it until `release`."""
+        group, release = self._holders[who] = self._stand.loop.group(who), asyncio.Event()
+
+        async def hold() -> None:
+            try:
+                async with (await self._stand.client(who)).lock("job", ttl=5, value=who, **_options(words)) as self._locks[who]:
+                    self._say(f"{who} holds, token {self._locks[who].token}")
+                    await release.wait()
+            except KvError as error:
+                self._say(f"{who}: {error.message}")
+
+        group.create_task(hold())
+        self._run(asyncio.sleep(0))
+
+    def do_release(self, who: str) -> None:
+        """It leaves its block."""
+        self._holders[who][1].set()
+        self._run(asyncio.sleep(0))
+
+    def do_fenced(self, who: str) -> None:
+        """A transaction arrives that this holder has sent, whenever."""
+        result = self._run(self._kv.txn().if_(self._locks[who].held()).then(Put("result", who)).run())
+        self._say(f"the write of {who} {'takes effect' if result else 'is refused'}")
+
+    def do_line(self) -> None:
+        """Who stands in it, and how many events all nodes have sent so far."""
+        line = " ".join(ticket.text for ticket in self._run(self._kv.holders("job", limit=99)))
+        self._say(
+            f"line: {line}; woken so far: {sum(self._stand.node(name).watches.events_sent for name in self._stand.nodes)}"
+        )
 
     # ---- watches ----------------------------------------------------------------------------------------------------
 

@@ -32,6 +32,7 @@ SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
     (following, "CREDIT", (4 * 1024, 32 * 1024)),
     (cursor, "LOOKS_MAX", (1, 8)),
     (scan, "LOOKS_MAX", (2, 8)),
+    (limits, "EXPIRE_MAX", (2, 4)),
 )
 
 

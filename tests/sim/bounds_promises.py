@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvnode import limits
 from kvnode.errors import KvnodeError
+from kvnode.routing.timekeeper import Tick
 from kvnode.transactions import pushes
 from kvnode.types import NodeName, Seconds, Shard
 
@@ -34,8 +35,8 @@ Queue = tuple[str, int, int]
 
 def of_replica(node: Node, replica: Replica) -> list[Queue]:
     """What waits for a shard on one node."""
-    # (What nobody waits for is not a request: the word that decisions may be forgotten.)
-    asked = len([1 for waiting in replica.waiting.by_index.values() if waiting.token is not None])
+    # (What nobody waits for is not a request: the word that decisions may be forgotten. Nor is the one entry of renewals.)
+    asked = len([1 for waiting in replica.waiting.by_index.values() if not isinstance(waiting.token, Tick | None)])
     return [
         ("proposals", asked, limits.PROPOSALS_PER_SHARD_MAX),
         ("strong reads", len(replica.raft.reads), limits.READS_PER_SHARD_MAX),
@@ -62,7 +63,7 @@ def of_node(node: Node) -> list[Queue]:
     size = 0
     for replica in node.replicas.values():
         for one in replica.waiting.by_index.values():
-            if one.token is not None:
+            if not isinstance(one.token, Tick | None):
                 size += one.size_bytes
     pushed = 2 * shards * pushes.AT_ONCE_PER_ANCHOR_MAX
     return [

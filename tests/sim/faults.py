@@ -43,6 +43,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "damage": (*PROCESS, *DAMAGE),
     "members": (*MEMBERS, *PROCESS, *NETWORK),
     "watches": (*MEMBERS[:3], *PROCESS, *NETWORK),
+    "expiry": (*PROCESS, *NETWORK, *CLOCK),
     "founding": ("disk wiped", "old copy", *PROCESS, *NETWORK),
 }
 

@@ -58,8 +58,25 @@ BETWEEN_NODES = (
     "forwarded Range",
     "forwarded Operation",
     "forwarded Increment",
+    "forwarded Grant",
+    "forwarded Renew",
+    "forwarded Revoke",
 )
-FROM_CLIENTS = ("Put", "Get", "Delete", "Txn", "Range", "Batch", "Operation", "Topology", "Increment", "Watch")
+FROM_CLIENTS = (
+    "Put",
+    "Get",
+    "Delete",
+    "Txn",
+    "Range",
+    "Batch",
+    "Operation",
+    "Topology",
+    "Increment",
+    "Watch",
+    "Grant",
+    "Renew",
+    "Revoke",
+)
 SENT, ARRIVED, ANSWERED, HEARD = "leaves", "has arrived", "is about to be answered", "was answered"
 COMMANDS = tuple(field.name for field in replication_pb2.Command.DESCRIPTOR.oneofs_by_name["operation"].fields)
 NODE_RECORDS = {

@@ -34,6 +34,7 @@ from .history import (
     check_eventual_contract,
     check_revision_order,
 )
+from .holders import Holders
 from .hot import check_hot_key
 from .linearizability import check_linearizability
 from .loop import SimulatedLoop, SimulationError, run
@@ -89,9 +90,16 @@ class Simulation:
         nodes, factor = rng.choice(((3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
         shards = rng.choice((2, 3, 4) if scenario == "transactions" else (1, 2, 4))
         leases = True if scenario == "leases" else None
-        spares = rng.choice((2, 3, 4)) if scenario in ("members", "watches") else 0
+        spares = rng.choice((2, 3, 4)) if scenario == "members" else int(scenario == "watches")
         self.world = World(
-            loop, trace, nodes=nodes, shards=shards, replication_factor=factor, leader_lease=leases, spares=spares
+            loop,
+            trace,
+            nodes=nodes,
+            shards=shards,
+            replication_factor=factor,
+            leader_lease=leases,
+            spares=spares,
+            clocks_keep_bound=scenario == "expiry",
         )
         self.rng, self.loop, self.scenario = rng, loop, scenario
         self.faults = Faults(self.world, scenario, without=without, interval_s_mean=rng.choice((0.1, 0.3, 1.0, 3.0)))
@@ -103,7 +111,8 @@ class Simulation:
         self.sdk = SdkWorkload(self.world, self.workload, self.transactions, self.faults, leave_out="sdk" in without)
         self.sums = SumWorkload(self.world, clients=self.world.loop.random("sums").choice((2, 4, 8)) * (scenario == "counters"))
         self.watchers = Watchers(self.world, clients=5 * (scenario == "watches"))
-        self.fault_time = rng.uniform(5.0, 20.0)
+        self.holders = Holders(self.world, clients=4 * (scenario == "expiry"))
+        self.fault_time = rng.uniform(5.0, 20.0) + 10.0 * (scenario == "expiry")
         election_s = self.world.config.election.timeout_ms_max / 1000
         detection_s = self.world.config.failure_detection.silence_ms_max / 1000
         # A snapshot on a connection that died is given up only by the keepalive.
@@ -122,6 +131,7 @@ class Simulation:
         self.sdk.start()
         self.sums.start()
         self.watchers.start()
+        self.holders.start()
         faults = self.loop.create_task(self.faults.run(), name="faults")
         await world.sleep_unless_broken(self.fault_time)
         self.faults.running = False
@@ -141,6 +151,8 @@ class Simulation:
         await self.sdk.stop(self.progress_bound)
         await self.transactions.stop()
         await self.sums.stop()
+        await self.watchers.stop_writing()
+        await self.holders.stop(self.progress_bound)
         if self.scenario == "hot" and not world.violations:
             await check_hot_key(world)
         await self._converge()

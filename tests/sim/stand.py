@@ -63,11 +63,6 @@ class Stand(DefaultWorld):
         await self.until(lambda: all(replica.raft.leader == min(replica.raft.voters) for replica in replicas))
         await asyncio.sleep(0.5)
 
-    def violate(self, rule: str, message: str, error: BaseException | None = None) -> None:
-        """See `World`; unlike its workloads, tests may write the same value twice."""
-        if rule != "a write takes effect once":
-            super().violate(rule, message, error)
-
     def node(self, name: str) -> Node:
         """What runs on a machine."""
         node = self.nodes[name].node
@@ -108,6 +103,7 @@ def standing(nodes: int = 3, shards: int = 1) -> Iterator[Stand]:
     loop.until = 3_600.0
     stand = Stand(loop, Trace(lambda: loop.now), nodes=nodes, shards=shards, replication_factor=min(3, nodes))
     log_to(stand)
+    stand.witness.transaction_promises.values_are_unique = False
     with simulated_sdk(stand):
         try:
             loop.run_until_complete(stand.start())

@@ -7,12 +7,14 @@ where it is in each shard: it must have told exactly the writes between there an
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import math
 from bisect import bisect_right
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncMirror, AsyncWatch, Change, KvError, Resync
+from kvclient import AsyncMirror, AsyncWatch, Change, Delete, KvError, Put, Resync
 from kvclient.hashing import shard_of
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.types import Shard
@@ -23,7 +25,7 @@ from .world import World
 
 ONCE = "a watch tells each event once and in order"
 STATE = "rows and events add up to the shard's state"
-PREFIXES = (b"", b"", b"m", b"s", b"p", b"r", b"quiet")
+PREFIXES = (b"", b"w", b"m", b"", b"w", b"w1", b"p", b"quiet")
 At = tuple[int, float]
 """A place and an ordinal."""
 
@@ -138,15 +140,40 @@ class Watchers:
         """`clients`: how many; the first has a mirror."""
         self._world, self._clients = world, clients
         self._tasks: list[asyncio.Task[None]] = []
+        self._writer: asyncio.Task[None] | None = None
+        self._writes = True
         self._goal: dict[Shard, int] | None = None
         """In the end: where all must get."""
 
     def start(self) -> None:
         """Begins to watch."""
+        if self._clients:
+            self._writer = self._world.loop.create_task(
+                self._write(SdkClient(self._world, "w0", self._world.loop.random("w0")))
+            )
         for number in range(self._clients):
             name = f"w{number + 1}"
             client = SdkClient(self._world, name, self._world.loop.random(f"client {name}"))
             self._tasks.append(self._world.loop.create_task((self._watch if number else self._mirror)(client), name=name))
+
+    async def _write(self, client: SdkClient) -> None:
+        """Besides the other workloads: many keys that change all the time, so that snapshots are overtaken."""
+        await self._anew(client)
+        rng, numbers = client.rng, itertools.count()
+        while self._writes:
+            tag = rng.randrange(3)
+            keys = [f"w{number}{{{tag}}}" for number in rng.sample(range(20), rng.randint(1, 4))]
+            writes = [Delete(key) if rng.random() < 0.2 else Put(key, f"w{next(numbers)}") for key in keys]
+            with contextlib.suppress(KvError):
+                await client.kv.txn().then(*writes).run(timeout=0.5)
+            await self._world.sleep(rng.expovariate(1 / 0.02))
+        await client.kv.close()
+
+    async def stop_writing(self) -> None:
+        """Watches go on."""
+        self._writes = False
+        if self._writer is not None:
+            await self._writer
 
     async def stop(self, within: float) -> None:
         """All are healed and agree: every watch gets to the last write, also one that it does not concern."""
@@ -171,7 +198,7 @@ class Watchers:
         consumer, token, is_done = Consumer(self._world, client), b"", False
         while not is_done:
             await self._anew(client)
-            if client.rng.random() < 0.3 and self._goal is None:
+            if client.rng.random() < 0.5 and self._goal is None:
                 consumer, token = Consumer(self._world, client), b""
             try:
                 watch = await client.kv.watch(**consumer.options, resume=token).open()
@@ -184,7 +211,7 @@ class Watchers:
     async def _consume(self, client: SdkClient, consumer: Consumer, watch: AsyncWatch) -> bool:
         """For a while; True: to the end."""
         rng, loop = client.rng, self._world.loop
-        until, naps = loop.now + rng.choice((0.3, 3.0, 30.0, math.inf)), rng.choice((0.0, 0.0, 0.01, 0.1))
+        until, naps = loop.now + rng.choice((0.1, 0.3, 1.0, 3.0, 10.0, math.inf)), rng.choice((0.0, 0.0, 0.01, 0.1))
         consumer.on_step(None, watch.token)
         while (
             self._goal is None

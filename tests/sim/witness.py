@@ -10,6 +10,7 @@ durable (14). `promises` and `transaction_promises` have what needs a memory of 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -68,6 +69,8 @@ class Witness:
         self.hashes: dict[tuple[Shard, Index], tuple[int, NodeName]] = {}
         self.applied: dict[Shard, dict[Index, list[AppliedWrite]]] = {}
         self.written: dict[Shard, list[Written]] = {}
+        self.on_written: Callable[[Written, int], None] = lambda written, cause: None
+        self.on_replica: Callable[[Replica], None] = lambda replica: None
         self.placed_values: dict[bytes, Index] = {}
         """The place of every eventual put that took effect, by its (unique) value."""
         self.places: dict[str, Index] = {}
@@ -154,15 +157,16 @@ class Witness:
         self.bounds.watch(sim, node, replica)
         self.staleness.watch(replica)
         self.lock_age.watch(sim, replica)
+        self.on_replica(replica)
         self._world.places.watch_replica(sim, replica)
 
     def _watch_tokens(self, node: Node, replica: Replica) -> None:
         """Notes the eventual writes that came with a session's clock which was too far ahead to be followed."""
         accept = replica.accept
 
-        def accept_and_note(key: bytes, value: bytes | None, above: Hlc, token: object, now: float, traceparent: str) -> None:
+        def accept_and_note(key: bytes, value: bytes | None, above: Hlc, token: object, now: float, *more: Any) -> None:
             cut_down = above == node.clock.last + SKEW
-            accept(key, value, above, token, now, traceparent)
+            accept(key, value, above, token, now, *more)
             if cut_down:
                 write: Any = replica._accepted[-1].result
                 origin = Origin(write.node, write.incarnation)
@@ -215,6 +219,7 @@ class Witness:
             written, place = self.written.setdefault(shard, []), machine.applied + 1
             ordinal = written[-1].ordinal + 1 if written and written[-1].place == place else 1
             written.append(Written(place, ordinal, kind, key, value or b"", old.value if old else None, is_eventual))
+            self.on_written(written[-1], machine.events.source.cause)
 
         def write_and_note(
             revision: Index, key: bytes, value: bytes | None, old: Version | None, hlc: int, strong: Index, *origin: Any
@@ -222,7 +227,8 @@ class Witness:
             write(revision, key, value, old, hlc, strong, *origin)
             if is_first():
                 note("delete" if value is None else "put", key, value, old, bool(placed))
-            if is_first() and not (placed and placed[0].HasField("increment")):  # (`sums` checks what was added.)
+            # (`sums` checks what was added, `holders` what expires.)
+            if is_first() and not (placed and placed[0].HasField("increment")) and not key.startswith(b"ttl/"):
                 applied = AppliedWrite(key, revision, hlc, not placed, forgotten=old is None, place=machine.applied + 1)
                 if placed:
                     applied = self._note_eventual(shard, revision, placed[0], applied)

@@ -49,9 +49,12 @@ class World:
         leader_lease: bool | None = None,
         spares: int = 0,
         is_founded: bool = True,
+        clocks_keep_bound: bool = False,
     ) -> None:
         """`leader_lease`: whether leaders have leases; None: as the seed says. `spares`: machines that may join later.
-        `is_founded`: whether the nodes begin with the cluster's first map; else they found it by themselves."""
+        `is_founded`: whether the nodes begin with the cluster's first map; else they found it by themselves.
+        `clocks_keep_bound`: they drift within `election.clock_drift_max`, also without leaders' leases."""
+        self._clocks_keep_bound = clocks_keep_bound
         self.loop, self.trace = loop, trace
         self.rng = loop.random("world")
         self.faults: Counter[str] = Counter()
@@ -102,7 +105,8 @@ class World:
     def monotonic_clock(self, name: NodeName) -> tuple[float, float]:
         """A machine's own: how fast it runs (with leases within what they tolerate), and what it shows at time 0."""
         rng, election = self.loop.random(f"monotonic clock {name}"), self.config.election
-        drift = election.clock_drift_max if election.leader_lease else rng.choice((0.0, 1e-4, MONOTONIC_DRIFT_MAX))
+        is_bounded = election.leader_lease or self._clocks_keep_bound
+        drift = election.clock_drift_max if is_bounded else rng.choice((0.0, 1e-4, MONOTONIC_DRIFT_MAX))
         return 1.0 + rng.uniform(-drift, drift) * 0.999, rng.uniform(0.0, 1e5)
 
     # ---- the world's own time ---------------------------------------------------------------------------------------

@@ -62,6 +62,8 @@ class EventCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     EVENT_CAUSE_WRITE: _ClassVar[EventCause]
     EVENT_CAUSE_TRANSACTION: _ClassVar[EventCause]
     EVENT_CAUSE_EVENTUAL: _ClassVar[EventCause]
+    EVENT_CAUSE_EXPIRED: _ClassVar[EventCause]
+    EVENT_CAUSE_REVOKED: _ClassVar[EventCause]
 
 class WatchState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -107,6 +109,8 @@ EVENT_CAUSE_UNSPECIFIED: EventCause
 EVENT_CAUSE_WRITE: EventCause
 EVENT_CAUSE_TRANSACTION: EventCause
 EVENT_CAUSE_EVENTUAL: EventCause
+EVENT_CAUSE_EXPIRED: EventCause
+EVENT_CAUSE_REVOKED: EventCause
 WATCH_STATE_UNSPECIFIED: WatchState
 WATCH_STATE_EVENTS: WatchState
 WATCH_STATE_MARK: WatchState
@@ -184,7 +188,7 @@ class RequestId(_message.Message):
     def __init__(self, session: _Optional[bytes] = ..., sequence: _Optional[int] = ..., acknowledged: _Optional[int] = ..., started: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("key", "value", "consistency", "key_text", "value_text", "text", "if_revision", "acks", "session", "request")
+    __slots__ = ("key", "value", "consistency", "key_text", "value_text", "text", "if_revision", "acks", "session", "request", "lease", "ttl_ms", "sequential")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
@@ -195,6 +199,9 @@ class PutRequest(_message.Message):
     ACKS_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    SEQUENTIAL_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     consistency: Consistency
@@ -205,19 +212,24 @@ class PutRequest(_message.Message):
     acks: int
     session: bytes
     request: RequestId
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ...) -> None: ...
+    lease: int
+    ttl_ms: int
+    sequential: bool
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ...) -> None: ...
 
 class PutResponse(_message.Message):
-    __slots__ = ("revision", "operation_id", "acks", "served")
+    __slots__ = ("revision", "operation_id", "acks", "key", "served")
     REVISION_FIELD_NUMBER: _ClassVar[int]
     OPERATION_ID_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     revision: int
     operation_id: str
     acks: int
+    key: bytes
     served: Served
-    def __init__(self, revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    def __init__(self, revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., key: _Optional[bytes] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class Turn(_message.Message):
     __slots__ = ("transaction", "waited_ms", "wait", "over", "within_ms")
@@ -252,7 +264,7 @@ class GetRequest(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., text: bool = ..., session: _Optional[bytes] = ..., max_staleness_ms: _Optional[int] = ..., turn: _Optional[_Union[Turn, _Mapping]] = ...) -> None: ...
 
 class GetResponse(_message.Message):
-    __slots__ = ("found", "value", "revision", "create_revision", "version", "hlc", "tentative", "key_text", "value_text", "served")
+    __slots__ = ("found", "value", "revision", "create_revision", "version", "hlc", "tentative", "key_text", "value_text", "ttl_ms", "lease", "served")
     FOUND_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -262,6 +274,8 @@ class GetResponse(_message.Message):
     TENTATIVE_FIELD_NUMBER: _ClassVar[int]
     KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
     VALUE_TEXT_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     found: bool
     value: bytes
@@ -272,8 +286,10 @@ class GetResponse(_message.Message):
     tentative: bool
     key_text: str
     value_text: str
+    ttl_ms: int
+    lease: int
     served: Served
-    def __init__(self, found: bool = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., create_revision: _Optional[int] = ..., version: _Optional[int] = ..., hlc: _Optional[int] = ..., tentative: bool = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    def __init__(self, found: bool = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., create_revision: _Optional[int] = ..., version: _Optional[int] = ..., hlc: _Optional[int] = ..., tentative: bool = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., lease: _Optional[int] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class DeleteRequest(_message.Message):
     __slots__ = ("key", "consistency", "key_text", "text", "if_revision", "acks", "session", "request")
@@ -310,7 +326,7 @@ class DeleteResponse(_message.Message):
     def __init__(self, found: bool = ..., revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class IncrementRequest(_message.Message):
-    __slots__ = ("key", "key_text", "by", "min", "max", "consistency", "acks", "session", "request")
+    __slots__ = ("key", "key_text", "by", "min", "max", "consistency", "acks", "session", "request", "ttl_ms")
     KEY_FIELD_NUMBER: _ClassVar[int]
     KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
     BY_FIELD_NUMBER: _ClassVar[int]
@@ -320,6 +336,7 @@ class IncrementRequest(_message.Message):
     ACKS_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     key_text: str
     by: int
@@ -329,7 +346,8 @@ class IncrementRequest(_message.Message):
     acks: int
     session: bytes
     request: RequestId
-    def __init__(self, key: _Optional[bytes] = ..., key_text: _Optional[str] = ..., by: _Optional[int] = ..., min: _Optional[int] = ..., max: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ...) -> None: ...
+    ttl_ms: int
+    def __init__(self, key: _Optional[bytes] = ..., key_text: _Optional[str] = ..., by: _Optional[int] = ..., min: _Optional[int] = ..., max: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class IncrementResponse(_message.Message):
     __slots__ = ("value", "out_of_bounds", "revision", "operation_id", "acks", "served")
@@ -384,7 +402,7 @@ class RangeRequest(_message.Message):
     def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., limit: _Optional[int] = ..., page_token: _Optional[bytes] = ..., keys_only: bool = ..., count_only: bool = ..., prefix_text: _Optional[str] = ..., start_text: _Optional[str] = ..., end_text: _Optional[str] = ..., text: bool = ..., session: _Optional[bytes] = ..., max_staleness_ms: _Optional[int] = ..., shard: _Optional[int] = ..., reverse: bool = ...) -> None: ...
 
 class KeyValue(_message.Message):
-    __slots__ = ("key", "value", "revision", "create_revision", "version", "hlc", "tentative", "key_text", "value_text")
+    __slots__ = ("key", "value", "revision", "create_revision", "version", "hlc", "tentative", "key_text", "value_text", "ttl_ms", "lease")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     REVISION_FIELD_NUMBER: _ClassVar[int]
@@ -394,6 +412,8 @@ class KeyValue(_message.Message):
     TENTATIVE_FIELD_NUMBER: _ClassVar[int]
     KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
     VALUE_TEXT_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     revision: int
@@ -403,7 +423,9 @@ class KeyValue(_message.Message):
     tentative: bool
     key_text: str
     value_text: str
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., create_revision: _Optional[int] = ..., version: _Optional[int] = ..., hlc: _Optional[int] = ..., tentative: bool = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ...) -> None: ...
+    ttl_ms: int
+    lease: int
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., revision: _Optional[int] = ..., create_revision: _Optional[int] = ..., version: _Optional[int] = ..., hlc: _Optional[int] = ..., tentative: bool = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., ttl_ms: _Optional[int] = ..., lease: _Optional[int] = ...) -> None: ...
 
 class RangeResponse(_message.Message):
     __slots__ = ("items", "next_page_token", "count", "served", "reverse")
@@ -675,3 +697,81 @@ class WatchResponse(_message.Message):
     again: bool
     served: Served
     def __init__(self, watch: _Optional[int] = ..., state: _Optional[_Union[WatchState, str]] = ..., events: _Optional[_Iterable[_Union[WatchEvent, _Mapping]]] = ..., waited_us: _Optional[int] = ..., blocked_us: _Optional[int] = ..., error: _Optional[_Union[OperationError, _Mapping]] = ..., commit_us: _Optional[int] = ..., commit_node: _Optional[str] = ..., cost: _Optional[int] = ..., also: _Optional[_Iterable[int]] = ..., again: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+
+class GrantRequest(_message.Message):
+    __slots__ = ("ttl_ms", "key", "key_text")
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
+    ttl_ms: int
+    key: bytes
+    key_text: str
+    def __init__(self, ttl_ms: _Optional[int] = ..., key: _Optional[bytes] = ..., key_text: _Optional[str] = ...) -> None: ...
+
+class GrantResponse(_message.Message):
+    __slots__ = ("lease", "ttl_ms", "clock_drift_max", "served")
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    CLOCK_DRIFT_MAX_FIELD_NUMBER: _ClassVar[int]
+    SERVED_FIELD_NUMBER: _ClassVar[int]
+    lease: int
+    ttl_ms: int
+    clock_drift_max: float
+    served: Served
+    def __init__(self, lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., clock_drift_max: _Optional[float] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+
+class RenewRequest(_message.Message):
+    __slots__ = ("leases",)
+    LEASES_FIELD_NUMBER: _ClassVar[int]
+    leases: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, leases: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class RenewResponse(_message.Message):
+    __slots__ = ("ended", "served")
+    ENDED_FIELD_NUMBER: _ClassVar[int]
+    SERVED_FIELD_NUMBER: _ClassVar[int]
+    ended: _containers.RepeatedScalarFieldContainer[int]
+    served: Served
+    def __init__(self, ended: _Optional[_Iterable[int]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+
+class RevokeRequest(_message.Message):
+    __slots__ = ("lease",)
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    lease: int
+    def __init__(self, lease: _Optional[int] = ...) -> None: ...
+
+class RevokeResponse(_message.Message):
+    __slots__ = ("found", "served")
+    FOUND_FIELD_NUMBER: _ClassVar[int]
+    SERVED_FIELD_NUMBER: _ClassVar[int]
+    found: bool
+    served: Served
+    def __init__(self, found: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+
+class LeasesRequest(_message.Message):
+    __slots__ = ("after", "shard")
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    after: int
+    shard: int
+    def __init__(self, after: _Optional[int] = ..., shard: _Optional[int] = ...) -> None: ...
+
+class LeaseStatus(_message.Message):
+    __slots__ = ("lease", "ttl_ms", "left_ms", "keys")
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    LEFT_MS_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    lease: int
+    ttl_ms: int
+    left_ms: int
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., left_ms: _Optional[int] = ..., keys: _Optional[_Iterable[bytes]] = ...) -> None: ...
+
+class LeasesResponse(_message.Message):
+    __slots__ = ("leases", "count")
+    LEASES_FIELD_NUMBER: _ClassVar[int]
+    COUNT_FIELD_NUMBER: _ClassVar[int]
+    leases: _containers.RepeatedCompositeFieldContainer[LeaseStatus]
+    count: int
+    def __init__(self, leases: _Optional[_Iterable[_Union[LeaseStatus, _Mapping]]] = ..., count: _Optional[int] = ...) -> None: ...

@@ -80,6 +80,26 @@ class KVStub(object):
                 request_serializer=kvapi_dot_v1_dot_kv__pb2.WatchRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_kv__pb2.WatchResponse.FromString,
                 _registered_method=True)
+        self.Grant = channel.unary_unary(
+                '/kvapi.v1.KV/Grant',
+                request_serializer=kvapi_dot_v1_dot_kv__pb2.GrantRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_kv__pb2.GrantResponse.FromString,
+                _registered_method=True)
+        self.Renew = channel.unary_unary(
+                '/kvapi.v1.KV/Renew',
+                request_serializer=kvapi_dot_v1_dot_kv__pb2.RenewRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_kv__pb2.RenewResponse.FromString,
+                _registered_method=True)
+        self.Revoke = channel.unary_unary(
+                '/kvapi.v1.KV/Revoke',
+                request_serializer=kvapi_dot_v1_dot_kv__pb2.RevokeRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_kv__pb2.RevokeResponse.FromString,
+                _registered_method=True)
+        self.Leases = channel.unary_unary(
+                '/kvapi.v1.KV/Leases',
+                request_serializer=kvapi_dot_v1_dot_kv__pb2.LeasesRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_kv__pb2.LeasesResponse.FromString,
+                _registered_method=True)
 
 
 class KVServicer(object):
@@ -151,6 +171,34 @@ class KVServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Grant(self, request, context):
+        """Makes a lease in one shard: keys that are put with it are deleted when it ends. One whose answer is lost ends by itself.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Renew(self, request, context):
+        """Gives leases their whole time again.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Revoke(self, request, context):
+        """Ends a lease now, and deletes its keys; revoking one that has ended succeeds.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Leases(self, request, context):
+        """Lists the leases that live, in pages.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_KVServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -198,6 +246,26 @@ def add_KVServicer_to_server(servicer, server):
                     servicer.Watch,
                     request_deserializer=kvapi_dot_v1_dot_kv__pb2.WatchRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_kv__pb2.WatchResponse.SerializeToString,
+            ),
+            'Grant': grpc.unary_unary_rpc_method_handler(
+                    servicer.Grant,
+                    request_deserializer=kvapi_dot_v1_dot_kv__pb2.GrantRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_kv__pb2.GrantResponse.SerializeToString,
+            ),
+            'Renew': grpc.unary_unary_rpc_method_handler(
+                    servicer.Renew,
+                    request_deserializer=kvapi_dot_v1_dot_kv__pb2.RenewRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_kv__pb2.RenewResponse.SerializeToString,
+            ),
+            'Revoke': grpc.unary_unary_rpc_method_handler(
+                    servicer.Revoke,
+                    request_deserializer=kvapi_dot_v1_dot_kv__pb2.RevokeRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_kv__pb2.RevokeResponse.SerializeToString,
+            ),
+            'Leases': grpc.unary_unary_rpc_method_handler(
+                    servicer.Leases,
+                    request_deserializer=kvapi_dot_v1_dot_kv__pb2.LeasesRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_kv__pb2.LeasesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -444,6 +512,114 @@ class KV(object):
             '/kvapi.v1.KV/Watch',
             kvapi_dot_v1_dot_kv__pb2.WatchRequest.SerializeToString,
             kvapi_dot_v1_dot_kv__pb2.WatchResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Grant(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvapi.v1.KV/Grant',
+            kvapi_dot_v1_dot_kv__pb2.GrantRequest.SerializeToString,
+            kvapi_dot_v1_dot_kv__pb2.GrantResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Renew(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvapi.v1.KV/Renew',
+            kvapi_dot_v1_dot_kv__pb2.RenewRequest.SerializeToString,
+            kvapi_dot_v1_dot_kv__pb2.RenewResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Revoke(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvapi.v1.KV/Revoke',
+            kvapi_dot_v1_dot_kv__pb2.RevokeRequest.SerializeToString,
+            kvapi_dot_v1_dot_kv__pb2.RevokeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Leases(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvapi.v1.KV/Leases',
+            kvapi_dot_v1_dot_kv__pb2.LeasesRequest.SerializeToString,
+            kvapi_dot_v1_dot_kv__pb2.LeasesResponse.FromString,
             options,
             channel_credentials,
             insecure,

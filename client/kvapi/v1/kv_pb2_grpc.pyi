@@ -61,6 +61,14 @@ class KVStub:
     """Follows keys: each change once, in each shard in the order of its log. One stream carries any number of watches. Half-closing
     ends none of them; such a stream ends with its last watch, and with that one's error.
     """
+    Grant: _grpc.UnaryUnaryMultiCallable[_kv_pb2.GrantRequest, _kv_pb2.GrantResponse]
+    """Makes a lease in one shard: keys that are put with it are deleted when it ends. One whose answer is lost ends by itself."""
+    Renew: _grpc.UnaryUnaryMultiCallable[_kv_pb2.RenewRequest, _kv_pb2.RenewResponse]
+    """Gives leases their whole time again."""
+    Revoke: _grpc.UnaryUnaryMultiCallable[_kv_pb2.RevokeRequest, _kv_pb2.RevokeResponse]
+    """Ends a lease now, and deletes its keys; revoking one that has ended succeeds."""
+    Leases: _grpc.UnaryUnaryMultiCallable[_kv_pb2.LeasesRequest, _kv_pb2.LeasesResponse]
+    """Lists the leases that live, in pages."""
 
 @_typing.type_check_only
 class KVAsyncStub(KVStub):
@@ -89,6 +97,14 @@ class KVAsyncStub(KVStub):
     """Follows keys: each change once, in each shard in the order of its log. One stream carries any number of watches. Half-closing
     ends none of them; such a stream ends with its last watch, and with that one's error.
     """
+    Grant: _aio.UnaryUnaryMultiCallable[_kv_pb2.GrantRequest, _kv_pb2.GrantResponse]  # type: ignore[assignment]
+    """Makes a lease in one shard: keys that are put with it are deleted when it ends. One whose answer is lost ends by itself."""
+    Renew: _aio.UnaryUnaryMultiCallable[_kv_pb2.RenewRequest, _kv_pb2.RenewResponse]  # type: ignore[assignment]
+    """Gives leases their whole time again."""
+    Revoke: _aio.UnaryUnaryMultiCallable[_kv_pb2.RevokeRequest, _kv_pb2.RevokeResponse]  # type: ignore[assignment]
+    """Ends a lease now, and deletes its keys; revoking one that has ended succeeds."""
+    Leases: _aio.UnaryUnaryMultiCallable[_kv_pb2.LeasesRequest, _kv_pb2.LeasesResponse]  # type: ignore[assignment]
+    """Lists the leases that live, in pages."""
 
 class KVServicer(metaclass=_abc_1.ABCMeta):
     """Operations on keys. Any node takes any request and forwards it if need be."""
@@ -168,5 +184,37 @@ class KVServicer(metaclass=_abc_1.ABCMeta):
         """Follows keys: each change once, in each shard in the order of its log. One stream carries any number of watches. Half-closing
         ends none of them; such a stream ends with its last watch, and with that one's error.
         """
+
+    @_abc_1.abstractmethod
+    def Grant(
+        self,
+        request: _kv_pb2.GrantRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.GrantResponse, _abc.Awaitable[_kv_pb2.GrantResponse]]:
+        """Makes a lease in one shard: keys that are put with it are deleted when it ends. One whose answer is lost ends by itself."""
+
+    @_abc_1.abstractmethod
+    def Renew(
+        self,
+        request: _kv_pb2.RenewRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.RenewResponse, _abc.Awaitable[_kv_pb2.RenewResponse]]:
+        """Gives leases their whole time again."""
+
+    @_abc_1.abstractmethod
+    def Revoke(
+        self,
+        request: _kv_pb2.RevokeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.RevokeResponse, _abc.Awaitable[_kv_pb2.RevokeResponse]]:
+        """Ends a lease now, and deletes its keys; revoking one that has ended succeeds."""
+
+    @_abc_1.abstractmethod
+    def Leases(
+        self,
+        request: _kv_pb2.LeasesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.LeasesResponse, _abc.Awaitable[_kv_pb2.LeasesResponse]]:
+        """Lists the leases that live, in pages."""
 
 def add_KVServicer_to_server(servicer: KVServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

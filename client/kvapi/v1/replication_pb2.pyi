@@ -157,14 +157,20 @@ class ReadIndexResponse(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., index: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
 
 class PutCommand(_message.Message):
-    __slots__ = ("key", "value", "if_revision")
+    __slots__ = ("key", "value", "if_revision", "lease", "ttl_ms", "sequential")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     IF_REVISION_FIELD_NUMBER: _ClassVar[int]
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    SEQUENTIAL_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     if_revision: int
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., if_revision: _Optional[int] = ...) -> None: ...
+    lease: int
+    ttl_ms: int
+    sequential: bool
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., if_revision: _Optional[int] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ...) -> None: ...
 
 class DeleteCommand(_message.Message):
     __slots__ = ("key", "if_revision")
@@ -175,7 +181,7 @@ class DeleteCommand(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., if_revision: _Optional[int] = ...) -> None: ...
 
 class EventualWrite(_message.Message):
-    __slots__ = ("node", "incarnation", "sequence", "hlc", "base", "key", "value", "deletion", "traceparent", "increment")
+    __slots__ = ("node", "incarnation", "sequence", "hlc", "base", "key", "value", "deletion", "traceparent", "increment", "ttl_ms")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -186,6 +192,7 @@ class EventualWrite(_message.Message):
     DELETION_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
     node: str
     incarnation: int
     sequence: int
@@ -196,7 +203,8 @@ class EventualWrite(_message.Message):
     deletion: bool
     traceparent: str
     increment: int
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ..., hlc: _Optional[int] = ..., base: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., traceparent: _Optional[str] = ..., increment: _Optional[int] = ...) -> None: ...
+    ttl_ms: int
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ..., hlc: _Optional[int] = ..., base: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., traceparent: _Optional[str] = ..., increment: _Optional[int] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
 
 class SequenceCommand(_message.Message):
     __slots__ = ("writes",)
@@ -217,6 +225,26 @@ class RetireCommand(_message.Message):
     node: str
     incarnation: int
     def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ...) -> None: ...
+
+class GrantCommand(_message.Message):
+    __slots__ = ("ttl_ms", "shard")
+    TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    ttl_ms: int
+    shard: int
+    def __init__(self, ttl_ms: _Optional[int] = ..., shard: _Optional[int] = ...) -> None: ...
+
+class RevokeCommand(_message.Message):
+    __slots__ = ("lease",)
+    LEASE_FIELD_NUMBER: _ClassVar[int]
+    lease: int
+    def __init__(self, lease: _Optional[int] = ...) -> None: ...
+
+class ExpireCommand(_message.Message):
+    __slots__ = ("renew",)
+    RENEW_FIELD_NUMBER: _ClassVar[int]
+    renew: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, renew: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class TermStartCommand(_message.Message):
     __slots__ = ()
@@ -281,7 +309,7 @@ class ConfigureCommand(_message.Message):
     def __init__(self, voters: _Optional[_Iterable[str]] = ..., outgoing: _Optional[_Iterable[str]] = ..., learners: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Command(_message.Message):
-    __slots__ = ("hlc", "term_start", "put", "delete", "sequence", "collect", "transact", "prepare", "decide", "resolve", "forget", "configure", "cluster", "retire", "made_up", "request", "traceparent")
+    __slots__ = ("hlc", "term_start", "put", "delete", "sequence", "collect", "transact", "prepare", "decide", "resolve", "forget", "configure", "cluster", "retire", "grant", "revoke", "expire", "made_up", "request", "traceparent", "age_ms")
     HLC_FIELD_NUMBER: _ClassVar[int]
     TERM_START_FIELD_NUMBER: _ClassVar[int]
     PUT_FIELD_NUMBER: _ClassVar[int]
@@ -296,9 +324,13 @@ class Command(_message.Message):
     CONFIGURE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     RETIRE_FIELD_NUMBER: _ClassVar[int]
+    GRANT_FIELD_NUMBER: _ClassVar[int]
+    REVOKE_FIELD_NUMBER: _ClassVar[int]
+    EXPIRE_FIELD_NUMBER: _ClassVar[int]
     MADE_UP_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
     hlc: int
     term_start: TermStartCommand
     put: PutCommand
@@ -313,10 +345,14 @@ class Command(_message.Message):
     configure: ConfigureCommand
     cluster: _members_pb2.ClusterCommand
     retire: RetireCommand
+    grant: GrantCommand
+    revoke: RevokeCommand
+    expire: ExpireCommand
     made_up: TermStartCommand
     request: _kv_pb2.RequestId
     traceparent: str
-    def __init__(self, hlc: _Optional[int] = ..., term_start: _Optional[_Union[TermStartCommand, _Mapping]] = ..., put: _Optional[_Union[PutCommand, _Mapping]] = ..., delete: _Optional[_Union[DeleteCommand, _Mapping]] = ..., sequence: _Optional[_Union[SequenceCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., transact: _Optional[_Union[TransactCommand, _Mapping]] = ..., prepare: _Optional[_Union[PrepareCommand, _Mapping]] = ..., decide: _Optional[_Union[DecideCommand, _Mapping]] = ..., resolve: _Optional[_Union[ResolveCommand, _Mapping]] = ..., forget: _Optional[_Union[ForgetCommand, _Mapping]] = ..., configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., cluster: _Optional[_Union[_members_pb2.ClusterCommand, _Mapping]] = ..., retire: _Optional[_Union[RetireCommand, _Mapping]] = ..., made_up: _Optional[_Union[TermStartCommand, _Mapping]] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., traceparent: _Optional[str] = ...) -> None: ...
+    age_ms: int
+    def __init__(self, hlc: _Optional[int] = ..., term_start: _Optional[_Union[TermStartCommand, _Mapping]] = ..., put: _Optional[_Union[PutCommand, _Mapping]] = ..., delete: _Optional[_Union[DeleteCommand, _Mapping]] = ..., sequence: _Optional[_Union[SequenceCommand, _Mapping]] = ..., collect: _Optional[_Union[CollectCommand, _Mapping]] = ..., transact: _Optional[_Union[TransactCommand, _Mapping]] = ..., prepare: _Optional[_Union[PrepareCommand, _Mapping]] = ..., decide: _Optional[_Union[DecideCommand, _Mapping]] = ..., resolve: _Optional[_Union[ResolveCommand, _Mapping]] = ..., forget: _Optional[_Union[ForgetCommand, _Mapping]] = ..., configure: _Optional[_Union[ConfigureCommand, _Mapping]] = ..., cluster: _Optional[_Union[_members_pb2.ClusterCommand, _Mapping]] = ..., retire: _Optional[_Union[RetireCommand, _Mapping]] = ..., grant: _Optional[_Union[GrantCommand, _Mapping]] = ..., revoke: _Optional[_Union[RevokeCommand, _Mapping]] = ..., expire: _Optional[_Union[ExpireCommand, _Mapping]] = ..., made_up: _Optional[_Union[TermStartCommand, _Mapping]] = ..., request: _Optional[_Union[_kv_pb2.RequestId, _Mapping]] = ..., traceparent: _Optional[str] = ..., age_ms: _Optional[int] = ...) -> None: ...
 
 class PreparedTransaction(_message.Message):
     __slots__ = ("command", "index", "matched")

@@ -28,12 +28,14 @@ from kvclient import _requests as requests
 from kvclient import _retry, types
 from kvclient._async.admission import Admissions
 from kvclient._async.connection import Connection
+from kvclient._async.coordination import Coordination
 from kvclient._async.following import Streams
 from kvclient._async.group import Group
 from kvclient._async.operations import AsyncOperations
+from kvclient._async.renewals import Renewals
 from kvclient._async.session import AsyncSession
-from kvclient._async.watching import Watching
 from kvclient._backend import async_ as _backend
+from kvclient._lease_requests import LEASES
 from kvclient._request_ids import RequestIds
 from kvclient._requests import LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
 from kvclient._routing import Router
@@ -55,7 +57,7 @@ REFRESH_NODES_MAX = 3
 """Nodes that one refresh asks before it gives up; the next failure starts another."""
 
 
-class AsyncClient(AsyncOperations, Watching):
+class AsyncClient(AsyncOperations, Coordination):
     """A connection to a cluster: make one with `kvclient.connect` and share it.
 
     It connects with its first operation, or at once in `async with` or by `open`, so that a wrong address shows early.
@@ -83,6 +85,7 @@ class AsyncClient(AsyncOperations, Watching):
         self._refreshing_until = 0.0
         self._closed = False
         self._streams = Streams(self)
+        self._renewals = Renewals(self)
 
     def __del__(self) -> None:
         connections = list(getattr(self, "_connections", {}).values())
@@ -129,6 +132,7 @@ class AsyncClient(AsyncOperations, Watching):
         await self._streams.close()
         for connection in connections:
             await connection.close()
+        await self._renewals.close()
         await self._background.close()
 
     def session(self, token: bytes = b"") -> AsyncSession:
@@ -181,12 +185,23 @@ class AsyncClient(AsyncOperations, Watching):
         self._on_end(call, None)
         return response
 
+    async def _execute_at_once(self, call: Call, timeout: float | None) -> Any:
+        """The same for what must not wait behind the application's operations, however many these are."""
+        call.deadline = self.deadline_of(timeout)
+        try:
+            response = await self._attempts(call, None)
+        except BaseException as error:
+            self._on_end(call, error)
+            raise
+        self._on_end(call, None)
+        return response
+
     def _on_end(self, call: Call, error: BaseException | None) -> None:
         if call.recording is not None:
             call.recording.end(call.attempts, error)
         self._counters.count(call, error)
 
-    async def _attempts(self, call: Call, admission: Admission) -> Any:
+    async def _attempts(self, call: Call, admission: Admission | None) -> Any:
         recording = call.recording
         if self._router.map is None:
             await self._open(call.deadline, recording)
@@ -243,7 +258,7 @@ class AsyncClient(AsyncOperations, Watching):
     def _on_answer(self, call: Call, response: Any) -> None:
         self._admissions.on_answer()
         method = call.method
-        if method is RANGE or method is OPERATION or method is LOCATE:
+        if method is RANGE or method is OPERATION or method is LOCATE or method is LEASES:
             return
         if method is TXN or method is TXN_READ_ONLY:
             for served in response.served:

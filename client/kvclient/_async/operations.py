@@ -14,9 +14,11 @@ from kvclient import _requests as requests
 from kvclient import _retry, types
 from kvclient._async import many
 from kvclient._async.batch import AsyncBatch
+from kvclient._async.lease import AsyncLease
 from kvclient._async.transaction import AsyncTransaction, Line
 from kvclient._async.txn import AsyncTxn
 from kvclient._backend import async_ as _backend
+from kvclient._lease_requests import Duration, expiring
 from kvclient._requests import Call, invalid, quoted, read_level
 from kvclient.errors import Conflict, DeadlineExceeded, KvError, Unsupported
 from kvclient.types import Bytes, Consistency, ConsistencyLike, KeyValue, RangePage, WriteConsistency, consistency_of
@@ -141,6 +143,9 @@ class AsyncOperations:
         value: Bytes = requests.MISSING,
         *,
         json: Any = requests.MISSING,
+        ttl: Duration | None = None,
+        lease: AsyncLease | int | None = None,
+        sequential: bool = False,
         consistency: WriteConsistency = Consistency.STRONG,
         if_revision: int | None = None,
         acks: int | None = None,
@@ -150,15 +155,23 @@ class AsyncOperations:
 
         Strong: on a majority's disks before it returns; with `if_revision`, only if the key's revision is that (0: only if it
         does not exist), else `CompareFailed`. Eventual: on `acks` replicas' disks (default 1) before it returns.
+
+        The key is deleted after `ttl` seconds, never earlier, or when `lease` ends; with neither it stays, whatever it had.
+        `sequential` appends 16 digits to a key with a `{tag}`, never the same, the newest first in order: see `result.key`.
         """
         call = requests.put_call(key, requests.content(value, json), consistency_of(consistency), if_revision, acks)
-        return types.put_result_from(await self._execute(call, timeout))
+        if sequential:
+            call.request.sequential = True
+        if isinstance(lease, AsyncLease):
+            lease = await lease.id_for(key, timeout=timeout)
+        return types.put_result_from(await self._execute(expiring(call, ttl, lease), timeout))
 
     async def put_many(
         self,
         items: _backend.Pairs,
         *,
         json: bool = False,
+        ttl: Duration | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
         timeout: float | None = None,
     ) -> int:
@@ -174,7 +187,7 @@ class AsyncOperations:
 
         def encode(key: Bytes, value: Any) -> Call:
             content = requests.content(requests.MISSING, value) if json else value
-            return requests.put_call(key, content, level, None, None)
+            return expiring(requests.put_call(key, content, level, None, None), ttl)
 
         return await many.put_many(self, items, encode, timeout)
 
@@ -243,6 +256,7 @@ class AsyncOperations:
         *,
         min: int | None = None,
         max: int | None = None,
+        ttl: Duration | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
         acks: int | None = None,
         timeout: float | None = None,
@@ -253,9 +267,11 @@ class AsyncOperations:
         Strong: `result.value` is the sum. With `min` or `max` nothing is added if the sum would be out of bounds; the result is
         false then: `if await kv.increment("stock/1", -1, min=0): ...`. Eventual: also while the node is cut off; it is never
         superseded. Raises `NotANumber` for a key that holds something else.
+
+        A key that expires keeps its time; `ttl` gives one to a key that has none.
         """
         call = requests.increment_call(key, by, min, max, consistency_of(consistency), acks)
-        return types.increment_result_from(await self._execute(call, timeout))
+        return types.increment_result_from(await self._execute(expiring(call, ttl), timeout))
 
     def range(
         self,

@@ -21,6 +21,7 @@ from kvapi.v1 import kv_pb2
 from kvclient import _requests as requests
 from kvclient import types
 from kvclient._async.txn import AsyncTxn
+from kvclient._lease_requests import Duration
 from kvclient._requests import Call
 from kvclient.errors import Conflict, KvError, NotSentInTime
 from kvclient.expressions import Delete, Increment, Key, Put
@@ -153,10 +154,10 @@ class AsyncTransaction:
                 call = requests.get_in_turn_call(key, line.turn(None, over=True))
                 await self._execute(call, LEAVE_S if left is None else min(left, LEAVE_S))
 
-    def put(self, key: Bytes, value: Bytes) -> None:
+    def put(self, key: Bytes, value: Bytes, *, ttl: Duration | None = None, lease: int | None = None) -> None:
         """Write `key` at commit; the last write of a key counts."""
         self._check_open()
-        put = Put(key, value)
+        put = Put(key, value, ttl=ttl, lease=lease)
         self._writes[put.key] = put
 
     def delete(self, key: Bytes) -> None:

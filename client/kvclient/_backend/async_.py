@@ -326,3 +326,30 @@ def abandon(home: Home, channels: Sequence[Channel]) -> None:
 
 _closing: set[asyncio.Future[Any]] = set()
 """(A loop keeps no task alive.)"""
+
+
+class Body:
+    """The block that a task has just entered, which others may cut short: as by `asyncio.timeout`."""
+
+    def __init__(self) -> None:
+        self._task, self._timeout = asyncio.current_task(), asyncio.timeout(None)
+
+    async def enter(self) -> None:
+        """It begins."""
+        await self._timeout.__aenter__()
+
+    def is_alive(self) -> bool:
+        """Whether its task still runs."""
+        return self._task is not None and not self._task.done()
+
+    def interrupt(self) -> None:
+        """Cancel it; once at most, and before `leave`."""
+        self._timeout.reschedule(-math.inf)
+
+    async def leave(self, error: BaseException | None) -> bool:
+        """It has ended, maybe with an error; True: that is the interruption, and nobody else's cancellation."""
+        try:
+            await self._timeout.__aexit__(None if error is None else type(error), error, None)
+        except TimeoutError:
+            return True
+        return False

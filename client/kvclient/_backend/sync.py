@@ -214,3 +214,24 @@ def _result_of(done: Any) -> tuple[Any, Exception | None]:
         return None, ChannelClosed(sent=True)
     except Exception as error:
         return None, error
+
+
+class Body:
+    """The block that a thread has just entered. Nobody can cut it short."""
+
+    def __init__(self) -> None:
+        self._thread = threading.current_thread()
+
+    def enter(self) -> None:
+        """It begins."""
+
+    def is_alive(self) -> bool:
+        """Whether its thread still runs."""
+        return self._thread.is_alive()
+
+    def interrupt(self) -> None:
+        """Nothing: it must look by itself."""
+
+    def leave(self, error: BaseException | None) -> bool:
+        """It has ended, and not by an interruption."""
+        return False

@@ -14,6 +14,7 @@ from typing import Any
 
 from kvclient import _requests as requests
 from kvclient import types
+from kvclient._lease_requests import Duration, expiring
 from kvclient._requests import Call
 from kvclient.errors import KvError
 from kvclient.types import (
@@ -55,13 +56,15 @@ class Batch:
         value: Bytes = requests.MISSING,
         *,
         json: Any = requests.MISSING,
+        ttl: Duration | None = None,
+        lease: int | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
         if_revision: int | None = None,
         acks: int | None = None,
     ) -> Batch:
-        """Add a write; as the client's `put`."""
+        """Add a write; as the client's `put`, `lease` by its id."""
         call = requests.put_call(key, requests.content(value, json), consistency_of(consistency), if_revision, acks)
-        return self._add(call, types.put_result_from)
+        return self._add(expiring(call, ttl, lease), types.put_result_from)
 
     def get(self, key: Bytes, *, consistency: ConsistencyLike | None = None, max_staleness: float | None = None) -> Batch:
         """Add a read; as the client's `get`."""
@@ -88,13 +91,13 @@ class Batch:
         *,
         min: int | None = None,
         max: int | None = None,
+        ttl: Duration | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
         acks: int | None = None,
     ) -> Batch:
         """Add an addition to a number; as the client's `increment`."""
-        return self._add(
-            requests.increment_call(key, by, min, max, consistency_of(consistency), acks), types.increment_result_from
-        )
+        call = requests.increment_call(key, by, min, max, consistency_of(consistency), acks)
+        return self._add(expiring(call, ttl), types.increment_result_from)
 
     def run(self, *, timeout: float | None = None) -> list[Result]:
         """Run all, concurrently and in no order; the results come in the order of the operations: each a value, or the

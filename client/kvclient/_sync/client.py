@@ -28,6 +28,7 @@ from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import _requests as requests
 from kvclient import _retry, types
 from kvclient._backend import sync as _backend
+from kvclient._lease_requests import LEASES
 from kvclient._request_ids import RequestIds
 from kvclient._requests import LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
 from kvclient._routing import Router
@@ -35,11 +36,12 @@ from kvclient._search import Search
 from kvclient._statistics import Counters
 from kvclient._sync.admission import Admissions
 from kvclient._sync.connection import Connection
+from kvclient._sync.coordination import Coordination
 from kvclient._sync.following import Streams
 from kvclient._sync.group import Group
 from kvclient._sync.operations import Operations
+from kvclient._sync.renewals import Renewals
 from kvclient._sync.session import Session
-from kvclient._sync.watching import Watching
 from kvclient._tracing import Recording, Tracing
 from kvclient._window import Admission
 from kvclient.errors import ClientClosed, KvError, SessionExpired, Unavailable, Unsupported
@@ -56,7 +58,7 @@ REFRESH_NODES_MAX = 3
 """Nodes that one refresh asks before it gives up; the next failure starts another."""
 
 
-class Client(Operations, Watching):
+class Client(Operations, Coordination):
     """A connection to a cluster: make one with `kvclient.connect_sync` and share it.
 
     It connects with its first operation, or at once in `with` or by `open`, so that a wrong address shows early.
@@ -84,6 +86,7 @@ class Client(Operations, Watching):
         self._refreshing_until = 0.0
         self._closed = False
         self._streams = Streams(self)
+        self._renewals = Renewals(self)
 
     def __del__(self) -> None:
         connections = list(getattr(self, "_connections", {}).values())
@@ -128,6 +131,7 @@ class Client(Operations, Watching):
         self._streams.close()
         for connection in connections:
             connection.close()
+        self._renewals.close()
         self._background.close()
 
     def session(self, token: bytes = b"") -> Session:
@@ -180,12 +184,23 @@ class Client(Operations, Watching):
         self._on_end(call, None)
         return response
 
+    def _execute_at_once(self, call: Call, timeout: float | None) -> Any:
+        """The same for what must not wait behind the application's operations, however many these are."""
+        call.deadline = self.deadline_of(timeout)
+        try:
+            response = self._attempts(call, None)
+        except BaseException as error:
+            self._on_end(call, error)
+            raise
+        self._on_end(call, None)
+        return response
+
     def _on_end(self, call: Call, error: BaseException | None) -> None:
         if call.recording is not None:
             call.recording.end(call.attempts, error)
         self._counters.count(call, error)
 
-    def _attempts(self, call: Call, admission: Admission) -> Any:
+    def _attempts(self, call: Call, admission: Admission | None) -> Any:
         recording = call.recording
         if self._router.map is None:
             self._open(call.deadline, recording)
@@ -242,7 +257,7 @@ class Client(Operations, Watching):
     def _on_answer(self, call: Call, response: Any) -> None:
         self._admissions.on_answer()
         method = call.method
-        if method is RANGE or method is OPERATION or method is LOCATE:
+        if method is RANGE or method is OPERATION or method is LOCATE or method is LEASES:
             return
         if method is TXN or method is TXN_READ_ONLY:
             for served in response.served:

@@ -27,6 +27,7 @@ from kvclient._requests import BATCH, GET, Call, topology_call
 from kvclient._status import error_from, failure_of_call, failure_of_operation, unknown
 from kvclient._tracing import Departure, Place
 from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvError, NotSentInTime
+from kvclient.lease_rules import boot_time
 from kvclient.uri import ClusterUri
 
 
@@ -53,6 +54,7 @@ class Connection:
     def run(self, call: Call) -> Any:
         """Carry one operation; returns its response message. Raises `KvError`."""
         if not call.method.batched:
+            call.sent = boot_time()
             return self._send_alone(call)
         ticket = Ticket(call)
         try:

@@ -14,9 +14,11 @@ from typing import Any, ClassVar, TypeVar, overload
 from kvclient import _requests as requests
 from kvclient import _retry, types
 from kvclient._backend import sync as _backend
+from kvclient._lease_requests import Duration, expiring
 from kvclient._requests import Call, invalid, quoted, read_level
 from kvclient._sync import many
 from kvclient._sync.batch import Batch
+from kvclient._sync.lease import Lease
 from kvclient._sync.transaction import Line, Transaction
 from kvclient._sync.txn import Txn
 from kvclient.errors import Conflict, DeadlineExceeded, KvError, Unsupported
@@ -142,6 +144,9 @@ class Operations:
         value: Bytes = requests.MISSING,
         *,
         json: Any = requests.MISSING,
+        ttl: Duration | None = None,
+        lease: Lease | int | None = None,
+        sequential: bool = False,
         consistency: WriteConsistency = Consistency.STRONG,
         if_revision: int | None = None,
         acks: int | None = None,
@@ -151,15 +156,23 @@ class Operations:
 
         Strong: on a majority's disks before it returns; with `if_revision`, only if the key's revision is that (0: only if it
         does not exist), else `CompareFailed`. Eventual: on `acks` replicas' disks (default 1) before it returns.
+
+        The key is deleted after `ttl` seconds, never earlier, or when `lease` ends; with neither it stays, whatever it had.
+        `sequential` appends 16 digits to a key with a `{tag}`, never the same, the newest first in order: see `result.key`.
         """
         call = requests.put_call(key, requests.content(value, json), consistency_of(consistency), if_revision, acks)
-        return types.put_result_from(self._execute(call, timeout))
+        if sequential:
+            call.request.sequential = True
+        if isinstance(lease, Lease):
+            lease = lease.id_for(key, timeout=timeout)
+        return types.put_result_from(self._execute(expiring(call, ttl, lease), timeout))
 
     def put_many(
         self,
         items: _backend.Pairs,
         *,
         json: bool = False,
+        ttl: Duration | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
         timeout: float | None = None,
     ) -> int:
@@ -175,7 +188,7 @@ class Operations:
 
         def encode(key: Bytes, value: Any) -> Call:
             content = requests.content(requests.MISSING, value) if json else value
-            return requests.put_call(key, content, level, None, None)
+            return expiring(requests.put_call(key, content, level, None, None), ttl)
 
         return many.put_many(self, items, encode, timeout)
 
@@ -242,6 +255,7 @@ class Operations:
         *,
         min: int | None = None,
         max: int | None = None,
+        ttl: Duration | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
         acks: int | None = None,
         timeout: float | None = None,
@@ -252,9 +266,11 @@ class Operations:
         Strong: `result.value` is the sum. With `min` or `max` nothing is added if the sum would be out of bounds; the result is
         false then: `if kv.increment("stock/1", -1, min=0): ...`. Eventual: also while the node is cut off; it is never
         superseded. Raises `NotANumber` for a key that holds something else.
+
+        A key that expires keeps its time; `ttl` gives one to a key that has none.
         """
         call = requests.increment_call(key, by, min, max, consistency_of(consistency), acks)
-        return types.increment_result_from(self._execute(call, timeout))
+        return types.increment_result_from(self._execute(expiring(call, ttl), timeout))
 
     def range(
         self,

@@ -21,6 +21,7 @@ from typing import Any
 from kvapi.v1 import kv_pb2
 from kvclient import _requests as requests
 from kvclient import types
+from kvclient._lease_requests import Duration
 from kvclient._requests import Call
 from kvclient._sync.txn import Txn
 from kvclient.errors import Conflict, KvError, NotSentInTime
@@ -152,10 +153,10 @@ class Transaction:
                 call = requests.get_in_turn_call(key, line.turn(None, over=True))
                 self._execute(call, LEAVE_S if left is None else min(left, LEAVE_S))
 
-    def put(self, key: Bytes, value: Bytes) -> None:
+    def put(self, key: Bytes, value: Bytes, *, ttl: Duration | None = None, lease: int | None = None) -> None:
         """Write `key` at commit; the last write of a key counts."""
         self._check_open()
-        put = Put(key, value)
+        put = Put(key, value, ttl=ttl, lease=lease)
         self._writes[put.key] = put
 
     def delete(self, key: Bytes) -> None:

@@ -17,6 +17,8 @@ from kvctl.traces.words import listed
 ANSWERS: Final = (
     "OK",
     "COMPARE_FAILED",
+    "LEASE_ENDED",
+    "UNSUPPORTED",
     "CONFLICT",
     "INVALID_ARGUMENT",
     "NOT_FOUND",

@@ -22,6 +22,7 @@ from kvctl.pace import pace
 from kvctl.replacing import replaced
 from kvctl.store import failure_of, open_client
 from kvctl.streams import standard_input
+from kvctl.text import count_text
 
 PART_KEYS = 1_000
 """After each of these it is certain that they are written, also if somebody interrupts the next ones."""
@@ -54,16 +55,22 @@ def export(
 ) -> Answer:
     """Write keys and their values as lines of JSON, one a key, in byte order.
 
-    FILE appears when all of it is written. kvctl import reads it.
+    FILE appears when all of it is written. kvctl import reads it. Keys that expire are left out: they would stay for ever.
     """
+    expiring = 0
     with open_client(call) as client, _output(file) as target, pace("Exporting", "key", call.as_json) as done:
-        for number, item in enumerate(client.range(prefix=call.encoding.decode(prefix, "PREFIX")), 1):
+        for item in client.range(prefix=call.encoding.decode(prefix, "PREFIX")):
+            if item.ttl is not None:
+                expiring += 1
+                continue
             target.write(encoded(item.key, item.value))
-            done.reach(number)
+            done.reach(done.number + 1)
+    if expiring:
+        note(f"left out: {count_text(expiring, 'key')} with a ttl or a lease")
     if file != "-":
         return Answer({"keys": done.number, "file": file}, [f"exported  {done}"])
     notes = [Note(f"exported  {done}", aside=True)]
-    if prefix and not done.number:
+    if prefix and not done.number and not expiring:
         notes = [Note(f"no key begins with '{prefix}'; all keys into a file: kvctl export '' FILE")]
     return Answer(parts=notes)
 

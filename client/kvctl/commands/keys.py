@@ -24,7 +24,7 @@ from kvctl.replacing import replaced
 from kvctl.store import open_client
 from kvctl.streams import read_input
 from kvctl.table import Table
-from kvctl.text import count_text, hlc_time, size_text
+from kvctl.text import count_text, duration_text, hlc_time, size_text
 
 if TYPE_CHECKING:
     from kvclient import Client, KeyValue, Session
@@ -48,6 +48,7 @@ RevisionOption = Annotated[
 StalenessOption = Annotated[
     float | None, typer.Option("--max-staleness", min=0.001, metavar="SECONDS", help="Bounded only: the greatest staleness.")
 ]
+TtlOption = Annotated[float | None, typer.Option("--ttl", min=0.1, metavar="SECONDS", help="The key is deleted after so long.")]
 SessionOption = Annotated[
     Path | None,
     typer.Option("--session", metavar="FILE", help="Carry a session from call to call: its token is read from here and kept."),
@@ -96,6 +97,7 @@ def put(
     call: Call,
     key: KeyArgument,
     value: ValueArgument,
+    ttl: TtlOption = None,
     consistency: WriteLevel = WriteConsistency.STRONG,
     acks: AcksOption = None,
     if_revision: RevisionOption = None,
@@ -104,7 +106,7 @@ def put(
     """Write a key."""
     name, data = call.encoding.decode(key, "KEY"), _value(call, value)
     with open_client(call) as client, _session(client, session) as target:
-        result = target.put(name, data, consistency=consistency.value, acks=acks, if_revision=if_revision)
+        result = target.put(name, data, ttl=ttl, consistency=consistency.value, acks=acks, if_revision=if_revision)
     return _written(call, name, result)
 
 
@@ -128,7 +130,8 @@ def get(
             return Answer({**key_json, "found": False, "served": served_data}, exit_code=ExitCode.NOT_FOUND)
         raise Failure(ExitCode.NOT_FOUND, "NOT_FOUND", f"key '{call.encoding.encode(name)}' does not exist ({served})")
     tentative = "TENTATIVE: may still be superseded; " if found.tentative else ""
-    remark = f"{tentative}revision {found.revision}, version {found.version}; {served}"
+    left = "" if found.ttl is None else f", {duration_text(found.ttl)} left" + f" of lease {found.lease}" * bool(found.lease)
+    remark = f"{tentative}revision {found.revision}, version {found.version}{left}; {served}"
     return Answer(
         {**key_json, "found": True, **item_json(call, name, found), "served": served_data},
         [found.value if raw else call.encoding.alone(found.value), Note(remark, aside=True)],
@@ -189,6 +192,7 @@ def cas(
     value: ValueArgument,
     if_revision: RevisionOption = None,
     absent: Annotated[bool, typer.Option("--absent", help="Only if the key does not exist.")] = False,
+    ttl: TtlOption = None,
 ) -> Answer:
     """Compare and set: write a key only if its revision is the expected one. Exit code 3 if it is not."""
     if absent is (if_revision is not None):
@@ -196,7 +200,7 @@ def cas(
     name, data = call.encoding.decode(key, "KEY"), _value(call, value)
     try:
         with open_client(call) as client:
-            result = client.put(name, data, if_revision=0 if absent else if_revision)
+            result = client.put(name, data, ttl=ttl, if_revision=0 if absent else if_revision)
     except Failure as failure:
         if absent and failure.reason == "COMPARE_FAILED":
             revision = failure.metadata.get("revision", "unknown")
@@ -213,16 +217,17 @@ def incr(
     by: Annotated[int, typer.Argument(metavar="[BY]", help="What to add; -1 takes one away.", show_default=False)] = 1,
     low: Annotated[int | None, typer.Option("--min", help="Add only if the sum is not below this.")] = None,
     high: Annotated[int | None, typer.Option("--max", help="Add only if the sum is not above this.")] = None,
+    ttl: TtlOption = None,
     consistency: WriteLevel = WriteConsistency.STRONG,
     acks: AcksOption = None,
 ) -> Answer:
     """Add 1, or BY, to the number that a key holds, and print the sum. A key that does not exist counts as 0.
 
-    Exit code 3 if a bound is in the way: nothing is added then.
+    Exit code 3 if a bound is in the way: nothing is added then. A key that expires already keeps its time.
     """
     name = call.encoding.decode(key, "KEY")
     with open_client(call) as client:
-        result = client.increment(name, by, min=low, max=high, consistency=consistency.value, acks=acks)
+        result = client.increment(name, by, min=low, max=high, ttl=ttl, consistency=consistency.value, acks=acks)
     if result.out_of_bounds:
         raise _out_of_bounds(f"key '{call.encoding.encode(name)}'", result.value or 0, by, low, high)
     return _written(call, name, result, number=result.value)

@@ -111,13 +111,13 @@ def _operation(operation: Operation) -> Any:
     import kvclient
 
     if operation.verb == "put":
-        return kvclient.Put(operation.key, operation.value)
+        return kvclient.Put(operation.key, operation.value, ttl=operation.ttl)
     if operation.verb == "get":
         return kvclient.Get(operation.key)
     if operation.verb == "delete":
         return kvclient.Delete(operation.key)
     if operation.verb == "increment":
-        return kvclient.Increment(operation.key, operation.by, min=operation.low, max=operation.high)
+        return kvclient.Increment(operation.key, operation.by, min=operation.low, max=operation.high, ttl=operation.ttl)
     limit = {} if operation.limit is None else {"limit": operation.limit}
     return kvclient.Range(prefix=operation.key, keys_only=operation.keys_only, **limit)
 

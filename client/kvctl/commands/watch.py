@@ -104,6 +104,7 @@ def _text(call: Call, change: Change | Resync, explain: bool) -> str:
         return f"resync\t\t\tchanges of shard {change.shard} were missed: its new values are above, deletions are not"
     show = call.encoding.shorten
     remarks = [
+        change.cause if change.cause in ("expired", "revoked") else "",
         "tentative" if change.item.tentative else "",
         change.reason.name.lower().replace("_", " ") if change.reason else "",
         f"was {show(change.previous.value)}" if change.previous is not None else "",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from . import commits, disks, elections, eventual, members, replication, requests, watches
+from . import commits, disks, elections, eventual, expiry, members, replication, requests, watches
 from .mutant import Mutant
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -14,6 +14,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *commits.MUTANTS,
     *members.MUTANTS,
     *watches.MUTANTS,
+    *expiry.MUTANTS,
 )
 
 

@@ -1,0 +1,110 @@
+"""Leases, and what is made of them: signatures and defaults of locks, semaphores, elections and barriers."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Literal
+
+from kvclient._async.barrier import pass_barrier
+from kvclient._async.lease import AsyncLease
+from kvclient._async.lock import AsyncLock
+from kvclient._async.ticket import Ticket, line_prefix, this_process
+from kvclient._async.watching import Watching
+from kvclient._lease_requests import LEASE_TTL_S, Duration, leases_call, revoke_call, seconds
+from kvclient._requests import RANGE_LIMIT_MAX, TIMEOUT_S_MAX, invalid, quoted, value_bytes
+from kvclient.types import Bytes, KeyValue, LeaseStatus
+
+TTL_S = 15.0
+
+
+class Coordination(Watching):
+    """Read docs/locks.md first. `ttl` is how long a holder that has died is in the way, and about how long a living one can do
+    without the cluster: seconds, 5 or more."""
+
+    def lease(self, ttl: Duration = TTL_S) -> AsyncLease:
+        """A lease for keys on any shards, which are deleted when this process no longer renews it.
+
+        Use it as `async with kv.lease(15) as lease: await kv.put("worker/7", address, lease=lease)`.
+        """
+        return AsyncLease(self._carrier()[0], seconds("ttl", ttl, LEASE_TTL_S))
+
+    async def leases(self, *, timeout: float | None = None) -> AsyncIterator[LeaseStatus]:
+        """All that live in the cluster; a lease of the SDK is one for each shard where it has keys."""
+        client, after = self._carrier()[0], 0
+        while page := (await client._execute(leases_call(after), timeout)).leases:
+            for one in page:
+                yield LeaseStatus(one.lease, one.ttl_ms / 1e3, one.left_ms / 1e3, tuple(one.keys))
+            after = page[-1].lease
+
+    async def revoke(self, lease: int, *, timeout: float | None = None) -> bool:
+        """End anybody's lease by its id; whether it lived. Its holder hears of that only with its next renewal. After an error
+        it may have ended or not: ask again."""
+        return bool((await self._carrier()[0]._execute(revoke_call(None, lease), timeout)).found)
+
+    def lock(
+        self,
+        name: Bytes,
+        *,
+        ttl: Duration = TTL_S,
+        timeout: Duration | None = None,
+        limit: int = 1,
+        value: Bytes | None = None,
+        delay: Duration = 0.0,
+        on_loss: Literal["cancel", "tell"] = "cancel",
+    ) -> AsyncLock:
+        """A fair lock, for `async with kv.lock("nightly") as lock`; not reentrant.
+
+        It is waited for until `timeout`, then `LockTimeout` is raised; None: for ever, 0: not at all. `limit`: so many hold it
+        at once; all must say the same. `value`: what `holders` and `leaders` show; by default host and process. `delay`: after
+        a loss the next holder waits so much longer.
+
+        When it is lost the block raises `LockLost`, also if it had ended too late; on asyncio it is cancelled for that, while a
+        thread must call `lock.check()` before each effect. With `on_loss="tell"` only `lock.lost` is set.
+        """
+        if on_loss not in ("cancel", "tell"):
+            raise invalid("on_loss", f"{quoted(on_loss)} is neither 'cancel' nor 'tell'")
+        client, ttl = self._carrier()[0], seconds("ttl", ttl, LEASE_TTL_S)
+        lease = AsyncLease(client, ttl, seconds("delay", delay, (0, LEASE_TTL_S[1] - ttl)))
+        content = value_bytes(this_process() if value is None else value)
+        ticket = Ticket(client, line_prefix("lock", name), lease)
+        return AsyncLock(ticket, content, _count("limit", limit), _patience(timeout), on_loss == "cancel")
+
+    async def holders(self, name: Bytes, *, limit: int = 1, timeout: float | None = None) -> list[KeyValue]:
+        """The first `limit` in a lock's line, the oldest first, each with its `value`, and its token as `revision`."""
+        line = self._carrier()[0].range(prefix=line_prefix("lock", name), limit=limit, reverse=True, timeout=timeout)
+        found = []
+        async for ticket in line:
+            found.append(ticket)
+        return found
+
+    async def leaders(self, name: Bytes) -> AsyncIterator[KeyValue | None]:
+        """An election is a lock with a `value`: who holds it now, as in `holders`, and again whenever that is another one;
+        None: nobody. A slow loop skips those that have come and gone."""
+        async with self.mirror(line_prefix("lock", name)) as line:
+
+            def first() -> KeyValue | None:
+                return max(line.values(), key=lambda ticket: ticket.key, default=None)
+
+            def has_changed() -> bool:
+                return first() != leader
+
+            while True:
+                yield (leader := first())
+                await line.wait_for(has_changed)
+
+    async def barrier(self, name: Bytes, parties: int, *, ttl: Duration = TTL_S, timeout: Duration | None = None) -> None:
+        """Wait until so many callers wait here; then all go on, and the barrier can be used again. One that has died counts
+        until its `ttl` is over. Raises `LockTimeout`, `LockLost`."""
+        client, prefix = self._carrier()[0], line_prefix("barrier", name)
+        ticket = Ticket(client, prefix, self.lease(ttl))
+        await pass_barrier(client, ticket, prefix[:-1], _count("parties", parties), _patience(timeout))
+
+
+def _count(field: str, count: int) -> int:
+    if isinstance(count, bool) or not isinstance(count, int) or not 1 <= count < RANGE_LIMIT_MAX:
+        raise invalid(field, f"{quoted(count)} is not a whole number from 1 to {RANGE_LIMIT_MAX - 1}")
+    return count
+
+
+def _patience(timeout: Duration | None) -> float | None:
+    return None if timeout is None else seconds("timeout", timeout, (0, TIMEOUT_S_MAX))

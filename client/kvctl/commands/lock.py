@@ -1,0 +1,46 @@
+"""`kvctl lock`: runs a command while it holds a lock, and no longer."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import sys
+from typing import Annotated
+
+import typer
+
+from kvctl.command import KEYS, Call, OperationTimeout, app, command
+from kvctl.failures import usage
+from kvctl.guarded import guarded
+from kvctl.output import Answer, note
+from kvctl.store import open_client
+
+GRACE_S = 2.0
+"""Between SIGTERM and SIGKILL. The lease is longer by this and a second, so that the command is gone before the next begins."""
+
+
+@command(app, "lock", panel=KEYS, timeout=OperationTimeout)
+def lock(
+    call: Call,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The lock.")],
+    words: Annotated[list[str], typer.Argument(metavar="-- COMMAND...", help="What is run, with its arguments.")],
+    ttl: Annotated[float, typer.Option("--ttl", min=5, metavar="SECONDS", help="Lost when not renewed for so long.")] = 15,
+    wait: Annotated[
+        float | None, typer.Option("--wait", "-w", min=0, metavar="SECONDS", help="Give up then; 0: at once (default: never).")
+    ] = None,
+    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="So many may hold it at once.")] = 1,
+) -> Answer:
+    """Run a command under a lock, and answer its exit code. It finds the fencing token in KVCTL_LOCK_TOKEN.
+
+    Exit code 75 if the lock was not free in time. If it is lost, the command and its children are ended: exit code 76.
+    """
+    if shutil.which(words[0]) is None:
+        raise usage(f"{words[0]!r} is no program that can be run", "for a line of the shell: kvctl lock NAME -- sh -c '...'")
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # (Who waits leaves the line.)
+    with open_client(call) as client:
+        if sys.stderr.isatty() and len(holders := client.holders(name, limit=limit)) >= limit:
+            note(f"{name} is held by {', '.join(call.encoding.shorten(holder.value) for holder in holders)}")
+        with client.lock(name, ttl=ttl, timeout=wait, limit=limit, delay=GRACE_S + 1) as held:
+            code = guarded(words, {**os.environ, "KVCTL_LOCK_TOKEN": str(held.token)}, held.lost.is_set, GRACE_S)
+    raise SystemExit(code)

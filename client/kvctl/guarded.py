@@ -1,0 +1,51 @@
+"""A command that must not outlive its permission to run, nor this process: with all that it has started.
+
+It runs in a session of its own, so it keeps standard input and output and has no controlling terminal; signals that end a
+program are passed on. A shell beside it waits on a pipe from this process, and kills the command's group when that closes, so
+also when this process is killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import subprocess
+from collections.abc import Callable, Mapping, Sequence
+
+LOOK_S = 0.05
+PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
+_GUARD = ("/bin/sh", "-c", 'read group && { read _; kill -s KILL -- "-$group"; }')
+
+
+def guarded(words: Sequence[str], environment: Mapping[str, str], is_over: Callable[[], bool], grace_s: float) -> int:
+    """Runs it until it ends, or `is_over`: then it gets SIGTERM, and SIGKILL after `grace_s`. Answers its exit code as a shell
+    does. Raises OSError if it cannot be started."""
+    quiet = subprocess.DEVNULL
+    with subprocess.Popen(_GUARD, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True) as guard:
+        assert guard.stdin is not None
+        child = subprocess.Popen(words, env=environment, start_new_session=True)
+        os.write(guard.stdin.fileno(), b"%d\n" % child.pid)
+
+        def send(number: int, _: object = None) -> None:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(child.pid, number)
+
+        before = {number: signal.signal(number, send) for number in PASSED_ON}
+        # (Ctrl-Z would stop the renewals, and not the command.)
+        before[signal.SIGTSTP] = signal.signal(signal.SIGTSTP, signal.SIG_IGN)
+        while not _ends(child, LOOK_S):
+            if is_over():
+                send(signal.SIGTERM)
+                _ends(child, grace_s)
+                break
+    for number, handler in before.items():
+        signal.signal(number, handler)
+    code = child.wait()
+    return code if code >= 0 else 128 - code
+
+
+def _ends(child: subprocess.Popen[bytes], within_s: float) -> bool:
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        child.wait(within_s)
+    return child.returncode is not None

@@ -1,0 +1,107 @@
+"""`KV.Grant`, `Renew`, `Revoke` and `Leases`, on checked requests: each shard's part is served by its leader."""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_right
+from collections.abc import Awaitable, Callable, Mapping
+from itertools import islice
+from typing import Any, TypeVar
+
+from kvapi.v1 import kv_pb2, replication_pb2
+from kvclient.lease_rules import shard_of_lease
+from kvnode import limits
+from kvnode.errors import KvnodeError, OutcomeUnknown
+from kvnode.observe.stages import COLLECT, LOG_QUEUE, REPLY
+from kvnode.routing.context import RequestContext
+from kvnode.routing.router import STRONG, Router
+from kvnode.routing.timekeeper import Timekeeper
+from kvnode.runtime.waiting import wait_for_outcome
+from kvnode.shard.replica import Replica
+from kvnode.types import Shard
+
+KEYS_LISTED = 4
+T = TypeVar("T")
+Serve = Callable[[Replica, Any, RequestContext], Awaitable[T]]
+
+
+class LeaseRouter:
+    """All of them may be asked again, whatever became of the first attempt."""
+
+    def __init__(self, router: Router, timekeeper: Timekeeper, clock_drift_max: float) -> None:
+        self._router, self._local, self._timekeeper, self._drift = router, router.local, timekeeper, clock_drift_max
+
+    async def _at_leader(self, shard: Shard, serve: Serve[T], request: Any, context: RequestContext) -> T:
+        leader = await self._router.leader(shard, context, for_write=True)
+        if leader != self._router.me:
+            forwarded: T = await self._router.forward(leader, request, context, not isinstance(request, kv_pb2.LeasesRequest))
+            return forwarded
+        return await serve(self._local.replicas[shard], request, context)
+
+    async def _at_leaders(self, requests: Mapping[Shard, Any], serve: Serve[T], context: RequestContext) -> list[T]:
+        if len(requests) > 1:
+            context.timeline.enter(COLLECT)
+            context = context.untimed()
+        return await asyncio.gather(*(self._at_leader(shard, serve, request, context) for shard, request in requests.items()))
+
+    async def grant(self, request: kv_pb2.GrantRequest, context: RequestContext) -> kv_pb2.GrantResponse:
+        """One entry."""
+        return await self._at_leader(self._router.map.shard_of(request.key), self._grant, request, context)
+
+    async def _grant(self, replica: Replica, request: kv_pb2.GrantRequest, context: RequestContext) -> kv_pb2.GrantResponse:
+        count = len(replica.machine.expiry.leases.living) + 1
+        limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases live", shard=replica.shard)
+        grant = replication_pb2.GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard)
+        lease: Any = await self._local.propose(replica, replication_pb2.Command(grant=grant), context)
+        served = self._local.served(replica, STRONG, b"")
+        return kv_pb2.GrantResponse(lease=lease, ttl_ms=request.ttl_ms, clock_drift_max=self._drift, served=served)
+
+    async def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
+        """In each shard with the next entry of its `Timekeeper`."""
+        parts: dict[Shard, list[int]] = {}
+        for lease in request.leases:
+            parts.setdefault(shard_of_lease(lease), []).append(lease)
+        requests = {shard: kv_pb2.RenewRequest(leases=leases) for shard, leases in parts.items()}
+        answers = await self._at_leaders(requests, self._renew, context)
+        return kv_pb2.RenewResponse(ended=[lease for answer in answers for lease in answer.ended], served=answers[0].served)
+
+    async def _renew(self, replica: Replica, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
+        context.timeline.enter(LOG_QUEUE)
+        renewed = self._timekeeper.renew(replica.shard, request.leases)
+        outcome = await wait_for_outcome(renewed, context.deadline, lambda: self._local.late_write(replica))
+        context.timeline.enter(REPLY)
+        ended = [lease for lease in request.leases if lease in outcome.unknown]
+        return kv_pb2.RenewResponse(ended=ended, served=self._local.served(replica, STRONG, b""))
+
+    async def revoke(self, request: kv_pb2.RevokeRequest, context: RequestContext) -> kv_pb2.RevokeResponse:
+        """As many entries as its keys take."""
+        return await self._at_leader(shard_of_lease(request.lease), self._revoke, request, context)
+
+    async def _revoke(self, replica: Replica, request: kv_pb2.RevokeRequest, context: RequestContext) -> kv_pb2.RevokeResponse:
+        command = replication_pb2.Command(revoke=replication_pb2.RevokeCommand(lease=request.lease))
+        outcome: Any = await self._local.propose(replica, command, context)
+        found = not outcome.unknown
+        try:
+            while outcome.is_full:
+                outcome = await self._local.propose(replica, command, context)
+        except KvnodeError as error:
+            raise OutcomeUnknown(f"lease {request.lease} has ended, and its keys are still being deleted: {error}") from error
+        return kv_pb2.RevokeResponse(found=found, served=self._local.served(replica, STRONG, b""))
+
+    async def leases(self, request: kv_pb2.LeasesRequest, context: RequestContext) -> kv_pb2.LeasesResponse:
+        """A strong read of each shard."""
+        shards = [request.shard] if request.HasField("shard") else range(self._router.map.shards)
+        requests = {shard: kv_pb2.LeasesRequest(after=request.after, shard=shard) for shard in shards}
+        answers = await self._at_leaders(requests, self._leases, context)
+        found = sorted((one for answer in answers for one in answer.leases), key=lambda one: one.lease)
+        return kv_pb2.LeasesResponse(leases=found[: limits.LEASES_PAGE_MAX], count=sum(answer.count for answer in answers))
+
+    async def _leases(self, replica: Replica, request: kv_pb2.LeasesRequest, context: RequestContext) -> kv_pb2.LeasesResponse:
+        await self._router.read_index(replica, context)
+        expiry = replica.machine.expiry
+        ids, age_ms = list(expiry.leases.living), max(replica.age_ms(), expiry.age_ms)
+        response, first = kv_pb2.LeasesResponse(count=len(ids)), bisect_right(ids, request.after)
+        for lease in ids[first : first + limits.LEASES_PAGE_MAX]:
+            one, keys = expiry.leases.living[lease], list(islice(expiry.keys_of(lease), KEYS_LISTED))
+            response.leases.add(lease=lease, ttl_ms=one.ttl_ms, left_ms=max(0, one.expires - 1 - age_ms), keys=keys)
+        return response

@@ -1,0 +1,116 @@
+"""Expiry and locks on real processes: threads, forks, and kvctl with the commands that it runs."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import kvclient
+from kvctl.playground.cluster import Playground
+from tests.integration.harness import running
+
+STUBBORN = ("--", "sh", "-c", "trap '' TERM; sleep 100 & echo $KVCTL_LOCK_TOKEN; wait")
+"""Its child holds standard output open for as long as it lives."""
+
+
+def kvctl(cluster: Playground, *words: object) -> list[str]:
+    """A command line."""
+    return [sys.executable, "-m", "kvctl", "-e", ",".join(cluster.endpoints), *map(str, words)]
+
+
+def run(cluster: Playground, *words: object, text: str = "") -> subprocess.CompletedProcess[str]:
+    """To its end."""
+    return subprocess.run(kvctl(cluster, *words), input=text, capture_output=True, text=True, timeout=60)
+
+
+def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
+    """They begin together, at a barrier; no thread of the client is left."""
+    with kvclient.connect_sync(cluster.uri) as kv, ThreadPoolExecutor(4) as pool:
+        kv.put("under-lock", "0")
+
+        def count(_: int) -> None:
+            kv.barrier("threads", 4, timeout=30)
+            for _ in range(10):
+                with kv.lock("threads", timeout=30) as lock:
+                    assert kv.holders("threads")[0].revision == lock.token
+                    kv.put("under-lock", str(int(kv.get("under-lock").value) + 1))
+
+        list(pool.map(count, range(4)))
+        assert (kv.get("under-lock").text, next(kv.leaders("threads"))) == ("40", None)
+    for thread in (thread for thread in threading.enumerate() if thread.name.startswith("kvclient")):
+        thread.join(5)
+        assert not thread.is_alive()
+
+
+def test_fork_of_a_holder_holds_nothing_and_releases_nothing(cluster: Playground) -> None:
+    """It leaves the block as its parent does."""
+    program = """if True:
+        import os, sys, kvclient
+        try:
+            with kvclient.connect_sync(sys.argv[1]) as kv, kv.lock("fork") as lock:
+                if child := os.fork():
+                    print(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]), bool(lock.lost), len(kv.holders("fork")))
+        except kvclient.LockLost:
+            os._exit(7)
+    """
+    with running(sys.executable, "-c", program, cluster.uri) as process:
+        assert process.communicate(timeout=30)[0] == "7 False 1\n"
+
+
+def test_kvctl_gives_keys_a_time_and_shows_it(cluster: Playground, sync_client: kvclient.Client) -> None:
+    """An export does not make them stay."""
+    run(
+        cluster,
+        "txn",
+        "run",
+        "-",
+        text="then put timed/a ttl ttl 600\nthen increment timed/n 2 ttl 600\nthen put timed/stays 1",
+    )
+    items = json.loads(run(cluster, "range", "timed/", "-o", "json").stdout)["items"]
+    assert [(item["value"], 500 < item.get("ttl_s", 0) <= 600) for item in items] == [("ttl", True), ("2", True), ("1", False)]
+    exported = run(cluster, "export", "timed/")
+    assert (exported.stdout.count("\n"), exported.stderr) == (1, "left out: 2 keys with a ttl or a lease\n")
+    with sync_client.watch(prefix="timed/", only="delete") as watch:
+        sync_client.delete("timed/n")
+        sync_client.delete("timed/a")
+        run(cluster, "put", "timed/stays", "1", "--ttl", 0.2)
+        assert sorted(watch.next(timeout=10).cause for _ in range(3)) == ["expired", "write", "write"]
+
+
+def test_kvctl_lock_answers_the_exit_code_of_its_command(cluster: Playground, sync_client: kvclient.Client) -> None:
+    """Which has its input and output; or that the lock is held."""
+    done = run(cluster, "lock", "code", "--", "sh", "-c", "cat; exit 42", text="through")
+    assert (done.returncode, done.stdout, done.stderr) == (42, "through", "")
+    with sync_client.lock("code", timeout=0):
+        busy = run(cluster, "lock", "code", "--wait", 0, "--", "echo", "ran")
+    assert (busy.returncode, busy.stdout, "lock/{code} is held" in busy.stderr) == (75, "", True)
+
+
+def test_kvctl_lock_that_is_lost_ends_its_command_and_the_children(cluster: Playground, sync_client: kvclient.Client) -> None:
+    """Also those that do not want to. The lease is found, and revoked, with kvctl."""
+    with running(*kvctl(cluster, "lock", "lost", "--ttl", 5, *STUBBORN)) as process:
+        token, (holder,) = int(process.stdout.readline()), sync_client.holders("lost")
+        (row,) = (line for line in run(cluster, "lease", "list").stdout.splitlines() if "lock/{lost}/" in line)
+        assert (token, int(row.split()[0])) == (holder.revision, holder.lease)
+        assert [run(cluster, "lease", "revoke", holder.lease).returncode for _ in range(2)] == [0, 1]
+        assert "lock/{lost} is lost" in process.communicate(timeout=20)[1]
+        assert process.returncode == 76
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGHUP, 129)])
+def test_kvctl_lock_that_is_ended_takes_its_command_along(
+    cluster: Playground, sync_client: kvclient.Client, number: int, code: int
+) -> None:
+    """And releases the lock, if it can."""
+    with running(*kvctl(cluster, "lock", f"ended{number}", *STUBBORN)) as process:
+        process.stdout.readline()
+        process.send_signal(number)
+        process.communicate(timeout=20)
+        left = sync_client.holders(f"ended{number}")
+        assert (process.returncode, [sync_client.revoke(one.lease) for one in left]) == (code, [True] * (code < 0))

@@ -1,0 +1,81 @@
+"""Mutants of expiry, leases and locks: what ends early or never, and who holds beside another."""
+
+from __future__ import annotations
+
+from .mutant import Change, Mutant
+
+EXPIRY = "kvnode.shard.expiry"
+
+
+def _mutant(name: str, story: str, module: str, old: str, new: str) -> Mutant:
+    return Mutant(name, story, ("expiry",), (Change(module, old, new),))
+
+
+MUTANTS = (
+    _mutant(
+        "ttl-anew-with-leader",
+        "etcd #13294: each leader counts the time from its beginning.",
+        "kvnode.routing.timekeeper",
+        "start(raft.term, expiry.age_ms,",
+        "start(raft.term, 0,",
+    ),
+    _mutant(
+        "paused-leader-expires",
+        "etcd #15247: the time in which a leader hung counts against leases.",
+        "kvnode.protocol.lease_clock",
+        "min(now - self._read_at, STEP_MAX)",
+        "(now - self._read_at)",
+    ),
+    _mutant(
+        "lock-without-own-ticket",
+        "etcd #11456: a waiter whose place is gone gets the lock.",
+        "kvclient._async.ticket",
+        "if not found or found[0].key != self.key:",
+        "if False:",
+    ),
+    _mutant(
+        "ticket-named-by-session",
+        "etcd #22082: the name of a ticket is used again.",
+        "kvnode.shard.evaluate",
+        "- 1 - revision:016x",
+        "- 1 - revision % 16:016x",
+    ),
+    _mutant(
+        "expiry-ignores-locks", "A key expires while a transaction rests on it.", EXPIRY, "if not is_locked(key):", "if True:"
+    ),
+    _mutant(
+        "age-from-wall-clock",
+        "A wall clock that is set takes time from everything.",
+        "kvnode.node",
+        "ports.monotonic or self.loop.time",
+        "lambda: ports.wall_ms() / 1000",
+    ),
+    _mutant(
+        "put-without-age",
+        "A key's time counts from the last entry that had an age.",
+        "kvnode.routing.local",
+        "command.age_ms = age_ms",
+        "pass",
+    ),
+    _mutant(
+        "renewals-not-flushed",
+        "A flush leaves out the leases that were only renewed.",
+        "kvnode.shard.leases",
+        "one.ttl_ms)\n            self._changed[lease >> _ROW_BITS] = None\n",
+        "one.ttl_ms)\n",
+    ),
+    _mutant(
+        "old-lease-deletes-new-value",
+        "A key that is written anew still ends with its former lease.",
+        EXPIRY,
+        "self._table.delete(LEASED + _U64.pack(old.lease) + key)",
+        "pass",
+    ),
+    _mutant(
+        "holder-waits-to-be-told",
+        "curator #727: a holder that has just woken up takes its lock for held.",
+        "kvclient._async.lease",
+        "self._late if is_late else",
+        "self._late if False else",
+    ),
+)

@@ -1,0 +1,131 @@
+"""Expiry in the state machine, entry by entry: beside transactions and eventual writes, and over flushes."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+
+from kvapi.v1.replication_pb2 import Command
+from kvnode import limits
+from kvnode.errors import InvalidRequest, LeaseEnded
+from kvnode.shard.evaluate import sequential_key
+from kvnode.shard.rows import checked
+from kvnode.shard.state import Position
+from kvnode.shard.state_machine import StateMachine
+from kvnode.storage.memory_store import MemoryStore
+from kvnode.storage.table import Table
+from kvnode.types import Entry
+
+TXN = {"start": 1, "id": bytes(16)}
+
+
+class Shard:
+    """A state machine that is given commands."""
+
+    def __init__(self) -> None:
+        self.machine = StateMachine(Table(0, MemoryStore(random.Random(1))))
+
+    def apply(self, **fields: Any) -> Any:
+        """The next entry."""
+        index = self.machine.applied + 1
+        return self.machine.apply(Entry(index, 1, 1, Command(hlc=index << 16, **fields).SerializeToString()))
+
+    def keys_at(self, age_ms: int) -> list[bytes]:
+        """What exists behind one more entry, of that age."""
+        self.apply(expire={}, age_ms=age_ms)
+        return [key for key, version in self.machine.scan(b"", None) if version.value is not None]
+
+    def prepare(self, **part: Any) -> Any:
+        """A vote."""
+        return self.apply(prepare={"transaction": TXN, "anchor": 1, "participants": [0, 1], "part": part})
+
+    def commit(self) -> None:
+        """Its end."""
+        self.apply(resolve={"transaction": TXN, "commit": True, "succeeded": True})
+
+    def restart(self) -> list[tuple[bytes, bytes]]:
+        """From its rows alone, which pass as a snapshot."""
+        self.machine.before_freeze()
+        self.machine = StateMachine(self.machine.table)
+        return list(checked(self.machine.table.scan(b"", None), Position(self.machine.applied, 1)))
+
+
+def test_key_stays_for_its_whole_time_and_until_an_entry_ends_it() -> None:
+    """Other entries of any age end nothing."""
+    shard = Shard()
+    shard.apply(put={"key": b"k", "ttl_ms": 100}, age_ms=1_000)
+    assert shard.keys_at(1_100) == [b"k"]
+    assert shard.apply(put={"key": b"k", "if_revision": 0}, age_ms=5_000).reason == "COMPARE_FAILED"
+    assert shard.keys_at(5_000) == []
+
+
+def test_keys_that_a_transaction_has_locked_expire_behind_its_end() -> None:
+    """Others do not wait for them."""
+    shard = Shard()
+    lease = shard.apply(grant={"ttl_ms": 100})
+    for put in ({"key": b"a", "ttl_ms": 100}, {"key": b"b", "lease": lease}, {"key": b"c", "ttl_ms": 200}):
+        shard.apply(put=put)
+    shard.prepare(compare=[{"key": key, "exists": True} for key in (b"a", b"b")])
+    assert shard.keys_at(999) == [b"a", b"b"]
+    shard.commit()
+    assert (shard.keys_at(999), shard.machine.expiry.is_idle) == ([], True)
+
+
+def test_lease_that_ends_between_vote_and_commit_takes_the_key_with_it() -> None:
+    """The vote stands, also when it is asked for again, and the lease does not come back."""
+    shard = Shard()
+    lease = shard.apply(grant={"ttl_ms": 5_000})
+    then = [{"put": {"key": b"{k}", "lease": lease, "sequential": True}}]
+    vote = shard.prepare(then=then)
+    shard.apply(revoke={"lease": lease})
+    assert shard.prepare(then=then) == vote
+    shard.commit()
+    assert shard.machine.version(vote.then[0].put.key).lease == lease
+    assert isinstance(shard.apply(transact={"part": {"then": then}}), LeaseEnded)
+    assert shard.keys_at(0) == []
+
+
+def test_sequential_key_that_its_branch_writes_besides_is_refused() -> None:
+    """Nobody can tell before its entry has an index."""
+    then = [{"put": {"key": b"{k}", "sequential": True, "ttl_ms": 100}}, {"delete": {"key": sequential_key(b"{k}", 1)}}]
+    assert isinstance(Shard().apply(transact={"part": {"then": then}}), InvalidRequest)
+
+
+def test_eventual_write_that_races_an_expiry_is_not_superseded() -> None:
+    """A session that was refreshed in its last moment lives on, from its place in the log."""
+    shard = Shard()
+    shard.apply(put={"key": b"k", "ttl_ms": 100})
+    assert shard.keys_at(200) == []
+    write = {"node": "n2", "incarnation": 1, "sequence": 1, "hlc": (1 << 16) + 9, "base": 1, "key": b"k", "ttl_ms": 100}
+    shard.apply(sequence={"writes": [write]}, age_ms=300)
+    assert (shard.keys_at(400), shard.keys_at(401)) == ([b"k"], [])
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_replica_that_restarts_and_a_leader_that_looks_ahead_agree(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Invariant 13, where more is due than an entry takes; in the end no row of expiry is left."""
+    monkeypatch.setattr(limits, "EXPIRE_MAX", 2)
+    rng, leader, other, age_ms, leases = random.Random(seed), Shard(), Shard(), 0, [1 << 40]
+    for _ in range(600):
+        age_ms, key, lease = age_ms + rng.choice((0, 0, 0, 10, 100)), b"%d" % rng.randrange(30), rng.choice(leases[-6:])
+        commands = (
+            {"grant": {"ttl_ms": rng.choice((100, 300))}},
+            {"put": {"key": key, "lease": lease}},
+            {"put": {"key": key, "ttl_ms": rng.choice((0, 100, 300))}},
+            {"expire": {"renew": [lease]}},
+            rng.choice(({"revoke": {"lease": lease}}, {"delete": {"key": key}})),
+        )
+        command = rng.choice(commands)
+        outcome = leader.apply(**command, age_ms=age_ms)
+        other.apply(**command, age_ms=age_ms)
+        leases += [outcome] * ("grant" in command)
+        leader.machine.expiry.has_due(age_ms + rng.randrange(500))
+        if rng.random() < 0.1:
+            other.restart()
+        assert leader.machine.state_hash == other.machine.state_hash
+    assert leader.restart() == other.restart()
+    for _ in range(100):
+        leader.keys_at(age_ms + 1_000)
+    assert not [key for key, _ in leader.restart() if key[:1] in b"xkq"]
