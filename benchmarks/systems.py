@@ -166,10 +166,10 @@ class Etcd(System):
             for address in self.addresses:
                 try:
                     with grpc.insecure_channel(address) as channel:
-                        status = _fields(channel.unary_unary("/etcdserverpb.Maintenance/Status")(b"", timeout=1))
+                        status = fields_of(channel.unary_unary("/etcdserverpb.Maintenance/Status")(b"", timeout=1))
                 except grpc.RpcError:
                     continue
-                if status.get(4) and status.get(4) == _fields(status[1]).get(2):  # StatusResponse.leader, header.member_id
+                if status.get(4) and status.get(4) == fields_of(status[1]).get(2):  # StatusResponse.leader, header.member_id
                     return address
             time.sleep(0.1)
         raise SystemExit("etcd has no leader after 20 s")
@@ -203,7 +203,7 @@ def etcd_program() -> str | None:
     return shutil.which(os.environ.get("ETCD") or "etcd")
 
 
-def _fields(raw: bytes) -> dict[int, Any]:
+def fields_of(raw: bytes) -> dict[int, Any]:
     """The last value of each field of a protobuf message: whole numbers, and bytes."""
     found: dict[int, Any] = {}
     at = 0

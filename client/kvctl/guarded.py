@@ -20,11 +20,13 @@ _GUARD = ("/bin/sh", "-c", 'read group && { read _; kill -s KILL -- "-$group"; }
 
 def guarded(words: Sequence[str], environment: Mapping[str, str], is_over: Callable[[], bool], grace_s: float) -> int:
     """Runs it until it ends, or `is_over`: then it gets SIGTERM, and SIGKILL after `grace_s`. Answers its exit code as a shell
-    does. Raises OSError if it cannot be started."""
+    does."""
     quiet = subprocess.DEVNULL
     with subprocess.Popen(_GUARD, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True) as guard:
         assert guard.stdin is not None
-        child = subprocess.Popen(words, env=environment, start_new_session=True)
+        gate, opener = os.pipe()
+        held_back = ("/bin/sh", "-c", f'read _ </dev/fd/{gate} && exec "$@"', "kvctl", *words)  # Until it is guarded.
+        child = subprocess.Popen(held_back, env=environment, start_new_session=True, pass_fds=(gate,))
         os.write(guard.stdin.fileno(), b"%d\n" % child.pid)
 
         def send(number: int, _: object = None) -> None:
@@ -34,11 +36,14 @@ def guarded(words: Sequence[str], environment: Mapping[str, str], is_over: Calla
         before = {number: signal.signal(number, send) for number in PASSED_ON}
         # (Ctrl-Z would stop the renewals, and not the command.)
         before[signal.SIGTSTP] = signal.signal(signal.SIGTSTP, signal.SIG_IGN)
+        os.write(opener, b"\n")
         while not _ends(child, LOOK_S):
             if is_over():
                 send(signal.SIGTERM)
                 _ends(child, grace_s)
                 break
+    os.close(gate)
+    os.close(opener)
     for number, handler in before.items():
         signal.signal(number, handler)
     code = child.wait()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 from google.protobuf import message_factory
@@ -16,6 +17,7 @@ from kvnode.shard.superseded import operation_id, parse_operation_id
 from tests.fuzz.messages import keys, messages, names, numbers_64
 from tests.fuzz.profile import fuzz
 from tests.fuzz.worlds import NODES, Cluster, in_a_cluster
+from tests.sim.stand import standing
 
 
 def requests_of(file: Any, service: str) -> list[Any]:
@@ -24,6 +26,7 @@ def requests_of(file: Any, service: str) -> list[Any]:
 
 
 KV, ADMIN = requests_of(kv_pb2, "KV"), requests_of(cluster_pb2, "Cluster")
+KV.remove(kv_pb2.WatchRequest)  # A stream, with a test of its own.
 small = st.sampled_from((0, 0, 1, 2, 3))
 request_ids = messages(
     kv_pb2.RequestId,
@@ -44,6 +47,9 @@ plausible = {
     "if_revision": small | numbers_64,
     "max_staleness_ms": st.sampled_from((0, 0, 1, 1000, 2**64 - 1)),
     "RequestId": request_ids,
+    "ttl_ms": st.sampled_from((0, 0, 0, 100, 5_000, 2**64 - 1)),
+    "lease": st.sampled_from((0, 0, 0, 0, 1_024, 2**63 - 1_024)),
+    "sequential": st.sampled_from((False, False, False, True)),
 }
 in_transactions = {
     **plausible,
@@ -114,6 +120,38 @@ def test_operators_requests_that_are_arbitrary_stop_nobody(sent: list[tuple[str,
 
 
 tokens = st.binary(max_size=200) | messages(kv_pb2.SessionToken).map(lambda token: token.SerializeToString())
+
+
+positions = messages(kv_pb2.SessionPosition, {"shard": st.integers(0, 1), "revision": small | numbers_64, "history": small})
+resumed = st.lists(positions, max_size=2).map(lambda some: kv_pb2.SessionToken(positions=some).SerializeToString())
+watches = messages(kv_pb2.WatchRequest) | st.builds(
+    kv_pb2.WatchRequest,
+    **dict.fromkeys(("prefix", "start", "end"), st.just(b"") | keys),
+    **dict.fromkeys(("snapshot", "resync", "previous", "text", "combine"), st.booleans()),
+    **dict.fromkeys(("resume", "session"), resumed),
+    consistency=plausible["consistency"],
+    credit=small,
+)
+
+
+@given(sent=st.lists(st.tuples(watches, keys.filter(lambda key: 0 < len(key) <= 400)), min_size=8, max_size=24))
+@fuzz(10)
+def test_watches_that_are_arbitrary_stop_nobody_and_leave_nothing(sent: list[tuple[Any, bytes]]) -> None:
+    """At a node that holds one shard of two, between writes."""
+
+    async def send() -> None:
+        name = next(name for name in stand.nodes if len(stand.node(name).replicas) == 1)
+        calls = [stand.stub(name).Watch() for _ in sent]
+        for call, (request, key) in zip(calls, sent, strict=True):
+            await call.write(request)
+            await stand.stub(name).Put(kv_pb2.PutRequest(key=key, value=key, consistency=1 + len(key) % 2))
+        await asyncio.sleep(1)
+        for call in calls:
+            call.cancel()
+        await stand.until(lambda: not any(stand.node(name).watches.count for name in stand.nodes), within=1)
+
+    with standing(nodes=4, shards=2) as stand:
+        stand.loop.run_until_complete(send())
 
 
 @given(parts=st.lists(tokens, max_size=4))

@@ -163,11 +163,11 @@ def test_data_directory_of_a_newer_format_is_refused_before_anything_is_touched(
     leftover = node.data_path / "snapshot-3"
     leftover.write_text("half a snapshot")
     (node.data_path / "ballast").unlink()
-    mark.write_text("kvnode data format 2\nwritten by kvnode 9.1.0\n")
+    mark.write_text("kvnode data format 9\nwritten by kvnode 9.1.0\n")
     before = {path: (path.stat().st_mtime_ns, path.stat().st_size) for path in node.data_path.rglob("*")}
     code, said = _run(node.config_path)
     assert code == 65, said
-    assert f"{node.data_path} has data format 2" in said
+    assert f"{node.data_path} has data format 9" in said
     assert "reads format 1" in said
     assert "Install kvnode 9.1.0" in said
     assert {path: (path.stat().st_mtime_ns, path.stat().st_size) for path in node.data_path.rglob("*")} == before

@@ -104,13 +104,13 @@ def test_doctor_of_a_node_with_a_newer_format_says_which_release_reads_it(cluste
     cluster.stop("n3")
     mark = cluster.node("n3").data_path / "FORMAT"
     ours = mark.read_text()
-    mark.write_text("kvnode data format 2\nwritten by kvnode 9.1.0\n")
+    mark.write_text("kvnode data format 9\nwritten by kvnode 9.1.0\n")
     try:
         found = examine(cluster, "n3")
     finally:
         mark.write_text(ours)
     assert found["data format"]["level"] == "problem"
-    assert "has data format 2" in found["data format"]["found"]
+    assert "has data format 9" in found["data format"]["found"]
     assert "Install kvnode 9.1.0" in found["data format"]["advice"]
     assert not {"identity", "log", "store"} & set(found)
 

@@ -103,12 +103,12 @@ def test_kvctl_lock_that_is_lost_ends_its_command_and_the_children(cluster: Play
         assert process.returncode == 76
 
 
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGHUP, 129)])
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGKILL, -9), (signal.SIGTERM, 143)])
 def test_kvctl_lock_that_is_ended_takes_its_command_along(
     cluster: Playground, sync_client: kvclient.Client, number: int, code: int
 ) -> None:
     """And releases the lock, if it can."""
-    with running(*kvctl(cluster, "lock", f"ended{number}", *STUBBORN)) as process:
+    with running(*kvctl(cluster, "lock", f"ended{number}", "--", "sh", "-c", "sleep 100 & echo; wait")) as process:
         process.stdout.readline()
         process.send_signal(number)
         process.communicate(timeout=20)

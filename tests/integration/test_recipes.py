@@ -1,4 +1,4 @@
-"""docs/recipes.md, done: each recipe runs against real processes, and what it asserts holds."""
+"""docs/recipes.md, watch.md and locks.md, done: each recipe runs against real processes, and what it asserts holds."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from kvctl.playground.cluster import Playground
 from tests.examples import Example, examples
 
 RECIPES = examples("recipes.md")
+ALL = [*RECIPES, *examples("watch.md"), *examples("locks.md")]
 
 
-@pytest.mark.parametrize("recipe", RECIPES, ids=[str(recipe.line) for recipe in RECIPES])
+@pytest.mark.parametrize("recipe", ALL, ids=[f"{recipe.page.stem}-{recipe.line}" for recipe in ALL])
 def test_recipe_does_what_its_page_says(cluster: Playground, recipe: Example) -> None:
     """Twice, as somebody would who tries it: what the first time left behind is in nobody's way."""
     assert "assert " in recipe.code

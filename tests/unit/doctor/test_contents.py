@@ -86,10 +86,10 @@ def test_contents_before_the_first_start_are_empty(tmp_path: Path) -> None:
 def test_contents_of_a_newer_format_are_a_problem_and_not_read(tmp_path: Path) -> None:
     """What was found, what this release reads, which one to install."""
     stopped_node(tmp_path, ENTRIES)
-    (tmp_path / "FORMAT").write_text("kvnode data format 2\nwritten by kvnode 9.9.9\n")
+    (tmp_path / "FORMAT").write_text("kvnode data format 9\nwritten by kvnode 9.9.9\n")
     (found,) = check_contents(make_subject(tmp_path), is_running=False)
     assert (found.name, found.level) == ("data format", Level.PROBLEM)
-    assert "has data format 2" in found.found
+    assert "has data format 9" in found.found
     assert "Install kvnode 9.9.9" in found.advice
 
 

@@ -14,14 +14,12 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import failure_detection_pb2, kv_pb2, replication_pb2
+from kvclient.hashing import shard_of, shards_of_prefix
 from kvnode.errors import DeadlineExpired, InvalidRequest, NoLeader, NotLeader, OutcomeUnknown, SessionLost, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.routing import range_router
 from kvnode.routing.context import RequestContext
-from kvnode.routing.range_router import RangeRouter
-from kvnode.routing.router import Router
 from kvnode.routing.seen import Seen
-from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.transport import PeerUnreachable
 from kvnode.shard.replica import Replica
 from kvnode.types import Origin
@@ -352,14 +350,10 @@ async def test_range_backwards_with_a_node_of_an_older_version_is_refused(stand:
 )
 def test_range_by_a_complete_tag_asks_one_shard(prefix: bytes, one_shard: bool) -> None:
     """An empty tag is none: such keys are spread over all shards."""
-    router = Router.__new__(Router)
-    router.map = ShardMap(1, {}, (("1",),) * 16)
-    ranges = RangeRouter.__new__(RangeRouter)
-    ranges._router = router
-    shards = ranges._shards_of(kv_pb2.RangeRequest(prefix=prefix))
+    shards = shards_of_prefix(prefix, 16)
     assert (len(shards) == 1) is one_shard
     for suffix in (b"", b"1", b"}2", b"{3}"):
-        assert router.map.shard_of(prefix + suffix) in shards or (not prefix + suffix)
+        assert shard_of(prefix + suffix, 16) in shards or (not prefix + suffix)
 
 
 # ---- operations -----------------------------------------------------------------------------------------------------

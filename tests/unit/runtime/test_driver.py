@@ -15,6 +15,7 @@ from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply, Send
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.recovery import SNAPSHOT_MARK
+from kvnode.shard.events import Events
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord
 from kvnode.types import Entry, HardState, Origin
@@ -49,7 +50,8 @@ class ScriptedReplica:
         self.me, self.commit, self.applied = Origin("1", 1), 0, 0
         self.due: list[Ready] = []
         self.told: list[DurableMark] = []
-        self.raft = self
+        self.raft = self.machine = self
+        self.events = Events()
         self.role, self.term, self.leader = Role.FOLLOWER, 0, ""
         self.full: list[bool] = []
         self.stalled: list[bool] = []

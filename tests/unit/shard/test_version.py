@@ -11,9 +11,12 @@ from kvnode.shard.version import Version, decode_version, encode_version
 
 U64 = st.integers(0, 2**64 - 1)
 NODES = st.text(max_size=63).filter(lambda text: len(text.encode()) < 256)
+VALUES, ZERO = st.binary(max_size=300), st.just(0)
+ENDS = ((st.none() | VALUES, ZERO, ZERO), (VALUES, U64, ZERO), (VALUES, ZERO, U64))
+"""Value, expiry and lease."""
 
 
-@given(st.builds(Version, U64, U64, U64, U64, U64, NODES, U64, st.none() | st.binary(max_size=300)))
+@given(st.one_of(st.builds(Version, U64, U64, U64, U64, U64, NODES, U64, *end) for end in ENDS))
 def test_version_encoded_decodes_to_itself(version: Version) -> None:
     """An empty value is not a tombstone; any origin's name fits."""
     assert decode_version(encode_version(*version)) == version

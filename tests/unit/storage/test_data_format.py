@@ -91,12 +91,12 @@ def test_format_of_an_earlier_releases_directory_counts_as_one_and_is_written(ma
     ("content", "words"),
     [
         (
-            b"kvnode data format 2\nwritten by kvnode 3.4.0\n",
-            f"data has data format 2, of a newer release; this one, {__version__}, reads format 1. Nothing was changed. "
+            b"kvnode data format 9\nwritten by kvnode 3.4.0\n",
+            f"data has data format 9, of a newer release; this one, {__version__}, reads format 1 to 2. Nothing was changed. "
             "Install kvnode 3.4.0. (Do not start a copy from before that",
         ),
         (b"kvnode data format 7\nwhat nobody knows yet", "Install a release of kvnode that reads format 7"),
-        (b"kvnode data format 2\nwritten by kvnode \x1b[31m\n", "Install a release of kvnode that reads format 2"),
+        (b"kvnode data format 9\nwritten by kvnode \x1b[31m\n", "Install a release of kvnode that reads format 9"),
         (b"\0", "data/FORMAT does not say which format the data directory has: it begins with b'\\x00'"),
         (b"kvnode data format 0\n", "does not say"),
         (b"kvnode data format 1", "does not say"),
@@ -129,9 +129,9 @@ def test_format_file_that_is_empty_is_refused(machine: Machine) -> None:
 def test_format_file_lost_beside_newer_segments_is_refused(machine: Machine) -> None:
     """A copy of a newer release's directory without `FORMAT` is not taken for an old one: its segments tell."""
     write_log(machine.disk)
-    age_segment(machine.disk, 2)
+    age_segment(machine.disk, 9)
     before = machine.content()
-    with pytest.raises(UnknownFormat, match="data has data format 2, of a newer release"):
+    with pytest.raises(UnknownFormat, match="data has data format 9, of a newer release"):
         settle(machine.restart(), WHERE)
     assert machine.content() == before
 
@@ -140,9 +140,9 @@ def test_format_of_one_segment_that_is_newer_is_refused_by_the_log(machine: Mach
     """A segment brought from elsewhere is refused as what it is, not as damage, and nothing is changed."""
     settle(machine.disk, WHERE)
     write_log(machine.disk)
-    age_segment(machine.disk, 2)
+    age_segment(machine.disk, 9)
     before = machine.content()
-    with pytest.raises(UnknownFormat, match=f"log file {SEGMENT} has data format 2"):
+    with pytest.raises(UnknownFormat, match=f"log file {SEGMENT} has data format 9"):
         machine.recovered()
     assert machine.content() == before
 

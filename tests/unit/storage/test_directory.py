@@ -88,8 +88,8 @@ def test_directory_taken_twice_is_refused(tmp_path: Path, taken: Callable[[Path]
 
 def test_directory_of_an_unknown_format_is_given_back_untouched(tmp_path: Path, taken: Callable[[Path], None]) -> None:
     """The refusal leaves the directory free for the release that can read it."""
-    (tmp_path / "FORMAT").write_text("kvnode data format 2\n")
-    with pytest.raises(UnknownFormat, match=f"{tmp_path} has data format 2"):
+    (tmp_path / "FORMAT").write_text("kvnode data format 9\n")
+    with pytest.raises(UnknownFormat, match=f"{tmp_path} has data format 9"):
         take(tmp_path)
     assert [entry.name for entry in tmp_path.iterdir()] == ["FORMAT"]
     (tmp_path / "FORMAT").write_text("kvnode data format 1\n")

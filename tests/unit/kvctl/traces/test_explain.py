@@ -11,7 +11,7 @@ from kvctl.traces.explain import Typical, explain
 from kvctl.traces.related import Related
 from kvctl.traces.span import Span
 from kvctl.traces.tree import build
-from kvctl.traces.words import MS, duration_words, listed, of_words
+from kvctl.traces.words import MS, duration_words, listed, of_words, wait_words
 from tests.unit.kvctl.traces.synthetic import Follower, Put, Scene, slow_put, trace_id_of
 
 USUAL = Typical(500, 3.1 * MS, {"fsync": 0.4 * MS, "network": 0.3 * MS, "log_queue": 0.1 * MS})
@@ -327,3 +327,8 @@ def test_words_of_durations_keep_two_digits() -> None:
     ]
     assert (of_words(41 * MS, 52 * MS), of_words(400 * MS, 12_000 * MS)) == ("41 of 52 ms", "0.4 of 12.0 s")
     assert [listed(names) for names in ([], ["a"], ["a", "b"], ["a", "b", "c"])] == ["", "a", "a and b", "a, b and c"]
+
+
+def test_stage_with_braces_in_its_name_is_told_as_it_is() -> None:
+    """Names come from files."""
+    assert wait_words("GET /users/{id}", "shop", "") == "in GET /users/{id} on shop"
