@@ -40,6 +40,7 @@ class Audience:
     def __init__(self, system: System, leaders: dict[bytes, str]) -> None:
         self._system, self._leaders = system, leaders
         self.channels: list[Any] = []
+        self._calls: list[Any] = []  # (One that nobody holds ends.)
         self._puts = {node: self._channel(node).unary_unary(system.paths[PUT_STRONG]) for node in system.addresses}
         self._missing, self._complete = 0, asyncio.Event()
 
@@ -51,6 +52,7 @@ class Audience:
         """On a connection of their own; until they have begun."""
         is_etcd = isinstance(self._system, Etcd)
         call = self._channel(node).stream_stream("/etcdserverpb.Watch/Watch" if is_etcd else "/kvapi.v1.KV/Watch")()
+        self._calls.append(call)
         call.listen(lambda data: self._on_response(1 + len(kv_pb2.WatchResponse.FromString(data).also) if combine else 1))
         self._expect(len(keys))
         for number, key in enumerate(keys):

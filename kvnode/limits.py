@@ -126,6 +126,8 @@ APPLY_EVENTS_MAX = 512
 
 WATCHES_MAX = 100_000
 """Of one node; a watch counts once for each of its shards. Beyond: OVERLOADED."""
+WATCH_REQUESTS_SIZE_BYTES_MAX = 64 * 1024 * 1024
+"""Of all of them: they are kept."""
 WATCH_FILTERS_ALIKE_MAX = 1_024
 """Different filters in one shard for the same key, or whose bounds begin alike: a write there looks at all of them."""
 WATCH_PAGE_EVENTS_MAX = 256

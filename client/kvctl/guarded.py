@@ -11,11 +11,26 @@ import contextlib
 import os
 import signal
 import subprocess
+import sys
 from collections.abc import Callable, Mapping, Sequence
 
 LOOK_S = 0.05
 PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 _GUARD = ("/bin/sh", "-c", 'read group && { read _; kill -s KILL -- "-$group"; }')
+_GATE = """
+import os, signal, sys
+gate, words = int(sys.argv[1]), sys.argv[2:]
+for number in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):
+    signal.signal(number, signal.SIG_DFL)
+try:
+    if os.read(gate, 1):
+        os.close(gate)
+        os.execvp(words[0], words)
+except OSError as error:
+    print(f"kvctl: {words[0]}: {error.strerror}", file=sys.stderr)
+    sys.exit(127 if isinstance(error, FileNotFoundError) else 126)
+"""
+"""Becomes the command once that is guarded. A shell would drop variables with names like `spring.profiles`."""
 
 
 def guarded(words: Sequence[str], environment: Mapping[str, str], is_over: Callable[[], bool], grace_s: float) -> int:
@@ -25,7 +40,7 @@ def guarded(words: Sequence[str], environment: Mapping[str, str], is_over: Calla
     with subprocess.Popen(_GUARD, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True) as guard:
         assert guard.stdin is not None
         gate, opener = os.pipe()
-        held_back = ("/bin/sh", "-c", f'read _ </dev/fd/{gate} && exec "$@"', "kvctl", *words)  # Until it is guarded.
+        held_back = (sys.executable, "-ISc", _GATE, str(gate), *words)
         child = subprocess.Popen(held_back, env=environment, start_new_session=True, pass_fds=(gate,))
         os.write(guard.stdin.fileno(), b"%d\n" % child.pid)
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from kvapi.v1 import members_pb2, replication_pb2
+from kvnode import level
 from kvnode.errors import UnusableDirectory
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, successor
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
@@ -73,6 +74,7 @@ def go_on_alone(survivor: Survivor, log: Log, history: int) -> None:
     for shard, (last_term, last) in survivor.ends.items():
         term = max(survivor.recovered.shard(shard).hard_state.term, last_term) + 1
         configure = replication_pb2.Command(hlc=hlc, configure=Configuration((survivor.me,)).to_command())
+        configure.begins_history = new_map.level >= level.EXPIRY  # Tokens and lease ids of what is lost name nothing new.
         records.append(EntryRecord(shard, last + 1, term, ENTRY_CONFIGURATION, configure.SerializeToString()))
         last += 1
         if shard == 0:

@@ -99,7 +99,7 @@ class LeaseRouter:
     async def _leases(self, replica: Replica, request: kv_pb2.LeasesRequest, context: RequestContext) -> kv_pb2.LeasesResponse:
         await self._router.read_index(replica, context)
         expiry = replica.machine.expiry
-        ids, age_ms = list(expiry.leases.living), max(replica.age_ms(), expiry.age_ms)
+        ids, age_ms = sorted(expiry.leases.living), max(replica.age_ms(), expiry.age_ms)
         response, first = kv_pb2.LeasesResponse(count=len(ids)), bisect_right(ids, request.after)
         for lease in ids[first : first + limits.LEASES_PAGE_MAX]:
             one, keys = expiry.leases.living[lease], list(islice(expiry.keys_of(lease), KEYS_LISTED))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator
+from itertools import chain, islice
 from typing import Final
 
 from kvapi.v1 import kv_pb2
@@ -21,6 +22,7 @@ AGE, EXPIRING, LEASED, LEASES = b"a", b"x", b"k", b"q"
 AGE_FIELDS: Final = struct.Struct(">QQQ")
 EXPIRED: Final[int] = kv_pb2.EVENT_CAUSE_EXPIRED
 REVOKED: Final[int] = kv_pb2.EVENT_CAUSE_REVOKED
+OVERDUE_MS: Final = 200
 _U64: Final = struct.Struct(">Q")
 Due = list[tuple[bytes, int]]
 """Keys to delete, each with its `EventCause`."""
@@ -84,6 +86,11 @@ class Expiry:
     def has_due(self, age_ms: int) -> bool:
         """Whether an entry of that age would find something to end."""
         return bool(self.leases.ending or self.leases.first_due(age_ms)) or next(self._due_keys(age_ms), None) is not None
+
+    def overdue(self) -> Iterator[bytes]:
+        """The first keys that entries should have deleted by now."""
+        yield from islice(self._due_keys(self.age_ms - OVERDUE_MS), limits.EXPIRE_MAX)
+        yield from islice(chain.from_iterable(map(self.keys_of, sorted(self.leases.ending))), limits.EXPIRE_MAX)
 
     def _due_keys(self, age_ms: int) -> Iterator[bytes]:
         since = self._none_before

@@ -41,7 +41,6 @@ class Leases:
     def __init__(self, rows: Iterable[bytes]) -> None:
         """As they were stored."""
         self.living: dict[int, Lease] = {}
-        """In the order of their ids."""
         self.ending: dict[int, int] = {}
         """Each with the cause of its keys' deletion."""
         self._rows: dict[int, dict[int, None]] = {}

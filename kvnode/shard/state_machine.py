@@ -43,7 +43,7 @@ class StateMachine(State):
         got their place."""
         invariant(entry.index == self.applied + 1, f"entry {entry.index} applied behind {self.applied}")
         command = replication_pb2.Command.FromString(entry.data)
-        if entry.index == 1:
+        if entry.index == 1 or command.begins_history:
             self.history = command.hlc
             self.table.put(HISTORY, _U64.pack(self.history))
         self.expiry.age_ms = max(self.expiry.age_ms, command.age_ms)
@@ -223,6 +223,9 @@ class StateMachine(State):
             return locked
         if known is None and transactions.is_full:
             return Overloaded(f"{len(transactions.prepared)} transactions are prepared in the shard already; try again")
+        if known is None and any(map(wanted.cover, self.expiry.overdue())):
+            # Else transactions that follow each other closely would keep it locked, and alive.
+            return Overloaded("a key of the transaction has expired, and is about to be deleted; try again")
         if known is not None:
             index = known.index
         reading = Reading(self)

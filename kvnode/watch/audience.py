@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from kvnode import limits
-from kvnode.shard.events import Position, behind
+from kvnode.shard.events import Event, Position, behind
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, Origin, Seconds
 from kvnode.watch.filter import Filter
@@ -22,6 +22,9 @@ from kvnode.watch.page import Page
 
 if TYPE_CHECKING:
     from kvnode.watch.cursor import Cursor
+
+EVENTS_TRIED_MAX = 4
+"""With more near it at once a group is woken in any case: it looks through them in its own turn, which has a budget."""
 
 
 class Group:
@@ -113,26 +116,32 @@ class Audience:
             for group in self._all():
                 group.on_news(since, behind(self.applied))
         elif self._groups and since < behind(self.applied):
-            for event in self.events.kept[self.events.after(since) :]:
-                for group in self._near(event.key):
-                    if group.filter.wants(event):
-                        group.on_news(behind(event.place - 1), event.position)
+            self._announce(self.events.kept[self.events.after(since) :])
         if self._tentative:
             self._announce_held()
+
+    def _announce(self, events: list[Event]) -> None:
+        by_stem: dict[bytes, list[Event]] = {}
+        for event in events:
+            for stem in self._stems_of(event.key):
+                by_stem.setdefault(stem, []).append(event)
+        for stem, near in by_stem.items():
+            for group in self._groups[stem].values():
+                if len(near) > EVENTS_TRIED_MAX or any(map(group.filter.wants, near)):
+                    group.on_news(behind(near[0].place - 1), near[-1].position)
 
     def _announce_held(self) -> None:
         holder = self.replica.holder
         keys = [write.key for write in holder.shown_after(self._held)]
         self._held = {origin: holder.shown(origin) for origin in holder.positions()}
-        for group in {group: None for key in keys for group in self._near(key) if group.filter.tentative}:
+        stems = {stem: None for key in keys for stem in self._stems_of(key)}
+        for group in (group for stem in stems for group in self._groups[stem].values() if group.filter.tentative):
             for cursor in group.members:
                 cursor.on_held()
 
-    def _near(self, key: bytes) -> Iterator[Group]:
-        """The groups whose stem the key begins with: a look for each length that is in use."""
-        for length in self._stem_lengths:
-            if length <= len(key) and (alike := self._groups.get(key[:length])):
-                yield from alike.values()
+    def _stems_of(self, key: bytes) -> list[bytes]:
+        """Those that the key begins with: a look for each length that is in use."""
+        return [key[:length] for length in self._stem_lengths if length <= len(key) and key[:length] in self._groups]
 
     def _all(self) -> Iterator[Group]:
         return (group for alike in self._groups.values() for group in alike.values())

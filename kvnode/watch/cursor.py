@@ -12,12 +12,12 @@ from collections.abc import Callable
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.errors import Compacted, KvnodeError, Overloaded
+from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap
 from kvnode.routing.local import ROLES, LocalShards
 from kvnode.shard.events import ORDINAL_BITS, WHOLE, Event, Position, behind, complete
 from kvnode.shard.state_machine import source_of
 from kvnode.shard.version import encode_version
-from kvnode.types import Index, Origin, Seconds
+from kvnode.types import Index, NodeName, Origin, Seconds, Shard
 from kvnode.watch.audience import Audience, Pages
 from kvnode.watch.filter import Filter
 from kvnode.watch.page import ENCODE_US, LOOK_US, LOOKS_MAX, Budget, Page, is_full
@@ -25,6 +25,8 @@ from kvnode.watch.scan import Scan
 
 EVENTS, MARK = kv_pb2.WATCH_STATE_EVENTS, kv_pb2.WATCH_STATE_MARK
 RESET, ROWS, SYNCED = kv_pb2.WATCH_STATE_RESET, kv_pb2.WATCH_STATE_ROWS, kv_pb2.WATCH_STATE_SYNCED
+TOKEN_TRUSTED_SIZE_BYTES_MAX = 512
+"""Each event repeats a token's origins: of a larger one only those count that the replica knows."""
 SCANS_IN_A_ROW_MAX = 2
 """Who is overtaken by the writes so often before it has read the rows will not get through."""
 
@@ -39,6 +41,11 @@ def staleness_max(request: kv_pb2.WatchRequest) -> Seconds:
     if request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
         return float("inf")
     return (request.max_staleness_ms or limits.WATCH_STALENESS_MS_DEFAULT) / 1000
+
+
+def not_here(node: NodeName, shard: Shard) -> KvnodeError:
+    """What a watch ends with where its shard has moved away."""
+    return StaleShardMap(f"{node} holds no replica of shard {shard}; resume the watch at one", shard=shard)
 
 
 def microseconds(seconds: float) -> int:
@@ -71,6 +78,9 @@ class Cursor:
         """Goes on behind a token, which the replica has applied."""
         if self._group.filter.tentative:
             self._told = {Origin(one.node, one.incarnation): one.sequence for one in token.origins}
+            if token.ByteSize() > TOKEN_TRUSTED_SIZE_BYTES_MAX:
+                known = self._audience.replica.holder.positions()
+                self._told = {origin: told for origin, told in self._told.items() if origin in known}
         if token.HasField("synced"):
             self.reset(token.synced, again=True)
         else:
@@ -133,6 +143,8 @@ class Cursor:
         """See `Reader`."""
         if self._error is not None:
             raise self._error
+        if self._local.replicas.get(self._audience.replica.shard) is not self._audience.replica:
+            raise not_here(self._audience.replica.me.node, self._audience.replica.shard)  # Its rows are being deleted.
         if self._audience.applied != self._audience.replica.applied:
             self._audience.advance()
         if not self._audience.events.reaches(self.position):

@@ -31,10 +31,10 @@ RESPONSE_COST = 1_024
 class Subscription:
     """One watch in one shard."""
 
-    __slots__ = ("credit", "credited_at", "is_mark_due", "kind", "number", "opening", "reader", "request", "shard", "stream")
-
-    def __init__(self, stream: Stream, request: kv_pb2.WatchRequest, shard: Shard) -> None:
+    def __init__(self, stream: Stream, request: kv_pb2.WatchRequest, shard: Shard, size_bytes: int) -> None:
         self.stream, self.request, self.number, self.shard = stream, request, request.watch, shard
+        self.size_bytes = size_bytes
+        """Its share of the request."""
         self.reader: Reader | None = None
         self.opening: asyncio.Task[None] | None = None
         self.credit: float = request.credit or math.inf
@@ -70,7 +70,9 @@ class Stream:
 
     def begin(self, request: kv_pb2.WatchRequest) -> None:
         """A checked watch, with a number that is free. Raises `Overloaded`, `Unavailable`."""
-        parts = {shard: Subscription(self, request, shard) for shard in self._watches.admit(request)}
+        shards, data = self._watches.admit(request), request.SerializeToString()
+        request = kv_pb2.WatchRequest.FromString(data)  # (A parsed message keeps the memory of fields that were replaced.)
+        parts = {shard: Subscription(self, request, shard, len(data) // len(shards)) for shard in shards}
         self.running[request.watch], interval = parts, request.mark_ms
         if interval:
             if interval not in self._marked:

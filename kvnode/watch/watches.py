@@ -16,7 +16,7 @@ from kvclient.feeds import Feeds
 from kvclient.hashing import shards_of_prefix
 from kvclient.histogram import Histogram
 from kvnode import limits
-from kvnode.errors import KvnodeError, StaleShardMap, Unavailable
+from kvnode.errors import KvnodeError, Unavailable
 from kvnode.observe.outcomes import outcome_of
 from kvnode.observe.recorder import Recorder
 from kvnode.routing.context import RequestContext
@@ -26,7 +26,7 @@ from kvnode.runtime.transport import Transport
 from kvnode.shard.events import complete
 from kvnode.types import Index, NodeName, Seconds, Shard
 from kvnode.watch.audience import Audience
-from kvnode.watch.cursor import Cursor
+from kvnode.watch.cursor import Cursor, not_here
 from kvnode.watch.page import Budget, Page, Reader
 from kvnode.watch.relay import Relay
 from kvnode.watch.start import open_cursor
@@ -56,6 +56,7 @@ class Watches:
         self.on_traced: Callable[[Shard, str, float, int], None] = lambda shard, traceparent, applied_at, blocked_us: None
         self._audiences: dict[Shard, Audience] = {}
         self._ready: OrderedDict[Stream, None] = OrderedDict()
+        self._requests_size_bytes = 0
         self._is_scheduled = False
         self._context = contextvars.copy_context()
         self._tasks = BackgroundTasks(self.loop, self._driver.fatal)
@@ -92,16 +93,20 @@ class Watches:
         else:
             shards = [shard_map.shard_of(request.key)] if request.key else shards_of_prefix(request.prefix, shard_map.shards)
         limits.admit(self.count + len(shards), limits.WATCHES_MAX, "watches of shards run", node=self._router.me)
+        size = self._requests_size_bytes + request.ByteSize()
+        limits.admit(size, limits.WATCH_REQUESTS_SIZE_BYTES_MAX, "bytes are in the requests of watches", node=self._router.me)
         return shards
 
     def open(self, part: Subscription) -> None:
         """Finds it a reader, or ends its watch."""
         self.count += 1
+        self._requests_size_bytes += part.size_bytes
         part.opening = self._tasks.start(self._open(part), "open a watch")
 
     def close(self, part: Subscription) -> None:
         """The reverse."""
         self.count -= 1
+        self._requests_size_bytes -= part.size_bytes
         if part.opening is not None:
             part.opening.cancel()
         if part.reader is not None:
@@ -133,7 +138,7 @@ class Watches:
         audience, request = self._audience(part.shard), part.request
         if audience is None:
             if request.direct:
-                raise self._not_here(part.shard)
+                raise not_here(self._router.me, part.shard)
             return Relay(self._feeds, request, part.shard, part.wake)
         timeline = self._recorder.begin("watch", request.consistency, None)
         context = RequestContext(self.loop.time() + OPEN_WITHIN, timeline=timeline)
@@ -143,8 +148,6 @@ class Watches:
             self._recorder.end(timeline, *outcome_of(error))
             raise
         self._recorder.end(timeline)
-        if self._audience(part.shard) is not audience:
-            cursor.end(self._not_here(part.shard))
         return cursor
 
     def _audience(self, shard: Shard) -> Audience | None:
@@ -152,13 +155,10 @@ class Watches:
         replica, audience = self._local.replicas.get(shard), self._audiences.get(shard)
         if audience is not None and audience.replica is not replica:
             for cursor in self._audiences.pop(shard).cursors():
-                cursor.end(self._not_here(shard))
+                cursor.end(not_here(self._router.me, shard))
         if replica is not None and shard not in self._audiences:
             self._audiences[shard] = Audience(replica)
         return self._audiences.get(shard)
-
-    def _not_here(self, shard: Shard) -> KvnodeError:
-        return StaleShardMap(f"{self._router.me} holds no replica of shard {shard}; resume the watch at one", shard=shard)
 
     def _other_replicas(self, shard: Shard) -> dict[NodeName, bool]:
         others = [name for name in self._router.map.replicas[shard] if name != self._router.me]

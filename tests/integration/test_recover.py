@@ -45,6 +45,8 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
         with kvclient.connect_sync(cluster.uri) as kv:
             for key, value in KEYS.items():
                 kv.put(key, value)
+            with kv.watch(key) as watch:
+                token = watch.token
         harness.await_agreement(cluster)
         cluster.kill_all(cluster.names)
         for name in ("n2", "n3"):
@@ -61,6 +63,8 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
         cluster.start("n1")
         cluster.wait_serving()
         assert stored(cluster) == KEYS
+        with kvclient.connect_sync(cluster.uri) as kv, kv.watch(key, resume=token) as watch:
+            assert [type(watch.next(timeout=10)) for _ in range(2)] == [kvclient.Change, kvclient.Resync]
 
         with pytest.raises(PlaygroundError, match=f"To take it in: kvctl node add n2={n2.address}"):
             cluster.start("n2")

@@ -127,3 +127,14 @@ def test_kvctl_watch_prints_a_line_a_change_until_ctrl_c(cluster: Playground, sy
         token = json.loads(data.stdout.readline())["token"]
     with running(*watch, "--resume", token) as resumed:
         assert next(line for line in resumed.stdout if not line.startswith("resync")) == "delete\tcli/a\n"
+
+
+def test_loop_that_is_collected_within_the_sdk_ends_its_watch(cluster: Playground) -> None:
+    """The collector may run on the thread that has the mutex."""
+    with kvclient.connect_sync(cluster.uri) as kv:
+        kv.put("collected", "")
+        changes = iter(kv.watch("collected", snapshot=True))
+        next(changes)
+        with kv._streams.mutex:
+            del changes
+        harness.until(lambda: not metric(cluster, "kvnode_watches"))

@@ -46,7 +46,15 @@ class Pipe:
         """Waits until no more than so many are unread."""
         while self._sent - self._arrived + len(self._unread) > left and not self.is_broken:
             self._writable.clear()
+            self._ping()
             await self._writable.wait()
+
+    def _ping(self) -> None:
+        """A reader that has died with a full window is found by keepalives alone."""
+        if self._lives != self._lives_now():
+            self.on_dead()
+        elif not self._writable.is_set():
+            self._network._later(KEEPALIVE_S, self._ping)
 
     def _send(self, number: int, since: float) -> None:
         network = self._network

@@ -9,6 +9,7 @@ import math
 import time
 import weakref
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
@@ -38,6 +39,7 @@ class Streams:
         self.feeds = Feeds(self._connect, self._nodes_of, time.monotonic, client._rng)
         self.feeds.on_failure = self._on_failure
         self._open: dict[_backend.WatchStream, None] = {}
+        self._put_off: list[Callable[[], None]] = []
         self._stepping: _backend.Job | None = None
         self._closing = _backend.Condition(self.mutex)
         self._is_closed = False
@@ -48,6 +50,16 @@ class Streams:
             raise ClientClosed("the client is closed", definite=True)
         if self._stepping is None:
             self._stepping = _backend.Job(self._step, "kvclient watches")
+
+    def do_soon(self, work: Callable[[], None]) -> None:
+        """With the mutex: now, or with the next step. The garbage collector ends loops on any thread, also on its holder."""
+        if not self.mutex.acquire(timeout=STEP_S):
+            self._put_off.append(work)
+            return
+        try:
+            work()
+        finally:
+            self.mutex.release()
 
     async def close(self) -> None:
         """End all watches."""
@@ -65,6 +77,8 @@ class Streams:
         with self.mutex:
             while not self.feeds.is_idle:
                 await self._closing.wait(time.monotonic() + STEP_S)
+                while self._put_off:
+                    self._put_off.pop()()
                 self.feeds.step()
             self._stepping = None
 
@@ -152,9 +166,8 @@ class Follower(ABC):
     async def close(self) -> None:
         """End it, at the nodes too; who waits for it goes on."""
         if not self._client._home.is_gone():
-            with self._mutex:
-                self._is_closed = True
-                self._stop()
+            self._is_closed = True
+            self._streams.do_soon(self._stop)
 
     @property
     def stale_for(self) -> float:

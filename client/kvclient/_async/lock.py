@@ -100,4 +100,5 @@ class AsyncLock:
     async def _move_up(self, until: float) -> None:
         ticket = self._ticket
         since = await ticket.wait(until, start=ticket.key, end=ticket.ahead[-1].key + b"\0")
-        await ticket.look(self._limit, since)
+        if time.monotonic() < until:
+            await ticket.look(self._limit, since)

@@ -47,6 +47,13 @@ class Mutex:
     def __exit__(self, *_: object) -> None:
         return None
 
+    def acquire(self, timeout: float) -> bool:
+        """It is free."""
+        return True
+
+    def release(self) -> None:
+        """And stays so."""
+
 
 class Home:
     """The event loop of a client: the one on which it was first used. Its connections cannot move to another, nor to another

@@ -8,6 +8,7 @@ from __future__ import annotations
 import inspect
 import math
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -51,8 +52,8 @@ class Home:
             raise in_another_process(self._process)
 
     def is_gone(self) -> bool:
-        """Whether this is another process: its connections are the parent's."""
-        return self._process not in (0, os.getpid())
+        """Whether this is another process, whose connections are the parent's; or it ends, and its threads stand still."""
+        return self._process not in (0, os.getpid()) or sys.is_finalizing()
 
 
 class Alarm:

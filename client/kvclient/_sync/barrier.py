@@ -10,6 +10,7 @@ import math
 import time
 from typing import TYPE_CHECKING
 
+from kvclient._lease_requests import LEASE_TTL_S
 from kvclient._requests import RANGE_LIMIT_MAX
 from kvclient._sync.ticket import Ticket, this_process
 from kvclient.errors import LockTimeout
@@ -31,7 +32,7 @@ def pass_barrier(client: Client, ticket: Ticket, gate: bytes, parties: int, time
         waiting = sorted(number for number in (ticket.number, *(one.revision for one in ticket.ahead)) if number > passed)
         if len(waiting) >= parties:
             last = waiting[len(waiting) // parties * parties - 1]
-            opening = Put(gate, str(last), ttl=2 * ticket.lease.ttl)  # (It outlives the tickets that it lets pass.)
+            opening = Put(gate, str(last), ttl=2 * LEASE_TTL_S[1])  # (It outlives the tickets that it lets pass.)
             if client.txn().if_(Key(gate).revision == (found.revision if found else 0)).then(opening).run():
                 passed = last
         elif waiting and is_last:

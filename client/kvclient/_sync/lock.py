@@ -99,4 +99,5 @@ class Lock:
     def _move_up(self, until: float) -> None:
         ticket = self._ticket
         since = ticket.wait(until, start=ticket.key, end=ticket.ahead[-1].key + b"\0")
-        ticket.look(self._limit, since)
+        if time.monotonic() < until:
+            ticket.look(self._limit, since)

@@ -42,7 +42,7 @@ class Watch(Follower):
         """`kv.watch(..., resume=token)` goes on behind the last change that was taken, in any process. `kv.session(token)`
         reads nothing older than that. Opaque."""
         with self._mutex:
-            return b"".join(self._tokens.values()) or self._request.resume
+            return self._request.resume if self._starting or not self._tokens else b"".join(self._tokens.values())
 
     def __iter__(self) -> Iterator[Change | Resync]:
         is_own = not self._feeds

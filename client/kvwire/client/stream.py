@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from kvwire.core import compression, frames
@@ -49,14 +48,18 @@ DEADLINE_PASSED = Status(DEADLINE_EXCEEDED, "Deadline Exceeded")
 class ClientStream(Stream["ClientConnection"]):
     """The stream of a call; its hooks are the call's events."""
 
-    __slots__ = ("call", "initial")
+    __slots__ = ("_call", "initial")
 
     def __init__(self, connection: ClientConnection, call: Call, message_size_max: int) -> None:
         super().__init__(connection, connection.next_id(), message_size_max)
         connection.streams[self.id] = self
-        self.call: Call | None = call
-        """Whose attempt this is; None for one that was forgotten, which is about to end."""
+        self._call: Call | None = call
         self.initial: ResponseHead | None = None
+
+    @property
+    def call(self) -> Call | None:
+        """Whose attempt this is; None for one that was forgotten, which is about to end."""
+        return self._call  # (No plain attribute: findings/mypyc_property_over_attribute.sh.)
 
     def unpacked(self, compressed: int, message: bytes) -> bytes:
         """A message as the server meant it. Raises `MessageRefused`."""
@@ -183,23 +186,19 @@ class ClientStream(Stream["ClientConnection"]):
             call.on_status(status)
 
 
-def _nobody() -> None:
-    return None
-
-
 class ForgettableStream(ClientStream):
     """The stream of a call that ends when nobody holds the call any more."""
 
     __slots__ = ("_reference",)
 
+    def __init__(self, connection: ClientConnection, call: Call, message_size_max: int) -> None:
+        super().__init__(connection, call, message_size_max)
+        self._call, self._reference = None, weakref.ref(call)
+
     @property
     def call(self) -> Call | None:
         """Whose attempt this is, if that still matters to anybody."""
         return self._reference()
-
-    @call.setter
-    def call(self, call: Call | None) -> None:
-        self._reference: Callable[[], Call | None] = _nobody if call is None else weakref.ref(call)
 
 
 def refusal_status(refused: MessageRefused) -> Status:

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvclient import AsyncClient, Get, Increment, LeaseEnded, Put, errors
+from kvclient import AsyncClient, Get, Increment, Key, LeaseEnded, Put, errors
+from kvclient.hashing import shard_of
 from kvnode import limits
 from tests.sim.stand import Stand, on_a_stand
 
@@ -155,3 +156,20 @@ async def test_put_with_an_impossible_end_names_the_field(stand: Stand, kv: Asyn
     with pytest.raises(errors.InvalidArgument) as refused:
         await kv.put("k", "v", **options)
     assert refused.value.field == field
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+@on_a_stand(shards=2)
+async def test_key_that_transactions_keep_reading_ends_all_the_same(stand: Stand, kv: AsyncClient, is_revoked: bool) -> None:
+    """Their shared locks overlap."""
+    lease, began = kv.lease(60), stand.loop.now
+    await (kv.put("k", "v", lease=lease) if is_revoked else kv.put("k", "v", ttl=0.1))
+
+    async def read(number: int) -> None:
+        await asyncio.sleep(number * 0.0031)
+        while await kv.txn().if_(Key("k").exists()).then(Put(f"o{number}", "")).run():
+            assert stand.loop.now - began < 0.5
+            if stand.loop.now - began > 0.2:
+                await lease.revoke()
+
+    await asyncio.gather(*(read(number) for number in range(40) if shard_of(b"o%d" % number, 2) != shard_of(b"k", 2)))

@@ -153,3 +153,13 @@ async def test_lock_with_wrong_arguments_names_the_field(stand: Stand, kv: Async
     with pytest.raises(errors.InvalidArgument) as refused:
         kv.lock(**{"name": "job", **options})
     assert [refused.value.field] == list(options)
+
+
+@on_a_stand()
+async def test_barrier_counts_nobody_twice_whose_ticket_lingers(stand: Stand, kv: AsyncClient) -> None:
+    """Who opened it had a shorter lease."""
+    await kv.put("barrier/{b}/~", "of one that has died", ttl=60)
+    await kv.barrier("b", 2, ttl=5, timeout=1)
+    await asyncio.sleep(12)
+    with pytest.raises(LockTimeout):
+        await kv.barrier("b", 2, ttl=5, timeout=1)

@@ -137,3 +137,13 @@ async def test_stream_that_breaks_tells_its_listener_why() -> None:
         await soon(ended.wait())
         assert call.failure is not None
         assert (call.failure.code(), call.failure.details()) == (grpc.StatusCode.FAILED_PRECONDITION, "enough")
+
+
+async def test_stream_that_is_open_ends_with_its_channel() -> None:
+    """Here, because these tests run on the compiled modules too."""
+    came = asyncio.Event()
+    async with served(lambda call, data: came.set() is None, lambda *_: asyncio.Event().wait()) as channel:
+        call = channel.stream_stream("/a.B/Many")()
+        await call.write(b"")
+        await soon(came.wait())
+    assert call.cancelled()

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, AsyncWatch, Put, Resync, errors
 from kvclient._async import following
 from kvnode import limits
@@ -194,3 +195,15 @@ async def test_watch_with_wrong_arguments_is_refused_at_once(stand: Stand, kv: A
     with pytest.raises(errors.InvalidArgument):
         await kv.watch(**options).open()
     assert stand.loop.now - began < 0.1
+
+
+@on_a_stand(nodes=1, shards=3)
+async def test_watch_that_fails_to_open_keeps_the_token_of_all_shards(stand: Stand, kv: AsyncClient) -> None:
+    """Some shards have answered by then."""
+    async with kv.watch(prefix="") as watch:
+        token = kv_pb2.SessionToken.FromString(watch.token)
+    token.positions[2].revision += 1_000
+    watch = kv.watch(prefix="", resume=token.SerializeToString(), resync=False)
+    with pytest.raises(errors.Compacted):
+        await watch.open()
+    assert watch.token == token.SerializeToString()

@@ -133,3 +133,47 @@ async def test_stream_that_is_half_closed_ends_with_its_last_watch(stand: Stand,
     assert (await call.read()).error.reason == "UNAVAILABLE"
     with pytest.raises(grpc.RpcError, match="behind its leader"):
         await call.read()
+
+
+@on_a_stand()
+async def test_snapshot_of_a_shard_that_moves_away_is_not_called_complete(stand: Stand, kv: AsyncClient) -> None:
+    """Invariant 18: its rows are deleted before the next tick."""
+    await kv.put_many({f"k{number}": "v" for number in range(600)})
+    await asyncio.sleep(70)
+    node, call = stand.node("n3"), stand.stub("n3").Watch()
+    await begin(call, snapshot=True, credit=1, direct=True)
+    await call.read()
+    ticks = node.ticks
+    await stand.until(lambda: node.ticks > ticks)
+    node.holdings.give_up(0)
+    await stand.until(lambda: 0 not in node.holdings.tables)
+    assert (await begin(call, grant=1 << 20)).error.reason == "WRONG_SHARD"
+
+
+@on_a_stand(nodes=1)
+async def test_large_requests_take_bounded_memory_and_time(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Invariant 21: invented origins are not repeated, and what is kept is counted."""
+    origins = [{"node": f"x{number}", "sequence": 1} for number in range(500)]
+    token = kv_pb2.SessionToken(positions=[{"revision": 1, "origins": origins}]).SerializeToString()
+    monkeypatch.setattr(limits, "WATCH_REQUESTS_SIZE_BYTES_MAX", 2 * len(token))
+    call = stand.stub("n1").Watch()
+    for _ in range(2):
+        assert 0 < len((await begin(call, resume=token, consistency="CONSISTENCY_EVENTUAL")).served.session) < 50
+        assert (await begin(call, watch=1, resume=token)).error.reason == "OVERLOADED"
+        await call.write(kv_pb2.WatchRequest(stop=True))
+
+
+@on_a_stand(nodes=1)
+async def test_large_entry_is_not_held_against_every_filter_at_once(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Invariant 21: watches do that in their turns, which these get none of without credit."""
+    call = stand.stub("n1").Watch()
+    for number in range(1, 6):
+        await begin(call, watch=number, not_writer=number, credit=1)
+    await kv.put("uses their credit up", "")
+    asked = counted(monkeypatch, "wants")
+    await kv.txn().then(*(Put(f"k{number}", "") for number in range(100))).run()
+    assert not asked
