@@ -38,7 +38,7 @@ CLIENT = (
 )
 SERVER = (
     *(f"kvnode/{name}.py" for name in ("invariant", "limits", "types")),
-    *(f"kvnode/api/{name}.py" for name in ("convert", "overload", "short_way")),
+    *(f"kvnode/api/{name}.py" for name in ("check_expiry", "convert", "overload", "short_way")),
     *(f"kvnode/observe/{name}.py" for name in ("calls", "log_times", "recorder", "stages")),
     *(
         f"kvnode/protocol/{name}.py"
@@ -63,6 +63,7 @@ SERVER = (
         )
     ),
     *(f"kvnode/storage/{name}.py" for name in ("frame", "log", "records", "table")),
+    *(f"kvnode/watch/{name}.py" for name in ("audience", "cursor", "filter", "page", "stream")),
 )
 PACKAGES = {"client": CLIENT, ".": SERVER}
 """By the directory of their setup.py, relative to the checkout."""

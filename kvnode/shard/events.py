@@ -8,8 +8,9 @@ Invariant: every event of every entry above `floor` is here, in order.
 
 from __future__ import annotations
 
+import marshal
+from array import array
 from bisect import bisect_right
-from operator import attrgetter
 from typing import Final
 
 from kvnode.protocol.eventual.verdict import Superseded
@@ -21,9 +22,8 @@ Position = int
 ORDINAL_BITS: Final = 20
 WHOLE: Final = (1 << ORDINAL_BITS) - 1
 """The ordinal behind all that an entry can have."""
-EVENT_OVERHEAD_BYTES: Final = 450
-"""What an event takes in memory beside key and values, about; once more where it keeps an older version."""
-_POSITION: Final = attrgetter("position")
+EVENT_OVERHEAD_BYTES: Final = 110
+"""What an event takes in memory beside its bytes, about."""
 
 
 def behind(place: Index, ordinal: int = WHOLE) -> Position:
@@ -73,18 +73,17 @@ class Event:
         """Its entry."""
         return self.position >> ORDINAL_BITS
 
-    @property
-    def size_bytes(self) -> int:
-        """In memory."""
-        before = 0 if self.old is None else EVENT_OVERHEAD_BYTES + len(self.old.value or b"")
-        return EVENT_OVERHEAD_BYTES + len(self.key) + len(self.row) + before
-
 
 class Events:
-    """Of one replica. Its node says how much it may keep (`forget`)."""
+    """Of one replica. Its node says how much it may keep (`forget`).
+
+    Events are kept packed, in columns: most are never read, and as objects they made every write slower.
+    """
 
     def __init__(self) -> None:
-        self.kept: list[Event] = []
+        self.positions = array("Q")
+        self.keys: list[bytes] = []
+        self._packed: list[bytes] = []
         self.floor: Index = 0
         self.size_bytes = 0
         self.source = Source(0)
@@ -95,33 +94,47 @@ class Events:
 
     def reset(self, applied: Index) -> None:
         """The state is that of `applied`, and how it came about is not known."""
-        self.kept, self.floor, self.size_bytes, self._last = [], applied, 0, 0
+        self._drop(len(self.keys))
+        self.floor, self.size_bytes, self._last = applied, 0, 0
 
     def add(self, place: Index, key: bytes, row: bytes, old: Version | None, lost: Superseded | None = None) -> None:
         """The next event of the entry that is being applied."""
         self._last = max(self._last, behind(place, 0)) + 1
-        event = Event(self._last, key, row, old, self.source, lost, self.now)
-        self.kept.append(event)
-        self.size_bytes += event.size_bytes
+        source = self.source.cause, self.source.name, self.source.traceparent, self.source.writer
+        packed = marshal.dumps((row, old[:] if old else None, source, lost[:] if lost else None, self.now), 2)
+        self.positions.append(self._last)
+        self.keys.append(key)
+        self._packed.append(packed)
+        self.size_bytes += EVENT_OVERHEAD_BYTES + len(key) + len(packed)
+
+    def event(self, at: int) -> Event:
+        """The one at that index of the columns."""
+        row, old, source, lost, now = marshal.loads(self._packed[at])
+        return Event(
+            self.positions[at], self.keys[at], row, old and Version(*old), Source(*source), lost and Superseded(*lost), now
+        )
 
     def reaches(self, position: Position) -> bool:
         """Whether everything behind the position is here."""
         return position >= behind(self.floor)
 
     def after(self, position: Position) -> int:
-        """Where in `kept` the first event behind the position is."""
-        return bisect_right(self.kept, position, key=_POSITION)
+        """Where in the columns the first event behind the position is."""
+        return bisect_right(self.positions, position)
 
     def forget(self, size_bytes: int, up_to: Index) -> int:
         """Drops the oldest entries' events until so much is free, but none above `up_to`; answers how much that was."""
         freed = count = 0
-        for event in self.kept:
-            place = event.place
+        for position in self.positions:
+            place = position >> ORDINAL_BITS
             if place > self.floor and (freed >= size_bytes or place > up_to):
                 break
             self.floor = place
-            freed += event.size_bytes
+            freed += EVENT_OVERHEAD_BYTES + len(self.keys[count]) + len(self._packed[count])
             count += 1
-        del self.kept[:count]
+        self._drop(count)
         self.size_bytes -= freed
         return freed
+
+    def _drop(self, count: int) -> None:
+        del self.positions[:count], self.keys[:count], self._packed[:count]

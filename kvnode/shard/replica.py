@@ -402,11 +402,11 @@ class Replica:
         if self.installing or machine.applied >= last:
             return False
         end = min(last, machine.applied + limits.APPLY_ENTRIES_MAX)
-        enough = len(machine.events.kept) + limits.APPLY_EVENTS_MAX
+        enough = len(machine.events.keys) + limits.APPLY_EVENTS_MAX
         for index in range(machine.applied + 1, end + 1):
             entry = raft.log.entry(index)
             self._after_apply(entry, machine.apply(entry))
-            if len(machine.events.kept) >= enough:
+            if len(machine.events.keys) >= enough:
                 break
         self.freshness.on_applied(self.applied)
         return machine.applied < last

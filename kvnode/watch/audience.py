@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from kvnode import limits
-from kvnode.shard.events import Event, Position, behind
+from kvnode.shard.events import Position, behind, complete
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, Origin, Seconds
 from kvnode.watch.filter import Filter
@@ -116,19 +116,20 @@ class Audience:
             for group in self._all():
                 group.on_news(since, behind(self.applied))
         elif self._groups and since < behind(self.applied):
-            self._announce(self.events.kept[self.events.after(since) :])
+            self._announce(since)
         if self._tentative:
             self._announce_held()
 
-    def _announce(self, events: list[Event]) -> None:
-        by_stem: dict[bytes, list[Event]] = {}
-        for event in events:
-            for stem in self._stems_of(event.key):
-                by_stem.setdefault(stem, []).append(event)
+    def _announce(self, since: Position) -> None:
+        keys, positions = self.events.keys, self.events.positions
+        by_stem: dict[bytes, list[int]] = {}
+        for at in range(self.events.after(since), len(keys)):
+            for stem in self._stems_of(keys[at]):
+                by_stem.setdefault(stem, []).append(at)
         for stem, near in by_stem.items():
             for group in self._groups[stem].values():
-                if len(near) > EVENTS_TRIED_MAX or any(map(group.filter.wants, near)):
-                    group.on_news(behind(near[0].place - 1), near[-1].position)
+                if len(near) > EVENTS_TRIED_MAX or any(group.filter.has(keys[one]) for one in near):
+                    group.on_news(behind(complete(positions[near[0]])), positions[near[-1]])
 
     def _announce_held(self) -> None:
         holder = self.replica.holder

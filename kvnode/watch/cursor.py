@@ -20,7 +20,7 @@ from kvnode.shard.version import encode_version
 from kvnode.types import Index, NodeName, Origin, Seconds, Shard
 from kvnode.watch.audience import Audience, Pages
 from kvnode.watch.filter import Filter
-from kvnode.watch.page import ENCODE_US, LOOK_US, LOOKS_MAX, Budget, Page, is_full
+from kvnode.watch.page import ENCODE_US, LOOK_US, LOOKS_MAX, VISIT_US, Budget, Page, is_full
 from kvnode.watch.scan import Scan
 
 EVENTS, MARK = kv_pb2.WATCH_STATE_EVENTS, kv_pb2.WATCH_STATE_MARK
@@ -220,13 +220,17 @@ class Cursor:
         history, group = self._audience.events, self._group
         first, size = history.after(self._position), 0
         events: list[Event] = []
-        for at in range(first, len(history.kept)):
-            event = history.kept[at]
-            if event.position > group.last:
+        for at in range(first, len(history.keys)):
+            position = history.positions[at]
+            if position > group.last:
                 break
-            if at - first >= LOOKS_MAX and event.position & WHOLE == 1:
-                return events, None, behind(event.place - 1)
+            if at - first >= LOOKS_MAX and position & WHOLE == 1:
+                return events, None, behind(complete(position))
             budget.left_us -= LOOK_US
+            if not group.filter.has(history.keys[at]):
+                continue
+            event = history.event(at)
+            budget.left_us -= VISIT_US
             if group.filter.wants(event):
                 size += len(event.key) + len(event.row) + (len(event.old.value or b"") if event.old else 0)
                 if is_full(len(events), size):

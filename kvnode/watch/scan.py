@@ -47,10 +47,10 @@ class Scan:
     def _versions(self) -> Iterator[tuple[bytes, Version | None]]:
         """What may be a row; `_behind` says where the scan is once that is dealt with."""
         events = self._state.events
-        for at in range(events.after(self._seen), len(events.kept)):
-            event = events.kept[at]
-            self._behind = event.position, self._next
-            yield event.key, event.old if event.key >= self._next and self._filter.has(event.key) else None
+        for at in range(events.after(self._seen), len(events.keys)):
+            key = events.keys[at]
+            self._behind = events.positions[at], self._next
+            yield key, events.event(at).old if key >= self._next and self._filter.has(key) else None
         for key, version in self._state.scan(self._next, self._filter.end):
             self._behind = self._seen, key + b"\0"
             yield key, version

@@ -52,7 +52,7 @@ def test_compiled_modules_pass_the_tests_of_the_sources(compiled: Path) -> None:
     assert done.returncode == 0, done.stdout[-10_000:]
 
 
-@pytest.mark.parametrize(("scenario", "seed"), [("crashes", "3"), ("transactions", "42")])
+@pytest.mark.parametrize(("scenario", "seed"), [("crashes", "3"), ("transactions", "42"), ("watches", "1"), ("expiry", "1")])
 def test_compiled_nodes_do_the_same_as_interpreted_ones_in_the_simulator(compiled: Path, scenario: str, seed: str) -> None:
     """Message by message: the whole trace has the same hash."""
     assert hash_elsewhere(seed, scenario, 1, (compiled, ROOT)) == simulate(seed, scenario).trace_hash

@@ -93,7 +93,7 @@ class World:
             }
         )
         replication = config.replication.model_copy(update={"entries_retained": rng.choice((1, 16, 64))})
-        watch = config.watch.model_copy(update={"history_size_bytes": rng.choice((8, 32, 128, 4096)) * KIB})
+        watch = config.watch.model_copy(update={"history_size_bytes": rng.choice((3, 12, 48, 4096)) * KIB})
         return config.model_copy(update={"storage": storage, "replication": replication, "watch": watch})
 
     @functools.cache  # noqa: B019

@@ -72,7 +72,7 @@ MUTANTS = (
         "scan-loses-overwritten-rows",
         "A snapshot lacks the rows that were written before it came to them.",
         SCAN,
-        "event.old if event.key >= self._next and",
+        "events.event(at).old if key >= self._next and",
         "None if",
     ),
     _mutant(

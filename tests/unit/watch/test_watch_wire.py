@@ -39,11 +39,11 @@ async def test_event_for_many_is_encoded_once_and_sent_in_turns(
     for number, call in enumerate(calls):
         await begin(call, key=b"hot")
         await begin(call, watch=1, key=b"%d" % number)
-    encoded, asked, sent, turn = counted(monkeypatch, "show_event"), counted(monkeypatch, "wants"), [0], watches._turn
+    encoded, asked, sent, turn = counted(monkeypatch, "show_event"), counted(monkeypatch, "has"), [0], watches._turn
     monkeypatch.setattr(watches, "_turn", lambda: (turn(), sent.append(watches.events_sent)))
     await kv.put("hot", "v")
     assert {(await call.read()).events[0].item.value for call in calls} == {b"v"}
-    assert (len(encoded), len(asked)) == (1, 2)
+    assert (len(encoded), len(asked)) == (1, 3)
     assert 0 < sent[1] <= page.TURN_US / page.RESPONSE_US < sent[-1]
 
 
@@ -174,6 +174,6 @@ async def test_large_entry_is_not_held_against_every_filter_at_once(
     for number in range(1, 6):
         await begin(call, watch=number, not_writer=number, credit=1)
     await kv.put("uses their credit up", "")
-    asked = counted(monkeypatch, "wants")
+    asked = counted(monkeypatch, "has")
     await kv.txn().then(*(Put(f"k{number}", "") for number in range(100))).run()
     assert not asked
