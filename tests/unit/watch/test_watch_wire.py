@@ -177,3 +177,15 @@ async def test_large_entry_is_not_held_against_every_filter_at_once(
     asked = counted(monkeypatch, "has")
     await kv.txn().then(*(Put(f"k{number}", "") for number in range(100))).run()
     assert not asked
+
+
+@on_a_stand(nodes=1)
+async def test_mark_of_a_watch_that_lags_is_not_ahead_of_its_events(stand: Stand, kv: AsyncClient) -> None:
+    """Invariant 17; nor does it claim to be fresh."""
+    call = stand.stub("n1").Watch()
+    await begin(call, credit=1, mark_ms=1_000)
+    await kv.put("told", "")
+    await kv.put("without credit", "")
+    told, mark = await call.read(), await call.read()
+    assert (mark.state, mark.served.session) == (kv_pb2.WATCH_STATE_MARK, told.served.session)
+    assert not mark.served.HasField("staleness_ms")
