@@ -33,7 +33,7 @@ SCANS_IN_A_ROW_MAX = 2
 
 def position_of(token: kv_pb2.SessionPosition) -> Position:
     """Behind which event a token is."""
-    return behind(token.revision, min(token.ordinal, WHOLE) or WHOLE)
+    return max(behind(0), behind(token.revision, min(token.ordinal, WHOLE) or WHOLE))
 
 
 def staleness_max(request: kv_pb2.WatchRequest) -> Seconds:

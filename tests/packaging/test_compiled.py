@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -9,12 +10,10 @@ from pathlib import Path
 import pytest
 
 from tests.packaging.stage import ROOT, SYSTEM_PYTHON
-from tests.sim.run import hash_elsewhere
-from tests.sim.simulation import simulate
 from tools.compiled import PACKAGES
 
 TESTS = (
-    *(f"tests/unit/{name}" for name in ("api", "kvwire", "protocol", "routing", "shard", "storage")),
+    *(f"tests/unit/{name}" for name in ("api", "expiry", "kvwire", "protocol", "routing", "shard", "storage", "watch")),
     "tests/scripts",
 )
 """What goes through compiled modules without a cluster."""
@@ -55,4 +54,10 @@ def test_compiled_modules_pass_the_tests_of_the_sources(compiled: Path) -> None:
 @pytest.mark.parametrize(("scenario", "seed"), [("crashes", "3"), ("transactions", "42"), ("watches", "1"), ("expiry", "1")])
 def test_compiled_nodes_do_the_same_as_interpreted_ones_in_the_simulator(compiled: Path, scenario: str, seed: str) -> None:
     """Message by message: the whole trace has the same hash."""
-    assert hash_elsewhere(seed, scenario, 1, (compiled, ROOT)) == simulate(seed, scenario).trace_hash
+
+    def run(*packages: Path) -> list[str]:
+        command = [sys.executable, "-P", "-m", "tests.sim.unwitnessed", scenario, seed]
+        environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, packages))}
+        return subprocess.check_output(command, env=environment, text=True).split()
+
+    assert run(compiled, ROOT) == ["True", *run(ROOT, ROOT / "client")[1:]]

@@ -17,7 +17,7 @@ import sys
 import time
 import zlib
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -103,13 +103,13 @@ def is_rechecked(seed: str, scenario: str) -> bool:
     return zlib.crc32(f"{scenario}/{seed}".encode()) % RECHECKED_OF == 0
 
 
-def hash_elsewhere(seed: str, scenario: str, hash_seed: int, packages: Sequence[Path] = (ROOT, ROOT / "client")) -> str:
-    """The trace's hash of a run in a process of its own, where sets have another order; `packages`: where kvnode's are."""
+def hash_elsewhere(seed: str, scenario: str, hash_seed: int) -> str:
+    """The trace's hash of a run in a process of its own, where sets have another order."""
     code = f"from tests.sim.simulation import simulate; print(simulate({seed!r}, {scenario!r}).trace_hash)"
     environment = {
         **os.environ,
         "PYTHONHASHSEED": str(hash_seed),
-        "PYTHONPATH": os.pathsep.join(map(str, packages)),
+        "PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "client"))),
     }
     there = subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=environment, capture_output=True, text=True, check=True)
     return there.stdout.strip()

@@ -6,7 +6,7 @@ import asyncio
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from typing import Any
 
 from kvapi.v1 import kv_pb2_grpc
@@ -15,12 +15,14 @@ from kvnode.config.settings import Cluster, Config, Replication
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.node import Node
 from kvnode.protocol.raft import leader
+from tests.interpreted import IS_COMPILED
 from tests.loggers import forget_configured_loggers
 
 from .loop import SimulatedLoop
 from .machine import SimNode
 from .sdk_client import SdkClient, simulated_sdk
 from .trace import Trace
+from .unwitnessed import unwitnessed
 from .wire import SimulatedChannel
 from .world import World, log_to
 
@@ -71,7 +73,8 @@ class Stand(DefaultWorld):
 
     def leader(self, shard: int = 0) -> SimNode:
         """The machine of the shard's latest leader."""
-        return self.nodes[self.witness.leading[shard][0]]
+        replicas = [one for sim in self.live() if (one := self.node(sim.name).replicas.get(shard)) and one.is_leader]
+        return self.nodes[max(replicas, key=lambda one: one.raft.term).me.node]
 
     def cut_off(self, name: str) -> None:
         """From the other nodes; clients reach it."""
@@ -104,7 +107,7 @@ def standing(nodes: int = 3, shards: int = 1) -> Iterator[Stand]:
     stand = Stand(loop, Trace(lambda: loop.now), nodes=nodes, shards=shards, replication_factor=min(3, nodes))
     log_to(stand)
     stand.witness.transaction_promises.values_are_unique = False
-    with simulated_sdk(stand):
+    with simulated_sdk(stand), unwitnessed() if IS_COMPILED else nullcontext():
         try:
             loop.run_until_complete(stand.start())
             yield stand

@@ -168,8 +168,8 @@ async def test_key_that_transactions_keep_reading_ends_all_the_same(stand: Stand
     async def read(number: int) -> None:
         await asyncio.sleep(number * 0.0031)
         while await kv.txn().if_(Key("k").exists()).then(Put(f"o{number}", "")).run():
-            assert stand.loop.now - began < 0.5
-            if stand.loop.now - began > 0.2:
+            assert stand.loop.now - began < (0.27 if is_revoked else 0.5)
+            if number < 4 and stand.loop.now - began > 0.2:
                 await lease.revoke()
 
     await asyncio.gather(*(read(number) for number in range(40) if shard_of(b"o%d" % number, 2) != shard_of(b"k", 2)))

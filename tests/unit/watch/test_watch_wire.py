@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from typing import Any
 
 import grpc
@@ -14,6 +15,7 @@ from kvnode import limits
 from kvnode.protocol.raft.leader import COMMIT_NEWS_DELAY
 from kvnode.watch import page
 from kvnode.watch.filter import Filter
+from tests.interpreted import INTERPRETED_ONLY
 from tests.sim.stand import Stand, on_a_stand
 
 
@@ -30,6 +32,7 @@ def counted(monkeypatch: pytest.MonkeyPatch, method: str) -> list[object]:
     return calls
 
 
+@INTERPRETED_ONLY
 @on_a_stand(nodes=1)
 async def test_event_for_many_is_encoded_once_and_sent_in_turns(
     stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
@@ -165,6 +168,7 @@ async def test_large_requests_take_bounded_memory_and_time(
         await call.write(kv_pb2.WatchRequest(stop=True))
 
 
+@INTERPRETED_ONLY
 @on_a_stand(nodes=1)
 async def test_large_entry_is_not_held_against_every_filter_at_once(
     stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
@@ -189,3 +193,23 @@ async def test_mark_of_a_watch_that_lags_is_not_ahead_of_its_events(stand: Stand
     told, mark = await call.read(), await call.read()
     assert (mark.state, mark.served.session) == (kv_pb2.WATCH_STATE_MARK, told.served.session)
     assert not mark.served.HasField("staleness_ms")
+
+
+@pytest.mark.parametrize("consistency", ["STRONG", "SESSION", "EVENTUAL"])
+@on_a_stand(nodes=1)
+async def test_tokens_with_extreme_numbers_stop_no_node(stand: Stand, kv: AsyncClient, consistency: str) -> None:
+    """Also what lies before the first entry. Each watch gets as far as the last write."""
+    await kv.put("k", "v")
+    most, field = 2**64 - 1, "session" if consistency == "SESSION" else "resume"
+    life = stand.node("n1").me
+    for revision, ordinal, synced, history, sequence in itertools.product(
+        (0, 1, 2, most), (0, 1, 2**32 - 1), (None, 0, most), (0, most), (0, most)
+    ):
+        at = kv_pb2.SessionPosition(revision=revision, ordinal=ordinal, synced=synced, history=history)
+        at.origins.add(node=life.node, incarnation=life.incarnation, sequence=sequence)
+        call, token = stand.stub("n1").Watch(), kv_pb2.SessionToken(positions=[at]).SerializeToString()
+        response = await begin(call, resync=True, consistency=f"CONSISTENCY_{consistency}", **{field: token})
+        await kv.put("k", token, consistency="eventual")
+        while response.error.reason != "SESSION_LOST" and token not in [event.item.value for event in response.events]:
+            response = await asyncio.wait_for(call.read(), 5)
+        call.cancel()
