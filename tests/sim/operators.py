@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvapi.v1 import cluster_pb2, members_pb2
 from kvnode.errors import KvnodeError
+from kvnode.invariant import InvariantViolated
 from kvnode.protocol.placement.changes import DRAIN
 from kvnode.protocol.placement.cluster_map import ClusterMap, replicas_of
 from kvnode.protocol.two_phase_commit.messages import NotAsked
@@ -57,7 +58,7 @@ class Operators:
         sim = self._rng.choice(asked)
         assert sim.node is not None
         assert sim.group is not None
-        wish = members_pb2.ChangeRequest(wish=request)
+        wish, clock = members_pb2.ChangeRequest(wish=request), sim.node.clock
         task = sim.group.create_task(sim.node.keeper.leaders.ask(0, wish, world.loop.now + 1e9), name="an operator asks")
         waited = 0.0
         while not task.done() and waited < ASK_S:
@@ -67,6 +68,8 @@ class Operators:
         if not task.done() or task.cancelled():
             return False
         error = task.exception()
+        if isinstance(error, InvariantViolated) and clock.bound == clock.last + 1:
+            return False  # The node has sealed its clock: its server would have cancelled a real call before that.
         if error is not None and not isinstance(error, (KvnodeError, NotAsked, PowerCut)):
             world.violate("an operator is answered", repr(error), error)
         world.note("operator", f"{request.WhichOneof('change')}: {error or task.result().answer.decided}")
