@@ -92,6 +92,7 @@ class MapKeeper:
         if cluster_map.epoch <= self.map.epoch:
             return None
         self.map = cluster_map
+        self.waiting()  # Who is a member by now waits no more, not even when it has been removed again.
         written = self._driver.write_node_record(NodeRecord(MAP_RECORD, cluster_map.SerializeToString()))
         self._envelopes.lives.forget_others([member.uid for member in cluster_map.members])
         self._on_map(cluster_map)
