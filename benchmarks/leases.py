@@ -25,7 +25,7 @@ from watch import field
 
 import kvclient
 from kvapi.v1 import cluster_pb2_grpc, observability_pb2
-from kvclient.transport import insecure_channel
+from kvclient.transport import async_channel
 from kvctl.playground.cluster import free_base_port
 
 Locker = Callable[[int], AbstractAsyncContextManager[Any]]
@@ -44,7 +44,7 @@ async def metric(system: Kvnode, name: str) -> list[float]:
     """Of each node, summed over its labels."""
     sums = []
     for address in system.addresses:
-        async with insecure_channel("kvwire", address) as channel:
+        async with async_channel("kvwire", address) as channel:
             text = (await cluster_pb2_grpc.ClusterStub(channel).Stats(observability_pb2.StatsRequest())).metrics
         sums.append(sum(float(line.split()[-1]) for line in text.splitlines() if line.startswith((f"{name} ", f"{name}{{"))))
     return sums
@@ -53,7 +53,7 @@ async def metric(system: Kvnode, name: str) -> list[float]:
 async def etcd_locker(stack: AsyncExitStack, program: str) -> Locker:
     """Its lock service at its leader, with a lease for each contender that is granted once."""
     etcd = stack.enter_context(closing(Etcd(program)))
-    channel = await stack.enter_async_context(insecure_channel("kvwire", etcd.leaders([b""])[b""]))
+    channel = await stack.enter_async_context(async_channel("kvwire", etcd.leaders([b""])[b""]))
     for who in (0, 1):
         await channel.unary_unary("/etcdserverpb.Lease/LeaseGrant")(bytes([8, 127, 16, who + 1]))
 

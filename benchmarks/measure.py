@@ -5,11 +5,14 @@ Owns no workload. Processes are ended by their ids, through `Playground`; direct
 
 from __future__ import annotations
 
+import asyncio
+import json
 import os
 import platform
 import shutil
 import signal
 import statistics
+import subprocess
 import sys
 import tempfile
 import time
@@ -18,6 +21,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from kvclient import AsyncClient
 from kvctl.playground.cluster import Playground, free_base_port
 
 CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
@@ -106,3 +110,32 @@ def verdict(claims: Mapping[str, bool]) -> int:
         print(f"{'holds ' if holds else 'BROKEN'}  {claim}")
     sys.stdout.flush()
     return 0 if all(claims.values()) else 1
+
+
+def kvctl(playground: Playground, *arguments: object) -> Any:
+    """What a command answers, as JSON."""
+    command = [sys.executable, "-m", "kvctl", *map(str, arguments), "-o", "json", "--dir", str(playground.directory)]
+    return json.JSONDecoder().raw_decode(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout)[0]
+
+
+async def steady_puts(kv: AsyncClient, until: asyncio.Future[Any], rate: float = 300) -> list[float]:
+    """Strong puts at a fixed rate, whatever became of those before, while something lasts; the seconds of each. None may
+    fail."""
+    seconds: list[float] = []
+
+    async def put(number: int) -> None:
+        began = time.monotonic()
+        await kv.put(b"bench/%d" % (number % 1_000), bytes(100))
+        seconds.append(time.monotonic() - began)
+
+    began, number = time.monotonic(), 0
+    async with asyncio.TaskGroup() as puts:
+        while not until.done():
+            puts.create_task(put(number := number + 1))
+            await asyncio.sleep(began + number / rate - time.monotonic())
+    return seconds
+
+
+def p99_ms(seconds: Sequence[float]) -> float:
+    """Of durations."""
+    return sorted(seconds)[int(len(seconds) * 0.99)] * 1000

@@ -23,7 +23,7 @@ from measure import machine
 from systems import KEYS, PUT_STRONG, Etcd, Kvnode, System, etcd_program
 
 from kvapi.v1 import kv_pb2
-from kvclient.transport import insecure_channel
+from kvclient.transport import async_channel
 
 WATCHES_PER_STREAM = 100
 ROUNDS = 3
@@ -45,7 +45,7 @@ class Audience:
         self._missing, self._complete = 0, asyncio.Event()
 
     def _channel(self, node: str) -> Any:
-        self.channels.append(insecure_channel("kvwire", node))
+        self.channels.append(async_channel("kvwire", node))
         return self.channels[-1]
 
     async def watch(self, node: str, keys: Sequence[bytes], combine: bool) -> None:
@@ -153,7 +153,7 @@ async def writers(systems: list[System]) -> None:
 async def unread(systems: list[Any]) -> None:
     """A hundred consumers of everything at one node, who never read."""
     nodes = systems[0].playground.nodes
-    channels = [insecure_channel("kvwire", nodes[0].address) for _ in range(100)]
+    channels = [async_channel("kvwire", nodes[0].address) for _ in range(100)]
     calls = [channel.stream_stream("/kvapi.v1.KV/Watch")() for channel in channels]
     for call in calls:
         await call.write(b"")

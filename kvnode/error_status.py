@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Awaitable, Mapping, Sequence
+from typing import Any, TypeVar
 
 import grpc
 from google.protobuf import any_pb2, duration_pb2
@@ -13,10 +13,13 @@ from kvapi.v1 import kv_pb2
 from kvnode import errors
 from kvnode.errors import DOMAIN, InvalidRequest, KvnodeError
 
+Response = TypeVar("Response")
 DETAILS_KEY = "grpc-status-details-bin"
 CODES = {code.value[0]: code for code in grpc.StatusCode}
 _CLASSES: dict[str, type[KvnodeError]] = {
-    cls.reason: cls for cls in vars(errors).values() if isinstance(cls, type) and issubclass(cls, KvnodeError)
+    cls.reason: cls
+    for cls in vars(errors).values()
+    if isinstance(cls, type) and issubclass(cls, KvnodeError) and "reason" in vars(cls)
 }
 
 
@@ -46,6 +49,20 @@ async def abort(
     """Ends the call with the error, and more trailing metadata; never returns."""
     details = to_status(error).SerializeToString()
     await context.abort(CODES[error.code], error.message, ((DETAILS_KEY, details), *trailing))
+
+
+async def answer(context: grpc.aio.ServicerContext[Any, Any], outcome: Awaitable[Response]) -> Response:
+    """The response, or the call's end with the error that comes instead."""
+    try:
+        return await outcome
+    except KvnodeError as error:
+        await abort(context, error)
+        raise
+
+
+def finish(call: Any, error: KvnodeError) -> None:
+    """The same for a call of kvwire's that no task serves."""
+    call.finish(error.code, error.message, ((DETAILS_KEY, to_status(error).SerializeToString()),))
 
 
 def to_operation_error(error: KvnodeError) -> kv_pb2.OperationError:

@@ -142,6 +142,10 @@ class Corrupt(KvnodeError):
     code, reason, definite = 15, "CORRUPT", True
 
 
+class DamagedRow(Corrupt):
+    """One stored row is not what was written. The shard's other rows are served until it is repaired (`runtime.repairs`)."""
+
+
 class Unavailable(KvnodeError):
     """The node is starting, stopping or cut off; nothing was stored."""
 
@@ -152,6 +156,18 @@ class NotAMember(KvnodeError):
     """The node has an empty data directory, and no cluster has taken it in yet; the message says what to do about that."""
 
     code, reason, definite, retry_after_ms = 14, "NOT_A_MEMBER", True, 500
+
+
+class Unauthenticated(KvnodeError):
+    """Nobody knows who calls: a certificate or token is missing, unknown, or over."""
+
+    code, reason, definite = 16, "UNAUTHENTICATED", True
+
+
+class PermissionDenied(KvnodeError):
+    """The caller is known, and may not do this."""
+
+    code, reason, definite = 7, "PERMISSION_DENIED", True
 
 
 class WrongCluster(KvnodeError):

@@ -10,8 +10,14 @@ from __future__ import annotations
 import os
 from typing import Final
 
+from kvnode.errors import Unsupported
+
 EXPIRY: Final = 2
 """Keys that expire, leases, sequential keys."""
+ACCESS: Final = 2
+"""Users, roles and tokens in the cluster's map."""
+BACKUP: Final = 2
+"""Cuts, checksums of stored rows, and their repair."""
 NEWEST: Final = EXPIRY
 """Of this release."""
 OLDEST: Final = 1
@@ -28,3 +34,12 @@ def newest() -> int:
 def is_spoken(level: int) -> bool:
     """Whether this release can be a member of a cluster of that level."""
     return OLDEST <= level <= newest()
+
+
+def require(cluster_level: int, needed: int, what: str) -> None:
+    """Raises `Unsupported` unless the cluster has what these things need."""
+    if cluster_level < needed:
+        raise Unsupported(
+            f"{what} need level {needed}, and the cluster has {cluster_level}; when all nodes run this release: kvctl node "
+            "finish-upgrade"
+        )

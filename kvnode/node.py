@@ -9,17 +9,20 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 import structlog
 
-from kvapi.v1 import failure_detection_pb2, gossip_pb2, members_pb2, message_pb2
-from kvnode import limits
+from kvapi.v1 import failure_detection_pb2, gossip_pb2, members_pb2, message_pb2, replication_pb2
+from kvnode import level, limits
 from kvnode.api.check_peer import PeerChecks
 from kvnode.api.kv_service import KvService
+from kvnode.backup.backups import Backups
 from kvnode.config.settings import Config
+from kvnode.errors import DamagedRow
 from kvnode.members.following import follow, hold_what_the_map_says, peers_in
 from kvnode.members.holdings import Holdings
 from kvnode.members.identity import known_map, next_life
@@ -53,11 +56,12 @@ from kvnode.runtime.membership import Membership
 from kvnode.runtime.outbox import PeerOutbox
 from kvnode.runtime.peers import PeerLink
 from kvnode.runtime.recovery import PEERS_RECORD, Recovered, clock_record, replay
+from kvnode.runtime.repairs import Repairs
 from kvnode.runtime.snapshots import Snapshots
 from kvnode.runtime.transport import CheckedTransport, Transport
 from kvnode.runtime.worker import Worker
 from kvnode.storage import data_format
-from kvnode.storage.disk import Disk
+from kvnode.storage.disk import Disk, OutOfSpace
 from kvnode.storage.log import Log
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.snapshot import remove_leftovers
@@ -113,6 +117,7 @@ class Node:
         self.ticks = 0
         self.on_removed: Callable[[], None] = lambda: None
         """Told when the cluster has let this node go: it holds nothing any more, and may end."""
+        self.on_map: Callable[[ClusterMap], None] = lambda cluster_map: None
         self._clock_write: asyncio.Future[None] | None = None
         self._housekeeping: asyncio.Task[None] | None = None
         self._flush_task: asyncio.Task[None] | None = None
@@ -122,6 +127,9 @@ class Node:
         recovered = replay(ports.watch_replay(self.log.recover()))
         self.map = known_map(config, recovered, cluster_map, self.log, ports.disk, ports.new_uid)
         self.identity = next_life(config, recovered, self.map, self.log, ports.rng.getrandbits(63) or 1)
+        if self.map.level >= level.BACKUP:
+            with suppress(OutOfSpace):  # Then at a later start.
+                self.store.add_checksums()
         self.me = Origin(self.identity.node, self.identity.incarnation)
         self.observer.times.process = f"{self.me.node}/{self.me.incarnation}"
         self.clock = self._start_clock(recovered)
@@ -279,9 +287,12 @@ class Node:
         self.timekeeper = Timekeeper(self.local, ports.monotonic or self.loop.time)
         leases = LeaseRouter(self.router, self.timekeeper, config.election.clock_drift_max)
         self.kv = KvService(self.router, self.two_phase.router, leases, self.watches, self.calls)
+        self.backups, self.repairs, self.local.damaged = Backups(self), Repairs(self), self.store.damaged
         parts = self.heartbeats, self.membership, self.snapshots
         others = {
             **self.two_phase.participants.handlers,
+            **self.backups.cuts.handlers,
+            replication_pb2.RepairRequest: self.repairs.on_repair,
             members_pb2.IntroduceRequest: self.keeper.on_introduce,
             members_pb2.ChangeRequest: self.keeper.on_change,
         }
@@ -298,7 +309,7 @@ class Node:
         if self.stopping:
             return INACTIVE
         serving = self.holdings.serving.values()
-        if any(replica.installing for replica in serving):
+        if any(replica.installing or replica.shard in self.store.damaged for replica in serving):
             return RECOVERING
         if not self._was_active:
             self._was_active = all(replica.caught_up for replica in serving)
@@ -339,6 +350,8 @@ class Node:
             self.two_phase.pushes.step()
             self.watches.step()
             self.timekeeper.step()
+            self.backups.step()
+            self.repairs.step()
             self._collect()
             self.membership.detector.set_own_state(self.state, self.loop.time())
             self.driver.watch_disk(self.config.election.timeout_ms_min / 1000)
@@ -368,7 +381,8 @@ class Node:
         for shard, replica in self.replicas.items():
             if replica.is_leader and (self.ticks % 20 == 0 or replica.machine.tombstones > limits.COLLECT_TOMBSTONES_MAX):
                 live = [name for name in self.shard_map.members if name == self.me.node or state(name) != failed]
-                replica.maybe_collect(live, self.loop.time())
+                with suppress(DamagedRow):  # Until it is repaired.
+                    replica.maybe_collect(live, self.loop.time())
                 self.driver.wake(shard)
 
     def _every_second(self) -> None:
@@ -409,5 +423,5 @@ class Node:
             self._housekeeping.cancel()
             await asyncio.gather(self._housekeeping, return_exceptions=True)
         parts = (self.heartbeats, self.outbox, self.two_phase, self.membership, self.keeper, self.holdings, self.watches)
-        await asyncio.gather(*(part.stop() for part in parts))
+        await asyncio.gather(*(part.stop() for part in (*parts, self.backups, self.repairs)))
         return await close(self, until)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import errno
 import socket
 
+from kvnode.errors import DamagedRow
 from kvnode.storage.disk import OutOfSpace
 
 DOCTOR = "`kvnode doctor` with the same configuration says more"
@@ -43,6 +44,8 @@ def cannot_start(error: BaseException) -> str:
     said = str(error).rstrip(".")
     if isinstance(error, OutOfSpace):
         said += ". Free space on that file system, raise storage.quota_bytes, or set node.data_dir to a larger disk"
+    elif isinstance(error, DamagedRow):
+        said += ". It cannot start without that row: check the disk, move its data directory aside, and: kvctl node replace"
     elif isinstance(error, OSError) and error.errno == errno.EMFILE:
         said += f": {_FILES}"
     return f"{said}. {DOCTOR}"

@@ -39,6 +39,7 @@ CLIENT = (
 SERVER = (
     *(f"kvnode/{name}.py" for name in ("invariant", "limits", "types")),
     *(f"kvnode/api/{name}.py" for name in ("check_expiry", "convert", "overload", "short_way")),
+    "kvnode/backup/view.py",
     *(f"kvnode/observe/{name}.py" for name in ("calls", "log_times", "recorder", "stages")),
     *(
         f"kvnode/protocol/{name}.py"
@@ -62,7 +63,7 @@ SERVER = (
             *("state_machine", "superseded", "transaction_table", "version", "waiting_writes", "waits"),
         )
     ),
-    *(f"kvnode/storage/{name}.py" for name in ("frame", "log", "records", "table")),
+    *(f"kvnode/storage/{name}.py" for name in ("checksums", "frame", "log", "records", "table")),
     *(f"kvnode/watch/{name}.py" for name in ("audience", "cursor", "filter", "page", "stream")),
 )
 PACKAGES = {"client": CLIENT, ".": SERVER}

@@ -35,6 +35,7 @@ QUICK = (
     f"{TRACE}::test_traces_of_all_operations_are_explained_by_their_stages",
     "tests/unit/config/test_settings.py",  # pydantic
     "tests/unit/api",  # grpcio, protobuf
+    "tests/unit/security/test_certificates.py",  # cryptography
     *(f"tests/unit/kvclient/test_{name}.py" for name in ("client", "failures", "hashing", "package", "tracing", "transport")),
     *(f"tests/unit/kvctl/test_{name}.py" for name in ("stats", "usage_errors")),  # typer, rich, prometheus-client
     *(

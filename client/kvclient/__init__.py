@@ -36,6 +36,7 @@ from kvclient._sync.transaction import Transaction
 from kvclient._sync.txn import Txn
 from kvclient._sync.watch import Watch
 from kvclient.changes import Cause, Change, ChangeKind, Delay, Resync
+from kvclient.credentials import Credentials
 from kvclient.errors import CompareFailed, Conflict, KvError, LeaseEnded, LockLost, LockTimeout, OutcomeUnknown
 from kvclient.expressions import Compare, Delete, Get, Increment, Key, Operation, Put, Range
 from kvclient.types import (
@@ -79,6 +80,7 @@ __all__ = [
     "CompareFailed",
     "Conflict",
     "Consistency",
+    "Credentials",
     "Delay",
     "Delete",
     "DeleteResult",
@@ -123,18 +125,20 @@ __all__ = [
 ]
 
 
-def connect(uri: str, *, tracer_provider: TracerProvider | None = None) -> AsyncClient:
+def connect(uri: str, *, credentials: Credentials | None = None, tracer_provider: TracerProvider | None = None) -> AsyncClient:
     """A client for asyncio, for one event loop: the one on which it is first used. Make one for each `asyncio.run`.
 
     `uri` is `kv://host:port,host:port?timeout=5&pipeline=2&transport=kvwire`: some of the cluster's nodes, the seconds an
     operation may take, the calls in flight to one node, and what carries them, "kvwire" or "grpcio". Use it with `async with`,
     or `await client.close()` in the end. It connects with its first operation. Raises `InvalidArgument` for a wrong address.
+
+    A cluster with TLS wants `credentials`; or their directory in `uri`, as `credentials=DIR`, or in KVCLIENT_CREDENTIALS.
     """
-    return AsyncClient(parse_uri(uri), tracer_provider)
+    return AsyncClient(parse_uri(uri, credentials), tracer_provider)
 
 
-def connect_sync(uri: str, *, tracer_provider: TracerProvider | None = None) -> Client:
+def connect_sync(uri: str, *, credentials: Credentials | None = None, tracer_provider: TracerProvider | None = None) -> Client:
     """A client for threads, which may share it; `uri` as for `connect`, but its calls are always carried by grpcio. Use it
     with `with`, or `client.close()` in the end.
     """
-    return Client(parse_uri(uri), tracer_provider)
+    return Client(parse_uri(uri, credentials), tracer_provider)

@@ -21,6 +21,7 @@ from kvclient.errors import CompareFailed, KvError, NotSentInTime
 
 BACKOFF_S_MIN = 0.02
 BACKOFF_S_MAX = 1.0
+DAMAGED_ATTEMPTS_MAX = 6
 
 AT_ONCE = frozenset(("NOT_LEADER", "WRONG_SHARD", CONNECT_FAILED, CONNECTION_LOST))
 """The next attempt goes elsewhere: the first one need not wait."""
@@ -40,6 +41,11 @@ def may_retry(error: KvError, *, is_repeatable: bool, in_doubt: bool = False) ->
         return error.definite and error.reason in DEFINITE_RETRYABLE
     reason = _reason(error)
     return reason in REPEATABLE_RETRYABLE or (in_doubt and reason == "CONFLICT")
+
+
+def may_find_whole(error: KvError, attempt: int) -> bool:
+    """Whether a row is damaged on a node, and another replica, or the next leader, is worth asking."""
+    return error.reason == "CORRUPT" and error.definite and attempt < DAMAGED_ATTEMPTS_MAX
 
 
 def is_overload(error: KvError, waited_s: float) -> bool:

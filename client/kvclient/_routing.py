@@ -24,7 +24,7 @@ from kvclient.hashing import KEY_HASH, shard_of
 
 UNHEALTHY_REASONS = frozenset((CONNECT_FAILED, CONNECTION_LOST, "UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED", "CORRUPT"))
 """Failures that say something about the node, not about the operation."""
-REFRESH_REASONS = UNHEALTHY_REASONS | frozenset(("NO_LEADER", "NOT_LEADER", "WRONG_SHARD", "OUTCOME_UNKNOWN"))
+REFRESH_REASONS = UNHEALTHY_REASONS | frozenset(("NO_LEADER", "NOT_LEADER", "WRONG_SHARD", "OUTCOME_UNKNOWN", "SESSION_LOST"))
 """Failures that say that the map may be old."""
 STALLED_S_MIN = 0.25
 """A node that did not answer for less than that is not to blame: the caller was in a hurry."""

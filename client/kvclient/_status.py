@@ -54,6 +54,7 @@ _BY_REASON: dict[str, type[KvError]] = {
         errors.Corrupt,
         errors.WrongCluster,
         errors.PermissionDenied,
+        errors.Unauthenticated,
     )
 } | {
     "NOT_A_MEMBER": errors.Unavailable,

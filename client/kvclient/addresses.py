@@ -8,6 +8,7 @@ the search list out; IPv4; IPv6 in brackets, a link-local one with its zone, whi
 
 from __future__ import annotations
 
+import ipaddress
 import re
 
 PORT = 7401
@@ -18,8 +19,7 @@ _ADDRESS = re.compile(
 )
 _MISTAKES = (
     (r"", "is not an address; is there a comma too many?"),
-    (r"https://.*", "is a web address with TLS, and nodes speak gRPC without it"),
-    (r"http://.*", "is a web address, and nodes speak gRPC"),
+    (r"https?://.*", "is a web address, and nodes speak gRPC"),
     (r"[^:/]*://.*", "is a URL, not host:port"),
     (r".*[\s;,].*", "is more than one address, and needs commas in between"),
     (r".*[/?#@].*", "has more in it than a host and a port"),
@@ -70,3 +70,13 @@ def _likely(text: str) -> str:
 def as_target(address: str) -> str:
     """The same for gRPC, whose targets are URIs: there the zone of an interface called cali12 would be a byte, %ca."""
     return address.replace("%", "%25") if address.startswith("[") else address
+
+
+def is_loopback(address: str) -> bool:
+    """Whether "host:port" means the host that reads it."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        ip = ipaddress.ip_address(host)
+    except ValueError:
+        return host == "localhost"
+    return (getattr(ip, "ipv4_mapped", None) or ip).is_loopback

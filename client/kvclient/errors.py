@@ -255,16 +255,22 @@ class Compacted(KvError):
 
 
 class Corrupt(KvError):
-    """Stored bytes are not what was written. The node stopped serving the shard; its peers can repair it."""
+    """Stored bytes are not what was written. The node repairs the shard from its peers, if it has any."""
 
     default_code, default_reason, default_definite = grpc.StatusCode.DATA_LOSS, "CORRUPT", True
-    advice = "See the node's log and repair the node from its peers."
+    advice = "See the node's log, and docs/backup.md."
 
 
 class PermissionDenied(KvError):
     """The server refuses this caller."""
 
     default_code, default_reason, default_definite = grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED", True
+
+
+class Unauthenticated(PermissionDenied):
+    """The server does not know who calls: a certificate or a token is missing, has expired, or was revoked."""
+
+    default_code, default_reason = grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED"
 
 
 class WrongCluster(PermissionDenied):

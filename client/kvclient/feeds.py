@@ -215,8 +215,8 @@ class Feeds:
         feed.link, feed.error, feed.failed[node] = None, error, error
         if isinstance(error, FINAL):
             feed.sink.on_error(error)
-            return
-        self._waiting[feed] = self._clock() + self._rng.uniform(0.0, SPREAD_S - STEP_S)
+        else:
+            self._waiting[feed] = self._clock() + self._rng.uniform(0.0, SPREAD_S - STEP_S)
         self.on_failure(node, error)
 
     def _on_all_failed(self, feed: Feed) -> None:

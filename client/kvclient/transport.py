@@ -7,12 +7,14 @@ has grpc.aio's interface, so that nobody else can tell which one it has.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from functools import lru_cache
+from typing import Any, cast
 
 import grpc
 import grpc.aio
 
 from kvclient.addresses import as_target
+from kvclient.credentials import ANY_NODE, PLAIN, Credentials
 
 TRANSPORTS = ("kvwire", "grpcio")
 TRANSPORT_DEFAULT = "kvwire"
@@ -27,16 +29,32 @@ STRAIGHT: tuple[tuple[str, Any], ...] = (
 )
 
 
-def insecure_channel(transport: str, target: str, options: Sequence[tuple[str, Any]] = ()) -> grpc.aio.Channel:
-    """A channel to "host:port" without TLS; it connects with its first call. `transport`: one of `TRANSPORTS`."""
-    target, options = as_target(target), (*STRAIGHT, *options)
+def async_channel(
+    transport: str, target: str, options: Sequence[tuple[str, Any]] = (), credentials: Credentials = PLAIN, node: str = ""
+) -> grpc.aio.Channel:
+    """A channel to "host:port"; it connects with its first call. `transport`: one of `TRANSPORTS`. With TLS the other side must
+    show the certificate of `node`, or of any node. Tokens are `kvclient.authenticated`'s affair."""
     if transport == "grpcio":
-        return grpc.aio.insecure_channel(target, options=options)
+        return cast(grpc.aio.Channel, _open(grpc.aio, grpc, target, options, credentials, node))
     import kvwire  # Nothing that uses threads, and no command that ends at once, has to load it.
 
-    return kvwire.insecure_channel(target, options=options)
+    return cast(grpc.aio.Channel, _open(kvwire, kvwire, target, options, credentials, node))
 
 
-def blocking_channel(target: str, options: Sequence[tuple[str, Any]] = ()) -> grpc.Channel:
+def blocking_channel(target: str, options: Sequence[tuple[str, Any]] = (), credentials: Credentials = PLAIN) -> grpc.Channel:
     """The same for threads, where it is grpcio that carries all calls."""
-    return grpc.insecure_channel(as_target(target), options=(*STRAIGHT, *options))
+    return cast(grpc.Channel, _open(grpc, grpc, target, options, credentials, ""))
+
+
+def _open(channels: Any, tls: Any, target: str, options: Sequence[tuple[str, Any]], credentials: Credentials, node: str) -> Any:
+    target, options = as_target(target), (*STRAIGHT, *options)
+    if not credentials.authorities:
+        return channels.insecure_channel(target, options=options)
+    name = ("grpc.ssl_target_name_override", f"{node}.{ANY_NODE}" if node else ANY_NODE)
+    return channels.secure_channel(target, _loaded(tls, credentials), options=(*options, name))
+
+
+@lru_cache(maxsize=8)
+def _loaded(tls: Any, credentials: Credentials) -> Any:
+    """Once: that takes a millisecond and a file descriptor, and a node must be able to connect again without either."""
+    return tls.ssl_channel_credentials(credentials.authorities, credentials.key or None, credentials.certificate or None)

@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl
 
 from kvclient._requests import invalid, quoted, timeout_seconds
 from kvclient.addresses import WrongAddress, host_and_port, meant
+from kvclient.credentials import PLAIN, TOKEN_FORM, TOKEN_VARIABLE, Credentials
 from kvclient.transport import TRANSPORT_DEFAULT, TRANSPORTS
 
 SCHEME = "kv://"
@@ -30,15 +31,23 @@ class ClusterUri(NamedTuple):
     node, more CPU a call."""
     transport: str = TRANSPORT_DEFAULT
     """What carries an asyncio client's calls: "kvwire" or "grpcio". A client for threads has grpcio, whatever this says."""
+    credentials: Credentials = PLAIN
+    """In an address: their directory."""
 
 
-def parse_uri(uri: str) -> ClusterUri:
-    """Read a cluster address.
+def parse_uri(uri: str, credentials: Credentials | None = None) -> ClusterUri:
+    """Read a cluster address. Without `credentials` those count that it names, or else the environment.
 
     Raises `InvalidArgument` naming the part that is wrong.
     """
     if not isinstance(uri, str):
         raise invalid("uri", f"is {type(uri).__name__}; give one text, as kv://127.0.0.1:7401,127.0.0.1:7402?timeout=5")
+    if TOKEN_FORM.search(uri):
+        raise invalid(
+            "uri", f"has a token in it, and addresses get into logs; give it as {TOKEN_VARIABLE}, or in `credentials`"
+        )
+    if not isinstance(credentials, Credentials | None):
+        raise invalid("credentials", f"is {type(credentials).__name__}; give kvclient.Credentials.read(DIRECTORY)")
     if not uri.isprintable():  # Lone surrogates are not, either.
         raise invalid("uri", f"{quoted(uri)} has characters that no address has")
     if not uri.startswith(SCHEME):
@@ -53,6 +62,7 @@ def parse_uri(uri: str) -> ClusterUri:
         if name not in _SETTINGS:
             raise invalid(name, f"unknown setting in {uri!r}; known are {', '.join(sorted(_SETTINGS))}")
         settings[name] = _SETTINGS[name](name, text)
+    settings["credentials"] = credentials or Credentials.of_environment(settings.get("credentials", ""))
     return ClusterUri(endpoints, **settings)
 
 
@@ -80,4 +90,9 @@ def _is_count(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) <= 5
 
 
-_SETTINGS: dict[str, Callable[[str, str], Any]] = {"timeout": _seconds, "pipeline": _count, "transport": _transport}
+_SETTINGS: dict[str, Callable[[str, str], Any]] = {
+    "timeout": _seconds,
+    "pipeline": _count,
+    "transport": _transport,
+    "credentials": lambda name, text: text,
+}

@@ -45,15 +45,17 @@ class Admin(Channels):
         """The stub of one node."""
         return cluster_pb2_grpc.ClusterStub(self.channel(address))
 
-    def any(self, call: Callable[[cluster_pb2_grpc.ClusterStub, float], Answer]) -> tuple[str, Answer]:
-        """The first node's answer: (address, answer). `call` gets a stub and a timeout in seconds.
+    def any(
+        self, call: Callable[[cluster_pb2_grpc.ClusterStub, float], Answer], stub: Any = cluster_pb2_grpc.ClusterStub
+    ) -> tuple[str, Answer]:
+        """The first node's answer: (address, answer). `call` gets a `stub` and a timeout in seconds.
 
         A node that does not answer is passed over; any other failure is final. Raises Failure.
         """
         failure: Failure | None = None
         for left, address in zip(range(len(self.endpoints), 0, -1), self.endpoints, strict=True):
             try:
-                return address, call(self.cluster(address), self._attempt_timeout_s(left))
+                return address, call(stub(self.channel(address)), self._attempt_timeout_s(left))
             except grpc.RpcError as error:
                 failure = from_rpc_error(error, address)
                 if failure.reason not in MOVES_ON:

@@ -12,7 +12,7 @@ from typing import Annotated
 
 import typer
 
-from kvctl.command import Call, DirOption, EndpointsOption, OutputOption, TimeoutOption, app
+from kvctl.command import Call, CredentialsOption, DirOption, EndpointsOption, OutputOption, TimeoutOption, app
 from kvctl.command import report as report_failure
 from kvctl.output import Output
 from kvctl.streams import prepare
@@ -28,6 +28,7 @@ COMMANDS = (
         "status",
         "cluster",
         "node",
+        "backup",
         "stats",
         "health",
         "latency",
@@ -37,7 +38,7 @@ COMMANDS = (
         "bench",
         "fault",
     ),
-    *("playground", "demo"),
+    *("cert", "access", "playground", "demo"),
 )
 """The files in `kvctl/commands/`, in the order in which help shows what they add."""
 
@@ -58,6 +59,7 @@ def show_version(wanted: bool) -> None:
 def root(
     context: typer.Context,
     endpoints: EndpointsOption = None,
+    credentials: CredentialsOption = None,
     directory: DirOption = None,
     output: OutputOption = None,
     timeout: TimeoutOption = None,

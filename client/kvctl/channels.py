@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
 import grpc
 
+from kvclient.authenticated import authenticated
+from kvclient.credentials import Credentials
+from kvclient.errors import InvalidArgument
 from kvclient.transport import blocking_channel
+from kvctl.failures import usage
 
 OPTIONS: list[tuple[str, Any]] = [
     ("grpc.initial_reconnect_backoff_ms", 50),
@@ -40,5 +45,9 @@ class Channels:
     def channel(self, address: str) -> grpc.Channel:
         """To the node at "host:port"."""
         if address not in self._channels:
-            self._channels[address] = blocking_channel(address, OPTIONS)
+            try:
+                open_with = partial(blocking_channel, address, OPTIONS)
+                self._channels[address] = authenticated(open_with, address, Credentials.of_environment())
+            except InvalidArgument as error:
+                raise usage(error.message) from None
         return self._channels[address]

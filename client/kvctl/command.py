@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 DEFAULT_ENDPOINT = "127.0.0.1:7401"
 TIMEOUT_S = 5.0
 OPTIONS = "Common options"
-KEYS, CLUSTER, PLAYGROUND = "Keys", "Cluster", "Playground"
+KEYS, CLUSTER, SECURITY, PLAYGROUND = "Keys", "Cluster", "Security", "Playground"
 """Where a command stands in `kvctl --help`."""
 EPILOG = (
     "Exit codes: 0 ok, 1 not found, 2 usage, 3 compare failed, 4 unavailable or no leader, 5 outcome unknown, "
-    "6 refused (overloaded, no space, conflict), 7 internal error, 8 playground or demo failed, "
+    "6 refused (overloaded, no space, conflict, not allowed), 7 internal error, 8 playground or demo failed, "
     "9 standard output full or closed, 75 lock busy, 76 lock lost."
 )
 
@@ -55,6 +55,24 @@ EndpointsOption = Annotated[
         "-e",
         metavar="HOST:PORT,...",
         help="Nodes to talk to. Else KVCTL_ENDPOINTS, the playground last started, 127.0.0.1:7401.",
+        rich_help_panel=OPTIONS,
+    ),
+]
+
+
+def _use_credentials(directory: Path | None) -> None:
+    """By the environment, where all channels look, also those of the processes that a command starts."""
+    if directory is not None:
+        os.environ["KVCLIENT_CREDENTIALS"] = str(directory.absolute())
+
+
+CredentialsOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--credentials",
+        metavar="DIR",
+        callback=_use_credentials,
+        help="With ca.crt, and a certificate or a token. Else KVCLIENT_CREDENTIALS.",
         rich_help_panel=OPTIONS,
     ),
 ]
@@ -167,7 +185,13 @@ def merge(before: Call | None, options: dict[str, Any]) -> Call:
     )
 
 
-_COMMON = {"endpoints": EndpointsOption, "directory": DirOption, "output": OutputOption, "timeout": TimeoutOption}
+_COMMON = {
+    "endpoints": EndpointsOption,
+    "credentials": CredentialsOption,
+    "directory": DirOption,
+    "output": OutputOption,
+    "timeout": TimeoutOption,
+}
 _BYTES = {"hex_": HexOption, "base64_": Base64Option}
 
 

@@ -76,6 +76,7 @@ CODES_BY_REASON = {
     "LOCK_TIMEOUT": ExitCode.LOCK_BUSY,
     "LOCK_LOST": ExitCode.LOCK_LOST,
     "PERMISSION_DENIED": ExitCode.REFUSED,
+    "UNAUTHENTICATED": ExitCode.REFUSED,
     "WRONG_CLUSTER": ExitCode.REFUSED,
     "CORRUPT": ExitCode.INTERNAL,
     "INTERNAL": ExitCode.INTERNAL,
@@ -113,6 +114,8 @@ HINTS = {
     "CORRUPT": "see the node's log; its peers hold good copies",
     "NOT_A_MEMBER": "kvctl node list, asked of a node that serves, shows who waits and what for",
     "UNIMPLEMENTED": "is this the address of a kvnode? Its version may be older than kvctl's",
+    "UNAUTHENTICATED": "--credentials DIR, or KVCLIENT_CREDENTIALS, names a directory with ca.crt and a certificate or a token",
+    "PERMISSION_DENIED": "kvctl whoami shows what you may do",
     "INTERNAL": "see the node's log",
 }
 """What to do, by reason."""

@@ -1,26 +1,28 @@
-"""The configuration of a node that joins a cluster: whom to ask, and what the cluster is."""
+"""The configuration of a node that founds or joins a cluster: whom to ask, and what the cluster is."""
 
 from __future__ import annotations
 
 import json
+from collections.abc import Mapping
 
-from kvapi.v1 import cluster_pb2
 
+def config_of(name: str, cluster_id: str, shards: int, members: Mapping[str, str], has_tls: bool) -> str:
+    """As TOML, for `kvnode run --config`. `members`: addresses by name, this node's too."""
+    from kvclient.addresses import is_loopback
 
-def config_of(name: str, address: str, shape: cluster_pb2.TopologyResponse) -> str:
-    """As TOML, for `kvnode run --config`."""
-    members = {member.name: member.address for member in shape.members if member.name != name} | {name: address}
+    security = f'credentials = "/etc/kvnode/{name}"' if has_tls else "open_to_everyone = true  # as the other nodes are"
     lines = [
-        f"# {name}, a new member of {shape.cluster_id}; written by kvctl node add.",
+        f"# {name}, a member of {cluster_id}; written by kvctl.",
         "",
         "[node]",
         f"name = {json.dumps(name)}",
-        f"listen = {json.dumps(address)}",
+        f"listen = {json.dumps(members[name])}",
         f'data_dir = "/var/lib/kvnode/{name}"',
         "",
+        *(("[security]", security, "") if has_tls or not is_loopback(members[name]) else ()),
         "[cluster]",
-        f"id = {json.dumps(shape.cluster_id)}",
-        f"shards = {len(shape.shards)}",
+        f"id = {json.dumps(cluster_id)}",
+        f"shards = {shards}",
         "",
         "[cluster.members]",
         *(f"{json.dumps(member)} = {json.dumps(where)}" for member, where in members.items()),

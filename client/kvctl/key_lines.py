@@ -1,7 +1,7 @@
 """The lines of `kvctl export` and `kvctl import`: a key and its value as JSON.
 
     {"key": "greeting", "value": "hello"}
-    {"key": "photo", "value_base64": "/9j/4AAQ"}
+    {"key": "photo", "value_base64": "/9j/4AAQ", "ttl": 59.5}
     {"key": "user/7", "json": {"name": "Ada"}}
 
 Owns the form, of which the third is only read, and the numbers of the lines. Knows no cluster. Invariant: a line means one key
@@ -13,7 +13,7 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Iterator, Sequence
-from typing import Any, BinaryIO, NoReturn
+from typing import Any, BinaryIO, NamedTuple, NoReturn
 
 from kvctl.output import Encoding
 from kvctl.text import size_text
@@ -22,6 +22,14 @@ KEYS = ("key", "key_base64")
 VALUES = ("value", "value_base64", "json")
 LINE_SIZE_BYTES_MAX = 8 * 1024 * 1024
 """The largest value has 1 MiB, of which JSON may escape every byte with six."""
+
+
+class Item(NamedTuple):
+    """What a line says; `ttl` in seconds."""
+
+    key: bytes
+    value: bytes
+    ttl: float | None = None
 
 
 class WrongLine(Exception):
@@ -57,7 +65,7 @@ class Lines:
         """The line of one of the items that were read since the caller was done with all."""
         return self._pending[position] if position < len(self._pending) else self.settled + 1
 
-    def __iter__(self) -> Iterator[tuple[bytes, bytes]]:
+    def __iter__(self) -> Iterator[Item]:
         """Raises WrongLine."""
         while line := self._file.readline(LINE_SIZE_BYTES_MAX):
             self.number += 1
@@ -69,14 +77,14 @@ class Lines:
                 yield item
 
 
-def encoded(key: bytes, value: bytes) -> bytes:
+def encoded(key: bytes, value: bytes, ttl: float | None = None) -> bytes:
     """The line, with its end. What is no text is base64."""
     encode = Encoding.TEXT.json_field
-    return json.dumps(encode("key", key) | encode("value", value)).encode() + b"\n"
+    return json.dumps(encode("key", key) | encode("value", value) | ({} if ttl is None else {"ttl": ttl})).encode() + b"\n"
 
 
-def decoded(line: bytes) -> tuple[bytes, bytes]:
-    """The key and the value. Raises WrongLine."""
+def decoded(line: bytes) -> Item:
+    """What it says. Raises WrongLine."""
     try:
         fields = _DECODER.decode(line.decode("utf-8-sig"))
     except UnicodeDecodeError:
@@ -87,9 +95,14 @@ def decoded(line: bytes) -> tuple[bytes, bytes]:
         raise WrongLine(f"cannot be read: {error}") from None
     if not isinstance(fields, dict):
         raise WrongLine("is not an object")
+    if "header" in fields:
+        raise WrongLine("looks like etcdctl's: give --etcd")
+    ttl = fields.pop("ttl", None)
+    if ttl is not None and (type(ttl) not in (int, float) or not 0 <= ttl < 1e10):
+        raise WrongLine("has something else than seconds as ttl")
     if unknown := fields.keys() - {*KEYS, *VALUES}:
-        raise WrongLine(f"has a field that is none of {', '.join((*KEYS, *VALUES))}: {min(unknown)}")
-    return _only(fields, KEYS), _only(fields, VALUES)
+        raise WrongLine(f"has a field that is none of {', '.join((*KEYS, *VALUES))}, ttl: {min(unknown)}")
+    return Item(_only(fields, KEYS), _only(fields, VALUES), ttl)
 
 
 def _is_cut(part: bytes) -> bool:

@@ -27,7 +27,10 @@ def open_client(call: Call) -> Iterator[Client]:
     import kvclient
 
     endpoints = call.endpoints
-    client = kvclient.connect_sync(f"kv://{','.join(endpoints)}?timeout={call.timeout_s}")
+    try:
+        client = kvclient.connect_sync(f"kv://{','.join(endpoints)}?timeout={call.timeout_s}")
+    except kvclient.KvError as error:
+        raise failure_of(error, call) from None
     try:
         client.open()
     except kvclient.KvError as error:

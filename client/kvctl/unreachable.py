@@ -7,6 +7,7 @@ nothing but greetings: HTTP/2's, HTTP/1's, TLS's.
 from __future__ import annotations
 
 import contextlib
+import os
 import socket
 import ssl
 from collections.abc import Sequence
@@ -30,13 +31,20 @@ HOST_SILENT = "the host does not answer"
 SILENT = "it accepts connections but does not answer"
 METRICS = "it serves a node's metrics, not its gRPC"
 HTTP = "it speaks HTTP/1, not gRPC"
-TLS = "it speaks TLS, and nodes do not"
+TLS = "it speaks only TLS"
+PLAIN = "it does not speak TLS, and credentials were given"
+UNTRUSTED = "its certificate is not trusted"
+NOT_LET_IN = "it does not take the certificate of these credentials"
 STRANGER = "it speaks another protocol, not gRPC"
 
 ADVICE = {
     UNKNOWN_HOST: "check its spelling, or give an IP address: --endpoints 10.0.0.1:7401",
     SILENT: "does the node hang, or is this another service? See the node's log",
-} | dict.fromkeys((METRICS, HTTP, TLS, STRANGER), "give the address that a node has as node.listen: --endpoints HOST:PORT")
+    TLS: "if it is a node: --credentials DIR",
+    PLAIN: "leave out --credentials, and unset KVCLIENT_CREDENTIALS",
+    UNTRUSTED: "is ca.crt that of this cluster, and has the node's certificate expired? See kvnode doctor there",
+    NOT_LET_IN: "has it expired, or is it of another authority? See kvctl cert list",
+} | dict.fromkeys((METRICS, HTTP, STRANGER), "give the address that a node has as node.listen: --endpoints HOST:PORT")
 STARTED = "start a playground: kvctl cluster up; see what runs: kvctl cluster status; name other nodes: --endpoints"
 
 
@@ -55,9 +63,12 @@ def nobody_answers(endpoints: Sequence[str], why: str, reason: str = "UNAVAILABL
 
 def look_at(endpoint: str) -> str:
     """What is wrong with an address; empty: nothing, gRPC is spoken there."""
+    has_tls = bool(os.environ.get("KVCLIENT_CREDENTIALS"))
     try:
+        if has_tls and (found := _look_with_credentials(endpoint)) is not None:
+            return found
         if _is_settings(_answer(endpoint, HTTP_2) or b""):
-            return ""
+            return PLAIN if has_tls else ""
         answer = _answer(endpoint, HTTP_1)
     except ConnectionRefusedError:
         return REFUSED
@@ -70,6 +81,26 @@ def look_at(endpoint: str) -> str:
     if answer.startswith(b"HTTP/1."):
         return METRICS if b"\nkvnode_" in answer else HTTP
     return TLS if _speaks_tls(endpoint) else STRANGER
+
+
+def _look_with_credentials(endpoint: str) -> str | None:
+    """The same with TLS; None: that is not spoken there. Raises OSError without a connection."""
+    import kvwire
+    from kvclient.credentials import ANY_NODE, Credentials
+
+    own = Credentials.of_environment()
+    context = kvwire.ssl_channel_credentials(own.authorities, own.key or None, own.certificate or None).context
+    with _connect(endpoint) as connection:
+        try:
+            secure = context.wrap_socket(connection, server_hostname=ANY_NODE)
+        except OSError as error:
+            return UNTRUSTED if isinstance(error, ssl.SSLCertVerificationError) else None
+    with secure:
+        try:  # (In TLS 1.3 the handshake is over for a client before its certificate is looked at.)
+            secure.sendall(HTTP_2)
+            return "" if secure.recv(1) else NOT_LET_IN
+        except OSError as error:
+            return SILENT if isinstance(error, TimeoutError) else NOT_LET_IN
 
 
 def _connect(endpoint: str) -> socket.socket:

@@ -6,7 +6,7 @@ grpcio; see docs/protocols/wire.md for what is not there.
 
 from kvwire.client.calls import StreamStreamCall
 from kvwire.client.channel import insecure_channel, secure_channel
-from kvwire.core.credentials import ssl_channel_credentials, ssl_server_credentials
+from kvwire.core.credentials import ServerCredentials, ssl_channel_credentials, ssl_server_credentials
 from kvwire.server.call import ServerCall
 from kvwire.server.responses import trailers
 from kvwire.server.server import Server, server
@@ -14,6 +14,7 @@ from kvwire.server.server import Server, server
 __all__ = [
     "Server",
     "ServerCall",
+    "ServerCredentials",
     "StreamStreamCall",
     "insecure_channel",
     "secure_channel",

@@ -10,7 +10,7 @@ from kvclient.lease_rules import shard_of_lease
 from kvnode import level, limits
 from kvnode.api import convert
 from kvnode.api.check_txn import inside
-from kvnode.errors import InvalidRequest, Unsupported
+from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.evaluate import sequential_key
 
@@ -79,8 +79,4 @@ def check_ttl(ttl_ms: int) -> None:
 
 
 def _check_level(shard_map: ShardMap) -> None:
-    if shard_map.level < level.EXPIRY:
-        raise Unsupported(
-            f"expiry, leases and locks need level {level.EXPIRY}, and the cluster has {shard_map.level}; when all nodes run "
-            "this release: kvctl node finish-upgrade"
-        )
+    level.require(shard_map.level, level.EXPIRY, "expiry, leases and locks")

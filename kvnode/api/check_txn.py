@@ -28,6 +28,17 @@ _UNUSED = (
 
 def check_txn(request: kv_pb2.TxnRequest) -> None:
     """Raises `InvalidRequest`; afterwards all keys and values are bytes."""
+    check_size(request)
+    for _ in check_operations(request.compare, request.then, request.otherwise):
+        pass
+    convert.check_request_id(request, "request")
+    convert.check_session(request)
+    if request.turn:
+        convert.check_turn(request.turn, "turn")
+
+
+def check_size(request: kv_pb2.TxnRequest) -> None:
+    """Raises `InvalidRequest`; before anything goes through its parts."""
     count = len(request.compare) + len(request.then) + len(request.otherwise)
     if not count:
         raise InvalidRequest("then", "the transaction is empty; add a comparison or an operation")
@@ -37,12 +48,6 @@ def check_txn(request: kv_pb2.TxnRequest) -> None:
         )
     if request.ByteSize() > limits.REQUEST_SIZE_BYTES_MAX:
         raise InvalidRequest("then", f"{request.ByteSize()} bytes, a request has at most {limits.REQUEST_SIZE_BYTES_MAX}")
-    for _ in check_operations(request.compare, request.then, request.otherwise):
-        pass
-    convert.check_request_id(request, "request")
-    convert.check_session(request)
-    if request.turn:
-        convert.check_turn(request.turn, "turn")
 
 
 def check_operations(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -194,6 +195,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
     async def status(self, request: cluster_pb2.StatusRequest) -> cluster_pb2.StatusResponse:
         """This node."""
         node = self._node
+        tls = guard.tls if (guard := node.metrics.sources.guard) else None
         return cluster_pb2.StatusResponse(
             node=self._own_member(),
             version=__version__,
@@ -205,6 +207,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
             memory_bytes=_memory_bytes(),
             out_of_space=node.driver.out_of_space,
             transport=node.config.node.transport,
+            damaged_shards=node.repairs.damaged,
+            restoring=node.map.restoring,
+            certificate_expires_s=int(min(tls.expires.values()) - time.time()) if tls else None,
         )
 
     def _shard_status(self, replica: Replica) -> cluster_pb2.ShardStatus:

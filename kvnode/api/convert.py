@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvapi.v1 import kv_pb2, two_phase_commit_pb2
 from kvnode import limits
-from kvnode.errors import InvalidRequest
+from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.routing import session
 
 STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
@@ -93,6 +93,8 @@ def check_range_limits(request: kv_pb2.RangeRequest) -> None:
 
 def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
     """As `check_put`, for the beginning of a watch."""
+    if request.shards not in (0, shards):
+        raise SessionLost(f"the cluster was restored with {shards} shards instead of {request.shards}: begin the watch anew")
     for name in ("key", "prefix", "start", "end"):
         take_text(request, name, f"{name}_text")
     _check_lengths(request)

@@ -31,7 +31,7 @@ class DecodingServer:
     read as an `InvalidRequest` that the stream raises.
     """
 
-    def __init__(self, server: grpc.aio.Server) -> None:
+    def __init__(self, server: Any) -> None:
         self._server = server
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:

@@ -11,6 +11,7 @@ from kvnode.errors import NoLeader, OutcomeUnknown
 from kvnode.protocol.placement.cluster_map import held_by
 from kvnode.protocol.placement.moves import next_moves
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotAsked
+from kvnode.security.caller import CALLER
 from kvnode.types import Seconds
 
 if TYPE_CHECKING:
@@ -28,18 +29,7 @@ class MembersAdmin:
 
     async def change(self, request: cluster_pb2.ChangeMembersRequest) -> cluster_pb2.ChangeMembersResponse:
         """Has the leader of shard 0 decide; what was decided goes on by itself."""
-        node = self._node
-        wish = members_pb2.ChangeRequest(wish=request)
-        try:
-            response = await node.keeper.leaders.ask(0, wish, node.loop.time() + ASK_MAX)
-        except InDoubt as error:
-            raise OutcomeUnknown(f"the change may have been made, or not; see kvctl node list: {error}", shard=0) from error
-        except NotAsked as error:
-            raise NoLeader(
-                f"shard 0 has no leader, so that nobody can change the members: {_silent(node, error)}", shard=0
-            ) from error
-        answer: cluster_pb2.ChangeMembersResponse = response.answer
-        return answer
+        return (await ask_for_change(self._node, members_pb2.ChangeRequest(wish=request))).answer
 
     async def nodes(self, request: cluster_pb2.NodesRequest) -> cluster_pb2.NodesResponse:
         """Every member with its shards, then who waits to be one."""
@@ -80,6 +70,19 @@ class MembersAdmin:
                 waits_for=f"its data directory is empty, and it waits to be taken in: {cure}",
             )
         return response
+
+
+async def ask_for_change(node: Node, request: members_pb2.ChangeRequest) -> members_pb2.ChangeResponse:
+    """Of the leader of shard 0, in the name of whoever calls."""
+    request.by.user, request.by.id = CALLER.get().name, CALLER.get().token
+    what, advice = ("the members", "see kvctl node list") if request.HasField("wish") else ("who may do what", "repeat it")
+    try:
+        response: members_pb2.ChangeResponse = await node.keeper.leaders.ask(0, request, node.loop.time() + ASK_MAX)
+    except InDoubt as error:
+        raise OutcomeUnknown(f"the change may have been made, or not; {advice}: {error}", shard=0) from error
+    except NotAsked as error:
+        raise NoLeader(f"shard 0 has no leader, so that nobody can change {what}: {_silent(node, error)}", shard=0) from error
+    return response
 
 
 def _moving(cluster_map: members_pb2.ClusterMap) -> int:

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 import kvwire
 from kvnode import limits
-from kvnode.error_status import DETAILS_KEY, abort, to_status
+from kvnode.error_status import abort, finish
 from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.runtime.endpoint import Endpoint
 from kvnode.runtime.rpcs import HEARTBEAT, PEER_RPCS
@@ -165,7 +165,7 @@ class _Answers:
 
     def _leave(self, answer: Any) -> None:
         if isinstance(answer, KvnodeError):
-            self._call.finish(answer.code, answer.message, ((DETAILS_KEY, to_status(answer).SerializeToString()),))
+            finish(self._call, answer)
         else:
             self._call.post(answer.SerializeToString())
 

@@ -23,7 +23,7 @@ from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode import limits
 from kvnode.api import check_expiry, convert
 from kvnode.api.kv_service import KvService
-from kvnode.error_status import DETAILS_KEY, to_operation_error, to_status
+from kvnode.error_status import finish, to_operation_error
 from kvnode.errors import KvnodeError, NoLeader
 from kvnode.invariant import InvariantViolated
 from kvnode.observe.stages import OPERATIONS, READ_INDEX, REPLY, Timeline
@@ -321,7 +321,7 @@ class _Caller:
 
     def fail(self, error: KvnodeError) -> None:
         """With an error."""
-        self.call.finish(error.code, error.message, ((DETAILS_KEY, to_status(error).SerializeToString()),))
+        finish(self.call, error)
 
     def serve(self) -> None:
         """By the ordinary way."""

@@ -50,6 +50,10 @@ class Health(health_pb2_grpc.HealthServicer):
             await context.abort(grpc.StatusCode.NOT_FOUND, f"no service is called {request.service!r}")
         return health_pb2.HealthCheckResponse(status=state)
 
+    async def List(self, request: Any, context: Any) -> Any:
+        """Not served; what newer releases of gRPC generate instead would write a traceback into the log."""
+        await context.abort(grpc.StatusCode.UNIMPLEMENTED, "ask Check for each service")
+
     async def Watch(
         self, request: health_pb2.HealthCheckRequest, context: Any
     ) -> AsyncIterator[health_pb2.HealthCheckResponse]:

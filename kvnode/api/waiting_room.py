@@ -10,12 +10,11 @@ import grpc
 from grpc_health.v1 import health_pb2_grpc
 
 from kvapi.v1 import members_pb2
-from kvclient.addresses import as_target
-from kvnode.api.server import KV_SERVICE, LEADER_SERVICE, SERVER_OPTIONS, make_server
+from kvnode.api.port import Port
+from kvnode.api.server import KV_SERVICE, LEADER_SERVICE
 from kvnode.api.standard import Health
 from kvnode.error_status import abort
 from kvnode.errors import KvnodeError, NotAMember, Unavailable
-from kvnode.refusals import cannot_listen
 from kvnode.runtime.rpcs import PEER_RPCS
 from kvnode.types import Seconds
 
@@ -27,32 +26,22 @@ CALLS_END_WITHIN: Seconds = 0.5
 class WaitingRoom(grpc.GenericRpcHandler):
     """A server on the node's own address, until the node has something to serve."""
 
-    def __init__(self, transport: str, listen: str, introduce: Callable[[Any], Awaitable[Any]], why: Callable[[], str]) -> None:
+    def __init__(self, port: Port, introduce: Callable[[Any], Awaitable[Any]], why: Callable[[], str]) -> None:
         """`introduce` answers other nodes; `why` says why this one does not serve."""
-        self._listen, self._introduce, self._why = listen, introduce, why
-        self._server = make_server(transport, SERVER_OPTIONS)
+        self.port, self._introduce, self._why = port, introduce, why
         self._health = Health()
         self._health.set({"": False, KV_SERVICE: False, LEADER_SERVICE: False})
-        health_pb2_grpc.add_HealthServicer_to_server(self._health, self._server)
-        self._server.add_generic_rpc_handlers((self,))
-
-    async def start(self) -> None:
-        """Listens. Raises OSError when the address cannot be had."""
-        try:
-            self._server.add_insecure_port(as_target(self._listen))
-        except RuntimeError as error:
-            raise cannot_listen(self._listen, "node.listen", error) from error
-        await self._server.start()
+        health_pb2_grpc.add_HealthServicer_to_server(self._health, port.services)
+        port.services.add_registered_method_handlers(INTRODUCE.service, {INTRODUCE.name: INTRODUCE.handler(self._answer)})
+        port.server.add_generic_rpc_handlers((self,))
 
     async def stop(self) -> None:
         """The address is free again."""
         self._health.end()
-        await self._server.stop(CALLS_END_WITHIN)
+        await self.port.server.stop(CALLS_END_WITHIN)
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
-        """Who answers a call, by its method."""
-        if handler_call_details.method == f"/{INTRODUCE.service}/{INTRODUCE.name}":
-            return INTRODUCE.handler(self._answer)
+        """Who answers all other calls."""
         return grpc.unary_unary_rpc_method_handler(self._refuse)
 
     async def _answer(self, request: Any, context: Any) -> Any:
@@ -62,7 +51,11 @@ class WaitingRoom(grpc.GenericRpcHandler):
             await abort(context, error)
 
     async def _refuse(self, request: bytes, context: Any) -> bytes:
-        why = self._why()
+        try:
+            self.port.guard.identify(context.auth_context(), context.invocation_metadata() or (), context.peer())
+            why = self._why()
+        except KvnodeError:  # (It knows no users yet.)
+            why = "it waits to become a member"
         await abort(
             context, NotAMember(f"this node serves nothing yet: {why}") if why else Unavailable("this node is starting")
         )

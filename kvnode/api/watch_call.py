@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
 from kvnode.api import convert
@@ -16,6 +16,13 @@ from kvnode.watch.watches import Watches
 REQUESTS_PER_TURN = 16
 ENDS_UNREAD_MAX = 10_000
 """Who asks on and on, and reads none of the refusals, loses its stream."""
+
+
+class RefusedWatch(NamedTuple):
+    """In place of a request that its caller may not make: the other watches of the stream go on."""
+
+    watch: int
+    error: KvnodeError
 
 
 async def serve_watches(
@@ -56,16 +63,18 @@ async def _listen(stream: Stream, shards: int, requests: AsyncIterator[kv_pb2.Wa
     stream.half_close()
 
 
-def _take(stream: Stream, shards: int, request: kv_pb2.WatchRequest) -> None:
+def _take(stream: Stream, shards: int, request: kv_pb2.WatchRequest | RefusedWatch) -> None:
     """Raises what ends the whole stream."""
-    if request.stop:
+    if isinstance(request, kv_pb2.WatchRequest) and request.stop:
         stream.end(request.watch)
-    elif request.grant:
+    elif isinstance(request, kv_pb2.WatchRequest) and request.grant:
         stream.grant(request.watch, request.shard, request.grant)
     elif request.watch in stream.running:
         raise InvalidRequest("watch", f"number {request.watch} runs on this stream already; give each watch its own")
     elif stream.ends_unread >= ENDS_UNREAD_MAX:
         raise Overloaded(f"{stream.ends_unread} watches of this stream have ended, and its caller has not read that")
+    elif isinstance(request, RefusedWatch):
+        stream.end(request.watch, request.error)
     else:
         try:
             convert.check_watch(request, shards)

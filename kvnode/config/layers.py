@@ -18,6 +18,8 @@ from typing import Any
 from pydantic import BaseModel, SecretStr, ValidationError
 from pydantic_core import ErrorDetails
 
+from kvclient.credentials import FILES
+
 ENVIRONMENT_PREFIX = "KVNODE_"
 ENVIRONMENT_DELIMITER = "__"
 CREDENTIALS_DIRECTORY = "CREDENTIALS_DIRECTORY"
@@ -217,7 +219,7 @@ def _credentials(directory: str) -> Iterator[_Leaf]:
     texts: dict[str, str] = {}
     try:
         for file in sorted(Path(directory).iterdir()) if directory else ():
-            if "." in file.name and not file.name.startswith("."):
+            if "." in file.name and not file.name.startswith(".") and file.name not in FILES:
                 texts[file.name] = file.read_text(encoding="utf-8-sig").rstrip("\n")
     except OSError as error:
         raise ConfigError([f"{error.filename}: the credential cannot be read: {error.strerror}"]) from error

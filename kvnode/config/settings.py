@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import random
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -26,6 +26,7 @@ from pydantic import (
 )
 
 from kvclient.addresses import host_and_port
+from kvnode.config.contradictions import contradictions
 from kvnode.config.fields import (
     GIB,
     KIB,
@@ -47,7 +48,6 @@ __all__ = ["Cluster", "Config", "ConfigError", "Node"]
 # pydantic would look for plugins in the metadata of all that is installed, at every start.
 os.environ.setdefault("PYDANTIC_DISABLE_PLUGINS", "__all__")
 
-_WILDCARDS = ("0.0.0.0", "[::]")
 
 TRANSPORT_DEFAULT: Literal["kvwire", "grpcio"] = "kvwire"
 
@@ -114,6 +114,20 @@ class Cluster(Section):
     members: dict[Name, Address] = Field(default_factory=dict, max_length=NODES_MAX)
     """Name and "host:port" of every node, this one included; empty: this node alone. They found the cluster together; once it
     exists, this only says whom to ask about it (`kvctl node list` shows who is a member)."""
+
+
+class Security(Section):
+    """Who is let in (docs/security.md). Beyond loopback a node needs `credentials`, or `open_to_everyone`."""
+
+    credentials: str = ""
+    """Directory with ca.crt, tls.crt and tls.key, as `kvctl cert` writes it; read again when they change. Empty: no TLS."""
+    plain: Literal["refuse", "accept", "use"] = "refuse"
+    """What a node with `credentials` does about connections without TLS; whoever is let in so may do everything. A running
+    cluster goes from "use" (it calls its peers so) by "accept" to "refuse"."""
+    open_to_everyone: bool = False
+    """Take plain connections beyond loopback: whoever reaches the port may read, change and delete everything."""
+    audit_writes: bool = False
+    """Have the keys of writes in the audit log, up to 200 lines a second. Writes then cost a task each."""
 
 
 class FailureDetection(Section):
@@ -217,6 +231,8 @@ class Storage(Section):
     """Space held back on disk, so that a full one can still take the writes that free it. 0: none."""
     quota_bytes: Size = Field(default=0, ge=0)
     """At most so much in the data directory; beyond it writes are refused and reads go on. 0: as much as the disk has."""
+    scrub_bytes_per_s: Size = Field(default=MIB, ge=0, le=GIB)
+    """How fast stored rows are read to find damage before a request does; a pass begins at most every ten minutes. 0: never."""
     store_size_bytes_max: Size = Field(default=64 * GIB, ge=MIB)
     """LMDB's map, which is reserved address space and no memory: the store cannot outgrow it."""
 
@@ -282,6 +298,7 @@ class Config(Section):
 
     node: Node
     cluster: Cluster
+    security: Security = Security()
     failure_detection: FailureDetection = FailureDetection()
     gossip: Gossip = Gossip()
     election: Election = Election()
@@ -301,7 +318,7 @@ class Config(Section):
         if not self.cluster.members:
             alone = self.cluster.model_copy(update={"members": {self.node.name: self.node.advertise}})
             object.__setattr__(self, "cluster", alone)
-        found = [*_contradictory_members(self), *_contradictory_timings(self), *_contradictory_sizes(self)]
+        found = contradictions(self)
         if found:
             raise Contradictions(found)
         return self
@@ -400,49 +417,3 @@ def _toml_value(value: Any) -> str:
         escaped = value.replace("\\", "\\\\").replace('"', '\\"')
         return '"' + "".join(c if c.isprintable() else f"\\U{ord(c):08x}" for c in escaped) + '"'
     return repr(value)
-
-
-def _contradictory_members(config: Config) -> Iterator[tuple[str, str]]:
-    node, cluster = config.node, config.cluster
-    if node.advertise.rpartition(":")[0] in _WILDCARDS:
-        yield "node.advertise", f"others cannot reach {node.advertise}; say an address of this host"
-    if node.name not in cluster.members:
-        yield "cluster.members", f"lacks this node, {node.name!r}; there are: {', '.join(cluster.members)}"
-    elif cluster.members[node.name] != node.advertise:
-        listed = cluster.members[node.name]
-        yield "node.advertise", f"is {node.advertise!r}, but cluster.members lists {node.name!r} at {listed!r}"
-    owners: dict[str, str] = {}
-    for name, address in cluster.members.items():
-        if owners.setdefault(address, name) != name:
-            yield f"cluster.members.{name}", f"has the same address as {owners[address]!r}: {address}"
-
-
-def _contradictory_timings(config: Config) -> Iterator[tuple[str, str]]:
-    detection, election = config.failure_detection, config.election
-    heartbeats_ms = 3 * detection.heartbeat_interval_ms
-    if detection.silence_ms_min < heartbeats_ms:
-        why = f"must be at least three heartbeats ({heartbeats_ms} ms)"
-        yield "failure_detection.silence_ms_min", f"is {detection.silence_ms_min}, {why}"
-    if detection.silence_ms_min >= detection.silence_ms_max:
-        why = f"must be below silence_ms_max ({detection.silence_ms_max})"
-        yield "failure_detection.silence_ms_min", f"is {detection.silence_ms_min}, {why}"
-    if detection.phi_suspected >= detection.phi_failed:
-        why = f"must be below phi_failed ({detection.phi_failed})"
-        yield "failure_detection.phi_suspected", f"is {detection.phi_suspected}, {why}"
-    if election.timeout_ms_min < heartbeats_ms:
-        why = f"must be at least three times failure_detection.heartbeat_interval_ms ({heartbeats_ms} ms)"
-        yield "election.timeout_ms_min", f"is {election.timeout_ms_min}, {why}"
-    if election.timeout_ms_min >= election.timeout_ms_max:
-        why = f"must be below timeout_ms_max ({election.timeout_ms_max})"
-        yield "election.timeout_ms_min", f"is {election.timeout_ms_min}, {why}"
-
-
-def _contradictory_sizes(config: Config) -> Iterator[tuple[str, str]]:
-    storage = config.storage
-    least = storage.ballast_size_bytes + 2 * storage.segment_size_bytes
-    if 0 < storage.quota_bytes < least:
-        why = f"must be 0, or at least ballast_size_bytes + 2 * segment_size_bytes ({least})"
-        yield "storage.quota_bytes", f"is {storage.quota_bytes}, {why}"
-    if storage.store_size_bytes_max < 2 * storage.memtable_size_bytes:
-        why = f"must hold at least two flushes (2 * memtable_size_bytes = {2 * storage.memtable_size_bytes})"
-        yield "storage.store_size_bytes_max", f"is {storage.store_size_bytes_max}, {why}"

@@ -15,7 +15,8 @@ from typing import NamedTuple
 import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
-from kvclient.transport import insecure_channel
+from kvclient.credentials import PLAIN, Credentials
+from kvclient.transport import async_channel
 from kvnode.error_status import from_rpc_error
 from kvnode.errors import NotAMember
 from kvnode.protocol.placement.cluster_map import REMOVE, node_of
@@ -63,7 +64,9 @@ class Silence(NamedTuple):
     is_new: bool = False
 
 
-async def ask(address: str, transport: str, wall: Callable[[], Seconds] = time.time) -> Answer | Silence:
+async def ask(
+    address: str, transport: str, wall: Callable[[], Seconds] = time.time, credentials: Credentials = PLAIN
+) -> Answer | Silence:
     """Who is at "host:port"."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
@@ -74,8 +77,10 @@ async def ask(address: str, transport: str, wall: Callable[[], Seconds] = time.t
             step = "no connection"
             _, writer = await asyncio.open_connection(host, int(port), happy_eyeballs_delay=NEXT_ADDRESS_AFTER)
             writer.close()
-            step = "connected, but nothing of kvnode answers"
-            return await _ask_node(address, transport, wall)
+            step = "connected, but nothing of kvnode answers" + " with TLS and the same authority" * bool(
+                credentials.authorities
+            )
+            return await _ask_node(address, transport, wall, credentials)
     except TimeoutError:
         return Silence(f"{step} within {ASK_MAX:.0f} s", is_other=step.startswith("connected"))
     except ConnectionRefusedError:
@@ -88,8 +93,8 @@ async def ask(address: str, transport: str, wall: Callable[[], Seconds] = time.t
         return Silence(f"{step}: {error.strerror or error}")
 
 
-async def _ask_node(address: str, transport: str, wall: Callable[[], Seconds]) -> Answer:
-    async with insecure_channel(transport, address, OPTIONS) as channel:
+async def _ask_node(address: str, transport: str, wall: Callable[[], Seconds], credentials: Credentials) -> Answer:
+    async with async_channel(transport, address, OPTIONS, credentials) as channel:
         stub = cluster_pb2_grpc.ClusterStub(channel)
         topology: cluster_pb2.TopologyResponse = await stub.Topology(cluster_pb2.TopologyRequest())
         known: cluster_pb2.NodesResponse = await stub.Nodes(cluster_pb2.NodesRequest())

@@ -15,6 +15,7 @@ from kvnode.config.layers import ConfigError
 from kvnode.config.settings import Config
 from kvnode.doctor import report
 from kvnode.doctor.asking import Answer, Silence, ask
+from kvnode.doctor.certificates import check_certificates, credentials_of
 from kvnode.doctor.contents import check_contents
 from kvnode.doctor.finding import Finding, Level, attempt, skipped
 from kvnode.doctor.kernel_clock import check_kernel_clock
@@ -57,6 +58,7 @@ def check(subject: Subject) -> list[Finding]:
     here = [
         *check_settings(config, subject.config_path),
         *attempt("configuration", check_readable, subject),
+        *attempt("certificates", check_certificates, subject),
         *attempt("data directory", check_directory, subject),
         *attempt("disk space", check_space, subject),
         *attempt("file system", check_file_system, subject),
@@ -84,7 +86,8 @@ async def _wait(
     asked = {**config.cluster.members, config.node.name: reachable(config.node.listen)}
     with _progress(f"asking {len(asked) - 1} peers, timing the disk …"):
         timed = asyncio.create_task(check_sync_time_bounded(subject))
-        answers = await asyncio.gather(*(ask(address, config.node.transport) for address in asked.values()))
+        shown = credentials_of(config)
+        answers = await asyncio.gather(*(ask(address, config.node.transport, credentials=shown) for address in asked.values()))
         named = dict(zip(asked, answers, strict=True))
         own = named.pop(config.node.name)
         others = [*await check_ports(subject, own), *judge_peers(config, named)]

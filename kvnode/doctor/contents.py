@@ -21,7 +21,7 @@ from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage import data_format
 from kvnode.storage.directory import STORE_NAME
-from kvnode.storage.disk import DiskFailed, RealDisk
+from kvnode.storage.disk import DiskFailed, ReadOnlyDisk, RealDisk
 from kvnode.storage.log import Log
 from kvnode.storage.records import Record
 from kvnode.storage.store import LmdbStore
@@ -30,28 +30,6 @@ from kvnode.types import Seconds
 FORMAT, IDENTITY, LOG, STORE = "data format", "identity", "log", "store"
 READ_MAX: Seconds = 2.0
 """The log is read for so long; a node that has much to replay does it at its start."""
-
-
-class ReadOnlyDisk(RealDisk):
-    """The files of a directory; what would change them does nothing."""
-
-    def preallocate(self, name: str, size_bytes: int) -> None:
-        """Nothing."""
-
-    def write(self, name: str, offset: int, data: bytes) -> None:
-        """Nothing."""
-
-    def sync(self, name: str) -> None:
-        """Nothing."""
-
-    def sync_directory(self) -> None:
-        """Nothing."""
-
-    def rename(self, name: str, new_name: str) -> None:
-        """Nothing."""
-
-    def remove(self, name: str) -> None:
-        """Nothing."""
 
 
 def check_contents(

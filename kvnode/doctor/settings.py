@@ -9,6 +9,7 @@ import ipaddress
 import os
 from collections.abc import Iterator
 
+from kvclient.addresses import is_loopback
 from kvnode.config.layers import ConfigError
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, ok, problem, warning
@@ -72,11 +73,9 @@ def _addresses(config: Config) -> Iterator[Finding]:
     if local and not is_loopback(node.advertise):
         found = f"cluster.members has {', '.join(local)} on this host's loopback, and this node at {node.advertise}"
         yield warning(NAME, found, "Give every member an address that all others reach")
-    if is_open(node.listen):
+    if is_open(node.listen) and not config.security.credentials:
         found = f"node.listen is {node.listen}: anyone who can reach this host can read and write everything"
-        yield warning(
-            NAME, found, "Listen on an address of a private network, or let a firewall admit members and clients only"
-        )
+        yield warning(NAME, found, "Give it certificates (kvctl cert new), or listen on an address of a private network")
     if config.metrics.listen and is_open(config.metrics.listen):
         found = f"metrics.listen is {config.metrics.listen}: anyone who can reach this host can read the metrics"
         yield warning(NAME, found, "Listen on 127.0.0.1 or on the address that Prometheus uses")
@@ -91,13 +90,6 @@ def _switches(config: Config) -> Iterator[Finding]:
     if config.storage.ballast_size_bytes == 0 and len(config.cluster.members) > 1:
         found = "storage.ballast_size_bytes is 0: a full disk leaves no room for the writes that free it"
         yield warning(NAME, found, 'Leave it out ("16MiB")')
-
-
-def is_loopback(address: str) -> bool:
-    """Whether "host:port" means the host that reads it."""
-    host = address.rpartition(":")[0].strip("[]")
-    ip = _ip(host)
-    return host == "localhost" or (ip is not None and ip.is_loopback)
 
 
 def is_open(address: str) -> bool:

@@ -28,6 +28,7 @@ def never_asked(config: Config, members: Iterable[NodeName]) -> list[str]:
 def follow(node: Node, cluster_map: ClusterMap) -> None:
     """The cluster's members, or its shards' places, have changed."""
     node.map = cluster_map
+    node.on_map(cluster_map)
     if member_with(cluster_map, node.identity.uid) is None:
         node.on_removed()
         return

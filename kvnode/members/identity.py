@@ -31,7 +31,9 @@ def known_map(
     if recovered.cluster_map is not None:
         return recovered.cluster_map
     if known.node:
-        raise UnusableDirectory(f"{config.node.data_dir} is of a build before 0.1: start with an empty data directory")
+        raise UnusableDirectory(
+            f"{config.node.data_dir} has a restore that did not finish, or is of a build before 0.1: empty it, and begin again"
+        )
     if given is None:
         log.close()
         raise NoCluster(known.uid)

@@ -15,7 +15,7 @@ from typing import Any
 
 import structlog
 
-from kvapi.v1 import cluster_pb2, members_pb2, message_pb2, replication_pb2
+from kvapi.v1 import access_pb2, cluster_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import level
 from kvnode.errors import ChangeRefused, KvnodeError, NoLeader, NotLeader, Unavailable
 from kvnode.protocol.failure_detection import FailureDetector
@@ -31,6 +31,7 @@ from kvnode.runtime.envelope import Envelopes
 from kvnode.runtime.recovery import MAP_RECORD
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.transport import PeerUnreachable, Transport
+from kvnode.security import rules
 from kvnode.shard.place import MapChanged
 from kvnode.shard.replica import Replica
 from kvnode.storage.records import NodeRecord
@@ -118,6 +119,8 @@ class MapKeeper:
         if self._decides:
             self._tell_all()
             self._forget_the_dead()
+            if self.map.restoring and changes.restored(self.map) is not self.map:
+                self._start("restored", self._change_everywhere(changes.restored))
             if not self._changing.locked() and (moves := next_moves(self.map, self._well())):
                 self._start("moves", self._change(partial(_with_moves, moves=moves)))
         else:
@@ -171,9 +174,21 @@ class MapKeeper:
             if name not in self._telling and now >= self._tell_at.get(name, 0.0):
                 self._tell_at[name] = now + TELL_PAUSE
                 self._telling[name] = None
-                self._tasks.start(self._tell(name), f"tell {name} the map")
+                self._tasks.start(self._tell_once(name), f"tell {name} the map")
 
-    async def _tell(self, name: NodeName) -> None:
+    async def _tell_once(self, name: NodeName) -> None:
+        try:
+            await self._tell(name)
+        finally:
+            del self._telling[name]
+
+    async def exchange(self) -> list[NodeName]:
+        """Tells all members the map now, and learns theirs; answers those who were not reached."""
+        names = [member.name for member in self.map.members if member.uid and member.name != self._envelopes.me]
+        reached = await asyncio.gather(*map(self._tell, names))
+        return [name for name, is_reached in zip(names, reached, strict=True) if not is_reached]
+
+    async def _tell(self, name: NodeName) -> bool:
         request = members_pb2.IntroduceRequest(map=self.map, founding=self._founding)
         try:
             response = await self._transport.call(name, request, TELL_TIMEOUT)
@@ -181,9 +196,8 @@ class MapKeeper:
             if response.HasField("map") and response.map.history == self.map.history:
                 self.adopt(response.map)
         except (PeerUnreachable, KvnodeError):
-            pass  # It is told again after a pause.
-        finally:
-            del self._telling[name]
+            return False  # It is told again after a pause.
+        return True
 
     async def on_introduce(self, request: members_pb2.IntroduceRequest) -> members_pb2.IntroduceResponse:
         """Somebody tells who it is, and what map it knows: whoever knows the later one tells the other."""
@@ -258,6 +272,8 @@ class MapKeeper:
             replica = self._local.replicas.get(0)
             known = replica.raft.leader if replica else self.map.shards[0].now.voters[0]
             raise NotLeader(f"{self._envelopes.me} does not lead shard 0", shard=0, leader="", leader_name=known)
+        if request.HasField("access"):
+            return members_pb2.ChangeResponse(access=await self._change_access(request))
         answer = cluster_pb2.ChangeMembersResponse()
         kind = request.WhichOneof("change")
         if request.wish.HasField("finish_upgrade"):
@@ -278,6 +294,7 @@ class MapKeeper:
                     if place.now == request.moved.replicas and not place.HasField("next")
                     else changes.moved(known, request.moved.shard, request.moved.replicas)
                 )
+            rules.check_admin(known.access, request.by)
             decision = changes.decide(known, request.wish, View(frozenset(self._heard()), self.waiting(), level.newest()))
             answer.decided = decision.said
             del answer.warnings[:]
@@ -289,6 +306,23 @@ class MapKeeper:
             logger.info("members change", decided=answer.decided, epoch=changed.epoch)
         answer.epoch = changed.epoch
         return members_pb2.ChangeResponse(answer=answer)
+
+    async def _change_access(self, request: members_pb2.ChangeRequest) -> access_pb2.ChangeAccessResponse:
+        answer = access_pb2.ChangeAccessResponse()
+
+        def make(known: ClusterMap) -> ClusterMap:
+            rules.check_admin(known.access, request.by)
+            following = successor(known)
+            following.access.CopyFrom(rules.changed(known.access, request.access, self._envelopes.clock() >> 16))
+            answer.changed = following.access.epoch != known.access.epoch
+            return following  # Through the log in any case: a leader that is cut off must not say that it is so already.
+
+        answer.untold.extend(await self._change_everywhere(make))
+        return answer
+
+    async def _change_everywhere(self, make: Callable[[ClusterMap], ClusterMap]) -> list[NodeName]:
+        await self._change(make)
+        return await self.exchange()
 
     async def _prepare_upgrade(self) -> None:
         """Every member has the next release, and its data directory says so: an older one must refuse what will be written from

@@ -8,6 +8,7 @@ that has the data: where somebody knows a cluster already, or does not answer, t
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -106,7 +107,11 @@ class Newcomer:
         try:
             answer: members_pb2.IntroduceResponse = await self._transport.call(name, self._seal(request, name), ASK_TIMEOUT)
         except PeerUnreachable as error:
-            return "nobody listens there" if error.refused else str(error)
+            return (
+                "nobody listens there"
+                if error.refused and not re.search("TLS|SSL|certificate|reset", str(error))
+                else str(error)
+            )
         except KvnodeError as error:
             return error.message
         if answer.message.cluster_id != self._config.cluster.id:

@@ -23,7 +23,8 @@ from kvnode.observe.tracing import TRACEPARENT, TRACESTATE, Tracing, child_of, c
 
 TIMING = "x-kvnode-timing"
 HOPS = "kvnode-hops"
-"""Metadata of a forwarded request."""
+ACCESS_EPOCH = "kvnode-access"
+"""Metadata of a forwarded request: how often it was, and which rules its sender knows."""
 
 
 class Headers(NamedTuple):

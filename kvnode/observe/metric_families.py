@@ -185,6 +185,16 @@ EXPIRED = _counter(
 )
 TOMBSTONES = _gauge("kvnode_tombstones", "Deleted keys that this node's replicas still remember.")
 
+_section("Security")
+CERTIFICATE_EXPIRES = _gauge(
+    "kvnode_certificate_expires_seconds",
+    'Until the end of the certificate of kind "node" or "authority", or of a "user" or "token" used in the last ten minutes.',
+    *("kind", "user"),
+)
+PLAIN_CALLS = _counter("kvnode_plain_admissions", "Grows while anybody is let in without TLS by a node that has certificates.")
+AUDIT = _counter("kvnode_audit_events", 'Events of the audit log, as "refused" or "change".', "event")
+AUDIT_LOST = _counter("kvnode_audit_lost", "Those of them that came too fast to be written.", "event")
+
 _section("Storage")
 LOG_SIZE = _gauge("kvnode_log_size_bytes", "The log on disk.")
 STORE_SIZE = _gauge("kvnode_store_size_bytes", "The store on disk.")
@@ -192,6 +202,10 @@ DISK_FREE = _gauge("kvnode_disk_free_bytes", "What the data directory's file sys
 OUT_OF_SPACE = _gauge("kvnode_out_of_space", "1 while writes are refused for want of space, else 0.")
 MEMTABLE_SIZE = _gauge("kvnode_memtable_size_bytes", "Writes in memory that the next flush brings into the store.")
 SHARD_KEYS = _gauge("kvnode_shard_keys", "Live keys of the shard.", "shard")
+SCRUBBED = _counter("kvnode_scrubbed_bytes", "Stored rows whose checksums the background scrub has checked.")
+DAMAGED = _gauge("kvnode_damaged_shards", "Shards with a row that fails its checksum here, and that are not repaired yet.")
+REPAIRS = _counter("kvnode_repairs", "How often a damaged shard was replaced by another replica's.")
+CUTS = _gauge("kvnode_backup_cuts", "Backups and exports for which this node keeps a view of its shards.")
 FLUSH = _histogram("kvnode_flush_duration_seconds", "Flushes of the memory tables into the store.")
 
 _section("The process")

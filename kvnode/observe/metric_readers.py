@@ -23,6 +23,7 @@ from kvnode.protocol.clock import physical_ms
 
 if TYPE_CHECKING:
     from kvnode.node import Node
+    from kvnode.security.guard import Guard
 
 CONSISTENCIES = {number: name.removeprefix("CONSISTENCY_").lower() for name, number in kv_pb2.Consistency.items()}
 STATES = {number: name.removeprefix("NODE_STATE_") for name, number in message_pb2.NodeState.items() if number}
@@ -91,6 +92,7 @@ class Sources:
     wire: WireServer | None = None
     loop_lag: LoopLag | None = None
     gc_pauses: GcPauses | None = None
+    guard: Guard | None = None
 
 
 def read_all(sources: Sources) -> Iterator[Reading]:
@@ -108,6 +110,8 @@ def read_all(sources: Sources) -> Iterator[Reading]:
     yield from _transactions(node)
     yield from _watches(node)
     yield from _expiry(node)
+    if sources.guard is not None:
+        yield from _security(sources.guard)
     yield from _storage(node)
     if sources.loop_lag is not None:
         yield Reading(families.LOOP_LAG, (), sources.loop_lag.lags.copy())
@@ -262,10 +266,23 @@ def _expiry(node: Node) -> Iterator[Reading]:
     yield Reading(families.TOMBSTONES, (), sum(replica.machine.tombstones for replica in node.replicas.values()))
 
 
+def _security(guard: Guard) -> Iterator[Reading]:
+    for whose, seconds in guard.seconds_left().items():
+        yield Reading(families.CERTIFICATE_EXPIRES, whose, seconds)
+    yield Reading(families.PLAIN_CALLS, (), guard.plain_calls)
+    for family, counts in ((families.AUDIT, guard.audit.counts), (families.AUDIT_LOST, guard.audit.lost)):
+        for event, count in counts.items():
+            yield Reading(family, (event,), count)
+
+
 def _storage(node: Node) -> Iterator[Reading]:
     yield Reading(families.LOG_SIZE, (), node.log.size_bytes)
     yield Reading(families.STORE_SIZE, (), node.store.size_bytes)
     yield Reading(families.DISK_FREE, (), node.disk.free_bytes())
     yield Reading(families.OUT_OF_SPACE, (), node.driver.out_of_space)
     yield Reading(families.MEMTABLE_SIZE, (), sum(table.size_bytes for table in node.tables.values()))
+    yield Reading(families.SCRUBBED, (), node.repairs.scrubbed_bytes)
+    yield Reading(families.DAMAGED, (), len(node.repairs.damaged))
+    yield Reading(families.REPAIRS, (), node.repairs.repaired)
+    yield Reading(families.CUTS, (), len(node.backups.cuts))
     yield Reading(families.FLUSH, (), node.flusher.durations.copy())

@@ -40,6 +40,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if options.command == "version":
             print(f"kvnode {__version__}")
             return 0
+        if options.command == "salvage":
+            from kvnode.process.restore import salvage
+
+            return salvage(options.directories, options.yes)
         if options.command == "doctor":
             from kvnode.doctor.command import examine
 
@@ -57,6 +61,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         from kvnode.process.recover import recover
 
         return recover(config, options.yes)
+    if options.command == "restore":
+        from kvnode.process.restore import restore
+
+        return restore(config, options.file, options.serve_alone)
     if options.command == "run":
         _load_server()(config, lambda: Config.load(options.config, flags, os.environ, options.preset))
     elif options.action == "check":
@@ -118,6 +126,16 @@ def _parser() -> argparse.ArgumentParser:
         "recover", parents=[source], epilog=_EPILOG, help="go on alone when most disks are lost for good"
     )
     recover.add_argument("--yes", default="", metavar="CLUSTER_ID", help="do it; without this it only says what would be lost")
+    restore = commands.add_parser(
+        "restore", parents=[source], epilog=_EPILOG, help="make a new cluster of a backup, on one node"
+    )
+    restore.add_argument("file", metavar="FILE", help="of kvctl backup or kvnode salvage; - is standard input")
+    restore.add_argument(
+        "--serve-alone", action="store_true", help="take strong writes before the other nodes have their copies"
+    )
+    salvage = commands.add_parser("salvage", help="write a backup to standard output, from the data directories that are left")
+    salvage.add_argument("directories", nargs="+", metavar="DIR", help="of nodes that do not run; they are only read")
+    salvage.add_argument("--yes", default="", metavar="CLUSTER_ID", help="do it; without this it only says what may be lost")
     config = commands.add_parser("config", help="check or print the settings")
     actions = config.add_subparsers(dest="action", required=True, metavar="ACTION")
     check = actions.add_parser("check", parents=[source], epilog=_EPILOG, help="say whether the settings can be used")

@@ -24,9 +24,9 @@ import structlog
 import uvloop
 
 from kvnode import __version__
-from kvnode.api.cluster_service import ClusterService
 from kvnode.api.fault_service import FaultService
 from kvnode.api.peer_service import PeerService
+from kvnode.api.port import Port
 from kvnode.api.server import KV_SERVICE, LEADER_SERVICE, Server
 from kvnode.api.waiting_room import WaitingRoom
 from kvnode.config.settings import Config, ConfigError
@@ -42,14 +42,18 @@ from kvnode.observe.metrics_server import MetricsServer
 from kvnode.observe.observer import Observer
 from kvnode.observe.tracing import Tracing
 from kvnode.process import reload
-from kvnode.process.exit_codes import OK, exit_code
+from kvnode.process.certificates import Certificates
+from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, exit_code
 from kvnode.process.service_manager import ServiceManager
 from kvnode.process.status_line import status_line
 from kvnode.process.supervision import Supervision, replaying
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
 from kvnode.refusals import cannot_start
 from kvnode.runtime.grpc_transport import GrpcTransport
+from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import ThreadWorker
+from kvnode.security.audit import Audit
+from kvnode.security.guard import Guard
 from kvnode.storage.directory import STORE_NAME, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
 from kvnode.storage.store import LmdbStore
@@ -112,16 +116,23 @@ class Process:
         self._note = ""
         """What the status says beside the node's state."""
         self._is_warned = False
+        self._guard = Guard(config.security, Audit(self._loop))
+        self._tasks = BackgroundTasks(self._loop, self._on_fatal)
+        self._port: Port | None = None
 
     async def run(self) -> int:
         """Starts, serves, stops; answers the exit code."""
         try:
             await self._start()
+        except ConfigError as error:
+            logger.critical("cannot start", error="; ".join(error.problems))
+            return UNUSABLE_CONFIG
         except (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError) as error:
             logger.critical("cannot start", error=cannot_start(error))
             return exit_code(error)
         code = await self._over
         self._health.cancel()
+        await self._tasks.stop()
         return code or await self._stop()
 
     def _end(self, code: int) -> None:
@@ -140,7 +151,9 @@ class Process:
         """Until the log is replayed and the port is bound. Raises what makes that impossible."""
         config, loop = self._config, self._loop
         sys.setswitchinterval(THREAD_SWITCH_INTERVAL)
+        self._certificates = Certificates(config, self._guard, self._on_certificates)
         ports = self._open()
+        self._tasks.start(self._certificates.follow_files(), "certificates")
         injector = Injector(config.node.name, ports) if config.faults.enabled else None
         self._node = node = await self._make_node(injector.ports if injector else ports)
         if member_with(node.map, node.identity.uid) is None:
@@ -149,12 +162,11 @@ class Process:
                 f"{config.node.data_dir}; to join again, start with an empty one, and: kvctl node add "
                 f"{config.node.name}={config.node.advertise}"
             )
-        node.on_removed = self._on_removed
+        node.on_removed, node.on_map = self._on_removed, self._on_map
+        self._on_map(node.map)
         self._server = Server(
-            config.node.transport,
-            config.node.listen,
-            node.kv,
-            ClusterService(node),
+            self._new_port(),
+            node,
             PeerService(injector.endpoint(node.endpoint) if injector else node.endpoint),
             FaultService(injector) if injector else None,
         )
@@ -166,7 +178,8 @@ class Process:
         loop.add_signal_handler(signal.SIGTERM, self._end, OK)
         loop.add_signal_handler(signal.SIGINT, self._end, OK)
         node.start()
-        port = await self._server.start()
+        port = await self._server.port.start()
+        self._tasks.start(self._learn_rules(), "rules")
         # Who is told that this node is ready may stop the next one at once: its peers must know by then that it catches up.
         await node.heartbeats.wait_heard(loop.time() + GREETING_MAX)
         self._server.set_health({"": True, KV_SERVICE: True, LEADER_SERVICE: False})
@@ -192,8 +205,8 @@ class Process:
         if len(config.cluster.members) == 1:
             return found_alone(config, uid, _new_history())
         newcomer = Newcomer(config, uid, ports.transport, self._loop, _new_history, self._say_waiting)
-        room = WaitingRoom(config.node.transport, config.node.listen, newcomer.handle, lambda: newcomer.waits_for)
-        await room.start()
+        room = WaitingRoom(self._new_port(), newcomer.handle, lambda: newcomer.waits_for)
+        await room.port.start()
         try:
             return await newcomer.run()
         finally:
@@ -203,6 +216,24 @@ class Process:
         """It may take long, and whoever starts the others may wait for this one: the service manager need not."""
         self._manager.status(f"waits to become a member: {why}")
         self._manager.ready()
+
+    def _new_port(self) -> Port:
+        self._port = Port(self._config.node.transport, self._config.node.listen, self._guard)
+        return self._port
+
+    async def _learn_rules(self) -> None:
+        if self._guard.tls is not None or self._guard.rules.epoch:
+            await self._node.keeper.exchange()
+        self._guard.is_informed = True
+
+    def _on_map(self, cluster_map: ClusterMap) -> None:
+        self._guard.follow(cluster_map)
+        self._transport.access_epoch = cluster_map.access.epoch
+
+    def _on_certificates(self) -> None:
+        self._transport.use(self._certificates.for_peers)
+        if self._port is not None:
+            self._port.renew()
 
     def _on_removed(self) -> None:
         logger.warning("the cluster has let this node go: it holds nothing any more, and its data directory may be deleted")
@@ -216,13 +247,14 @@ class Process:
         take(directory)  # and hold it until this process ends
         self._tracing = tracing = Tracing(config.tracing, config.node.name, config.node.advertise)
         self._disk = RealDisk(directory, config.storage.quota_bytes, config.storage.ballast_size_bytes)
+        self._transport = GrpcTransport(peers, config.node.transport, loop, self._certificates.for_peers)
         return Ports(
             loop=loop,
             disk=self._disk,
             store=LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max),
             log_worker=ThreadWorker("log", loop),
             store_worker=ThreadWorker("store", loop),
-            transport=GrpcTransport(peers, config.node.transport, loop),
+            transport=self._transport,
             wall_ms=_wall_ms,
             rng=random.Random(),
             new_uid=lambda: uuid.uuid4().hex,
@@ -236,7 +268,8 @@ class Process:
         """Begins to measure the process; what serves it, if anything shall, and where."""
         node = self._node
         sources = node.metrics.sources
-        sources.wire, sources.loop_lag, sources.gc_pauses = self._server.wire, LoopLag(self._loop), GcPauses()
+        sources.wire, sources.loop_lag, sources.gc_pauses = self._server.port.wire, LoopLag(self._loop), GcPauses()
+        sources.guard = self._guard
         sources.loop_lag.start()
         sources.gc_pauses.start()
         if not self._config.metrics.listen:
@@ -276,7 +309,7 @@ class Process:
         """Applies what can be applied of the configuration as it is now, and says what cannot."""
         self._manager.reloading()
         try:
-            applied, waiting = reload.apply(reload.Running(self._node, self._disk), self._load())
+            applied, waiting = reload.apply(reload.Running(self._node, self._disk, self._certificates), self._load())
         except ConfigError as error:
             logger.error("not reloaded: the configuration cannot be used; all stays as it was", problems=list(error.problems))
             self._note = "; the configuration was not reloaded: it cannot be used, see the journal"
@@ -304,6 +337,7 @@ class Process:
             logger.critical("not stopped in good order: what was not acknowledged may be lost", error=str(error))
             return exit_code(error)
         self._node.observer.recorder.flush()
+        self._guard.audit.flush()
         self._tracing.shutdown(SPANS_MAX)
         logger.info("stopped", seconds=round(self._loop.time() - began, 3))
         return OK

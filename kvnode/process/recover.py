@@ -56,7 +56,7 @@ def _price(survivor: Survivor) -> str:
     lines = [f"{me} would go on alone with what it has: {len(survivor.ends)} of {len(survivor.cluster_map.shards)} shards."]
     if survivor.missing:
         numbers = ", ".join(map(str, survivor.missing))
-        lines.append(f"Shards {numbers} have no copy here, so this cannot be done: look for a node that has them all.")
+        lines.append(f"Shards {numbers} have no copy here, so this cannot be done: `kvnode salvage` takes several nodes.")
         return "\n".join(lines)
     lines += [
         f"- It ran last at {ran}. Strong writes that were acknowledged later are lost, and of those just before it the ones "

@@ -14,6 +14,7 @@ from pydantic import ValidationError
 from kvnode.config.settings import Config
 from kvnode.node import Node
 from kvnode.observe.logging import set_level
+from kvnode.process.certificates import Certificates
 from kvnode.storage.disk import RealDisk
 
 
@@ -22,6 +23,7 @@ class Running(NamedTuple):
 
     node: Node
     disk: RealDisk
+    certificates: Certificates
 
 
 def _tracing(running: Running, config: Config) -> None:
@@ -73,10 +75,14 @@ def changes(running: Config, wanted: Config) -> list[Change]:
 
 
 def apply(running: Running, wanted: Config) -> tuple[list[Change], list[Change]]:
-    """Applies what can be applied; answers that, and what takes a restart."""
+    """Applies what can be applied; answers that, and what takes a restart. Raises `ConfigError`, with nothing changed."""
     node = running.node
     applied: list[Change] = []
     waiting: list[Change] = []
+    secured = node.config.model_copy(update={"security": wanted.security})
+    if running.certificates.can_change and _is_valid(secured):  # First, as it may raise; and all its settings or none.
+        running.certificates.configure(secured)
+        applied, node.config = changes(node.config, secured), secured
     for change in changes(node.config, wanted):
         mixed = _with(node.config, wanted, change.setting)
         if change.setting in RELOADABLE and _is_valid(mixed):

@@ -51,7 +51,7 @@ class LeaseRouter:
     async def _grant(self, replica: Replica, request: kv_pb2.GrantRequest, context: RequestContext) -> kv_pb2.GrantResponse:
         count = len(replica.machine.expiry.leases.living) + 1
         limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases live", shard=replica.shard)
-        grant = replication_pb2.GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard)
+        grant = replication_pb2.GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard, owner=request.owner)
         lease: Any = await self._local.propose(replica, replication_pb2.Command(grant=grant), context)
         served = self._local.served(replica, STRONG, b"")
         return kv_pb2.GrantResponse(lease=lease, ttl_ms=request.ttl_ms, clock_drift_max=self._drift, served=served)

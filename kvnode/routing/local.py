@@ -34,6 +34,7 @@ from kvnode.routing.turns import Turns
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.transport import PeerUnreachable, Transport
 from kvnode.runtime.waiting import wait_for_news, wait_for_outcome
+from kvnode.shard.evaluate import locks_of
 from kvnode.shard.outcomes import Applied
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id
@@ -49,6 +50,10 @@ ROLES: Mapping[Role, kv_pb2.Role] = {
 }
 FATE_WAIT_MAX: Seconds = 0.7
 """How long a node that has said that it stops waits for the fate of its writes; less than its server's time of grace."""
+RESTORING = (
+    "the cluster was restored, and takes strong writes when all copies are there: start the other nodes with empty data "
+    "directories, or remove those that will not come; see kvctl node list"
+)
 SCAN_ROWS_PER_TURN = 2_000
 """Rows counted in one turn of the event loop."""
 
@@ -81,6 +86,8 @@ class LocalShards:
         self.is_rejected: Callable[[], bool] = lambda: False
         self.answers: Callable[[NodeName], bool] = lambda peer: True
         """Whether a peer is heard."""
+        self.damaged: dict[Shard, str] = {}
+        """See `Store.damaged`."""
 
     def watch(self, replica: Replica) -> None:
         """This node serves from another replica."""
@@ -157,6 +164,10 @@ class LocalShards:
         """Proposes a command, whose outcome goes to `token`; answers its place in the log. Raises why it cannot be written now,
         and nothing has changed then."""
         self.check_writable()
+        if self._map.is_restoring and not command.HasField("cluster"):
+            raise Unavailable(RESTORING)
+        if replica.shard in self.damaged or len(replica.raft.voters) == 1:
+            _look_at_keys(replica, command)
         limits.admit(len(replica.waiting) + 1, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
         command.hlc = self._clock()
         if age_ms := replica.age_ms():
@@ -373,3 +384,13 @@ class LocalShards:
             if staleness is not None:
                 served.staleness_ms = int(staleness * 1000) + 1
         return served
+
+
+def _look_at_keys(replica: Replica, command: replication_pb2.Command) -> None:
+    """Raises `DamagedRow` for a write that this replica could not apply: it may be the only one."""
+    if key := command.put.key or command.delete.key:
+        replica.machine.version(key)
+        return
+    locks = locks_of(command.transact.part if command.HasField("transact") else command.prepare.part)
+    for key in (*locks.writes, *locks.reads):
+        replica.machine.version(key)

@@ -76,8 +76,8 @@ def check_history(replica: Replica, seen: kv_pb2.SessionPosition) -> None:
     """
     if seen.history and replica.machine.history and seen.history != replica.machine.history:
         raise SessionLost(
-            "this session belongs to a cluster that no longer exists, or to another one: nothing of what it saw is here; "
-            "begin a new session",
+            "this session belongs to a cluster that no longer exists, or to another one, or to the time before a restore: "
+            "what it saw is not here; begin a new session",
             shard=replica.shard,
         )
 

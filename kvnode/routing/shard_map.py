@@ -23,6 +23,7 @@ class ShardMap:
     members: Mapping[NodeName, str]
     replicas: tuple[tuple[NodeName, ...], ...]
     level: int = NEWEST
+    is_restoring: bool = False
 
     @classmethod
     def of(cls, cluster_map: ClusterMap) -> ShardMap:
@@ -33,7 +34,7 @@ class ShardMap:
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Becomes what a newer map says. Nodes that do not serve a shard yet are left out."""
-        self.epoch, self.level = cluster_map.epoch, cluster_map.level
+        self.epoch, self.level, self.is_restoring = cluster_map.epoch, cluster_map.level, cluster_map.restoring
         self.members = {member.name: member.address for member in cluster_map.members}
         self.replicas = tuple((*shard.now.voters, *shard.now.followers) for shard in cluster_map.shards)
 

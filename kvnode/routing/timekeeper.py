@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits
-from kvnode.errors import KvnodeError, NoLeader
+from kvnode.errors import DamagedRow, KvnodeError, NoLeader
 from kvnode.routing.local import LocalShards
 from kvnode.runtime.tokens import deliver
 from kvnode.shard.outcomes import Expired
@@ -66,7 +67,8 @@ class Timekeeper:
     def step(self) -> None:
         """Proposes what is due."""
         for shard in {**self._local.replicas, **self._next}:
-            self._step(shard)
+            with suppress(DamagedRow):  # Until it is repaired.
+                self._step(shard)
 
     def _step(self, shard: Shard) -> None:
         replica = self._local.replicas.get(shard)

@@ -106,7 +106,12 @@ class Flusher:
             replicas, tables = dict(self._replicas), dict(self._tables)
             # Nothing in the log is kept for a shard that is not held here any more.
             flushed = dict.fromkeys(range(self._shards), NOT_HELD)
-            flushed |= {shard: replica.before_freeze() for shard, replica in replicas.items()}
+            for shard, replica in replicas.items():
+                if replica.machine.torn_by is None:
+                    flushed[shard] = replica.before_freeze()
+                else:
+                    flushed[shard] = replica.flushed
+                    tables[shard].reset()
             rows: dict[Shard, Rows] = {}
             for shard, replica in replicas.items():
                 rows[shard] = list(tables[shard].freeze().items())

@@ -16,19 +16,23 @@ import grpc
 
 import kvwire
 from kvapi.v1 import replication_pb2
+from kvclient.credentials import PLAIN, Credentials
 from kvclient.errors import Unavailable
 from kvclient.feeds import OnEnd, OnResponse, WatchStream
-from kvclient.transport import insecure_channel
+from kvclient.transport import async_channel
 from kvclient.watch_stream import AsyncWatchStream
 from kvnode import limits
 from kvnode.error_status import from_rpc_error
-from kvnode.observe.calls import HOPS
+from kvnode.errors import Unauthenticated
+from kvnode.observe.calls import ACCESS_EPOCH, HOPS
 from kvnode.observe.tracing import inject
+from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.runtime.rpcs import DATA, FORWARDED_RPCS, PEER_RPCS
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.transport import Answered, PeerUnreachable
 from kvnode.types import NodeName, Seconds
 
+CALLS_END_WITHIN: Seconds = 10.0
 CHANNEL_OPTIONS: Sequence[tuple[str, Any]] = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     # (So long an attempt to connect may take: more than a round trip around the world.)
@@ -158,6 +162,8 @@ async def _error_of(call: Any) -> grpc.RpcError:
 def translate(peer: NodeName, error: grpc.RpcError, was_open: bool = False) -> Exception:
     """What a failed call says about the peer: its own error, that nobody listens, or that the connection was lost."""
     answered = from_rpc_error(error)
+    if isinstance(answered, Unauthenticated):  # (Nothing for this node's own callers to hear.)
+        return PeerUnreachable(f"{peer}: {answered.message}", refused=not was_open)
     if answered is not None:
         return answered
     details = error.details() or ""
@@ -187,11 +193,11 @@ class _Connection:
         """Ends the stream for requests of a kind."""
         self._open[kind].fail(error)
 
-    async def close(self, why: str) -> None:
-        """Ends streams and channel; what is unanswered fails."""
+    async def close(self, why: str, grace: Seconds | None = None) -> None:
+        """Ends streams and channel; what is unanswered fails, calls after `grace`."""
         for stream in self._open.values():
             stream.fail(PeerUnreachable(f"{self.peer}: {why}"))
-        await self.channel.close(None)
+        await self.channel.close(grace)
 
 
 class _Peer:
@@ -201,13 +207,13 @@ class _Peer:
     stream that got no answer in time takes its connection with it, and the next call opens a new one.
     """
 
-    def __init__(self, name: NodeName, address: str, transport: str, loop: asyncio.AbstractEventLoop) -> None:
-        self.name, self.address, self._transport, self._loop = name, address, transport, loop
+    def __init__(self, name: NodeName, address: str, open_channel: Callable[[], Any], loop: asyncio.AbstractEventLoop) -> None:
+        self.name, self.address, self.open_channel, self._loop = name, address, open_channel, loop
         self.quick, self.bulk = self._connect(), self._connect()
         self._closing = BackgroundTasks(loop)
 
     def _connect(self) -> _Connection:
-        return _Connection(self.name, insecure_channel(self._transport, self.address, CHANNEL_OPTIONS), self._loop)
+        return _Connection(self.name, self.open_channel(), self._loop)
 
     def connection(self, kind: type) -> _Connection:
         """Where requests of a kind go."""
@@ -223,6 +229,12 @@ class _Peer:
             return
         self._closing.start(connection.close("the connection did not answer in time"), f"close a connection to {self.name}")
 
+    def reconnect(self) -> None:
+        """New connections for what comes; calls under way end on the old ones."""
+        old, (self.quick, self.bulk) = (self.quick, self.bulk), (self._connect(), self._connect())
+        for connection in old:
+            self._closing.start(connection.close("credentials have changed", CALLS_END_WITHIN), f"reconnect to {self.name}")
+
     async def close(self) -> None:
         """Ends streams and connections."""
         await self.quick.close("this node is stopping")
@@ -233,7 +245,12 @@ class _Peer:
 class GrpcTransport:
     """`Transport` over gRPC, carried by `carrier`: "kvwire" or "grpcio"."""
 
-    def __init__(self, peers: Mapping[NodeName, str], carrier: str, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(
+        self, peers: Mapping[NodeName, str], carrier: str, loop: asyncio.AbstractEventLoop, credentials: Credentials = PLAIN
+    ) -> None:
+        self._credentials = credentials
+        self.access_epoch = 0
+        """Of the rules by which this node lets requests in."""
         self._peers: dict[NodeName, _Peer] = {}
         self._carrier, self._loop = carrier, loop
         self._leaving = BackgroundTasks(loop)
@@ -245,7 +262,17 @@ class GrpcTransport:
             self._leaving.start(self._peers.pop(name).close(), f"close the connections to {name}")
         for name, address in addresses.items():
             if name not in self._peers:
-                self._peers[name] = _Peer(name, address, self._carrier, self._loop)
+                self._peers[name] = _Peer(name, address, partial(self._open_channel, name, address), self._loop)
+
+    def _open_channel(self, name: NodeName, address: str) -> grpc.aio.Channel:
+        return async_channel(self._carrier, address, CHANNEL_OPTIONS, self._credentials, node_of(name))
+
+    def use(self, credentials: Credentials) -> None:
+        """Calls with these from now on."""
+        if credentials != self._credentials:
+            self._credentials = credentials
+            for peer in self._peers.values():
+                peer.reconnect()
 
     def post(self, to: NodeName, request: Any, timeout: Seconds, answered: Answered) -> None:
         """See `Transport.post`."""
@@ -293,14 +320,15 @@ class GrpcTransport:
     async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
         """See `Transport.forward`."""
         call = self._peer(to).bulk.methods[type(request)]
-        return await self._unary(to, call(request, timeout=timeout, metadata=[(HOPS, str(hops)), *inject()]))
+        metadata = [(HOPS, str(hops)), (ACCESS_EPOCH, str(self.access_epoch)), *inject()]
+        return await self._unary(to, call(request, timeout=timeout, metadata=metadata))
 
     def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
         """See `Transport.watch`."""
         if to not in self._peers:
             raise Unavailable(str(_stranger(to)))
-        address = self._peers[to].address
-        return AsyncWatchStream(insecure_channel(self._carrier, address, CHANNEL_OPTIONS), address, on_response, on_end)
+        peer = self._peers[to]
+        return AsyncWatchStream(peer.open_channel(), peer.address, on_response, on_end)
 
     async def install_snapshot(
         self, to: NodeName, requests: Iterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds

@@ -7,8 +7,10 @@ recorded. Never judges: `kvctl availability` does.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from kvapi.v1 import cluster_pb2
+from kvnode.errors import DamagedRow
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.raft.leadership import Leadership
 from kvnode.runtime.driver import Driver
@@ -45,7 +47,10 @@ class History:
         self._alive_due: Seconds = 0.0
 
         def rows(kind: Kind) -> list[tuple[bytes, bytes]]:
-            return list(store.scan(NODE_ROWS, kind.row, bytes([kind.row[0] + 1])))
+            found: list[tuple[bytes, bytes]] = []
+            with suppress(DamagedRow):  # Nothing rests on them.
+                found.extend(store.scan(NODE_ROWS, kind.row, bytes([kind.row[0] + 1])))
+            return found
 
         logged = recovered.journals
         self.events: Journal[cluster_pb2.NodeEvent] = Journal(

@@ -15,6 +15,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from kvapi.v1 import (
+    cuts_pb2,
     election_pb2,
     failure_detection_pb2,
     gossip_pb2,
@@ -35,6 +36,8 @@ TYPES: Mapping[str, message_pb2.MessageType] = {
     "Members": CONTROL,
     "Replication": DATA,
     "TwoPhaseCommit": DATA,
+    "Cuts": CONTROL,
+    "ReadCut": DATA,
     "KV": DATA,
     **dict.fromkeys(("Probe", "ReadIndex", "TransactionStatus"), CONTROL),
 }
@@ -78,7 +81,9 @@ def _read(files: Iterable[ModuleType]) -> dict[type, Rpc]:
     return table
 
 
-PEER_RPCS = _read((failure_detection_pb2, gossip_pb2, election_pb2, members_pb2, replication_pb2, two_phase_commit_pb2))
+PEER_RPCS = _read(
+    (failure_detection_pb2, gossip_pb2, election_pb2, members_pb2, replication_pb2, two_phase_commit_pb2, cuts_pb2)
+)
 """Of the peer protocols, by the type of the request."""
 FORWARDED_RPCS = _read((kv_pb2,))
 """Clients' requests, which a node may pass on."""

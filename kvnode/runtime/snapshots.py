@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 import google_crc32c
 import structlog
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits
-from kvnode.errors import Corrupt, KvnodeError
+from kvnode.errors import Corrupt, DamagedRow, KvnodeError
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
@@ -114,9 +114,10 @@ class Snapshots:
 
         def counted() -> Iterator[replication_pb2.InstallSnapshotRequest]:
             nonlocal taken, last
-            for request in requests:
-                taken, last = taken + 1, request.done
-                yield request
+            with suppress(DamagedRow):  # It ends before its last part, and changes nothing.
+                for request in requests:
+                    taken, last = taken + 1, request.done
+                    yield request
 
         sending = asyncio.ensure_future(self._transport.install_snapshot(to, counted(), SEND_TIMEOUT))
         try:
@@ -155,7 +156,7 @@ class Snapshots:
         if replica is None or not replica.raft.on_snapshot_offered(sender, request.term, now):
             return self._answer(request, replica, success=False)
         self._driver.wake(request.shard)
-        if request.last_index <= replica.applied:
+        if not self._needs(replica, request.last_index):
             return self._answer(request, replica, success=True)
         if replica.installing or self._installs.closed:
             return self._answer(request, replica, success=False)
@@ -181,6 +182,9 @@ class Snapshots:
             return self._answer(request, replica, success=False)
         return self._answer(request, replica, success=True)
 
+    def _needs(self, replica: Replica, index: Index) -> bool:
+        return index > replica.applied or (index == replica.applied and replica.shard in self._store.damaged)
+
     def _start_install(
         self, replica: Replica, staging: Staging, request: replication_pb2.InstallSnapshotRequest
     ) -> asyncio.Task[None]:
@@ -203,7 +207,7 @@ class Snapshots:
         shard, began = replica.shard, self._driver.loop.time()
         try:
             async with self._flusher.lock:
-                if request.last_index > replica.applied:
+                if self._needs(replica, request.last_index):
                     # (Refused rows are found before the transaction ends: the old state stays.)
                     rows = checked(staging.finish(), Position(request.last_index, request.last_term))
                     await self._store_worker.submit(lambda: self._store.replace(shard, LOCAL, rows))

@@ -9,7 +9,6 @@ Invariant: every event of every entry above `floor` is here, in order.
 from __future__ import annotations
 
 import marshal
-from array import array
 from bisect import bisect_right
 from typing import Final
 
@@ -22,7 +21,7 @@ Position = int
 ORDINAL_BITS: Final = 20
 WHOLE: Final = (1 << ORDINAL_BITS) - 1
 """The ordinal behind all that an entry can have."""
-EVENT_OVERHEAD_BYTES: Final = 110
+EVENT_OVERHEAD_BYTES: Final = 150
 """What an event takes in memory beside its bytes, about."""
 
 
@@ -81,7 +80,7 @@ class Events:
     """
 
     def __init__(self) -> None:
-        self.positions = array("Q")
+        self.positions: list[Position] = []  # (After a restore they take more than 64 bits.)
         self.keys: list[bytes] = []
         self._packed: list[bytes] = []
         self.floor: Index = 0

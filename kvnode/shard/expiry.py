@@ -93,12 +93,14 @@ class Expiry:
         yield from islice(chain.from_iterable(map(self.keys_of, sorted(self.leases.ending))), limits.EXPIRE_MAX)
 
     def _due_keys(self, age_ms: int) -> Iterator[bytes]:
-        since = self._none_before
-        self._none_before = max(since, age_ms + 1)
+        since, is_first = self._none_before, True
         if self.keys and since <= age_ms:
             for row_key, _ in self._table.scan(EXPIRING + _U64.pack(since), EXPIRING + _U64.pack(age_ms + 1)):
-                self._none_before = min(self._none_before, _U64.unpack_from(row_key, 1)[0])
+                if is_first:
+                    self._none_before, is_first = _U64.unpack_from(row_key, 1)[0], False
                 yield row_key[9:]
+        if is_first:  # (Not before the scan, which may meet a damaged row.)
+            self._none_before = max(since, age_ms + 1)
 
     # ---- applying ---------------------------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterable
 from typing import Final
 
-from kvclient.lease_rules import SHARD_BITS
+from kvclient.lease_rules import OWNER_SHIFT, SHARD_BITS
 from kvnode.protocol.lease_clock import expiry
 from kvnode.types import Hlc, Index, Shard
 
@@ -21,9 +21,11 @@ _ROW_BITS: Final = SHARD_BITS + 8
 """The grants of 256 entries share a row."""
 
 
-def lease_id(history: Hlc, index: Index, shard: Shard) -> int:
-    """12 bits of the history, 41 of the index, 10 of the shard: a cluster that is made anew hardly knows an old one's."""
-    return (history >> 16 & 0xFFF) << 51 | index << SHARD_BITS | shard
+def lease_id(history: Hlc, index: Index, shard: Shard, owner: int) -> int:
+    """12 bits of the owner, 41 of the index, 10 of the shard. Each history counts from another place: a cluster that is made
+    anew hardly knows an old one's."""
+    number = 1 + (index + ((history >> 16 & 0xFFFFF) << 21)) % ((1 << 41) - 1)
+    return owner << OWNER_SHIFT | number << SHARD_BITS | shard
 
 
 class Lease:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode import limits
-from kvnode.errors import KvnodeError, NoLeader, OutcomeUnknown
+from kvnode.errors import DamagedRow, KvnodeError, NoLeader, OutcomeUnknown
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.holder import Holder
 from kvnode.protocol.eventual.watermarks import EVERYTHING
@@ -86,6 +86,8 @@ class Replica:
         self._configured = self.raft.configuration
         self.installing = False
         """A snapshot is being installed: the log must not move."""
+        self.awaits_repair = False
+        """It has asked for a snapshot, and applies nothing meanwhile."""
         self._deposed_at: Seconds | None = None
         self._sequencer = Sequencer(self.holder, self.machine, gather_for)
         self._holds_more = False
@@ -399,13 +401,17 @@ class Replica:
     def _apply(self) -> bool:
         machine, raft = self.machine, self.raft
         last = raft.applicable
-        if self.installing or machine.applied >= last:
+        if self.installing or self.awaits_repair or machine.torn_by is not None or machine.applied >= last:
             return False
         end = min(last, machine.applied + limits.APPLY_ENTRIES_MAX)
         enough = len(machine.events.keys) + limits.APPLY_EVENTS_MAX
         for index in range(machine.applied + 1, end + 1):
             entry = raft.log.entry(index)
-            self._after_apply(entry, machine.apply(entry))
+            try:
+                self._after_apply(entry, machine.apply(entry))
+            except DamagedRow as damaged:
+                machine.tear(damaged)
+                break
             if len(machine.events.keys) >= enough:
                 break
         self.freshness.on_applied(self.applied)

@@ -1,7 +1,7 @@
 """What a shard's stored rows must look like: damaged ones are `Corrupt`, and a snapshot of such rows replaces nothing.
 
-Owns: the check of a snapshot's rows as they are installed. Rows have no checksums of their own: what is readable and wrong, as
-a flipped bit in a value, is not found here (docs/fuzzing.md says what finds it).
+Owns: the check of a snapshot's rows as they are installed. What is readable and wrong, as a flipped bit in a value, is found by
+the store's checksums before.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ Rows, by the first byte of their key:
   m                             applied index and term, hash, counters, watermarks
   n                             horizons and counters of transactions and clients
                                 (p, e, c, q, a, m and n are written when the table is frozen)
-  h                             which history this is: the stamp of the log's first entry, or of `kvnode recover`
+  h                             which history this is: the stamp of the log's first entry, or of `kvnode recover` or `restore`
   v                             the shard's replicas, once they have changed
   g                             in shard 0: the cluster's map
   l + …                         local to this replica, not part of the replicated state: held eventual writes
@@ -34,6 +34,7 @@ import xxhash
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits
+from kvnode.errors import DamagedRow
 from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
 from kvnode.shard.client_sessions import ClientSessions
 from kvnode.shard.events import Events
@@ -72,6 +73,8 @@ class State:
         """Reads what the table's last freeze, or a snapshot, says about the whole."""
         self.applied: Index = 0
         self.applied_term: Term = 0
+        self.torn_by: DamagedRow | None = None
+        """An entry met this, and is half applied: nothing is read, applied or flushed until a snapshot replaces it all."""
         self.state_hash = self.horizon = self.superseded_total = self.keys = self.tombstones = 0
         self.sequenced = Watermarks()
         self.settled: list[Settled] = []
@@ -148,13 +151,24 @@ class State:
 
     def version(self, key: bytes) -> Version | None:
         """The key's version, a tombstone too; None where nothing is remembered."""
+        self._check_whole()
         row = self.table.get(DATA + key)
         return None if row is None else decode_version(row)
 
     def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, Version]]:
         """Versions with start <= key < end in key order, or backwards, tombstones too."""
+        self._check_whole()
         for key, row in self.table.scan(DATA + start, _after(DATA) if end is None else DATA + end, reverse):
             yield key[1:], decode_version(row)
+
+    def tear(self, by: DamagedRow) -> None:
+        """See `torn_by`. Watches go on at other replicas."""
+        self.torn_by = by
+        self.events.reset(self.applied)
+
+    def _check_whole(self) -> None:
+        if self.torn_by is not None:
+            raise DamagedRow(self.torn_by.message, **self.torn_by.metadata)
 
     # ---- writing ----------------------------------------------------------------------------------------------------
 

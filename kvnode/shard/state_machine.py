@@ -10,6 +10,7 @@ import struct
 from typing import Final
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
+from kvclient.lease_rules import OWNER_MAX
 from kvnode import limits
 from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, LeaseEnded, NotANumber, Overloaded, SessionExpired
 from kvnode.invariant import invariant
@@ -156,7 +157,7 @@ class StateMachine(State):
     # ---- leases and expiry ------------------------------------------------------------------------------------------
 
     def _grant(self, index: Index, command: replication_pb2.GrantCommand) -> int:
-        lease = lease_id(self.history, index, command.shard)
+        lease = lease_id(self.history, index, command.shard, command.owner & OWNER_MAX)
         self.expiry.leases.grant(lease, command.ttl_ms, self.expiry.age_ms)
         return lease
 

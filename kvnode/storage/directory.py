@@ -97,7 +97,7 @@ def _create(path: str) -> None:
 
 def _odd_file(path: str) -> str:
     """The first of a node's own files that is not what it should be, or not this process's to use; what to do about it."""
-    for one, is_directory in [*_own_files(path), *_store_files(os.path.join(path, STORE_NAME))]:
+    for one, is_directory in [*own_files(path), *_store_files(os.path.join(path, STORE_NAME))]:
         status = os.lstat(one)
         if not (stat.S_ISDIR if is_directory else stat.S_ISREG)(status.st_mode):
             wanted = "directory" if is_directory else "regular file"
@@ -108,7 +108,8 @@ def _odd_file(path: str) -> str:
     return ""
 
 
-def _own_files(path: str) -> list[tuple[str, bool]]:
+def own_files(path: str) -> list[tuple[str, bool]]:
+    """What a node has made there: paths, and whether each is a directory."""
     names = sorted(name for name in os.listdir(path) if _OWN_FILE.fullmatch(name))
     return [(os.path.join(path, name), name == STORE_NAME) for name in names]
 

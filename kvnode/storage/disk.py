@@ -318,3 +318,25 @@ class RealDisk:
     def _fail(self, message: str, error: OSError) -> DiskFailed:
         self._failed = f"{message}: {error.strerror}. Stop the node, check the disk (kernel log, SMART), then start it again"
         return DiskFailed(self._failed)
+
+
+class ReadOnlyDisk(RealDisk):
+    """The files of a directory; what would change them does nothing."""
+
+    def preallocate(self, name: str, size_bytes: int) -> None:
+        """Nothing."""
+
+    def write(self, name: str, offset: int, data: bytes) -> None:
+        """Nothing."""
+
+    def sync(self, name: str) -> None:
+        """Nothing."""
+
+    def sync_directory(self) -> None:
+        """Nothing."""
+
+    def rename(self, name: str, new_name: str) -> None:
+        """Nothing."""
+
+    def remove(self, name: str) -> None:
+        """Nothing."""

@@ -8,10 +8,15 @@ from __future__ import annotations
 import random
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
+from kvnode.errors import DamagedRow
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.types import Shard
+
+
+class _Damaged(bytes):
+    """A value that fails its checksum."""
 
 
 class _Rows:
@@ -38,6 +43,7 @@ class MemoryStore:
     def __init__(self, rng: random.Random | None = None, size_bytes_max: int = 2**40) -> None:
         self.size_bytes_max = size_bytes_max
         self.commits = 0
+        self.damaged: dict[Shard, str] = {}
         self._rng = rng or random.Random(0)
         self._shards: dict[Shard, _Rows] = {}
         self._size_bytes = 0
@@ -47,11 +53,12 @@ class MemoryStore:
 
     def get(self, shard: Shard, key: bytes) -> bytes | None:
         rows = self._shards.get(shard)
-        return rows.values.get(key) if rows else None
+        return self._checked(shard, key, rows.values[key])[1] if rows and key in rows.values else None
 
     def scan(self, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
         rows = self._shards.get(shard)
-        return _scan(rows.values, rows.ordered(), start, end, reverse) if rows else iter(())
+        found = _scan(rows.values, rows.ordered(), start, end, reverse) if rows else ()
+        return (self._checked(shard, key, value) for key, value in found)
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
         changed: dict[Shard, _Rows] = {}
@@ -71,11 +78,30 @@ class MemoryStore:
         values = {key: value for key, value in old.values.items() if keep and key.startswith(keep)} if old else {}
         values.update(rows)
         self._install({shard: _Rows(values)})
+        self.damaged.pop(shard, None)
+
+    def add_checksums(self) -> None:
+        pass
+
+    def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
+        for shard in self._shards:
+            with suppress(DamagedRow):
+                list(self.scan(shard, b"", None))
+        return b"", self._size_bytes
+
+    def damage(self, shard: Shard, key: bytes) -> None:
+        """The row fails its checksum until it is written again."""
+        self._shards[shard].values[key] = _Damaged(self._shards[shard].values[key])
+
+    def _checked(self, shard: Shard, key: bytes, value: bytes) -> tuple[bytes, bytes]:
+        if type(value) is _Damaged:
+            self.damaged[shard] = f"row {key!r} fails its checksum"
+            raise DamagedRow(f"shard {shard}: a stored row is damaged on this node", shard=shard)
+        return key, value
 
     @contextmanager
     def snapshot(self, shard: Shard) -> Iterator[Iterable[tuple[bytes, bytes]]]:
-        rows = self._shards.get(shard) or _Rows({})
-        yield _scan(rows.values, rows.ordered(), b"", None)
+        yield self.scan(shard, b"", None)
 
     @property
     def size_bytes(self) -> int:

@@ -4,11 +4,12 @@ Owns: the LMDB environment. Never: interprets keys (beyond the shard in front of
 
 Invariants:
 - A commit is there whole or not at all, also after a power failure, and is durable when `commit` returns.
+- Once `add_checksums` was called, no damaged row is answered, and none hides another (`checksums`).
 - Readers never wait for a commit, and see the last finished one.
 - No read transaction outlives the next commit, unless a scan or a snapshot is still at it: LMDB cannot reuse pages that an old
   reader may need.
 
-`commit` and `replace` run on the flush thread, `get` and `scan` on the event loop's, `snapshot` on any.
+`commit`, `replace` and `scrub` run on the flush thread, `get` and `scan` on the event loop's, `snapshot` on any.
 """
 
 from __future__ import annotations
@@ -17,15 +18,16 @@ import errno
 import os
 import threading
 import time
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
-from typing import Protocol, cast
+from typing import Any, Protocol, cast
 
 import lmdb
 
-from kvnode.errors import RESTORE, Corrupt
+from kvnode.errors import RESTORE, Corrupt, DamagedRow
+from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed, OutOfSpace, sync_entries
 from kvnode.types import Shard
 
@@ -39,11 +41,23 @@ FULL_SIZE_BYTES = 1024 * 1024
 """A disk with less free space is full: a write that was cut short took what there was."""
 KEY_SIZE_BYTES_MAX = 511 - 2
 
+CHECKSUMMED = (b"\xff\xfechecksums 1", b"\xff\xfechecksums 2")
+"""Keys of no shard: either says that all rows have checksums. Two, since one may be what is damaged."""
 Row = tuple[bytes, bytes]
 
 
 class Store(Protocol):
-    """Ordered rows by shard. Keys are 1 to 509 bytes."""
+    """Ordered rows by shard. Keys are 1 to 509 bytes. Whatever reads may raise `DamagedRow`."""
+
+    damaged: dict[Shard, str]
+    """Shards in which that has happened since they were last replaced, with its words."""
+
+    def add_checksums(self) -> None:
+        """Give all rows one, now and from now on, unless that is so; while nobody else uses the store. Errors as `commit`."""
+
+    def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
+        """Check about so many bytes of all shards' rows, and note what is `damaged`. Return where to go on, which is empty at
+        the beginning and at the end, and the bytes checked."""
 
     def get(self, shard: Shard, key: bytes) -> bytes | None:
         """Return the value, or None."""
@@ -82,6 +96,9 @@ class LmdbStore:
         self._failed: str | None = None
         self._lock = threading.Lock()
         self._read: lmdb.Transaction | None = None
+        self.damaged: dict[Shard, str] = {}
+        self.skipped: dict[Shard, dict[bytes, None]] | None = None
+        """Set one to have damaged rows taken for absent, and their keys put there."""
         self._prefixes: dict[Shard, bytes] = {}
         try:
             # Read-ahead would fetch the neighbours of pages that are read at random. No writable map: a full disk must be an
@@ -113,19 +130,43 @@ class LmdbStore:
         except lmdb.Error as error:
             message = f"cannot open the store in {self._where}: {error}. Check the disk (kernel log, SMART)"
             raise DiskFailed(message) from error
+        try:
+            with self._env.begin() as txn:
+                self._has_checksums = any(txn.get(key) is not None for key in CHECKSUMMED)
+        except lmdb.Error as error:
+            raise self._unreadable(error) from error
         if not is_read_only:
             sync_entries(self._where)  # (LMDB syncs its files, but not that they are there; the log is cut on their word.)
 
     def get(self, shard: Shard, key: bytes) -> bytes | None:
+        whole = (self._prefixes.get(shard) or self._prefix(shard)) + key
         try:
-            value = (self._read or self._begin()).get((self._prefixes.get(shard) or self._prefix(shard)) + key)
+            txn = self._read or self._begin()
+            value = cast("bytes | None", txn.get(whole))
+            if not self._has_checksums:
+                return value
+            if value is None:
+                self._check_absent(txn.cursor(), whole)
+            elif checksums.is_intact(whole, value):
+                return value[: -checksums.SIZE_BYTES]
+            else:
+                self._on_damage(whole, value)
+            return None
         except lmdb.Error as error:
             raise self._unreadable(error) from error
-        return cast("bytes | None", value)
+
+    def _check_absent(self, cursor: Any, sought: bytes) -> None:
+        if is_before_end := cursor.set_range(sought):
+            key, value = cursor.item()
+            if key <= sought or not checksums.has_its_key(key, value):
+                self._on_damage(key, value)
+        if cursor.prev() if is_before_end else cursor.last():
+            key, value = cursor.item()
+            if key >= sought or not checksums.has_its_key(key, value):
+                self._on_damage(key, value)
 
     def scan(self, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[Row]:
-        rows = self._rows_back if reverse else self._rows
-        return rows(self._read or self._begin(), shard, start, end)
+        return self._rows(self._read or self._begin(), shard, start, end, reverse)
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
         with self._transaction() as (txn, cursor):
@@ -136,7 +177,7 @@ class LmdbStore:
                     puts: list[Row] = []
                     for key, value in chunk:
                         if value is not None:
-                            puts.append((prefix + key, value))
+                            puts.append(self._stored(prefix + key, value))
                             continue
                         # In order: the key may be among the puts.
                         if puts:
@@ -149,22 +190,87 @@ class LmdbStore:
 
     def replace(self, shard: Shard, keep: bytes, rows: Iterable[Row]) -> None:
         prefix = self._prefix(shard)
-        kept, kept_end = prefix + keep, successor(prefix + keep) if keep else prefix
         with self._transaction() as (_, cursor):
-            found, deleted = cursor.set_range(prefix), 0
-            while found and (key := bytes(cursor.key())).startswith(prefix):
-                if keep and key.startswith(kept):
-                    found = kept_end is not None and cursor.set_range(kept_end)
-                    continue
-                cursor.delete()
-                found = bool(cursor.key())
-                deleted += 1
-                if deleted % CHUNK_ROWS == 0:
-                    time.sleep(YIELD_S)
+            if shard in self.damaged:  # First: while its neighbours go, a wrong key could become a signpost of the tree.
+                self._delete(cursor, shard, lambda key: False)
+            self._delete(cursor, shard, lambda key: not (keep and key.startswith(prefix + keep)))
             pending = iter(rows)
-            while chunk := [(prefix + key, value) for key, value in islice(pending, CHUNK_ROWS)]:
+            while chunk := [self._stored(prefix + key, value) for key, value in islice(pending, CHUNK_ROWS)]:
                 cursor.putmulti(chunk)
                 time.sleep(YIELD_S)
+        self.damaged.pop(shard, None)
+
+    def _delete(self, cursor: Any, shard: Shard, is_unwanted: Callable[[bytes], bool]) -> None:
+        """Of the shard's rows these, and all that are damaged."""
+        prefix, seen = self._prefix(shard), 0
+        found = self._seek(cursor, prefix, False)
+        while found:
+            key, value = cursor.item()
+            if key[:2] > prefix and self._has_its_key(key, value):
+                break
+            is_intact = not self._has_checksums or checksums.is_intact(key, value)
+            if (key[:2] == prefix and is_unwanted(key)) if is_intact else checksums.shard_of(key, value) == shard:
+                found = cursor.delete() and bool(cursor.key())
+            else:
+                found = cursor.next()
+            seen += 1
+            if seen % CHUNK_ROWS == 0:
+                time.sleep(YIELD_S)
+
+    def _seek(self, cursor: Any, bound: bytes | None, reverse: bool) -> bool:
+        """To the nearest whole key before all that a scan from `bound` wants, or to the store's very end. False: it is
+        empty."""
+        found = (bound is not None and cursor.set_range(bound)) or cursor.last()
+        while found and bound is not None:
+            key, value = cursor.item()
+            if (key >= bound) == reverse and self._has_its_key(key, value):
+                return True
+            found = cursor.next() if reverse else cursor.prev()
+        return bool(cursor.last() if reverse else cursor.first())
+
+    def _has_its_key(self, key: bytes, stored: bytes) -> bool:
+        return not self._has_checksums or checksums.has_its_key(key, stored)
+
+    def add_checksums(self) -> None:
+        if not self._has_checksums:
+            with self._env.begin() as before, self._transaction() as (_, cursor):
+                rows = chain(before.cursor(), ((key, b"") for key in CHECKSUMMED))
+                cursor.putmulti((key, checksums.sealed(key, value)) for key, value in rows)
+            self._has_checksums = True
+
+    def scrub(self, after: bytes, size_bytes: int) -> tuple[bytes, int]:
+        checked = 0
+        try:
+            with self._env.begin() as txn, txn.cursor() as cursor:
+                if self._has_checksums and self._seek(cursor, after + b"\0", False):
+                    for key, value in cursor.iternext():
+                        checked += len(key) + len(value)
+                        if not checksums.is_intact(key, value):
+                            self._note_damage(key, value)
+                        elif key > after:
+                            after = key
+                            if checked >= size_bytes:
+                                return after, checked
+        except lmdb.Error as error:
+            raise self._unreadable(error) from error
+        return b"", checked
+
+    def _stored(self, key: bytes, value: bytes) -> Row:
+        return key, checksums.sealed(key, value) if self._has_checksums else value
+
+    def _note_damage(self, key: bytes, stored: bytes) -> Shard:
+        shard = checksums.shard_of(key, stored)
+        self.damaged[shard] = f"row {key[2:82]!r} in {self._where} fails its checksum, or is out of its place"
+        return shard
+
+    def _on_damage(self, key: bytes, stored: bytes) -> None:
+        """(Whoever reads is not told the key: it may be a neighbour's.)"""
+        shard = self._note_damage(key, stored)
+        if self.skipped is None:
+            raise DamagedRow(
+                f"shard {shard}: a stored row is damaged on this node; other replicas may have it whole", shard=shard
+            )
+        self.skipped.setdefault(shard, {})[key[2:]] = None
 
     @contextmanager
     def snapshot(self, shard: Shard) -> Iterator[Iterable[Row]]:
@@ -196,30 +302,25 @@ class LmdbStore:
             self._read = txn = self._env.begin(buffers=False)
             return txn
 
-    def _rows(self, txn: lmdb.Transaction, shard: Shard, start: bytes, end: bytes | None) -> Generator[Row, None, None]:
-        prefix = self._prefix(shard)
-        try:
-            cursor = txn.cursor()
-            if cursor.set_range(prefix + start):
-                last = successor(prefix) if end is None else prefix + end
-                for key, value in cast("Iterator[Row]", cursor.iternext()):
-                    if last is not None and key >= last:
-                        return
-                    yield key[2:], value
-        except lmdb.Error as error:
-            raise self._unreadable(error) from error
-
-    def _rows_back(self, txn: lmdb.Transaction, shard: Shard, start: bytes, end: bytes | None) -> Generator[Row, None, None]:
+    def _rows(
+        self, txn: lmdb.Transaction, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False
+    ) -> Generator[Row, None, None]:
         prefix = self._prefix(shard)
         first, behind = prefix + start, successor(prefix) if end is None else prefix + end
         try:
             cursor = txn.cursor()
-            is_there = cursor.prev() if behind is not None and cursor.set_range(behind) else cursor.last()
-            if is_there:
-                for key, value in cast("Iterator[Row]", cursor.iterprev()):
-                    if key < first:
-                        return
+            if not self._seek(cursor, behind if reverse else first, reverse):
+                return
+            for key, value in cast("Iterator[Row]", cursor.iterprev() if reverse else cursor.iternext()):
+                is_inside = first <= key and (behind is None or key < behind)
+                if is_inside and not self._has_checksums:
                     yield key[2:], value
+                elif is_inside and checksums.is_intact(key, value):
+                    yield key[2:], value[: -checksums.SIZE_BYTES]
+                elif is_inside or not self._has_its_key(key, value):
+                    self._on_damage(key, value)
+                elif (key < first) == reverse:
+                    return
         except lmdb.Error as error:
             raise self._unreadable(error) from error
 

@@ -110,6 +110,11 @@ class Table:
         rows = self._store.scan(self._shard, start, end)
         return rows if first is None else _merge_live(first, newer, rows)
 
+    def view(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """The rows of [start, end) as they are now, whatever is written or flushed while they are read. Copies the memory
+        table's dictionary at once, and sorts it when the first row is wanted."""
+        return _viewed({**(self._frozen or {}), **self._memory}, self._store.scan(self._shard, start, end), start, end)
+
     def _scan_back(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
         layers: list[Iterator[Change]] = [_overlay(self._memory, self._keys.ordered(), start, end, reverse=True)]
         if self._frozen is not None:
@@ -161,6 +166,14 @@ def _overlay(
     for at in reversed(found) if reverse else found:
         key = keys[at]
         yield key, values[key]
+
+
+def _viewed(
+    changes: dict[bytes, bytes | None], rows: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes
+) -> Iterator[tuple[bytes, bytes]]:
+    newer = _overlay(changes, sorted(changes), start, end)
+    first = next(newer, None)
+    yield from rows if first is None else _merge_live(first, newer, rows)
 
 
 def _merge(newer: Iterator[Change], older: Iterator[Change]) -> Iterator[Change]:

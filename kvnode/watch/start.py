@@ -14,13 +14,19 @@ from kvnode.watch.audience import Audience
 from kvnode.watch.cursor import Cursor, position_of, staleness_max
 from kvnode.watch.filter import Filter
 
+RESTORED_INDEX_MIN = 1 << 50
+"""Only a restore brings a log so far; all shards have the same history then."""
+
 
 async def open_cursor(
     router: Router, audience: Audience, request: kv_pb2.WatchRequest, wake: Callable[[], None], context: RequestContext
 ) -> Cursor:
     """For a checked request. Raises what a strong read does, `Compacted`, `SessionLost`."""
     replica, wanted, now = audience.replica, Filter.of(request), router.local.driver.loop.time()
-    said = [one for one in session.decode(request.resume).positions if one.shard == replica.shard]
+    positions = session.decode(request.resume).positions
+    said = [one for one in positions if one.shard == replica.shard]
+    if not said and replica.applied >= RESTORED_INDEX_MIN:  # The token may be of a time with fewer shards.
+        said = [one for one in positions if one.history != replica.machine.history]
     token = max(reversed(said), key=lambda one: (one.history, position_of(one)), default=None)
     seen = session.position(session.decode(request.session), replica.shard) if request.consistency == SESSION else None
     least = token or seen

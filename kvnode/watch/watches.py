@@ -11,6 +11,8 @@ import random
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Sequence
 
+import structlog
+
 from kvapi.v1 import kv_pb2
 from kvclient.feeds import Feeds
 from kvclient.hashing import shards_of_prefix
@@ -31,6 +33,8 @@ from kvnode.watch.page import Budget, Page, Reader
 from kvnode.watch.relay import Relay
 from kvnode.watch.start import open_cursor
 from kvnode.watch.stream import Stream, Subscription
+
+logger = structlog.get_logger(__name__)
 
 OPEN_WITHIN: Seconds = 2.5
 """An election fits in, and the caller hears why it failed before it takes the silence for a dead node."""
@@ -133,6 +137,9 @@ class Watches:
         except KvnodeError as error:
             part.opening = None
             part.stream.end(part.number, error)
+        except Exception as error:
+            part.opening = None
+            _give_up(part.stream, error)
 
     async def _reader(self, part: Subscription) -> Reader:
         audience, request = self._audience(part.shard), part.request
@@ -183,7 +190,11 @@ class Watches:
     def _turn(self) -> None:
         budget = Budget()
         while self._ready and budget.left_us > 0:
-            self._ready.popitem(last=False)[0].take_turn(budget)
+            stream, _ = self._ready.popitem(last=False)
+            try:
+                stream.take_turn(budget)
+            except Exception as error:
+                _give_up(stream, error)
         self._is_scheduled = False
         self._schedule()
 
@@ -244,3 +255,9 @@ class Watches:
                 events = replica.machine.events
                 spare = events.size_bytes - size_bytes_max // len(replicas)
                 excess -= events.forget(min(excess, spare), up_to(replica.shard))
+
+
+def _give_up(stream: Stream, error: Exception) -> None:
+    """Watches only read: a defect that one caller's request brings out ends its stream, and not the node."""
+    logger.error("unexpected exception in a watch", exc_info=error)
+    stream.close(KvnodeError(f"Unexpected {type(error)}: {error}"))

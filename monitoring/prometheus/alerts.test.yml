@@ -134,3 +134,32 @@ tests:
             value: 1
           - labels: '{alertname="KvnodeClockSkew", instance="b"}'
             value: 1
+
+  - name: a certificate near its end, a damaged row, and backups that have stopped
+    interval: 5m
+    input_series:
+      - series: kvnode_certificate_expires_seconds{instance="a"}
+        values: "86400x170"
+      - series: kvnode_certificate_expires_seconds{instance="b"}
+        values: "8640000x170"
+      - series: kvnode_repairs_total{instance="b"}
+        values: "0x6 1x164"
+      - series: kvnode_node_info{instance="a"}
+        values: "1x170"
+      - series: kvctl_backup_last_success_timestamp_seconds
+        values: "0x170"
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 1h
+        exp_samples:
+          - labels: '{alertname="KvnodeCertificateExpires", instance="a"}'
+            value: 1
+          - labels: '{alertname="KvnodeRowDamaged", instance="b"}'
+            value: 1
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 14h
+        exp_samples:
+          - labels: '{alertname="KvnodeCertificateExpires", instance="a"}'
+            value: 1
+          - labels: '{alertname="KvnodeBackupTooOld"}'
+            value: 1

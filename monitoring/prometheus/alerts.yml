@@ -253,3 +253,32 @@ groups:
           description: >-
             A client that floods, is too slow, or sends too much. The node's log names it ("closed the connection of ...").
           runbook: docs/operations.md#a-limit-of-the-transport-refuses
+
+      - alert: KvnodeCertificateExpires
+        expr: kvnode_certificate_expires_seconds < 30 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: {{ $labels.kind }} {{ $labels.user }} ends in {{ $value | humanizeDuration }}"
+          description: >-
+            From then on its holder is refused. Renew a certificate by `kvctl cert renew`, an authority by `kvctl cert rotate`, a
+            token by `kvctl token new`.
+          runbook: docs/operations.md#a-certificate-ends
+
+      - alert: KvnodeRowDamaged
+        expr: kvnode_damaged_shards > 0 or increase(kvnode_repairs_total[1h]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: a stored row has failed its checksum"
+          description: >-
+            The node repairs the shard from another replica by itself, but its disk or its memory has changed data. Check both.
+          runbook: docs/operations.md#a-stored-row-is-damaged
+
+      - alert: KvnodeBackupTooOld
+        expr: count(kvnode_node_info) unless on () (time() - max(kvctl_backup_last_success_timestamp_seconds) < 13 * 3600)
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: No good backup is known that is younger than 13 hours
+          description: >-
+            Two runs of kvnode-backup.service have failed or not taken place, or node_exporter does not show its backup.prom.
+          runbook: docs/operations.md#back-up

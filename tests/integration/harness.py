@@ -26,7 +26,7 @@ from google.rpc import error_details_pb2, status_pb2
 import kvclient
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2_grpc, members_pb2, message_pb2
 from kvclient.hashing import shard_of
-from kvclient.transport import TRANSPORT_DEFAULT, TRANSPORTS, insecure_channel
+from kvclient.transport import TRANSPORT_DEFAULT, TRANSPORTS, async_channel
 from kvctl.playground.cluster import Playground, free_base_port
 from kvctl.probe import ClusterProbe
 
@@ -165,7 +165,7 @@ class NodeStubs:
 async def connect_node(address: str, transport: str = TRANSPORT) -> AsyncIterator[NodeStubs]:
     """Stubs for one node, by "host:port"."""
     options = [("grpc.max_send_message_length", -1), ("grpc.max_receive_message_length", -1)]
-    async with insecure_channel(transport, address, options) as channel:
+    async with async_channel(transport, address, options) as channel:
         yield NodeStubs(channel, kv_pb2_grpc.KVStub(channel), cluster_pb2_grpc.ClusterStub(channel))
 
 

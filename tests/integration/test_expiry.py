@@ -75,7 +75,7 @@ def test_kvctl_gives_keys_a_time_and_shows_it(cluster: Playground, sync_client: 
     items = json.loads(run(cluster, "range", "timed/", "-o", "json").stdout)["items"]
     assert [(item["value"], 500 < item.get("ttl_s", 0) <= 600) for item in items] == [("ttl", True), ("2", True), ("1", False)]
     exported = run(cluster, "export", "timed/")
-    assert (exported.stdout.count("\n"), exported.stderr) == (1, "left out: 2 keys with a ttl or a lease\n")
+    assert [500 < json.loads(line).get("ttl", 0) <= 600 for line in exported.stdout.splitlines()] == [True, True, False]
     with sync_client.watch(prefix="timed/", only="delete") as watch:
         sync_client.delete("timed/n")
         sync_client.delete("timed/a")

@@ -15,19 +15,23 @@ import signal
 import sys
 import time
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import kvclient
+from kvclient import Credentials
+from kvclient.authenticated import authenticated
 from kvclient.hashing import shard_of
-from kvclient.transport import insecure_channel
+from kvclient.transport import async_channel
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.integration import harness, secured
 from tests.sim.history import Outcome
 
 from .check import verdict
+from .chores import RotateCertificates
 from .faults import INJECTED_FAULTS, Board
 from .judge import WORKLOADS, judge
 from .kinds import FAULTS, faults_for
@@ -74,14 +78,16 @@ async def run(plan: Plan) -> tuple[History, list[Failure]]:
     settings: dict[str, Any] = {**harness.SMALL_STORAGE, "storage.flush_interval_s": 3.0, **plan.settings}
     if any(kind in plan.faults for kind in INJECTED_KINDS):
         settings["faults.enabled"] = True
+    if has_tls := RotateCertificates.kind in plan.faults:
+        settings |= secured.SETTINGS
     made = harness.create(plan.directory / "cluster", plan.nodes, plan.shards, settings)
     header = {
         "seed": plan.seed, "seconds": plan.seconds, "nodes": plan.nodes, "shards": plan.shards,
         "workloads": list(plan.workloads), "faults": list(plan.faults), "transport": harness.TRANSPORT,
     }  # fmt: skip
     try:
-        await asyncio.to_thread(made.up)
-        with plan.history_path.open("w") as file:
+        with secured.as_admin(secured.certify(made)) if has_tls else nullcontext(), plan.history_path.open("w") as file:
+            await asyncio.to_thread(made.up)
             recorder = Recorder(file, header)
             try:
                 await _Run(plan, made, recorder).whole()
@@ -142,7 +148,11 @@ class _Run:
 
     async def _pinned(self, stack: AsyncExitStack, name: str, address: str) -> Pinned:
         options = [("grpc.max_reconnect_backoff_ms", 500)]
-        return pinned(name, await stack.enter_async_context(insecure_channel(harness.TRANSPORT, address, options)))
+        channel = authenticated(
+            partial(async_channel, harness.TRANSPORT, address, options), address, Credentials.of_environment()
+        )
+        stack.push_async_callback(channel.close)
+        return pinned(name, channel)
 
     async def _faults(self, tasks: Sequence[asyncio.Task[None]]) -> None:
         """The nemesis, for as long as planned; a client that fails ends it at once: it is the harness that is broken then."""

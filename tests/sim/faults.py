@@ -44,6 +44,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "members": (*MEMBERS, *PROCESS, *NETWORK),
     "watches": (*MEMBERS[:3], *PROCESS, *NETWORK),
     "expiry": (*PROCESS, *NETWORK, *CLOCK),
+    "backup": (*PROCESS, *NETWORK),
     "founding": ("disk wiped", "old copy", *PROCESS, *NETWORK),
 }
 

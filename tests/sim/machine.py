@@ -12,7 +12,6 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import kv_pb2, members_pb2
-from kvnode.api.cluster_service import ClusterService
 from kvnode.api.peer_service import PeerService
 from kvnode.api.server import CLOSE_MAX, add_services
 from kvnode.errors import Corrupt, NotAMember, OldCopy, WrongCluster
@@ -193,7 +192,7 @@ class SimNode:
         world.witness.watch(self, node)
         node.start()
         self.server = SimulatedServer(world.network, self._watch_request)
-        add_services(self.server, node.kv, ClusterService(node), PeerService(node.endpoint))
+        add_services(self.server, node, PeerService(node.endpoint))
         world.network.register(self.name, self._handle, node.endpoint.install_snapshot, self._forward, self.server)
         world.note(self.name, f"started, life {self.life}")
 

@@ -46,6 +46,7 @@ class _Os:
 
     def __init__(self, world: World) -> None:
         self.urandom = world.loop.random("os.urandom").randbytes
+        self.environ: dict[str, str] = {}
 
     @staticmethod
     def getpid() -> int:
@@ -57,7 +58,7 @@ def simulated_sdk(world: World) -> Iterator[None]:
     """While it lasts the SDK lives in this world: its modules have its clock and randomness, and connect over its network."""
     names = {address: name for name, address in world.config.cluster.members.items()}
 
-    def open_channel(target: str, transport: str) -> Any:
+    def open_channel(target: str, transport: str, credentials: object) -> Any:
         return SimulatedChannel(world.network, _asking.get(), names[target], target)
 
     replaced: list[tuple[Any, str, Any]] = [(backend, "open_channel", backend.open_channel)]

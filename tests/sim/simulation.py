@@ -20,6 +20,7 @@ from kvnode.protocol.raft import leader
 from tests.loggers import forget_configured_loggers
 
 from .agreement import demand_progress, disagreement
+from .backups import Backups
 from .bounds import small_bounds
 from .faults import Faults
 from .founding import Founding
@@ -88,7 +89,7 @@ class Simulation:
     def __init__(self, loop: SimulatedLoop, trace: Trace, scenario: str, without: Collection[str] = ()) -> None:
         rng = loop.random("shape")
         nodes, factor = rng.choice(((3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
-        shards = rng.choice((2, 3, 4) if scenario == "transactions" else (1, 2, 4))
+        shards = rng.choice((2, 3, 4) if scenario in ("transactions", "backup") else (1, 2, 4))
         leases = True if scenario == "leases" else None
         spares = rng.choice((2, 3, 4)) if scenario == "members" else int(scenario == "watches")
         self.world = World(
@@ -105,13 +106,16 @@ class Simulation:
         self.faults = Faults(self.world, scenario, without=without, interval_s_mean=rng.choice((0.1, 0.3, 1.0, 3.0)))
         clients = rng.choice((2, 4, 8, 12))
         self.workload = Workload(self.world, clients=clients, pause_s_mean=clients / rng.choice((20.0, 60.0, 200.0)))
-        self.transactions = TransactionWorkload(self.world, self.workload, always=scenario in ("transactions", "watches"))
+        self.transactions = TransactionWorkload(
+            self.world, self.workload, always=scenario in ("transactions", "watches", "backup")
+        )
         if "transactions" in without:
             self.transactions.leave_out()
         self.sdk = SdkWorkload(self.world, self.workload, self.transactions, self.faults, leave_out="sdk" in without)
         self.sums = SumWorkload(self.world, clients=self.world.loop.random("sums").choice((2, 4, 8)) * (scenario == "counters"))
         self.watchers = Watchers(self.world, clients=5 * (scenario == "watches"))
         self.holders = Holders(self.world, clients=4 * (scenario == "expiry"))
+        self.backups = Backups(self.world, self.transactions)
         self.fault_time = rng.uniform(5.0, 20.0) + 10.0 * (scenario == "expiry")
         election_s = self.world.config.election.timeout_ms_max / 1000
         detection_s = self.world.config.failure_detection.silence_ms_max / 1000
@@ -132,6 +136,8 @@ class Simulation:
         self.sums.start()
         self.watchers.start()
         self.holders.start()
+        if self.scenario == "backup":
+            self.backups.start()
         faults = self.loop.create_task(self.faults.run(), name="faults")
         await world.sleep_unless_broken(self.fault_time)
         self.faults.running = False
@@ -147,6 +153,7 @@ class Simulation:
         world.note("", "all are healed")
         self.faults.heal()
         await self._demand_progress("with all healed", [])
+        await self.backups.stop()
         await self.workload.stop()
         await self.sdk.stop(self.progress_bound)
         await self.transactions.stop()

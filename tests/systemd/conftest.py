@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.packaging import stage
-from tests.systemd.deployment import Deployment, Hosts, print_journal
+from tests.systemd.deployment import CERTIFICATES, Deployment, Hosts, print_journal
 from tests.systemd.lab.machine import Machine
 from tests.systemd.lab.network import Network
 from tests.systemd.lab.requirements import why_not
@@ -54,12 +54,23 @@ def three_hosts(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> It
 
 @pytest.fixture(scope="module")
 def cluster(three_hosts: Hosts) -> Hosts:
-    """The same, each running its node on the example's configuration as it is; they are healthy."""
+    """The same, each running its node on the example's configuration as it is, n3 with certificates as credentials; they are
+    healthy."""
+    first = three_hosts.machines["n1"]
+    first.run("kvctl", "cert", "new", CERTIFICATES, *(f"n{number}=10.0.0.{number}:7401" for number in (1, 2, 3)))
     for name, machine in three_hosts.machines.items():
+        place = "/etc/kvnode/credentials/n3" if name == "n3" else f"/etc/kvnode/{name}"
+        machine.run("mkdir", place)
+        for file in first.path(f"{CERTIFICATES}/{name}").iterdir():
+            machine.write(f"{place}/{file.name}", file.read_text(), 0o640)
+        machine.run("chgrp", "-R", "kvnode", place)
+        if name == "n3":
+            drop_in = machine.run("cat", "/usr/share/kvnode/examples/certificates.conf").stdout
+            machine.add_drop_in("kvnode@.service", "certificates", drop_in)
         example = f"/usr/share/kvnode/examples/{name}.toml"
         machine.run("install", "-m", "0640", "-g", "kvnode", example, f"/etc/kvnode/{name}.toml")
         machine.run("systemctl", "enable", "--quiet", "--now", "--no-block", f"kvnode@{name}")
-    three_hosts.machines["n1"].run("kvctl", "--endpoints", "10.0.0.1:7401", "health", "--wait", "60")
+    first.run("kvctl", "--credentials", f"{CERTIFICATES}/admin", "--endpoints", "10.0.0.1:7401", "health", "--wait", "60")
     return three_hosts
 
 

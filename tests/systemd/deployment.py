@@ -17,6 +17,8 @@ from tests.systemd.lab.network import Network
 
 Answer = TypeVar("Answer")
 
+CERTIFICATES = "/etc/example"
+"""Of the three hosts, on the first."""
 QUICK = """
 [Service]
 RestartSec=100ms

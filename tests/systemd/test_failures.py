@@ -25,7 +25,7 @@ def begun(one_host: Deployment) -> str:
     python = "ExecStart=\nExecStart=/opt/kvnode/bin/python -c"
     one_host.machine.add_drop_in(HANGING, "hangs", f"[Service]\nTimeoutStartSec=1s\nRestart=no\n{python} {SLEEP!r}\n")
     one_host.machine.add_drop_in(DISK_FAILED, "fails", f"[Service]\n{python} 'import sys; sys.exit(74)'\n")
-    one_host.write_configuration("n9", alone_at=NOWHERE)
+    one_host.write_configuration("n9", {"security.open_to_everyone": "true"}, alone_at=NOWHERE)
     since = one_host.machine.mark()
     one_host.machine.run("systemctl", "start", "--no-block", HOPELESS)
     return since

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 import kvclient
-from tests.systemd.deployment import Hosts
+from tests.systemd.deployment import CERTIFICATES, Hosts
 from tests.systemd.lab.network import OWN_ADDRESS
 
 URI = "kv://10.0.0.1:7401,10.0.0.2:7401,10.0.0.3:7401?timeout=10"
@@ -16,8 +16,8 @@ OUTSIDE = "192.0.2.254"
 """An address that is not private, which reaches the hosts all the same."""
 
 
-async def _put_and_get() -> str:
-    async with kvclient.connect(URI) as client:
+async def _put_and_get(admin: kvclient.Credentials) -> str:
+    async with kvclient.connect(URI, credentials=admin) as client:
         await client.put("greeting", "hello")
         found = await client.get("greeting")
     assert found is not None
@@ -26,7 +26,8 @@ async def _put_and_get() -> str:
 
 def test_examples_on_three_hosts_make_a_cluster_that_the_network_reaches(cluster: Hosts, hosts: Hosts) -> None:
     """Installed, copied, enabled: the three find each other, and serve a client elsewhere on the private network."""
-    assert hosts.network.call(lambda: asyncio.run(_put_and_get())) == "hello"
+    admin = kvclient.Credentials.read(hosts.machines["n1"].path(f"{CERTIFICATES}/admin"))
+    assert hosts.network.call(lambda: asyncio.run(_put_and_get(admin))) == "hello"
 
 
 def test_callers_from_beyond_private_networks_get_no_answer_of_a_node(cluster: Hosts, hosts: Hosts) -> None:

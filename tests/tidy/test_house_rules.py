@@ -16,7 +16,7 @@ COMPUTING = ("availability", "bench", "demo", "playground", "report", "traces")
 """Rooms of kvctl that only compute; the demo tells its story as it goes."""
 CLIENT_MAY_IMPORT = {
     "kvwire": ("kvwire", "grpc", "hpack"),
-    "kvclient": ("kvclient", "kvapi", "kvwire", "grpc", "grpc_status", "google", "opentelemetry", "xxhash"),
+    "kvclient": ("kvclient", "kvapi", "kvwire", "grpc", "grpc_status", "google", "opentelemetry", "xxhash", "cryptography"),
     "kvctl": (
         "kvctl",
         "kvclient",
@@ -29,6 +29,7 @@ CLIENT_MAY_IMPORT = {
         "click",
         "rich",
         "hdrh",
+        "cryptography",
         "duckdb",
         "prometheus_client",
         "opentelemetry",

@@ -14,8 +14,9 @@ from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, NotLeader
 CLASSES = [
     cls
     for cls in vars(errors).values()
-    if isinstance(cls, type) and issubclass(cls, KvnodeError) and cls not in (KvnodeError, InvalidRequest)
+    if isinstance(cls, type) and issubclass(cls, KvnodeError) and cls not in (KvnodeError, InvalidRequest, errors.DamagedRow)
 ]
+"""(A damaged row is told as `Corrupt`: it is none of the node that hears of it.)"""
 
 
 class Failed(grpc.RpcError):

@@ -15,7 +15,7 @@ import pytest_asyncio
 
 import kvwire
 from kvclient._backend import channels
-from kvclient.transport import TRANSPORTS, insecure_channel
+from kvclient.transport import TRANSPORTS, async_channel
 from kvnode.runtime import grpc_transport
 from kvwire.client.happy_eyeballs import first_success
 from kvwire.core.addresses import Address, resolve
@@ -81,7 +81,7 @@ async def test_name_whose_first_address_is_silent_leads_to_the_next_one_soon(
     with silence(port, accepts):
         for _ in range(3):
             began = time.monotonic()
-            async with insecure_channel(transport, target, OPTIONS[whose]) as channel:
+            async with async_channel(transport, target, OPTIONS[whose]) as channel:
                 assert await soon(channel.unary_unary(path("Echo"))(b"here", wait_for_ready=True)) == b"here"
             if time.monotonic() - began < SOON_S:
                 return

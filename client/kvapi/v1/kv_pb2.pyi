@@ -579,7 +579,7 @@ class OperationResponse(_message.Message):
     def __init__(self, state: _Optional[_Union[OperationState, str]] = ..., revision: _Optional[int] = ..., reason: _Optional[_Union[SupersededReason, str]] = ..., superseded_by: _Optional[int] = ..., key: _Optional[bytes] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class WatchRequest(_message.Message):
-    __slots__ = ("prefix", "start", "end", "consistency", "key", "watch", "stop", "snapshot", "resume", "resync", "only", "previous", "keys_only", "superseded", "not_writer", "max_staleness_ms", "mark_ms", "shard", "text", "key_text", "prefix_text", "start_text", "end_text", "session", "credit", "grant", "combine", "direct")
+    __slots__ = ("prefix", "start", "end", "consistency", "key", "watch", "stop", "snapshot", "resume", "resync", "only", "previous", "keys_only", "superseded", "not_writer", "max_staleness_ms", "mark_ms", "shard", "text", "key_text", "prefix_text", "start_text", "end_text", "session", "credit", "grant", "combine", "direct", "shards")
     PREFIX_FIELD_NUMBER: _ClassVar[int]
     START_FIELD_NUMBER: _ClassVar[int]
     END_FIELD_NUMBER: _ClassVar[int]
@@ -608,6 +608,7 @@ class WatchRequest(_message.Message):
     GRANT_FIELD_NUMBER: _ClassVar[int]
     COMBINE_FIELD_NUMBER: _ClassVar[int]
     DIRECT_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
     prefix: bytes
     start: bytes
     end: bytes
@@ -636,7 +637,8 @@ class WatchRequest(_message.Message):
     grant: int
     combine: bool
     direct: bool
-    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key: _Optional[bytes] = ..., watch: _Optional[int] = ..., stop: bool = ..., snapshot: bool = ..., resume: _Optional[bytes] = ..., resync: bool = ..., only: _Optional[_Iterable[_Union[EventKind, str]]] = ..., previous: bool = ..., keys_only: bool = ..., superseded: bool = ..., not_writer: _Optional[int] = ..., max_staleness_ms: _Optional[int] = ..., mark_ms: _Optional[int] = ..., shard: _Optional[int] = ..., text: bool = ..., key_text: _Optional[str] = ..., prefix_text: _Optional[str] = ..., start_text: _Optional[str] = ..., end_text: _Optional[str] = ..., session: _Optional[bytes] = ..., credit: _Optional[int] = ..., grant: _Optional[int] = ..., combine: bool = ..., direct: bool = ...) -> None: ...
+    shards: int
+    def __init__(self, prefix: _Optional[bytes] = ..., start: _Optional[bytes] = ..., end: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key: _Optional[bytes] = ..., watch: _Optional[int] = ..., stop: bool = ..., snapshot: bool = ..., resume: _Optional[bytes] = ..., resync: bool = ..., only: _Optional[_Iterable[_Union[EventKind, str]]] = ..., previous: bool = ..., keys_only: bool = ..., superseded: bool = ..., not_writer: _Optional[int] = ..., max_staleness_ms: _Optional[int] = ..., mark_ms: _Optional[int] = ..., shard: _Optional[int] = ..., text: bool = ..., key_text: _Optional[str] = ..., prefix_text: _Optional[str] = ..., start_text: _Optional[str] = ..., end_text: _Optional[str] = ..., session: _Optional[bytes] = ..., credit: _Optional[int] = ..., grant: _Optional[int] = ..., combine: bool = ..., direct: bool = ..., shards: _Optional[int] = ...) -> None: ...
 
 class WatchEvent(_message.Message):
     __slots__ = ("kind", "item", "previous", "place", "ordinal", "more", "cause", "transaction_id", "operation_id", "reason", "superseded_by", "traceparent", "writer", "token")
@@ -699,14 +701,16 @@ class WatchResponse(_message.Message):
     def __init__(self, watch: _Optional[int] = ..., state: _Optional[_Union[WatchState, str]] = ..., events: _Optional[_Iterable[_Union[WatchEvent, _Mapping]]] = ..., waited_us: _Optional[int] = ..., blocked_us: _Optional[int] = ..., error: _Optional[_Union[OperationError, _Mapping]] = ..., commit_us: _Optional[int] = ..., commit_node: _Optional[str] = ..., cost: _Optional[int] = ..., also: _Optional[_Iterable[int]] = ..., again: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class GrantRequest(_message.Message):
-    __slots__ = ("ttl_ms", "key", "key_text")
+    __slots__ = ("ttl_ms", "key", "key_text", "owner")
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     KEY_FIELD_NUMBER: _ClassVar[int]
     KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     ttl_ms: int
     key: bytes
     key_text: str
-    def __init__(self, ttl_ms: _Optional[int] = ..., key: _Optional[bytes] = ..., key_text: _Optional[str] = ...) -> None: ...
+    owner: int
+    def __init__(self, ttl_ms: _Optional[int] = ..., key: _Optional[bytes] = ..., key_text: _Optional[str] = ..., owner: _Optional[int] = ...) -> None: ...
 
 class GrantResponse(_message.Message):
     __slots__ = ("lease", "ttl_ms", "clock_drift_max", "served")

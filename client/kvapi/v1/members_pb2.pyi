@@ -1,3 +1,4 @@
+from kvapi.v1 import access_pb2 as _access_pb2
 from kvapi.v1 import cluster_pb2 as _cluster_pb2
 from kvapi.v1 import message_pb2 as _message_pb2
 from google.protobuf.internal import containers as _containers
@@ -39,7 +40,7 @@ class MapShard(_message.Message):
     def __init__(self, now: _Optional[_Union[Replicas, _Mapping]] = ..., next: _Optional[_Union[Replicas, _Mapping]] = ...) -> None: ...
 
 class ClusterMap(_message.Message):
-    __slots__ = ("epoch", "history", "copies", "level", "members", "shards", "taken")
+    __slots__ = ("epoch", "history", "copies", "level", "members", "shards", "taken", "access", "restoring")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
@@ -47,6 +48,8 @@ class ClusterMap(_message.Message):
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
     TAKEN_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
+    RESTORING_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     history: int
     copies: int
@@ -54,7 +57,9 @@ class ClusterMap(_message.Message):
     members: _containers.RepeatedCompositeFieldContainer[MapMember]
     shards: _containers.RepeatedCompositeFieldContainer[MapShard]
     taken: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, epoch: _Optional[int] = ..., history: _Optional[int] = ..., copies: _Optional[int] = ..., level: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MapMember, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ..., taken: _Optional[_Iterable[str]] = ...) -> None: ...
+    access: _access_pb2.AccessRules
+    restoring: bool
+    def __init__(self, epoch: _Optional[int] = ..., history: _Optional[int] = ..., copies: _Optional[int] = ..., level: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MapMember, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ..., taken: _Optional[_Iterable[str]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., restoring: bool = ...) -> None: ...
 
 class ClusterCommand(_message.Message):
     __slots__ = ("expected_epoch", "map")
@@ -117,23 +122,29 @@ class Moved(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., replicas: _Optional[_Union[Replicas, _Mapping]] = ..., abandoned: bool = ...) -> None: ...
 
 class ChangeRequest(_message.Message):
-    __slots__ = ("message", "wish", "admission", "moved", "departed")
+    __slots__ = ("message", "wish", "admission", "moved", "departed", "access", "by")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     WISH_FIELD_NUMBER: _ClassVar[int]
     ADMISSION_FIELD_NUMBER: _ClassVar[int]
     MOVED_FIELD_NUMBER: _ClassVar[int]
     DEPARTED_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
+    BY_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     wish: _cluster_pb2.ChangeMembersRequest
     admission: Admission
     moved: Moved
     departed: str
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., wish: _Optional[_Union[_cluster_pb2.ChangeMembersRequest, _Mapping]] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., departed: _Optional[str] = ...) -> None: ...
+    access: _access_pb2.ChangeAccessRequest
+    by: _access_pb2.AccessToken
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., wish: _Optional[_Union[_cluster_pb2.ChangeMembersRequest, _Mapping]] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., departed: _Optional[str] = ..., access: _Optional[_Union[_access_pb2.ChangeAccessRequest, _Mapping]] = ..., by: _Optional[_Union[_access_pb2.AccessToken, _Mapping]] = ...) -> None: ...
 
 class ChangeResponse(_message.Message):
-    __slots__ = ("message", "answer")
+    __slots__ = ("message", "answer", "access")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     answer: _cluster_pb2.ChangeMembersResponse
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., answer: _Optional[_Union[_cluster_pb2.ChangeMembersResponse, _Mapping]] = ...) -> None: ...
+    access: _access_pb2.ChangeAccessResponse
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., answer: _Optional[_Union[_cluster_pb2.ChangeMembersResponse, _Mapping]] = ..., access: _Optional[_Union[_access_pb2.ChangeAccessResponse, _Mapping]] = ...) -> None: ...

@@ -227,12 +227,14 @@ class RetireCommand(_message.Message):
     def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ...) -> None: ...
 
 class GrantCommand(_message.Message):
-    __slots__ = ("ttl_ms", "shard")
+    __slots__ = ("ttl_ms", "shard", "owner")
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
+    OWNER_FIELD_NUMBER: _ClassVar[int]
     ttl_ms: int
     shard: int
-    def __init__(self, ttl_ms: _Optional[int] = ..., shard: _Optional[int] = ...) -> None: ...
+    owner: int
+    def __init__(self, ttl_ms: _Optional[int] = ..., shard: _Optional[int] = ..., owner: _Optional[int] = ...) -> None: ...
 
 class RevokeCommand(_message.Message):
     __slots__ = ("lease",)
@@ -454,3 +456,17 @@ class ReplicateEventualResponse(_message.Message):
     message: _message_pb2.Message
     held: _containers.RepeatedCompositeFieldContainer[EventualHeld]
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., held: _Optional[_Iterable[_Union[EventualHeld, _Mapping]]] = ...) -> None: ...
+
+class RepairRequest(_message.Message):
+    __slots__ = ("message", "shard")
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    message: _message_pb2.Message
+    shard: int
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shard: _Optional[int] = ...) -> None: ...
+
+class RepairResponse(_message.Message):
+    __slots__ = ("message",)
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    message: _message_pb2.Message
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ...) -> None: ...

@@ -55,6 +55,11 @@ class ReplicationStub(object):
                 request_serializer=kvapi_dot_v1_dot_replication__pb2.ReplicateEventualRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_replication__pb2.ReplicateEventualResponse.FromString,
                 _registered_method=True)
+        self.Repair = channel.unary_unary(
+                '/kvapi.v1.Replication/Repair',
+                request_serializer=kvapi_dot_v1_dot_replication__pb2.RepairRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_replication__pb2.RepairResponse.FromString,
+                _registered_method=True)
 
 
 class ReplicationServicer(object):
@@ -89,6 +94,13 @@ class ReplicationServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Repair(self, request, context):
+        """A replica with damaged rows asks its leader for a snapshot; answered when that was sent.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ReplicationServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -111,6 +123,11 @@ def add_ReplicationServicer_to_server(servicer, server):
                     servicer.ReplicateEventual,
                     request_deserializer=kvapi_dot_v1_dot_replication__pb2.ReplicateEventualRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_replication__pb2.ReplicateEventualResponse.SerializeToString,
+            ),
+            'Repair': grpc.unary_unary_rpc_method_handler(
+                    servicer.Repair,
+                    request_deserializer=kvapi_dot_v1_dot_replication__pb2.RepairRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_replication__pb2.RepairResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -222,6 +239,33 @@ class Replication(object):
             '/kvapi.v1.Replication/ReplicateEventual',
             kvapi_dot_v1_dot_replication__pb2.ReplicateEventualRequest.SerializeToString,
             kvapi_dot_v1_dot_replication__pb2.ReplicateEventualResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Repair(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvapi.v1.Replication/Repair',
+            kvapi_dot_v1_dot_replication__pb2.RepairRequest.SerializeToString,
+            kvapi_dot_v1_dot_replication__pb2.RepairResponse.FromString,
             options,
             channel_credentials,
             insecure,

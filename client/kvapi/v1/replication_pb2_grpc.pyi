@@ -43,6 +43,8 @@ class ReplicationStub:
     """Asks the leader for an index that a linearizable read must have applied."""
     ReplicateEventual: _grpc.UnaryUnaryMultiCallable[_replication_pb2.ReplicateEventualRequest, _replication_pb2.ReplicateEventualResponse]
     """Eventual writes, from a replica that holds them to one that may not."""
+    Repair: _grpc.UnaryUnaryMultiCallable[_replication_pb2.RepairRequest, _replication_pb2.RepairResponse]
+    """A replica with damaged rows asks its leader for a snapshot; answered when that was sent."""
 
 @_typing.type_check_only
 class ReplicationAsyncStub(ReplicationStub):
@@ -57,6 +59,8 @@ class ReplicationAsyncStub(ReplicationStub):
     """Asks the leader for an index that a linearizable read must have applied."""
     ReplicateEventual: _aio.UnaryUnaryMultiCallable[_replication_pb2.ReplicateEventualRequest, _replication_pb2.ReplicateEventualResponse]  # type: ignore[assignment]
     """Eventual writes, from a replica that holds them to one that may not."""
+    Repair: _aio.UnaryUnaryMultiCallable[_replication_pb2.RepairRequest, _replication_pb2.RepairResponse]  # type: ignore[assignment]
+    """A replica with damaged rows asks its leader for a snapshot; answered when that was sent."""
 
 class ReplicationServicer(metaclass=_abc_1.ABCMeta):
     """Log replication."""
@@ -92,5 +96,13 @@ class ReplicationServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_replication_pb2.ReplicateEventualResponse, _abc.Awaitable[_replication_pb2.ReplicateEventualResponse]]:
         """Eventual writes, from a replica that holds them to one that may not."""
+
+    @_abc_1.abstractmethod
+    def Repair(
+        self,
+        request: _replication_pb2.RepairRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_replication_pb2.RepairResponse, _abc.Awaitable[_replication_pb2.RepairResponse]]:
+        """A replica with damaged rows asks its leader for a snapshot; answered when that was sent."""
 
 def add_ReplicationServicer_to_server(servicer: ReplicationServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
+from copy import copy
 from typing import TYPE_CHECKING
 
 from kvapi.v1 import kv_pb2
 from kvclient._async.following import Follower
 from kvclient.errors import ClientClosed, DeadlineExceeded
+from kvclient.feeds import FINAL
 from kvclient.hashing import shard_of
 from kvclient.types import Bytes, KeyValue, key_value_from
 
@@ -30,6 +32,12 @@ class AsyncMirror(Follower, Mapping[Bytes, KeyValue]):
         self._staged: dict[int, dict[bytes, KeyValue | None]] = {}
         """Both by shard; None: deleted."""
         self._version = 0
+
+    def _check_opened(self) -> None:
+        """One that has ended for good, as by a revoked token, does not go on showing what was."""
+        super()._check_opened()
+        if isinstance(self._error, FINAL):
+            raise copy(self._error)
 
     def __getitem__(self, key: Bytes) -> KeyValue:
         self._check_opened()

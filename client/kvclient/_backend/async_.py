@@ -12,6 +12,7 @@ import math
 import os
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import grpc
@@ -19,8 +20,10 @@ import grpc.aio
 
 from kvclient._backend.channels import OPTIONS, ChannelClosed, in_another_process, not_iterable
 from kvclient._tracing import Metadata
+from kvclient.authenticated import authenticated
+from kvclient.credentials import Credentials
 from kvclient.errors import InvalidArgument
-from kvclient.transport import insecure_channel
+from kvclient.transport import async_channel
 from kvclient.types import Bytes
 from kvclient.watch_stream import AsyncWatchStream
 
@@ -265,9 +268,10 @@ class Background:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
 
-def open_channel(target: str, transport: str) -> Channel:
+def open_channel(target: str, transport: str, credentials: Credentials) -> Channel:
     """A channel to "host:port", carried by `transport`; it connects with its first call."""
-    return insecure_channel(transport, target, OPTIONS)
+    channel: Channel = authenticated(partial(async_channel, transport, target, OPTIONS), target, credentials)
+    return channel
 
 
 async def invoke(method: Any, request: Any, timeout: float | None, metadata: Metadata | None) -> Any:

@@ -12,12 +12,15 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import grpc
 
 from kvclient._backend.channels import OPTIONS, ChannelClosed, in_another_process, not_iterable
 from kvclient._tracing import Metadata
+from kvclient.authenticated import authenticated
+from kvclient.credentials import Credentials
 from kvclient.errors import InvalidArgument
 from kvclient.transport import blocking_channel
 from kvclient.types import Bytes
@@ -160,9 +163,10 @@ class Background:
         """Nothing to wait for: calls end with their channels."""
 
 
-def open_channel(target: str, transport: str) -> Channel:
+def open_channel(target: str, transport: str, credentials: Credentials) -> Channel:
     """A channel to "host:port"; it connects with its first call. On threads it is grpcio that carries it, always."""
-    return blocking_channel(target, OPTIONS)
+    channel: Channel = authenticated(partial(blocking_channel, target, OPTIONS), target, credentials)
+    return channel
 
 
 def invoke(method: Any, request: Any, timeout: float | None, metadata: Metadata | None) -> Any:

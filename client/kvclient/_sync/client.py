@@ -286,7 +286,9 @@ class Client(Operations, Coordination):
             self._admissions.step_aside(admission)
         if isinstance(error, SessionExpired) and self._request_ids.renew(call, error.clock):
             pause = 0.0
-        elif _retry.may_retry(error, is_repeatable=call.is_repeatable, in_doubt=call.in_doubt):
+        elif _retry.may_find_whole(error, attempt) or _retry.may_retry(
+            error, is_repeatable=call.is_repeatable, in_doubt=call.in_doubt
+        ):
             pause = _retry.pause_before(error, attempt, self._rng)
         else:
             return None

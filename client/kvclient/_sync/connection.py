@@ -43,7 +43,7 @@ class Connection:
         self._alarm = _backend.Alarm()
         self._lane = Lane(settings.pipeline)
         self._closed = False
-        self.channel = _backend.open_channel(address, settings.transport)
+        self.channel = _backend.open_channel(address, settings.transport, settings.credentials)
         stubs: dict[str, Any] = {
             "kvapi.v1.KV": kv_pb2_grpc.KVStub(self.channel),
             "kvapi.v1.Cluster": cluster_pb2_grpc.ClusterStub(self.channel),

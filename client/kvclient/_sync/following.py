@@ -35,7 +35,7 @@ class Streams:
     def __init__(self, client: Client) -> None:
         self._client = weakref.proxy(client)  # (A client that nobody has any more says that it was not closed.)
         self._router: Router = client._router
-        self._transport = client._uri.transport
+        self._uri = client._uri
         self.mutex = _backend.Mutex()
         self.feeds = Feeds(self._connect, self._nodes_of, time.monotonic, client._rng)
         self.feeds.on_failure = self._on_failure
@@ -93,7 +93,8 @@ class Streams:
                 del self._open[stream]
                 on_end(error)
 
-        stream = _backend.WatchStream(_backend.open_channel(node, self._transport), node, responded, ended)
+        channel = _backend.open_channel(node, self._uri.transport, self._uri.credentials)
+        stream = _backend.WatchStream(channel, node, responded, ended)
         self._open[stream] = None
         return stream
 
@@ -140,7 +141,7 @@ class Follower(ABC):
         """Begin; `with` does it. Raises `KvError` if that gets nowhere within the time-out."""
         client, request = self._client, self._request
         deadline = client.deadline_of(self._timeout)
-        self._shards = client._count_shards(deadline)
+        self._shards = request.shards = client._count_shards(deadline)
         shards = [shard_of(request.key, self._shards)] if request.key else shards_of_prefix(request.prefix, self._shards)
         if self._feeds or self._is_closed:
             raise invalid("watch", "was opened before; make another one")

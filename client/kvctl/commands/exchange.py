@@ -5,46 +5,31 @@ Owns how they come and go; the lines themselves are `kvctl.key_lines`.
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
-from itertools import islice
-from pathlib import Path
-from typing import Annotated, BinaryIO
+import heapq
+from collections.abc import Generator, Iterator
+from contextlib import closing
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from kvctl.command import KEYS, Call, OperationTimeout, app, command
+from kvctl.etcd_keys import lines_of_etcd
 from kvctl.failures import ExitCode, Failure, usage
-from kvctl.key_lines import Lines, WrongLine, encoded
+from kvctl.files import reading, writing
+from kvctl.key_lines import Item, Lines, WrongLine, encoded
 from kvctl.output import Answer, Note, note
 from kvctl.pace import pace
-from kvctl.replacing import replaced
 from kvctl.store import failure_of, open_client
-from kvctl.streams import standard_input
-from kvctl.text import count_text
 
-PART_KEYS = 1_000
+if TYPE_CHECKING:
+    from kvclient import Batch, Client
+
+WITHOUT_CUT = {"PERMISSION_DENIED": "a role that reads all keys"} | dict.fromkeys(
+    ("UNSUPPORTED", "UNIMPLEMENTED"), "an upgrade"
+)
+TTL_S_MIN = 0.1
+PART_KEYS, PART_SIZE_BYTES = 1_000, 8 * 1024 * 1024
 """After each of these it is certain that they are written, also if somebody interrupts the next ones."""
-
-
-@contextmanager
-def _output(file: str) -> Iterator[BinaryIO]:
-    if file != "-":
-        with replaced(Path(file)) as target:
-            yield target
-        return
-    sys.stdout.flush()
-    yield sys.stdout.buffer
-
-
-@contextmanager
-def _input(file: str) -> Iterator[BinaryIO]:
-    if file == "-":
-        yield standard_input()
-        return
-    with Path(file).open("rb") as source:
-        yield source
 
 
 @command(app, "export", panel=KEYS, timeout=OperationTimeout)
@@ -52,27 +37,44 @@ def export(
     call: Call,
     prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin with it; '' for all.")] = "",
     file: Annotated[str, typer.Argument(metavar="[FILE]", help="Where to; - is standard output.")] = "-",
+    hold_ms: Annotated[int, typer.Option("--hold-ms", min=1, max=300, help="How long writes may wait for the cut.")] = 50,
 ) -> Answer:
     """Write keys and their values as lines of JSON, one a key, in byte order.
 
-    FILE appears when all of it is written. kvctl import reads it. Keys that expire are left out: they would stay for ever.
+    They are of one moment, as in a backup. FILE appears when all of it is written. kvctl import reads it.
     """
-    expiring = 0
-    with open_client(call) as client, _output(file) as target, pace("Exporting", "key", call.as_json) as done:
-        for item in client.range(prefix=call.encoding.decode(prefix, "PREFIX")):
-            if item.ttl is not None:
-                expiring += 1
-                continue
-            target.write(encoded(item.key, item.value))
+    items = _items(call, call.encoding.decode(prefix, "PREFIX"), hold_ms)
+    with writing(file) as target, closing(items), pace("Exporting", "key", call.as_json) as done:
+        for item in items:
+            target.write(encoded(*item))
             done.reach(done.number + 1)
-    if expiring:
-        note(f"left out: {count_text(expiring, 'key')} with a ttl or a lease")
     if file != "-":
         return Answer({"keys": done.number, "file": file}, [f"exported  {done}"])
     notes = [Note(f"exported  {done}", aside=True)]
-    if prefix and not done.number and not expiring:
+    if prefix and not done.number:
         notes = [Note(f"no key begins with '{prefix}'; all keys into a file: kvctl export '' FILE")]
     return Answer(parts=notes)
+
+
+def _items(call: Call, prefix: bytes, hold_ms: int) -> Generator[Item, None, None]:
+    from kvctl.cut import Cut
+
+    try:
+        cut = Cut(call, prefix, hold_ms=hold_ms)
+    except Failure as failure:
+        if failure.reason not in WITHOUT_CUT:
+            raise
+        with open_client(call) as client:
+            yield from (Item(one.key, one.value, one.ttl) for one in client.range(prefix=prefix))
+        note(f"read page by page, and so not of one moment: that takes {WITHOUT_CUT[failure.reason]}")
+        return
+
+    def of_shard(shard: int) -> Iterator[Item]:
+        for chunk in cut.of_shard(shard):
+            yield from map(Item, chunk.keys, chunk.values, (ttl_ms / 1000 or None for ttl_ms in chunk.ttls_ms))
+
+    with cut:
+        yield from heapq.merge(*map(of_shard, cut.shards))
 
 
 @command(app, "import", panel=KEYS, timeout=OperationTimeout)
@@ -80,6 +82,7 @@ def import_(
     call: Call,
     file: Annotated[str, typer.Argument(metavar="FILE", help="Lines as kvctl export writes them; - reads standard input.")],
     from_line: Annotated[int, typer.Option("--from-line", min=1, metavar="N", help="Go on there; the first line is 1.")] = 1,
+    etcd: Annotated[bool, typer.Option("--etcd", help="FILE is from etcdctl get -w json; each key counts as a line.")] = False,
 ) -> Answer:
     """Write the keys of a file, a line of JSON for each. Keys that exist are written over.
 
@@ -87,14 +90,14 @@ def import_(
     """
     from kvclient import KvError
 
-    with _input(file) as source, open_client(call) as client, pace("Importing", "key", call.as_json) as done:
-        lines = Lines(source)
+    with reading(file) as source, open_client(call) as client, pace("Importing", "key", call.as_json) as done:
+        lines = Lines(lines_of_etcd(source) if etcd else source)
         lines.skip(from_line - 1)
         if lines.number < from_line - 1:
             raise usage(f"there is no line {from_line}: that was all after line {lines.number}")
         items = iter(lines)
         try:
-            while written := client.put_many(islice(items, PART_KEYS)):
+            while written := _put_part(client, items):
                 lines.settle()
                 done.reach(done.number + written)
         except WrongLine as wrong:
@@ -108,6 +111,33 @@ def import_(
             note(_going_on(lines.settled + 1))
             raise
     return Answer({"keys": done.number}, [f"imported  {done}"])
+
+
+def _put_part(client: Client, items: Iterator[Item]) -> int:
+    """Writes the next items, and answers how many. Errors as of `put_many`, which has one ttl for all."""
+    from kvclient import KvError
+
+    batch, size = client.batch(), 0
+    try:
+        for key, value, ttl in items:
+            batch.put(key, value, ttl=None if ttl is None else max(ttl, TTL_S_MIN))
+            size += len(value)
+            if len(batch) == PART_KEYS or size >= PART_SIZE_BYTES:
+                break
+    except (KvError, WrongLine, OSError) as error:
+        written = _run(batch)
+        if isinstance(error, KvError):
+            error.position = written
+        raise
+    return _run(batch)
+
+
+def _run(batch: Batch) -> int:
+    for position, result in enumerate(batch.run()):
+        if isinstance(result, Exception):
+            result.position = position
+            raise result
+    return len(batch)
 
 
 def _stopped(failure: Failure, line: int) -> Failure:

@@ -24,6 +24,7 @@ LAG_ENTRIES_MAX = 1_000
 """A follower may be so many entries behind its leader and count as caught up: under load some are always on their way."""
 SPARING_MIN = 3
 """Replicas of a shard of which any one may be stopped."""
+CERTIFICATE_DAYS_MIN = 7
 POLL_INTERVAL_S = 0.2
 
 
@@ -108,7 +109,13 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
         nodes[-1].update(state=state, leads=leads, shards=len(answer.shards))
         # (Where nothing is written nobody falls behind, also who is cut off.)
         astray = [one.shard for one in answer.shards if one.shard in leaders and one.leader != leaders[one.shard][1]]
-        if answer.out_of_space:
+        if answer.HasField("certificate_expires_s") and (days := answer.certificate_expires_s / 86_400) < CERTIFICATE_DAYS_MIN:
+            problems.append(
+                f"the certificate of {name} ends in {days:.1f} days: kvctl cert renew CLUSTER {name.partition('~')[0]}"
+            )
+        if answer.damaged_shards:
+            problems.append(f"{name} has damaged rows in shard {numbers_text(answer.damaged_shards)}: see its log")
+        elif answer.out_of_space:
             problems.append(f"{name} has no space: it refuses writes")
         elif state != "ACTIVE":
             problems.append(f"{name} is {state}, not ACTIVE")
@@ -117,6 +124,8 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
         for number, lag in lags.items():
             if lag > LAG_ENTRIES_MAX:
                 problems.append(f"{name} is {lag:,} entries behind the leader of shard {number}")
+    if any(not isinstance(answer, Failure) and answer.restoring for answer in answers.values()):
+        problems.append("it was restored, and takes strong writes when all copies are there: kvctl node list")
     if alone := [place.shard for place in shape.shards if place.shard not in leaders]:
         problems.append(f"shard{'s' * (len(alone) > 1)} {numbers_text(alone)} {'have' if len(alone) > 1 else 'has'} no leader")
     return Health(nodes, problems, all(len(place.replicas) >= SPARING_MIN for place in shape.shards))

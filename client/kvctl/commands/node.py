@@ -160,6 +160,7 @@ def add(
     A drained node takes shards again.
     """
     from kvapi.v1 import cluster_pb2
+    from kvclient.credentials import Credentials
 
     name, _, address = node.partition("=")
     if not name:
@@ -168,7 +169,10 @@ def add(
         if not address:
             raise usage("the configuration needs the node's address", f"for example: kvctl node add {name}=10.0.0.4:7401")
         with call.admin() as admin:
-            config.write_text(config_of(name, address, admin.topology()))
+            shape = admin.topology()
+        members = {member.name.partition("~")[0]: member.address for member in shape.members} | {name: address}
+        has_tls = bool(Credentials.of_environment().authorities)
+        config.write_text(config_of(name, shape.cluster_id, len(shape.shards), members, has_tls))
     request = cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name=name, address=address))
     return _change(call, request, wait, _is_settled(name))
 

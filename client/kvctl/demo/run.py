@@ -27,7 +27,7 @@ from rich.markup import escape
 
 import kvclient
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
-from kvclient.transport import TRANSPORT_DEFAULT, insecure_channel
+from kvclient.transport import TRANSPORT_DEFAULT, async_channel
 from kvctl.demo.checks import CONVERGENCE_TIMEOUT_S, NODE_TIMEOUT_S, Checks
 from kvctl.demo.load import BUSY_TAG, Load, longest_gap_s
 from kvctl.demo.story import Story, span
@@ -218,7 +218,7 @@ class Demo:
         for name in others:
             playground.pause(name)
         try:
-            async with insecure_channel(self.transport, playground.node(island).address) as channel:
+            async with async_channel(self.transport, playground.node(island).address) as channel:
                 operation_id = await self.write_alone(channel, island, b"island", b"written alone")
                 await self.strong_write_alone(channel, island)
         finally:
@@ -284,7 +284,7 @@ class Demo:
         for name in others:
             playground.kill(name)
         story.fact(f"kill -9 {' and '.join(others)}")
-        async with insecure_channel(self.transport, playground.node(island).address) as channel:
+        async with async_channel(self.transport, playground.node(island).address) as channel:
             operation_id = await self.write_alone(channel, island, b"contested", b"eventual")
         playground.pause(island)
         try:

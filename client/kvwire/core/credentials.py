@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import ssl
 import tempfile
 from collections.abc import Sequence
@@ -14,10 +15,11 @@ _ALTERNATIVES = {"DNS": "peer_dns", "IP Address": "peer_ip", "URI": "peer_uri", 
 
 
 class ServerCredentials:
-    """What a server's secure port needs: an `ssl.SSLContext`."""
+    """What a server's secure port needs. A connection gets the `context` of its moment, so another may be set at any time."""
 
-    def __init__(self, context: ssl.SSLContext) -> None:
-        self.context = context
+    def __init__(self, context: ssl.SSLContext | None, takes_plain: bool = False) -> None:
+        """`takes_plain`: also connections without TLS, told apart by their first byte. Without a context all are such."""
+        self.context, self.takes_plain = context, takes_plain
 
 
 class ChannelCredentials:
@@ -91,8 +93,13 @@ def _harden(context: ssl.SSLContext) -> None:
 
 def _load(context: ssl.SSLContext, key: bytes, chain: bytes) -> None:
     """The ssl module reads keys from files only: one that nobody else can read, for as long as that takes."""
+    if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
+        with open(os.memfd_create("pair.pem"), "wb", buffering=0) as file:
+            file.write(key.rstrip() + b"\n" + chain)
+            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")  # (Else it asks the terminal.)
+        return
     with tempfile.TemporaryDirectory(prefix="kvwire-") as directory:
         path = Path(directory) / "pair.pem"
         path.touch(mode=0o600)
         path.write_bytes(key.rstrip() + b"\n" + chain)
-        context.load_cert_chain(path)
+        context.load_cert_chain(path, password="")

@@ -108,6 +108,8 @@ class ServerCall(Stream["ServerConnection"]):
                 server.on_limit("calls")
             self._refuse(refused)
             return
+        if server.gate is not None and not server.gate(self):
+            return
         if head.timeout is not None:
             self.deadline = server.loop.time() + head.timeout
             self._timer = server.loop.call_later(min(head.timeout, limits.TIMER_SECONDS_MAX), self._on_deadline)

@@ -17,6 +17,8 @@ import ssl
 from collections.abc import Callable
 
 from kvwire.core import limits
+from kvwire.core.credentials import ServerCredentials
+from kvwire.server.handshakes import Handshakes
 from kvwire.server.throttled_log import ThrottledLog
 
 logger = logging.getLogger(__name__)
@@ -33,10 +35,11 @@ class Listener:
         loop: asyncio.AbstractEventLoop,
         sock: socket.socket,
         factory: Callable[[], asyncio.BaseProtocol],
-        context: ssl.SSLContext | None = None,
+        credentials: ServerCredentials | None = None,
     ) -> None:
-        """`sock`: bound, and non-blocking. `factory` makes the protocol of a connection, over TLS if there is a `context`."""
-        self._loop, self._sock, self._factory, self._context = loop, sock, factory, context
+        """`sock`: bound, and non-blocking. `factory` makes the protocol of a connection, over TLS if `credentials` say so."""
+        self._loop, self._sock, self._factory, self._credentials = loop, sock, factory, credentials
+        self._handshakes = Handshakes(loop)
         self._beginning: set[asyncio.Task[None]] = set()
         self._refusals = ThrottledLog()
         self._pause: asyncio.TimerHandle | None = None
@@ -93,13 +96,29 @@ class Listener:
         return True
 
     async def _begin(self, connection: socket.socket) -> None:
-        timeout = None if self._context is None else limits.HANDSHAKE_SECONDS_MAX
         try:
-            await self._loop.connect_accepted_socket(
-                self._factory, connection, ssl=self._context, ssl_handshake_timeout=timeout
-            )
+            context = await self._context_for(connection)
+            timeout = None if context is None else limits.HANDSHAKE_SECONDS_MAX
+            await self._loop.connect_accepted_socket(self._factory, connection, ssl=context, ssl_handshake_timeout=timeout)
+        except ssl.SSLCertVerificationError as error:
+            self._refusals.warning(self._loop.time(), "a caller's certificate is refused: %s", error.verify_message)
         except OSError as error:
             logger.debug("a connection ended before it had begun: %s", error)
+
+    async def _context_for(self, connection: socket.socket) -> ssl.SSLContext | None:
+        """When its turn has come; None: it is a plain one. Closes it where it raises."""
+        credentials = self._credentials
+        if credentials is None or credentials.context is None:
+            return None
+        try:
+            async with asyncio.timeout(limits.HANDSHAKE_SECONDS_MAX):
+                if not await self._handshakes.is_wanted(connection) and credentials.takes_plain:
+                    return None
+                await self._handshakes.wait_turn(connection)
+        except BaseException:
+            connection.close()
+            raise
+        return credentials.context
 
 
 def _open_reserve() -> int | None:

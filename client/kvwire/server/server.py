@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any, NamedTuple
 
@@ -82,6 +82,10 @@ class Server(grpc.aio.Server):
         """How many there have been."""
         self.refusals = dict.fromkeys(limits.COUNTED, 0)
         """How often each limit was in a peer's way."""
+        self.gate: Callable[[ServerCall], bool] | None = None
+        """Sees each call before any of its messages is kept; False: it has finished the call."""
+        self.strangers: dict[ServerLink, None] = {}
+        """Connections that the gate has not taken out of here: when there are too many, the oldest of these makes room."""
         self._calls_max, self.default_compression = calls_max, response_compression
         self._generic: list[grpc.GenericRpcHandler] = list(handlers)
         self._registered: dict[bytes, Method] = {}
@@ -168,8 +172,7 @@ class Server(grpc.aio.Server):
             return
         self.loop = asyncio.get_running_loop()
         for sock, credentials in self._bound:
-            context = None if credentials is None else credentials.context
-            self._listening.append(Listener(self.loop, sock, self._connect, context))
+            self._listening.append(Listener(self.loop, sock, self._connect, credentials))
         self._watch = self.loop.call_later(1.0, self._check_links)
         if self.options.keeps_alive:
             self._keepalive = self.loop.call_later(self.options.keepalive_interval, self._keep_alive)
@@ -195,7 +198,13 @@ class Server(grpc.aio.Server):
         transport = link.transport
         link.peer = addresses.peer_name(transport.get_extra_info("peername"))
         link.auth_context = auth_context(transport)
+        if len(self._links) >= limits.CONNECTIONS_MAX and self.strangers:
+            oldest = next(iter(self.strangers))
+            del self.strangers[oldest], self._links[oldest]
+            oldest.abort("it has not said who it is, and others want in", "connections")
         self._links[link] = None
+        if self.gate is not None:
+            self.strangers[link] = None
         self.connections_opened += 1
         tls = transport.get_extra_info("ssl_object")
         if len(self._links) > limits.CONNECTIONS_MAX:
@@ -204,6 +213,14 @@ class Server(grpc.aio.Server):
             link.abort(SHUTDOWN_DETAILS)
         elif tls is not None and tls.selected_alpn_protocol() not in ALPN:
             link.abort("the client did not ask for HTTP/2 (ALPN)")
+        elif tls is not None and not any(own and own.context is tls.context for _, own in self._bound):
+            link.abort("the certificates were replaced during its handshake")
+
+    def evict(self, is_unwanted: Callable[[Mapping[str, list[bytes]]], bool], grace: float) -> None:
+        """Ends connections, chosen by their `auth_context`: they begin no more calls, and are closed after `grace` seconds."""
+        for link in [link for link in self._links if is_unwanted(link.auth_context)]:
+            link.connection.go_away()
+            self.loop.call_later(grace, link.abort, "its certificate is not trusted any more")
 
     def on_limit(self, limit: str) -> None:
         """A peer ran into one of `limits.COUNTED`."""
@@ -221,6 +238,7 @@ class Server(grpc.aio.Server):
 
     def _on_lost(self, link: Any) -> None:
         self._links.pop(link, None)
+        self.strangers.pop(link, None)
         if link.connection.broken is not None:
             self._broken.warning(self.loop.time(), "closed the connection of %s: %s", link.peer, link.connection.broken)
         else:

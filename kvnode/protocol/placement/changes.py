@@ -107,6 +107,17 @@ def abandoned(cluster_map: ClusterMap, shard: int, replicas: members_pb2.Replica
     return following
 
 
+def restored(cluster_map: ClusterMap) -> ClusterMap:
+    """The map without `restoring`, once each shard has the voters that the members can give, the invited ones too."""
+    holders = sum(one.plan == HOLDS for one in cluster_map.members)
+    awaited = copies(holders, cluster_map.copies).voters
+    if not cluster_map.restoring or any(len(shard.now.voters) < awaited for shard in cluster_map.shards):
+        return cluster_map
+    following = successor(cluster_map)
+    following.restoring = False
+    return following
+
+
 def may_be_forgotten(cluster_map: ClusterMap) -> list[NodeName]:
     """Members that shall go, and hold nothing any more. One that lives says so itself: it may have something to hand on."""
     return [one.name for one in cluster_map.members if one.plan == REMOVE and not held_by(cluster_map, one.name)]

@@ -87,6 +87,8 @@ class Raft:
         self.leader_heard_at: Seconds = now if hard_state.term else float("-inf")
         self.leader_node_failed = False
         self.last_leader = leadership.LastLeader(now)
+        self.holds_commit = False
+        """As leader it commits nothing for a moment: a backup is cut."""
         self.disk_stalled = self.disk_full = self.leaving = False
         self.votes: dict[NodeName, bool] = {}
         self.progress: dict[NodeName, Progress] = {}

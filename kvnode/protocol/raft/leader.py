@@ -247,6 +247,8 @@ def maybe_commit(r: Raft, now: Seconds) -> None:
 
     Only an entry of the own term is counted: figure 3.7 shows how an older one, even on a majority, can still be replaced.
     """
+    if r.holds_commit:
+        return
     held = reached(r, r.log.stable, lambda progress: progress.match)
     if held > r.commit and r.log.term(held) == r.term:
         if not has_committed_in_term(r):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from . import commits, disks, elections, eventual, expiry, members, replication, requests, watches
+from . import backups, commits, disks, elections, eventual, expiry, members, replication, requests, watches
 from .mutant import Mutant
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -15,6 +15,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *members.MUTANTS,
     *watches.MUTANTS,
     *expiry.MUTANTS,
+    *backups.MUTANTS,
 )
 
 

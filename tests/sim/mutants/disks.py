@@ -109,8 +109,8 @@ MUTANTS = (
         (
             Change(
                 FLUSHER,
-                "            flushed |= {shard: replica.before_freeze() for shard, replica in replicas.items()}\n",
-                "            flushed |= {shard: replica.flushed for shard, replica in replicas.items()}\n",
+                "flushed[shard] = replica.before_freeze()",
+                "flushed[shard] = replica.flushed",
             ),
             Change(
                 FLUSHER,

@@ -11,9 +11,13 @@ import pytest
 
 from kvapi.v1 import cluster_pb2
 from kvnode import __version__
+from kvnode.api.port import Port
 from kvnode.api.waiting_room import WaitingRoom
+from kvnode.config.settings import Security
 from kvnode.doctor import asking
 from kvnode.doctor.asking import Answer, Silence, ask
+from kvnode.security.audit import Audit
+from kvnode.security.guard import Guard
 from tests.unit.doctor.subjects import MEMBERS, FakeNode, node_shards, serving
 
 
@@ -66,8 +70,9 @@ async def test_node_that_belongs_to_no_cluster_yet_says_what_it_waits_for(transp
     async def introduce(request: object) -> None:
         raise AssertionError("nobody introduces himself")
 
-    room = WaitingRoom(transport, address, introduce, lambda: "n2 is no member yet")
-    await room.start()
+    port = Port(transport, address, Guard(Security(), Audit(asyncio.get_running_loop())))
+    room = WaitingRoom(port, introduce, lambda: "n2 is no member yet")
+    await port.start()
     try:
         answer = await ask(address, transport)
     finally:

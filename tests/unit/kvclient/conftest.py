@@ -10,7 +10,7 @@ import pytest_asyncio
 
 import kvclient
 from kvclient._backend import async_ as backend
-from kvclient.transport import TRANSPORTS, insecure_channel
+from kvclient.transport import TRANSPORTS, async_channel
 from kvclient.uri import parse_uri
 from tests.unit.kvclient.fake_cluster import FakeCluster
 
@@ -25,7 +25,7 @@ async def cluster() -> AsyncIterator[FakeCluster]:
 @pytest.fixture(params=TRANSPORTS)
 def carried_by(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """What carries every asyncio client's calls, whatever its address says: either, one after the other."""
-    monkeypatch.setattr(backend, "insecure_channel", lambda _, *rest: insecure_channel(request.param, *rest))
+    monkeypatch.setattr(backend, "async_channel", lambda _, *rest: async_channel(request.param, *rest))
 
 
 class Unadventurous(random.Random):

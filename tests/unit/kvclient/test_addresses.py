@@ -54,7 +54,7 @@ def test_wrong_address_says_everywhere_how_it_is_right(text: str) -> None:
     ("text", "said"),
     [
         ("http://127.0.0.1:7401", "is a web address, and nodes speak gRPC; write 127.0.0.1:7401"),
-        ("https://db.example.com/kv", "is a web address with TLS, and nodes speak gRPC without it; write db.example.com:7401"),
+        ("https://db.example.com/kv", "is a web address, and nodes speak gRPC; write db.example.com:7401"),
         ("dns:///node:7402", "is a URL, not host:port; write node:7402"),
         ("127.0.0.1", "names no port; write 127.0.0.1:7401"),
         ("node:", "names no port; write node:7401"),

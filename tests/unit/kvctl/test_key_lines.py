@@ -15,7 +15,8 @@ from kvctl.key_lines import LINE_SIZE_BYTES_MAX, Lines, WrongLine, decoded, enco
 def test_any_key_and_value_come_back_from_their_line(key: bytes, value: bytes) -> None:
     """Bit by bit; and a line is one line of ASCII, whatever is in it."""
     line = encoded(key, value)
-    assert decoded(line) == (key, value)
+    assert decoded(line) == (key, value, None)
+    assert decoded(encoded(key, value, 1.5)).ttl == 1.5
     assert (line.isascii(), line.count(b"\n"), line[-1:]) == (True, 1, b"\n")
 
 
@@ -33,7 +34,7 @@ def test_any_key_and_value_come_back_from_their_line(key: bytes, value: bytes) -
 )
 def test_line_of_another_program_means_what_it_says(line: bytes, item: tuple[bytes, bytes]) -> None:
     """In any order, with any blanks, and with JSON as the value."""
-    assert decoded(line) == item
+    assert decoded(line) == (*item, None)
 
 
 @pytest.mark.parametrize(
@@ -46,8 +47,8 @@ def test_line_of_another_program_means_what_it_says(line: bytes, item: tuple[byt
         (b'{"key": "a", "value": "b", "json": 1}', "has value and json of value, value_base64, json; it needs one"),
         (b'{"value": "b"}', "has none of key, key_base64"),
         (
-            b'{"key": "a", "value": "b", "ttl": 5}',
-            "none of key, key_base64, value, value_base64, json: ttl",
+            b'{"key": "a", "value": "b", "lease": 5}',
+            "none of key, key_base64, value, value_base64, json, ttl: lease",
         ),
         (b'{"key": "a", "value": 5}', "has something else than text as value"),
         (b'{"key": 5, "json": 5}', "has something else than text as key"),
@@ -73,7 +74,7 @@ def test_lines_are_numbered_as_editors_number_them() -> None:
     """Empty ones and those that were skipped count; the last one needs no end."""
     lines = Lines(io.BytesIO(b'wrong\n\n{"key":"a","value":"1"}\n \r\n{"key":"b","value":"2"}'))
     lines.skip(1)
-    assert list(lines) == [(b"a", b"1"), (b"b", b"2")]
+    assert list(lines) == [(b"a", b"1", None), (b"b", b"2", None)]
     assert [lines.line_of(position) for position in (0, 1)] == [3, 5]
     assert (lines.settled, lines.number) == (1, 5)
 
@@ -88,4 +89,4 @@ def test_line_without_an_end_does_not_fill_the_memory() -> None:
     file.seek(0)
     lines = Lines(file)
     lines.skip(1)
-    assert list(lines) == [(b"b", b"2")]
+    assert list(lines) == [(b"b", b"2", None)]

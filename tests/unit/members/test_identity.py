@@ -8,7 +8,7 @@ import random
 import pytest
 
 from kvnode import level
-from kvnode.config.settings import Cluster, Config
+from kvnode.config.settings import Cluster, Config, Security
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import UnusableDirectory, WrongCluster
 from kvnode.members.identity import known_map, next_life
@@ -28,6 +28,7 @@ def make_config(name: str = "n1", cluster_id: str = "unit", shards: int = 2) -> 
     """One of two nodes."""
     members = {"n1": "10.0.0.1:7401", "n2": "10.0.0.2:7401"}
     return Config(
+        security=Security(open_to_everyone=True),
         node=NodeConfig(name=name, listen=members[name], data_dir="data"),
         cluster=Cluster(id=cluster_id, shards=shards, replication_factor=1, members=members),
     )
@@ -109,5 +110,5 @@ def test_directory_of_a_member_without_a_map_cannot_be_used() -> None:
     directory = Directory()
     log, _ = directory.open()
     log.write([NodeRecord(IDENTITY_RECORD, Identity("unit", "n1", "old", 7, 2).encode())])
-    with pytest.raises(UnusableDirectory, match="start with an empty data directory"):
+    with pytest.raises(UnusableDirectory, match="a restore that did not finish"):
         directory.start(founded(make_config()))

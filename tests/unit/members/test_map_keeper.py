@@ -60,3 +60,17 @@ async def test_removed_member_asks_again_whoever_refuses_it_later(monkeypatch: p
     await asyncio.sleep(0.01)
     await keeper.stop()
     assert followed == [MAP.epoch + 1]
+
+
+async def test_node_that_was_taken_in_and_removed_at_once_does_not_wait_again() -> None:
+    """Also where nobody has looked at those who wait in between."""
+    keeper = keeper_of_n3(Peers(), [])
+    await keeper.on_introduce(members_pb2.IntroduceRequest(message={"from_node": "n4", "from_uid": "uid-n4"}))
+    assert list(keeper.waiting()) == ["n4"]
+    taken_in = successor(MAP)
+    taken_in.members.add(name="n4", uid="uid-n4")
+    removed = successor(taken_in)
+    del removed.members[-1]
+    keeper.adopt(taken_in)
+    keeper.adopt(removed)
+    assert not keeper.waiting()

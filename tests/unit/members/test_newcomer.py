@@ -11,7 +11,7 @@ import pytest
 
 from kvapi.v1 import members_pb2, message_pb2
 from kvnode import level
-from kvnode.config.settings import Cluster, Config
+from kvnode.config.settings import Cluster, Config, Security
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import KvnodeError, Unavailable, WrongCluster
 from kvnode.members.newcomer import Newcomer
@@ -28,6 +28,7 @@ LONG: float = 60.0
 def make_config(name: str, shards: int = 4, cluster_id: str = "unit") -> Config:
     """One of three."""
     return Config(
+        security=Security(open_to_everyone=True),
         node=NodeConfig(name=name, listen=MEMBERS[name], data_dir="nowhere"),
         cluster=Cluster(id=cluster_id, shards=shards, replication_factor=3, members=MEMBERS),
     )

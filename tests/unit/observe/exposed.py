@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from types import SimpleNamespace
 from typing import Any
 
 from prometheus_client import Metric
@@ -16,6 +17,8 @@ from kvnode.observe.gc_pauses import GcPauses
 from kvnode.observe.loop_lag import LoopLag
 from kvnode.observe.metric_readers import Reading
 from kvnode.observe.metrics import Metrics, as_text
+from kvnode.security.audit import Audit
+from kvnode.security.guard import Guard
 
 STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
 
@@ -56,6 +59,8 @@ def metrics_of(node: Node) -> Metrics:
     wire: Any = Wire()
     metrics = Metrics(node, recorded, recorded)
     metrics.sources.wire, metrics.sources.gc_pauses = wire, GcPauses()
+    metrics.sources.guard = Guard(node.config.security, Audit(node.loop))
+    metrics.sources.guard.tls = SimpleNamespace(expires={"node": 4e9})
     metrics.sources.loop_lag = LoopLag(asyncio.get_running_loop())
     return metrics
 

@@ -21,7 +21,7 @@ async def done() -> None:
 
 def stopping(hand_over: Any = done, stop: Any = done) -> Process:
     """A process whose node leaves and stops so."""
-    config: Any = SimpleNamespace()
+    config: Any = SimpleNamespace(security=None)
     one: Any = Process(config, lambda: config, ServiceManager({}))
     one._supervision = SimpleNamespace(stop=lambda: None)
     one._server = SimpleNamespace(set_health=lambda states: None, stop=lambda grace: done())

@@ -12,6 +12,9 @@ import structlog
 
 from kvnode.config.settings import Config
 from kvnode.process import reload
+from kvnode.process.certificates import Certificates
+from kvnode.security.audit import Audit
+from kvnode.security.guard import Guard
 from kvnode.storage.disk import RealDisk
 from tests.unit.observe.whole_nodes import WholeNodes, on_whole_nodes
 
@@ -35,7 +38,9 @@ def changed(config: Config, **sections: dict[str, Any]) -> Config:
 
 def running(nodes: WholeNodes) -> reload.Running:
     """One node, on a disk that has a quota."""
-    return reload.Running(nodes.nodes["n1"], RealDisk.__new__(RealDisk))
+    node = nodes.nodes["n1"]
+    certificates = Certificates(node.config, Guard(node.config.security, Audit(node.loop)), lambda: None)
+    return reload.Running(node, RealDisk.__new__(RealDisk), certificates)
 
 
 @on_whole_nodes

@@ -37,7 +37,7 @@ async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_
     loop: Any = SimpleNamespace(time=lambda: clock.now, create_task=asyncio.get_running_loop().create_task)
     driver: Any = SimpleNamespace(loop=loop, set_out_of_space=lambda full, why: None)
     table: Any = SimpleNamespace(size_bytes=1, freeze=dict, thaw=lambda flushed: None)
-    replica: Any = SimpleNamespace(before_freeze=lambda: 1, local_rows=list)
+    replica: Any = SimpleNamespace(before_freeze=lambda: 1, local_rows=list, machine=SimpleNamespace(torn_by=None))
     node: Any = SimpleNamespace(rows=list)
     disk: Any = SimpleNamespace(release_ballast=lambda: None)
     log, worker = SimpleNamespace(active_segment=1), Inline()

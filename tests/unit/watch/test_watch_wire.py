@@ -213,3 +213,21 @@ async def test_tokens_with_extreme_numbers_stop_no_node(stand: Stand, kv: AsyncC
         while response.error.reason != "SESSION_LOST" and token not in [event.item.value for event in response.events]:
             response = await asyncio.wait_for(call.read(), 5)
         call.cancel()
+
+
+@INTERPRETED_ONLY
+@on_a_stand(nodes=1)
+async def test_defect_in_one_watch_ends_its_stream_and_no_other(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else a caller who finds one could stop the node."""
+    broken, other = (stand.stub("n1").Watch() for _ in range(2))
+    await begin(broken, key=b"a")
+    await begin(other, key=b"b")
+    with monkeypatch.context() as patch:
+        patch.setattr(Filter, "show_event", lambda *_: 1 / 0)
+        await kv.put("a", "v")
+        with pytest.raises(grpc.RpcError, match="ZeroDivisionError"):
+            await broken.read()
+    await kv.put("b", "v")
+    assert (await other.read()).events[0].item.key == b"b"

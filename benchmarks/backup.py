@@ -1,0 +1,159 @@
+"""A million keys of 100 bytes: restored, backed up, and what writers feel of that; beside etcd where that is installed.
+
+python benchmarks/backup.py [--keys 1000000] [--replace]
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import grpc
+import uvloop
+from measure import end_cleanly, kvctl, machine, p99_ms, steady_puts, verdict
+from systems import SETTLED_S, Etcd, etcd_program
+
+import kvclient
+from kvapi.v1 import backup_pb2, backup_pb2_grpc, kv_pb2
+from kvclient.backup_file import encoded
+from kvclient.transport import async_channel
+from kvctl.playground.cluster import Playground, free_base_port
+
+CUTS = 200
+
+
+@contextmanager
+def timed(what: str) -> Iterator[None]:
+    """Prints how long the block took."""
+    began = time.monotonic()
+    yield
+    print(f"{what}: {time.monotonic() - began:.1f} s", flush=True)
+
+
+def chunks(keys: int, size: int) -> Iterator[backup_pb2.BackupChunk]:
+    """The data."""
+    for first in range(0, keys, size):
+        names = [b"key/%08d" % number for number in range(first, min(first + size, keys))]
+        ones = dict.fromkeys(("revisions", "create_revisions", "versions", "hlcs"), (1,) * len(names))
+        yield backup_pb2.BackupChunk(
+            keys=names, values=[random.randbytes(100) for _ in names], ttls_ms=[0] * len(names), **ones
+        )
+
+
+def restored(file: Path, directory: Path) -> Playground:
+    """Not started."""
+    playground = Playground.create(directory, 3, free_base_port(3))
+    command = [sys.executable, "-m", "kvnode", "restore", file, "--config", playground.node("n1").config_path]
+    subprocess.run(command, stdout=subprocess.DEVNULL, check=True)
+    return playground
+
+
+async def cuts(address: str) -> list[float]:
+    """For how many seconds each has held writes; one that was given up counts as the longest."""
+    held = []
+    async with async_channel("kvwire", address) as channel:
+        stub = backup_pb2_grpc.BackupStub(channel)
+        for _ in range(CUTS):
+            try:
+                begun = await stub.BeginBackup(backup_pb2.BeginBackupRequest())
+                await stub.EndBackup(backup_pb2.EndBackupRequest(backup=begun.backup))
+                held.append(begun.held_us / 1e6)
+            except grpc.RpcError:
+                held.append(float("inf"))
+            await asyncio.sleep(0.05)
+    return held
+
+
+async def beside_writers(playground: Playground, file: Path) -> dict[str, bool]:
+    """Backups and quiet times in turns; then cuts alone."""
+    quiet, busy = [], []
+    async with kvclient.connect(playground.uri) as kv:
+        for _ in range(4):
+            quiet += await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(10)))
+            with timed("kvctl backup beside 300 puts a second"):
+                busy += await steady_puts(
+                    kv, saving := asyncio.ensure_future(asyncio.to_thread(kvctl, playground, "backup", file))
+                )
+                await saving
+        await steady_puts(kv, held := asyncio.ensure_future(cuts(playground.endpoints[0])), 1_000)
+    return {
+        f"p99 during a backup is {p99_ms(busy):.1f} ms, at most 1.5 times {p99_ms(quiet):.1f}": p99_ms(busy)
+        <= 1.5 * p99_ms(quiet),
+        f"a cut beside 1,000 puts a second holds {p99_ms(held.result()):.1f} ms at p99, at most 50": p99_ms(held.result())
+        <= 50,
+    }
+
+
+async def replaced_disk(playground: Playground) -> dict[str, bool]:
+    """n3 gets all its shards again, beside 500 puts a second."""
+    async with kvclient.connect(playground.uri) as kv:
+        quiet = await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(30)), 500)
+        playground.stop("n3")
+        shutil.rmtree(playground.node("n3").data_path)
+        kvctl(playground, "node", "replace", "n3")
+        playground.start("n3", is_invited=True)
+        with timed("a disk is replaced"):
+            waiting = asyncio.ensure_future(asyncio.to_thread(playground.wait_removed, "n3", 300))
+            busy = await steady_puts(kv, waiting, 500)
+            await waiting
+    return {f"p99 meanwhile is {p99_ms(busy):.1f} ms, at most twice {p99_ms(quiet):.1f}": p99_ms(busy) <= 2 * p99_ms(quiet)}
+
+
+def with_etcd(program: str, keys: int, place: Path) -> None:
+    """The same keys, written by transactions."""
+    with closing(Etcd(program)) as etcd, grpc.insecure_channel(address := etcd.leaders([b""])[b""]) as channel:
+        for chunk in chunks(keys, 128):
+            # (A put there has the fields of ours; it is field 2 of an operation, which is field 2 of a transaction.)
+            puts = (
+                kv_pb2.PutRequest(key=key, value=value).SerializeToString()
+                for key, value in zip(chunk.keys, chunk.values, strict=True)
+            )
+            channel.unary_unary("/etcdserverpb.KV/Txn")(b"".join(bytes([18, len(put) + 2, 18, len(put)]) + put for put in puts))
+        etcdctl = [Path(program).with_name("etcdctl"), "--endpoints", address, "snapshot"]
+        for step in (["save", place / "etcd.db"], ["restore", place / "etcd.db", "--data-dir", place / "etcd"]):
+            with timed(f"etcd {etcd.version}, snapshot {step[0]}"):
+                subprocess.run([*etcdctl, *step], capture_output=True, check=True)
+    print(f"etcd's file: {(place / 'etcd.db').stat().st_size / 2**20:.0f} MiB")
+
+
+def main() -> int:
+    """Run it."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--keys", type=int, default=1_000_000)
+    parser.add_argument("--replace", action="store_true", help="instead: what writers feel while a disk is replaced")
+    options = parser.parse_args()
+    end_cleanly()
+    print(machine())
+    with tempfile.TemporaryDirectory() as directory:
+        place, file = Path(directory), Path(directory, "backup")
+        file.write_bytes(b"".join(encoded(backup_pb2.BackupHeader(cut=[1]), chunks(options.keys, 2_000))))
+        with restored(file, place / "first") as playground:
+            with timed("from the start of a restored cluster until all copies are there"):
+                kvctl(playground, "health", "--wait", 300)
+            time.sleep(SETTLED_S)
+            if options.replace:
+                return verdict(uvloop.run(replaced_disk(playground)))
+            with timed("kvctl backup --rate 1000"):
+                saved = kvctl(playground, "backup", file, "--rate", 1_000)
+            print(f"{saved['keys']:,} keys, {saved['size_bytes'] / 2**20:.0f} MiB")
+            claims = uvloop.run(beside_writers(playground, file))
+        with timed("kvctl backup verify"):
+            kvctl(playground, "backup", "verify", file)
+        with timed("kvnode restore"):
+            restored(file, place / "second")
+        if program := etcd_program():
+            with_etcd(program, options.keys, place)
+    return verdict(claims)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,122 @@
+"""What mutual TLS and permissions cost: two clusters, loaded in turns; then a storm of handshakes beside a steady caller.
+
+    python benchmarks/security.py [--rounds 7]
+
+Callers make plain gRPC calls through kvwire, each to its key's leader, as a user who may write one prefix. They share the cores
+with the nodes, so the nodes' processor time for an operation is told, too.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import resource
+import sys
+import tempfile
+import time
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import AsyncExitStack
+from multiprocessing import get_context
+from pathlib import Path
+from statistics import median
+
+import uvloop
+from measure import cluster, end_cleanly, kvctl, machine, p99_ms, steady_puts, summary, usage, verdict
+from systems import KEYS, SETTLED_S
+
+import kvclient
+from kvapi.v1 import kv_pb2
+from kvclient._backend.channels import OPTIONS
+from kvclient.credentials import PLAIN, Credentials
+from kvclient.transport import async_channel
+from kvctl.authority import Authority
+from kvctl.playground.cluster import Playground, free_base_port
+
+CALLERS, BURST_S, STORM = 32, 2.0, 2_000
+
+
+async def burst(playground: Playground, credentials: Credentials, method: str) -> tuple[float, float]:
+    """Operations a second, and the nodes' microseconds for each."""
+    async with AsyncExitStack() as stack:
+        kv = await stack.enter_async_context(kvclient.connect(playground.uri, credentials=credentials))
+        channels = {
+            one: await stack.enter_async_context(async_channel("kvwire", one, (), credentials)) for one in playground.endpoints
+        }
+        calls = [channels[(await kv.locate(key)).leader].unary_unary(f"/kvapi.v1.KV/{method}") for key in KEYS[:CALLERS]]
+        count, before, until = 0, usage(playground), time.monotonic() + BURST_S
+
+        async def caller(number: int) -> None:
+            nonlocal count
+            request = kv_pb2.PutRequest(key=KEYS[number], value=bytes(64 * (method == "Put"))).SerializeToString()
+            while time.monotonic() < until:
+                await calls[number](request)
+                count += 1
+
+        await asyncio.gather(*map(caller, range(CALLERS)))
+        return count / BURST_S, sum(usage(playground).cores_since(before).values()) * BURST_S / count * 1e6
+
+
+def storm(address: str, credentials: Credentials, clients: int) -> float:
+    """Seconds until so many clients, who begin at once and try as the SDK does, have made a call."""
+
+    async def connect_all() -> float:
+        began, channels = time.monotonic(), [async_channel("kvwire", address, OPTIONS, credentials) for _ in range(clients)]
+        await asyncio.gather(
+            *(one.unary_unary("/kvapi.v1.Access/WhoAmI")(b"", wait_for_ready=True, timeout=200) for one in channels)
+        )
+        seconds = time.monotonic() - began
+        await asyncio.gather(*(one.close() for one in channels))
+        return seconds
+
+    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))  # They stand for other hosts.
+    return uvloop.run(connect_all())
+
+
+async def measure(plain: Playground, secure: Playground, user: Credentials, rounds: int) -> dict[str, bool]:
+    """Prints the figures; which bounds hold."""
+    claims = {}
+    for method in ("Put", "Get"):
+        pairs = [(await burst(plain, PLAIN, method), await burst(secure, user, method)) for _ in range(rounds)]
+        for name, side in zip(("plain", "TLS"), zip(*pairs, strict=True), strict=True):
+            print(f"strong {method}, {name}: {median(one[0] for one in side):,.0f}/s, {median(one[1] for one in side):.0f} µs")
+        ratios = [ours[0] / theirs[0] for theirs, ours in pairs]
+        print(summary("  TLS / plain", ratios, ""), flush=True)
+        claims[f"{method} with TLS has {median(ratios):.0%} of the throughput, at least 85 %"] = median(ratios) >= 0.85
+    loop, quiet, stormy = asyncio.get_running_loop(), [], []
+    async with kvclient.connect(secure.uri, credentials=user) as kv:
+        with ProcessPoolExecutor(1, get_context("spawn")) as pool:
+            await loop.run_in_executor(pool, storm, secure.endpoints[0], user, 1)
+            for _ in range(3):
+                quiet += await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(8)))
+                stormy += await steady_puts(kv, raging := loop.run_in_executor(pool, storm, secure.endpoints[0], user, STORM))
+                print(f"{STORM:,} clients are in after {raging.result():.1f} s", flush=True)
+    claims[f"p99 in the storm is {p99_ms(stormy):.1f} ms, at most twice {p99_ms(quiet):.1f}"] = p99_ms(stormy) <= 2 * p99_ms(
+        quiet
+    )
+    return claims
+
+
+def main() -> int:
+    """Run it."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--rounds", type=int, default=7)
+    rounds = parser.parse_args().rounds
+    end_cleanly()
+    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    print(machine())
+    with tempfile.TemporaryDirectory() as place, cluster() as plain:
+        authority = Authority.create(Path(place, "certificates"))
+        secure = Playground.create(Path(place, "cluster"), 3, free_base_port(3), settings={"security.credentials": "tls"})
+        for node in secure.nodes:
+            node.config_path.with_name("tls").symlink_to(authority.issue("node", node.name))
+        os.environ["KVCLIENT_CREDENTIALS"] = str(authority.directory / "admin")
+        with secure:
+            kvctl(secure, "role", "set", "bench", "--write", "bench/")
+            kvctl(secure, "user", "set", "bench", "bench")
+            time.sleep(SETTLED_S)
+            return verdict(uvloop.run(measure(plain, secure, Credentials.read(authority.issue("user", "bench")), rounds)))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

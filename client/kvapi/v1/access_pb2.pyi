@@ -1,0 +1,107 @@
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class AccessRole(_message.Message):
+    __slots__ = ("name", "read", "write", "operate", "admin")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    READ_FIELD_NUMBER: _ClassVar[int]
+    WRITE_FIELD_NUMBER: _ClassVar[int]
+    OPERATE_FIELD_NUMBER: _ClassVar[int]
+    ADMIN_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    read: _containers.RepeatedScalarFieldContainer[bytes]
+    write: _containers.RepeatedScalarFieldContainer[bytes]
+    operate: bool
+    admin: bool
+    def __init__(self, name: _Optional[str] = ..., read: _Optional[_Iterable[bytes]] = ..., write: _Optional[_Iterable[bytes]] = ..., operate: bool = ..., admin: bool = ...) -> None: ...
+
+class AccessUser(_message.Message):
+    __slots__ = ("name", "roles", "number")
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    name: str
+    roles: _containers.RepeatedScalarFieldContainer[str]
+    number: int
+    def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., number: _Optional[int] = ...) -> None: ...
+
+class AccessToken(_message.Message):
+    __slots__ = ("id", "user", "sha256", "expires_ms")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    USER_FIELD_NUMBER: _ClassVar[int]
+    SHA256_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
+    id: str
+    user: str
+    sha256: bytes
+    expires_ms: int
+    def __init__(self, id: _Optional[str] = ..., user: _Optional[str] = ..., sha256: _Optional[bytes] = ..., expires_ms: _Optional[int] = ...) -> None: ...
+
+class AccessRules(_message.Message):
+    __slots__ = ("epoch", "roles", "users", "tokens", "last_number")
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    ROLES_FIELD_NUMBER: _ClassVar[int]
+    USERS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    LAST_NUMBER_FIELD_NUMBER: _ClassVar[int]
+    epoch: int
+    roles: _containers.RepeatedCompositeFieldContainer[AccessRole]
+    users: _containers.RepeatedCompositeFieldContainer[AccessUser]
+    tokens: _containers.RepeatedCompositeFieldContainer[AccessToken]
+    last_number: int
+    def __init__(self, epoch: _Optional[int] = ..., roles: _Optional[_Iterable[_Union[AccessRole, _Mapping]]] = ..., users: _Optional[_Iterable[_Union[AccessUser, _Mapping]]] = ..., tokens: _Optional[_Iterable[_Union[AccessToken, _Mapping]]] = ..., last_number: _Optional[int] = ...) -> None: ...
+
+class WhoAmIRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class WhoAmIResponse(_message.Message):
+    __slots__ = ("caller", "credential", "expires_ms", "may")
+    CALLER_FIELD_NUMBER: _ClassVar[int]
+    CREDENTIAL_FIELD_NUMBER: _ClassVar[int]
+    EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
+    MAY_FIELD_NUMBER: _ClassVar[int]
+    caller: str
+    credential: str
+    expires_ms: int
+    may: AccessRole
+    def __init__(self, caller: _Optional[str] = ..., credential: _Optional[str] = ..., expires_ms: _Optional[int] = ..., may: _Optional[_Union[AccessRole, _Mapping]] = ...) -> None: ...
+
+class ListAccessRequest(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class ListAccessResponse(_message.Message):
+    __slots__ = ("rules",)
+    RULES_FIELD_NUMBER: _ClassVar[int]
+    rules: AccessRules
+    def __init__(self, rules: _Optional[_Union[AccessRules, _Mapping]] = ...) -> None: ...
+
+class ChangeAccessRequest(_message.Message):
+    __slots__ = ("set_role", "delete_role", "set_user", "delete_user", "add_token", "revoke_token")
+    SET_ROLE_FIELD_NUMBER: _ClassVar[int]
+    DELETE_ROLE_FIELD_NUMBER: _ClassVar[int]
+    SET_USER_FIELD_NUMBER: _ClassVar[int]
+    DELETE_USER_FIELD_NUMBER: _ClassVar[int]
+    ADD_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    REVOKE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    set_role: AccessRole
+    delete_role: str
+    set_user: AccessUser
+    delete_user: str
+    add_token: AccessToken
+    revoke_token: str
+    def __init__(self, set_role: _Optional[_Union[AccessRole, _Mapping]] = ..., delete_role: _Optional[str] = ..., set_user: _Optional[_Union[AccessUser, _Mapping]] = ..., delete_user: _Optional[str] = ..., add_token: _Optional[_Union[AccessToken, _Mapping]] = ..., revoke_token: _Optional[str] = ...) -> None: ...
+
+class ChangeAccessResponse(_message.Message):
+    __slots__ = ("changed", "untold")
+    CHANGED_FIELD_NUMBER: _ClassVar[int]
+    UNTOLD_FIELD_NUMBER: _ClassVar[int]
+    changed: bool
+    untold: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, changed: bool = ..., untold: _Optional[_Iterable[str]] = ...) -> None: ...

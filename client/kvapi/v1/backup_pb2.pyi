@@ -1,0 +1,108 @@
+from kvapi.v1 import access_pb2 as _access_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class BeginBackupRequest(_message.Message):
+    __slots__ = ("prefix", "hold_ms")
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    HOLD_MS_FIELD_NUMBER: _ClassVar[int]
+    prefix: bytes
+    hold_ms: int
+    def __init__(self, prefix: _Optional[bytes] = ..., hold_ms: _Optional[int] = ...) -> None: ...
+
+class BeginBackupResponse(_message.Message):
+    __slots__ = ("backup", "header", "held_us")
+    BACKUP_FIELD_NUMBER: _ClassVar[int]
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    HELD_US_FIELD_NUMBER: _ClassVar[int]
+    backup: int
+    header: BackupHeader
+    held_us: int
+    def __init__(self, backup: _Optional[int] = ..., header: _Optional[_Union[BackupHeader, _Mapping]] = ..., held_us: _Optional[int] = ...) -> None: ...
+
+class ReadBackupRequest(_message.Message):
+    __slots__ = ("backup", "shard", "number")
+    BACKUP_FIELD_NUMBER: _ClassVar[int]
+    SHARD_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    backup: int
+    shard: int
+    number: int
+    def __init__(self, backup: _Optional[int] = ..., shard: _Optional[int] = ..., number: _Optional[int] = ...) -> None: ...
+
+class ReadBackupResponse(_message.Message):
+    __slots__ = ("chunk", "done")
+    CHUNK_FIELD_NUMBER: _ClassVar[int]
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    chunk: BackupChunk
+    done: bool
+    def __init__(self, chunk: _Optional[_Union[BackupChunk, _Mapping]] = ..., done: bool = ...) -> None: ...
+
+class EndBackupRequest(_message.Message):
+    __slots__ = ("backup",)
+    BACKUP_FIELD_NUMBER: _ClassVar[int]
+    backup: int
+    def __init__(self, backup: _Optional[int] = ...) -> None: ...
+
+class EndBackupResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
+class BackupHeader(_message.Message):
+    __slots__ = ("release", "cluster_id", "hlc", "cut", "access", "pending_eventual", "losses")
+    RELEASE_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    HLC_FIELD_NUMBER: _ClassVar[int]
+    CUT_FIELD_NUMBER: _ClassVar[int]
+    ACCESS_FIELD_NUMBER: _ClassVar[int]
+    PENDING_EVENTUAL_FIELD_NUMBER: _ClassVar[int]
+    LOSSES_FIELD_NUMBER: _ClassVar[int]
+    release: str
+    cluster_id: str
+    hlc: int
+    cut: _containers.RepeatedScalarFieldContainer[int]
+    access: _access_pb2.AccessRules
+    pending_eventual: int
+    losses: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, release: _Optional[str] = ..., cluster_id: _Optional[str] = ..., hlc: _Optional[int] = ..., cut: _Optional[_Iterable[int]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., pending_eventual: _Optional[int] = ..., losses: _Optional[_Iterable[str]] = ...) -> None: ...
+
+class BackupChunk(_message.Message):
+    __slots__ = ("keys", "values", "revisions", "create_revisions", "versions", "hlcs", "ttls_ms")
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    VALUES_FIELD_NUMBER: _ClassVar[int]
+    REVISIONS_FIELD_NUMBER: _ClassVar[int]
+    CREATE_REVISIONS_FIELD_NUMBER: _ClassVar[int]
+    VERSIONS_FIELD_NUMBER: _ClassVar[int]
+    HLCS_FIELD_NUMBER: _ClassVar[int]
+    TTLS_MS_FIELD_NUMBER: _ClassVar[int]
+    keys: _containers.RepeatedScalarFieldContainer[bytes]
+    values: _containers.RepeatedScalarFieldContainer[bytes]
+    revisions: _containers.RepeatedScalarFieldContainer[int]
+    create_revisions: _containers.RepeatedScalarFieldContainer[int]
+    versions: _containers.RepeatedScalarFieldContainer[int]
+    hlcs: _containers.RepeatedScalarFieldContainer[int]
+    ttls_ms: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., revisions: _Optional[_Iterable[int]] = ..., create_revisions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., hlcs: _Optional[_Iterable[int]] = ..., ttls_ms: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class BackupTrailer(_message.Message):
+    __slots__ = ("keys", "sha256")
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    SHA256_FIELD_NUMBER: _ClassVar[int]
+    keys: int
+    sha256: bytes
+    def __init__(self, keys: _Optional[int] = ..., sha256: _Optional[bytes] = ...) -> None: ...
+
+class BackupRecord(_message.Message):
+    __slots__ = ("header", "chunk", "trailer")
+    HEADER_FIELD_NUMBER: _ClassVar[int]
+    CHUNK_FIELD_NUMBER: _ClassVar[int]
+    TRAILER_FIELD_NUMBER: _ClassVar[int]
+    header: BackupHeader
+    chunk: BackupChunk
+    trailer: BackupTrailer
+    def __init__(self, header: _Optional[_Union[BackupHeader, _Mapping]] = ..., chunk: _Optional[_Union[BackupChunk, _Mapping]] = ..., trailer: _Optional[_Union[BackupTrailer, _Mapping]] = ...) -> None: ...

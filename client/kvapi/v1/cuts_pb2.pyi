@@ -1,0 +1,103 @@
+from kvapi.v1 import backup_pb2 as _backup_pb2
+from kvapi.v1 import message_pb2 as _message_pb2
+from kvapi.v1 import two_phase_commit_pb2 as _two_phase_commit_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class HoldRequest(_message.Message):
+    __slots__ = ("message", "cut", "hold_ms")
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    CUT_FIELD_NUMBER: _ClassVar[int]
+    HOLD_MS_FIELD_NUMBER: _ClassVar[int]
+    message: _message_pb2.Message
+    cut: int
+    hold_ms: int
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., cut: _Optional[int] = ..., hold_ms: _Optional[int] = ...) -> None: ...
+
+class HoldResponse(_message.Message):
+    __slots__ = ("message", "shards")
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    SHARDS_FIELD_NUMBER: _ClassVar[int]
+    message: _message_pb2.Message
+    shards: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., shards: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class ReleaseRequest(_message.Message):
+    __slots__ = ("message", "cut", "prefix")
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    CUT_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_FIELD_NUMBER: _ClassVar[int]
+    message: _message_pb2.Message
+    cut: int
+    prefix: bytes
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., cut: _Optional[int] = ..., prefix: _Optional[bytes] = ...) -> None: ...
+
+class CutCommit(_message.Message):
+    __slots__ = ("transaction", "succeeded", "committed_at")
+    TRANSACTION_FIELD_NUMBER: _ClassVar[int]
+    SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
+    COMMITTED_AT_FIELD_NUMBER: _ClassVar[int]
+    transaction: _two_phase_commit_pb2.TransactionId
+    succeeded: bool
+    committed_at: int
+    def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ...) -> None: ...
+
+class ReleaseResponse(_message.Message):
+    __slots__ = ("message", "applied", "commits", "pending_eventual", "held_us")
+    class AppliedEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: int
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[int] = ...) -> None: ...
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_FIELD_NUMBER: _ClassVar[int]
+    COMMITS_FIELD_NUMBER: _ClassVar[int]
+    PENDING_EVENTUAL_FIELD_NUMBER: _ClassVar[int]
+    HELD_US_FIELD_NUMBER: _ClassVar[int]
+    message: _message_pb2.Message
+    applied: _containers.ScalarMap[int, int]
+    commits: _containers.RepeatedCompositeFieldContainer[CutCommit]
+    pending_eventual: int
+    held_us: int
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., applied: _Optional[_Mapping[int, int]] = ..., commits: _Optional[_Iterable[_Union[CutCommit, _Mapping]]] = ..., pending_eventual: _Optional[int] = ..., held_us: _Optional[int] = ...) -> None: ...
+
+class ReadCutRequest(_message.Message):
+    __slots__ = ("message", "read", "commits")
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    READ_FIELD_NUMBER: _ClassVar[int]
+    COMMITS_FIELD_NUMBER: _ClassVar[int]
+    message: _message_pb2.Message
+    read: _backup_pb2.ReadBackupRequest
+    commits: _containers.RepeatedCompositeFieldContainer[CutCommit]
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., read: _Optional[_Union[_backup_pb2.ReadBackupRequest, _Mapping]] = ..., commits: _Optional[_Iterable[_Union[CutCommit, _Mapping]]] = ...) -> None: ...
+
+class ReadCutResponse(_message.Message):
+    __slots__ = ("message", "read")
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    READ_FIELD_NUMBER: _ClassVar[int]
+    message: _message_pb2.Message
+    read: _backup_pb2.ReadBackupResponse
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., read: _Optional[_Union[_backup_pb2.ReadBackupResponse, _Mapping]] = ...) -> None: ...
+
+class KeepCutRequest(_message.Message):
+    __slots__ = ("message", "cut", "keep")
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    CUT_FIELD_NUMBER: _ClassVar[int]
+    KEEP_FIELD_NUMBER: _ClassVar[int]
+    message: _message_pb2.Message
+    cut: int
+    keep: bool
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., cut: _Optional[int] = ..., keep: bool = ...) -> None: ...
+
+class KeepCutResponse(_message.Message):
+    __slots__ = ("message",)
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    message: _message_pb2.Message
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ...) -> None: ...

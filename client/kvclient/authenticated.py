@@ -1,0 +1,90 @@
+"""A channel whose calls carry a client's credentials as they are now: its token, and its latest certificates.
+
+grpcio fixes certificates when a channel is made, so a program that runs for longer than they last needs another channel. The
+one before stays open for the calls that it carries, until the next renewal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import Callable
+from functools import partialmethod
+from typing import Any
+
+import grpc
+
+from kvclient.addresses import is_loopback
+from kvclient.credentials import PLAIN, Credentials
+from kvclient.errors import InvalidArgument
+
+LOOK_INTERVAL_S = 1.0
+"""Between two looks at the files, while calls are made."""
+CALLS_END_WITHIN_S = 60.0
+
+
+def authenticated(open_with: Callable[[Credentials], Any], target: str, credentials: Credentials) -> Any:
+    """A channel of the kind that `open_with` makes, as far as stubs use it. Raises `InvalidArgument` where a token would leave
+    this host in the clear."""
+    if credentials.token and not credentials.authorities and not is_loopback(target):
+        raise InvalidArgument(f"credentials: a token is sent to {target} only with TLS; give a directory with ca.crt besides")
+    return open_with(PLAIN) if credentials == PLAIN else _Channel(open_with, credentials)
+
+
+class _Channel:
+    def __init__(self, open_with: Callable[[Credentials], Any], credentials: Credentials) -> None:
+        self._open_with, self.credentials = open_with, _latest(credentials)
+        self._inner, self._look_at = open_with(self.credentials), time.monotonic() + LOOK_INTERVAL_S
+        self._former: list[Any] = []
+        self._closing: set[asyncio.Task[None]] = set()
+
+    def _method(self, shape: str, path: str, **codecs: Any) -> _Method:
+        return _Method(self, lambda inner: getattr(inner, shape)(path, **codecs))
+
+    unary_unary = partialmethod(_method, "unary_unary")
+    stream_stream = partialmethod(_method, "stream_stream")
+
+    def inner(self) -> Any:
+        if (now := time.monotonic()) >= self._look_at:
+            self._look_at = now + LOOK_INTERVAL_S
+            if (latest := _latest(self.credentials)) is not self.credentials:
+                done, self._former = self._former, [self._inner]
+                self._inner, self.credentials = self._open_with(latest), latest
+                if done and not isinstance(self._inner, grpc.Channel):  # (One for threads ends with its last call.)
+                    self._closing.add(closing := asyncio.create_task(done[0].close(CALLS_END_WITHIN_S)))
+                    closing.add_done_callback(self._closing.discard)
+        return self._inner
+
+    def close(self) -> Any:
+        self._look_at = float("inf")
+        closed = [inner.close() for inner in (*self._former, self._inner)]
+        return None if isinstance(self._inner, grpc.Channel) else asyncio.gather(*closed, *self._closing)
+
+
+class _Method:
+    def __init__(self, channel: _Channel, bind: Callable[[Any], Any]) -> None:
+        self._channel, self._bind = channel, bind
+        self._bound: tuple[Any, Any] = None, None
+
+    def __call__(self, *request: Any, metadata: Any = None, **options: Any) -> Any:
+        return self._current()(*request, metadata=self._with_token(metadata), **options)
+
+    def future(self, *request: Any, metadata: Any = None, **options: Any) -> Any:
+        return self._current().future(*request, metadata=self._with_token(metadata), **options)
+
+    def _current(self) -> Any:
+        if (inner := self._channel.inner()) is not self._bound[0]:
+            self._bound = inner, self._bind(inner)
+        return self._bound[1]
+
+    def _with_token(self, metadata: Any) -> Any:
+        token = self._channel.credentials.token
+        return (("authorization", f"Bearer {token}"), *(metadata or ())) if token else metadata
+
+
+def _latest(credentials: Credentials) -> Credentials:
+    """Files that do not fit together are just being replaced."""
+    with contextlib.suppress(InvalidArgument):
+        return credentials.renewed()
+    return credentials

@@ -1,0 +1,93 @@
+"""The file of a backup, written and read as a stream.
+
+A first line that names the format, then `BackupRecord`s, each behind its size and its CRC-32 (4 bytes each, big-endian): a
+header, chunks, and a trailer with the number of keys and the SHA-256 of all before it. Without that it is no backup.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+import zlib
+from collections.abc import Iterable, Iterator
+from typing import BinaryIO
+
+from google.protobuf.message import DecodeError
+
+from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BackupRecord, BackupTrailer
+
+FIRST_LINE = b"kvnode backup 1\n"
+RECORD_SIZE_BYTES_MAX = 16 * 1024 * 1024
+_FRAME = struct.Struct(">II")
+
+
+class BadBackup(Exception):
+    """What is wrong with a file, as the end of a sentence: "is cut off at byte 7"."""
+
+
+def encoded(header: BackupHeader, chunks: Iterable[BackupChunk]) -> Iterator[bytes]:
+    """The file, part by part."""
+    beginning, keys = FIRST_LINE + _framed(BackupRecord(header=header)), 0
+    digest = hashlib.sha256(beginning)
+    yield beginning
+    for chunk in chunks:
+        digest.update(part := _framed(BackupRecord(chunk=chunk)))
+        keys += len(chunk.keys)
+        yield part
+    yield _framed(BackupRecord(trailer=BackupTrailer(keys=keys, sha256=digest.digest())))
+
+
+def _framed(record: BackupRecord) -> bytes:
+    data = record.SerializeToString()
+    return _FRAME.pack(len(data), zlib.crc32(data)) + data
+
+
+class BackupFile:
+    """Iterate once for its chunks; only their end says that it is whole. Everything raises `BadBackup`."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        first = file.read(len(FIRST_LINE))
+        if first != FIRST_LINE:
+            if len(first) == len(FIRST_LINE) and first.startswith(FIRST_LINE[:-2]):
+                raise BadBackup("has a format that this release does not read; install the one that wrote it")
+            raise BadBackup("is no backup of kvnode, or is compressed or encrypted" if first else "is empty")
+        self._file, self._digest = file, hashlib.sha256(first)
+        self.size_bytes, self.keys = len(first), 0
+        """So far."""
+        self.header = self._next("header").header
+
+    def __iter__(self) -> Iterator[BackupChunk]:
+        while True:
+            expected = BackupTrailer(keys=self.keys, sha256=self._digest.digest())
+            record = self._next("chunk", "trailer")
+            if record.HasField("trailer"):
+                break
+            if len({len(getattr(record.chunk, column.name)) for column in BackupChunk.DESCRIPTOR.fields}) != 1:
+                raise BadBackup(f"has a malformed chunk before byte {self.size_bytes:,}")
+            self.keys += len(record.chunk.keys)
+            yield record.chunk
+        if record.trailer != expected:
+            raise BadBackup("is not what was written: parts are missing, or are another backup's")
+        if self._file.read(1):
+            raise BadBackup(f"goes on behind its end at byte {self.size_bytes:,}")
+
+    def _next(self, *kinds: str) -> BackupRecord:
+        damaged = BadBackup(f"is damaged in the record at byte {self.size_bytes:,}")
+        size, crc = _FRAME.unpack(self._read(_FRAME.size))
+        if size > RECORD_SIZE_BYTES_MAX or zlib.crc32(data := self._read(size)) != crc:
+            raise damaged
+        try:
+            record = BackupRecord.FromString(data)
+        except DecodeError:
+            raise damaged from None
+        if record.WhichOneof("record") not in kinds:
+            raise damaged
+        return record
+
+    def _read(self, size: int) -> bytes:
+        data = self._file.read(size)
+        self.size_bytes += len(data)
+        if len(data) < size:
+            raise BadBackup(f"is cut off at byte {self.size_bytes:,}: the backup did not finish, or was not copied whole")
+        self._digest.update(data)
+        return data

@@ -1,0 +1,121 @@
+"""`kvctl backup FILE` and `kvctl backup verify FILE`."""
+
+from __future__ import annotations
+
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+from kvctl.command import CLUSTER, OPTIONS, Call, app, command
+from kvctl.failures import ExitCode, Failure, usage
+from kvctl.files import reading, writing
+from kvctl.output import Answer, Note
+from kvctl.pace import Pace, pace
+from kvctl.text import count_text, duration_text, size_text, time_text
+
+if TYPE_CHECKING:
+    from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
+
+StepTimeout = Annotated[
+    float | None,
+    typer.Option("--timeout", "-t", min=0.001, metavar="SECONDS", help="For each step (default: 30).", rich_help_panel=OPTIONS),
+]
+
+
+@command(app, "backup", panel=CLUSTER, timeout=StepTimeout)
+def backup(
+    call: Call,
+    words: Annotated[list[str], typer.Argument(metavar="[verify] FILE", help="- is standard output, or input.")],
+    rate: Annotated[float, typer.Option("--rate", min=0.01, metavar="MIB", help="At most so many MiB a second.")] = 16,
+    hold_ms: Annotated[int, typer.Option("--hold-ms", min=1, max=300, help="How long writes may wait for the cut.")] = 50,
+    max_age: Annotated[
+        float | None, typer.Option("--max-age", min=0, metavar="HOURS", help="With verify: exit code 1 if it is older.")
+    ] = None,
+) -> Answer:
+    """Write all keys, users and roles of one moment into a file, while the cluster runs. kvnode restore brings it back.
+
+    FILE appears when all of it is on the disk. With verify: read all of it, and say what is in it; exit code 7 if it is
+    damaged.
+    """
+    if words[0] == "verify" and len(words) == 2:
+        return _verify(call, words[1], max_age)
+    if len(words) > 1 or words[0] == "verify" or max_age is not None:
+        raise usage("it is kvctl backup FILE, or kvctl backup verify FILE [--max-age HOURS]")
+    return _save(call, words[0], rate, hold_ms)
+
+
+def _save(call: Call, file: str, rate: float, hold_ms: int) -> Answer:
+    from kvclient.backup_file import encoded
+    from kvctl.cut import Cut
+
+    if file == "-" and sys.stdout.isatty():
+        raise usage("a backup is not for a terminal", "name a FILE, or give a pipe")
+    size = 0
+    with (
+        writing(file, 0o600) as target,
+        Cut(call, b"", rate * 1024 * 1024, hold_ms) as cut,
+        pace("Saving", "key", call.as_json) as done,
+    ):
+        for part in encoded(cut.begun.header, _counted(cut, done)):
+            target.write(part)
+            size += len(part)
+    header, held_ms = cut.begun.header, cut.begun.held_us / 1000
+    lines = [f"saved  {done}; {size_text(size)}; writes waited {held_ms:.1f} ms", *_described(header)]
+    if file == "-":
+        return Answer(parts=[Note(line) for line in lines])
+    return Answer({**_facts(file, header, done.number, size), "held_ms": held_ms}, lines)
+
+
+def _verify(call: Call, file: str, max_age: float | None) -> Answer:
+    from kvclient.backup_file import BackupFile, BadBackup
+
+    try:
+        with reading(file) as source, pace("Reading", "key", call.as_json) as done:
+            found = BackupFile(source)
+            expiring = sum(sum(map(bool, chunk.ttls_ms)) for chunk in _counted(found, done))
+    except BadBackup as bad:
+        name = "the input" if file == "-" else file
+        raise Failure(ExitCode.INTERNAL, "CORRUPT", f"{name} {bad}", "it cannot be restored; take another one") from None
+    age_s = max(0.0, time.time() - (found.header.hlc >> 16) / 1000)
+    if max_age is not None and age_s > max_age * 3600:
+        raise Failure(
+            ExitCode.NOT_FOUND, "TOO_OLD", f"{file} is whole, and {duration_text(age_s)} old", "do backups still run?"
+        )
+    keys = f"{count_text(found.keys, 'key')}, {expiring:,} with a ttl"
+    said = f"whole  {keys}; {size_text(found.size_bytes)}; {duration_text(age_s)} old"
+    facts = _facts(file, found.header, found.keys, found.size_bytes) | {"expiring_keys": expiring, "age_s": round(age_s, 3)}
+    return Answer(facts, [said, *_described(found.header)])
+
+
+def _counted(chunks: Iterable[BackupChunk], done: Pace) -> Iterator[BackupChunk]:
+    for chunk in chunks:
+        done.reach(done.number + len(chunk.keys))
+        yield chunk
+
+
+def _described(header: BackupHeader) -> Iterator[str]:
+    counts = (len(header.cut), "shard"), (len(header.access.users), "user"), (len(header.access.roles), "role")
+    yield f"{header.cluster_id} as of {time_text(header.hlc >> 16)}: {', '.join(count_text(*count) for count in counts)}"
+    if header.pending_eventual:
+        yield f"not in it: {count_text(header.pending_eventual, 'eventual write')} without effect by then"
+    if header.losses:
+        yield from ("It was salvaged:", *header.losses)
+
+
+def _facts(file: str, header: BackupHeader, keys: int, size_bytes: int) -> dict[str, Any]:
+    return {
+        "file": file,
+        "cluster_id": header.cluster_id,
+        "release": header.release,
+        "taken_ms": header.hlc >> 16,
+        "cut": list(header.cut),
+        "keys": keys,
+        "size_bytes": size_bytes,
+        "users": len(header.access.users),
+        "roles": len(header.access.roles),
+        "pending_eventual": header.pending_eventual,
+        "losses": list(header.losses),
+    }

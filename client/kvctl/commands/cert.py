@@ -1,0 +1,132 @@
+"""`kvctl cert new | node | user | renew | rotate | list`: certificates, in a directory. None of them talks to a cluster."""
+
+from __future__ import annotations
+
+import re
+import time
+from enum import StrEnum
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvctl.command import SECURITY, Call, app, command, parse_endpoints
+from kvctl.failures import check_name, usage
+from kvctl.joining import config_of
+from kvctl.output import Answer, Note
+from kvctl.table import Table
+
+if TYPE_CHECKING:
+    from kvctl.authority import Authority
+
+Place = Annotated[Path, typer.Argument(metavar="CLUSTER", help="The directory of its certificates, named as the cluster.")]
+Name = Annotated[str, typer.Argument(metavar="NAME", help="Who it is for.")]
+Hosts = Annotated[list[str] | None, typer.Option("--host", help="Another name or address of a node, for tools as grpcurl.")]
+Days = Annotated[int, typer.Option("--days", min=0, max=3650, show_default=False, help="How long it lasts (default: a year).")]
+HAND_OUT = "bring each directory to its holder; nodes and clients that run take new files within a second or two"
+
+group = typer.Typer(no_args_is_help=True, help="Make and renew the certificates of nodes and users.")
+app.add_typer(group, name="cert", rich_help_panel=SECURITY)
+
+
+class Step(StrEnum):
+    """Of a rotation."""
+
+    TRUST = "trust"
+    SIGN = "sign"
+    RETIRE = "retire"
+
+
+def _open(place: Path) -> Authority:
+    from kvctl.authority import Authority
+
+    return Authority(place)
+
+
+def _listed(authority: Authority, names: list[str] | None, *notes: str) -> Answer:
+    found = [*(("authority", one) for one in authority.trusted), *authority.issued.items()]
+    rows: list[list[object]] = [
+        [name, one.kind or "authority", int((one.expires - time.time()) // 86_400), str(authority.directory / name)]
+        for name, one in found
+        if not names or name in names
+    ]
+    data = [dict(zip(("name", "kind", "days_left", "directory"), row, strict=True)) for row in rows]
+    return Answer({"certificates": data}, [Table(["name", "kind", "days left", "directory"], rows), *map(Note, notes)])
+
+
+@command(group, "new")
+def new(
+    call: Call,
+    place: Place,
+    nodes: Annotated[list[str], typer.Argument(metavar="NODE=HOST:PORT...", help="Each node, and where it listens.")],
+    hosts: Hosts = None,
+    shards: Annotated[int, typer.Option("--shards", min=1, max=1024, help="For the nodes' configurations.")] = 8,
+) -> Answer:
+    """Write all that a secure cluster needs: an authority, the user admin, and each node's configuration and certificate."""
+    from kvctl.authority import Authority, alternative_names
+
+    cluster_id, members = place.resolve().name, dict[str, str]()
+    if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", cluster_id):
+        raise usage(f"{cluster_id!r} is no name for a cluster", "for example: kvctl cert new orders n1=10.0.0.1:7401")
+    for name, _, address in sorted(node.partition("=") for node in nodes):
+        if not address or name in members or address in members.values():
+            raise usage(f"{name} needs a name and an address of its own", "for example: n1=10.0.0.1:7401 n2=10.0.0.2:7401")
+        members[name] = parse_endpoints(address, name)[0]
+        alternative_names("node", name, hosts or ())
+    authority = Authority.create(place)
+    for name, address in members.items():
+        authority.issue("node", name, [address.rpartition(":")[0], *(hosts or ())])
+        (place / f"{name}.toml").write_text(config_of(name, cluster_id, shards, members, has_tls=True))
+    first = next(iter(members))
+    return _listed(
+        authority,
+        None,
+        f"{first}'s host gets {first}.toml and {first}/ into /etc/kvnode, readable for the group kvnode; and so on",
+        f"then: kvctl status --endpoints {members[first]} --credentials {place / 'admin'}",
+        f"keep {place / 'authority'} off the nodes: whoever has it may do everything",
+    )
+
+
+@command(group, "node")
+def node(call: Call, place: Place, name: Name, hosts: Hosts = None, days: Days = 0) -> Answer:
+    """Write the certificate of one more node."""
+    (authority := _open(place)).issue("node", name, hosts or (), days)
+    return _listed(authority, [name], f"to take it in: kvctl node add {name}=HOST:PORT --config {place / name}.toml")
+
+
+@command(group, "user")
+def user(call: Call, place: Place, name: Name, days: Days = 0) -> Answer:
+    """Write a user's certificate."""
+    (authority := _open(place)).issue("user", name, days=days)
+    return _listed(authority, [name], f"it counts while the cluster knows the user: kvctl user set {name} ROLE")
+
+
+@command(group, "renew")
+def renew(
+    call: Call,
+    place: Place,
+    names: Annotated[list[str] | None, typer.Argument(metavar="[NAME]...", help="Whose; by default everybody's.")] = None,
+    days: Days = 0,
+) -> Answer:
+    """Write new certificates, with new keys. The old ones count until their end."""
+    issued = (authority := _open(place)).issued
+    for name in names or ():
+        check_name("certificate", name, issued)
+    for name in names or issued:
+        authority.issue(issued[name].kind, name, days=days)
+    return _listed(authority, names, HAND_OUT)
+
+
+@command(group, "rotate")
+def rotate(call: Call, place: Place, step: Annotated[Step, typer.Argument(help="In this order.")]) -> Answer:
+    """Replace the authority, in three steps. Everybody must have the files of one before the next."""
+    getattr(authority := _open(place), step)()
+    following = {Step.TRUST: Step.SIGN, Step.SIGN: Step.RETIRE}.get(step)
+    then = f"when all have them: kvctl cert rotate {place} {following}" if following else "then no older certificate counts"
+    return _listed(authority, None, HAND_OUT, then)
+
+
+@command(group, "list", "ls")
+def list_(call: Call, place: Place) -> Answer:
+    """Show the certificates in the directory, and how long they last."""
+    return _listed(_open(place), None)

@@ -1,0 +1,83 @@
+"""One moment of a cluster, read from its nodes: for `kvctl backup` and `kvctl export`."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections import deque
+from collections.abc import Iterator
+from typing import Any
+
+import grpc
+
+from kvapi.v1 import backup_pb2, backup_pb2_grpc
+from kvctl.channels import Channels
+from kvctl.command import Call
+from kvctl.failures import ExitCode, Failure, from_rpc_error
+
+PATIENCE_S = 30.0
+"""For each step, unless --timeout says otherwise: an election, or a busy moment, fails no backup."""
+PAUSE_S = 0.5
+SHARDS_AT_ONCE = 2
+
+
+class Cut(Channels):
+    """For a `with`. Everything raises `Failure`."""
+
+    def __init__(self, call: Call, prefix: bytes = b"", bytes_per_s: float = 16 * 1024 * 1024, hold_ms: int = 0) -> None:
+        super().__init__()
+        self._patience_s, self._bytes_per_s, self._due = call.timeout_given_s or PATIENCE_S, bytes_per_s, time.monotonic()
+        with call.admin() as admin:
+            self._address, _ = admin.members()
+        self._stub = backup_pb2_grpc.BackupStub(self.channel(self._address))
+        try:
+            self.begun = self._ask(self._stub.BeginBackup, backup_pb2.BeginBackupRequest(prefix=prefix, hold_ms=hold_ms))
+        except Failure as failure:
+            super().close()
+            if failure.code is ExitCode.UNAVAILABLE:
+                failure.hint = "see kvctl health; nodes that are far apart, or very busy, need a longer --hold-ms"
+            raise
+        self.shards = range(len(self.begun.header.cut))
+
+    def close(self) -> None:
+        """Lets the nodes forget it, which they would do by themselves."""
+        with contextlib.suppress(grpc.RpcError):
+            self._stub.EndBackup(backup_pb2.EndBackupRequest(backup=self.begun.backup), timeout=1.0)
+        super().close()
+
+    def of_shard(self, shard: int) -> Iterator[backup_pb2.BackupChunk]:
+        """Its keys, in order."""
+        return self._read([shard])
+
+    def __iter__(self) -> Iterator[backup_pb2.BackupChunk]:
+        """The keys of all shards."""
+        return self._read(list(self.shards))
+
+    def _read(self, shards: list[int]) -> Iterator[backup_pb2.BackupChunk]:
+        waiting = deque(backup_pb2.ReadBackupRequest(backup=self.begun.backup, shard=shard) for shard in shards)
+        asked: deque[tuple[backup_pb2.ReadBackupRequest, Any]] = deque()
+        while waiting or asked:
+            while waiting and len(asked) < SHARDS_AT_ONCE:
+                request = waiting.popleft()
+                asked.append((request, self._stub.ReadBackup.future(request, timeout=self._patience_s)))
+            request, future = asked.popleft()
+            response = self._ask(self._stub.ReadBackup, request) if future.exception() else future.result()
+            if not response.done:
+                request.number += 1
+                waiting.appendleft(request)
+            yield response.chunk
+            self._due = max(self._due + response.ByteSize() / self._bytes_per_s, now := time.monotonic())
+            time.sleep(self._due - now)
+
+    def _ask(self, method: Any, request: Any) -> Any:
+        until = time.monotonic() + self._patience_s
+        while True:
+            try:
+                return method(request, timeout=self._patience_s)
+            except grpc.RpcError as error:
+                failure = from_rpc_error(error, self._address)
+            if failure.metadata.get("field") == "backup":  # A node has lost it: no fault of the arguments.
+                raise Failure(ExitCode.UNAVAILABLE, "UNAVAILABLE", failure.message)
+            if failure.code is not ExitCode.UNAVAILABLE or time.monotonic() + PAUSE_S >= until:
+                raise failure
+            time.sleep(PAUSE_S)

@@ -1,0 +1,33 @@
+"""The files that commands write and read, where - is the standard stream."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO
+
+from kvctl.replacing import replaced
+from kvctl.streams import standard_input
+
+
+@contextmanager
+def writing(file: str, mode: int = 0o666) -> Iterator[BinaryIO]:
+    """A file appears when all of it is written."""
+    if file != "-":
+        with replaced(Path(file), mode) as target:
+            yield target
+        return
+    sys.stdout.flush()
+    yield sys.stdout.buffer
+
+
+@contextmanager
+def reading(file: str) -> Iterator[BinaryIO]:
+    """From its beginning."""
+    if file == "-":
+        yield standard_input()
+        return
+    with Path(file).open("rb") as source:
+        yield source

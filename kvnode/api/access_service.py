@@ -1,0 +1,46 @@
+"""`kvapi.v1.Access`: users, roles and tokens."""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any
+
+from kvapi.v1 import access_pb2, access_pb2_grpc, members_pb2
+from kvnode import level
+from kvnode.api.members_admin import ask_for_change
+from kvnode.error_status import answer
+from kvnode.security.caller import CALLER
+from kvnode.security.rules import ADMIN_ROLE, ADMIN_USER
+
+if TYPE_CHECKING:
+    from kvnode.node import Node
+
+
+class AccessService(access_pb2_grpc.AccessServicer):
+    """Of one node, which may be any."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    async def WhoAmI(self, request: access_pb2.WhoAmIRequest, context: Any) -> access_pb2.WhoAmIResponse:
+        """The caller."""
+        caller = CALLER.get()
+        rights, expires_ms = caller.rights, int(caller.expires * 1000) if caller.expires < math.inf else 0
+        may = access_pb2.AccessRole(read=rights.read, write=rights.write, operate=rights.operate, admin=rights.admin)
+        return access_pb2.WhoAmIResponse(caller=str(caller), credential=caller.credential, expires_ms=expires_ms, may=may)
+
+    async def ListAccess(self, request: access_pb2.ListAccessRequest, context: Any) -> access_pb2.ListAccessResponse:
+        """The rules."""
+        rules = access_pb2.AccessRules(roles=[ADMIN_ROLE], users=[ADMIN_USER])
+        rules.MergeFrom(self._node.map.access)
+        for token in rules.tokens:
+            token.ClearField("sha256")
+        return access_pb2.ListAccessResponse(rules=rules)
+
+    async def ChangeAccess(self, request: access_pb2.ChangeAccessRequest, context: Any) -> access_pb2.ChangeAccessResponse:
+        """Has the leader of shard 0 change them."""
+        return await answer(context, self._change(request))
+
+    async def _change(self, request: access_pb2.ChangeAccessRequest) -> access_pb2.ChangeAccessResponse:
+        level.require(self._node.map.level, level.ACCESS, "users, roles and tokens")
+        return (await ask_for_change(self._node, members_pb2.ChangeRequest(access=request))).access

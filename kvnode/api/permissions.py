@@ -1,0 +1,181 @@
+"""Who may call what: one table over every method of every service. A method without a row is refused.
+
+Invariant 27: nothing is read, locked, written or told for who may not. So a rule looks at the caller and the request alone,
+never at what is stored, and `door` asks it before a service sees the request. Requests are not validated yet: where one has a
+key both as bytes and as text, the rule sees the first, and validation refuses it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from kvapi.v1 import kv_pb2
+from kvclient.lease_rules import OWNER_SHIFT
+from kvnode import limits
+from kvnode.api import check_txn, convert
+from kvnode.errors import PermissionDenied, Unavailable
+from kvnode.protocol.placement.cluster_map import node_of
+from kvnode.routing.ranges import range_bounds
+from kvnode.runtime.rpcs import PEER_RPCS
+from kvnode.security.audit import CHANGE, WRITE
+from kvnode.security.caller import Caller
+
+Rule = Callable[[Caller, Any], None]
+"""Raises `PermissionDenied`."""
+WRITES = ("put", "delete", "increment")
+SHOWN_SIZE_BYTES_MAX = limits.KEY_SIZE_BYTES_MAX
+
+
+class Row(NamedTuple):
+    """Of one method."""
+
+    right: str = ""
+    """The field of `Rights` that it takes; empty: whoever is known may call it."""
+    rule: Rule | None = None
+    """What is asked of each request besides."""
+    audited: str = ""
+    """As which event."""
+
+
+def key_of(request: Any, field: str = "key") -> bytes:
+    """From whichever of its two fields has it."""
+    key: bytes = getattr(request, field) or getattr(request, f"{field}_text").encode()
+    return key
+
+
+def denied(caller: Caller, what: str) -> PermissionDenied | Unavailable:
+    """The error for what the caller may not do."""
+    if caller.kind == "node" and not caller.rights.read:  # (Its clients shall go elsewhere.)
+        return Unavailable(f"{caller.name} is no member of the cluster, as far as is known here; use another node")
+    return PermissionDenied(f"{caller} may not {what}", caller=caller, credential=caller.credential)
+
+
+def _read(caller: Caller, request: Any) -> None:
+    if not (key := key_of(request)).startswith(caller.rights.read):
+        raise denied(caller, f"read key {key[:SHOWN_SIZE_BYTES_MAX]!r}")
+
+
+def _write(caller: Caller, request: Any) -> None:
+    if not (key := key_of(request)).startswith(caller.rights.write):
+        raise denied(caller, f"write key {key[:SHOWN_SIZE_BYTES_MAX]!r}")
+
+
+def _get(caller: Caller, request: kv_pb2.GetRequest) -> None:
+    _read(caller, request)
+    if request.HasField("turn") and not request.turn.over and not key_of(request).startswith(caller.rights.write):
+        request.ClearField("turn")  # Who cannot write the key keeps nobody waiting who can.
+
+
+def _put(caller: Caller, request: kv_pb2.PutRequest) -> None:
+    _write(caller, request)
+    if request.lease:
+        _own(caller, [request.lease])
+
+
+def _range(caller: Caller, request: Any) -> None:
+    """(A page's token can only narrow it.)"""
+    bounds = kv_pb2.RangeRequest(prefix=key_of(request, "prefix"), start=key_of(request, "start"), end=key_of(request, "end"))
+    start, end = range_bounds(bounds)
+    if not caller.rights.reads_between(start, end):
+        until = "on" if end is None else f"to {end[:SHOWN_SIZE_BYTES_MAX]!r}"
+        raise denied(caller, f"read all keys from {start[:SHOWN_SIZE_BYTES_MAX]!r} {until}; ask for one prefix of its roles")
+
+
+def operation(caller: Caller, one: kv_pb2.BatchOperation) -> None:
+    """The rule of a part of a batch or a transaction."""
+    if (which := one.WhichOneof("operation")) is not None:
+        OPERATIONS[which](caller, getattr(one, which))
+
+
+def _batch(caller: Caller, request: kv_pb2.BatchRequest) -> None:
+    convert.check_batch(request)
+    for one in request.operations:
+        operation(caller, one)
+
+
+def _txn(caller: Caller, request: kv_pb2.TxnRequest) -> None:
+    check_txn.check_size(request)
+    for compare in request.compare:
+        _read(caller, compare)
+    for one in (*request.then, *request.otherwise):
+        operation(caller, one)
+
+
+def _watch(caller: Caller, request: kv_pb2.WatchRequest) -> None:
+    if not (request.stop or request.grant):
+        (_read if key_of(request) else _range)(caller, request)
+
+
+def _grant(caller: Caller, request: kv_pb2.GrantRequest) -> None:
+    _write(caller, request)
+    if caller.kind == "user":
+        request.owner = caller.number
+
+
+def _own(caller: Caller, leases: Sequence[int]) -> None:
+    """A lease is its user's, and theirs who may write every key."""
+    if b"" not in caller.rights.write:
+        for lease in leases[: limits.RENEW_LEASES_MAX]:  # (More are invalid.)
+            if not caller.rights.write or lease >> OWNER_SHIFT != caller.number:
+                raise denied(caller, f"use lease {lease}: that takes its owner, with the right to write")
+
+
+def _read_all(caller: Caller, request: Any) -> None:
+    if b"" not in caller.rights.read:
+        raise denied(caller, "see this, which shows everybody's keys: that takes a role with --read ''")
+
+
+def _sender(caller: Caller, request: Any) -> None:
+    if node_of(request.message.from_node) != caller.name:
+        raise PermissionDenied(f"{caller} may not speak as {request.message.from_node[:64]!r}")
+
+
+def _service(name: str, **rows: Row) -> dict[str, Row]:
+    return {f"/{name}/{method}": row for method, row in rows.items()}
+
+
+OPERATIONS: Mapping[str, Rule] = {"put": _put, "get": _get, "delete": _write, "increment": _write, "range": _range}
+OPEN = "/grpc.health.v1.Health/Check"
+"""The one method for which nobody is asked who they are."""
+KNOWN, OPERATE, READ_ALL, ADMINISTER = Row(), Row("operate"), Row(rule=_read_all), Row("admin", audited=CHANGE)
+NOBODY = Row("nobody")
+TABLE: Mapping[str, Row] = {
+    **_service(
+        "kvapi.v1.KV",
+        Put=Row(rule=_put, audited=WRITE),
+        Get=Row(rule=_get),
+        Delete=Row(rule=_write, audited=WRITE),
+        Increment=Row(rule=_write, audited=WRITE),
+        Range=Row(rule=_range),
+        Batch=Row(rule=_batch, audited=WRITE),
+        Txn=Row(rule=_txn, audited=WRITE),
+        Operation=Row("write"),
+        Watch=Row(rule=_watch),
+        Grant=Row(rule=_grant),
+        Renew=Row(rule=lambda caller, request: _own(caller, request.leases)),
+        Revoke=Row(rule=lambda caller, request: _own(caller, [request.lease]), audited=WRITE),
+        Leases=READ_ALL,
+    ),
+    **_service(
+        "kvapi.v1.Cluster",
+        **dict.fromkeys(("Locate", "Topology", "Members"), KNOWN),
+        **dict.fromkeys(("Status", "Events", "Stats", "Latency", "Availability", "Nodes"), OPERATE),
+        **dict.fromkeys(("TransferLeadership", "ResolveTransaction"), Row("operate", audited=CHANGE)),
+        **dict.fromkeys(("Superseded", "Transactions", "Traces"), READ_ALL),
+        ChangeMembers=ADMINISTER,
+    ),
+    **_service("kvapi.v1.Access", WhoAmI=KNOWN, ListAccess=Row("admin"), ChangeAccess=ADMINISTER),
+    **_service("kvapi.v1.Backup", BeginBackup=Row(rule=_read_all, audited=CHANGE), ReadBackup=READ_ALL, EndBackup=READ_ALL),
+    **_service("kvapi.v1.Fault", InjectFault=ADMINISTER, Heal=ADMINISTER, ListFaults=OPERATE),
+    **_service("grpc.health.v1.Health", Watch=KNOWN, List=KNOWN),
+    **_service("grpc.reflection.v1alpha.ServerReflection", ServerReflectionInfo=KNOWN),
+    **{f"/{rpc.service}/{rpc.name}": Row("peer", _sender) for rpc in PEER_RPCS.values()},
+}
+LACKS = {
+    "write": "that takes a role that writes",
+    "operate": "that takes a role with --operate",
+    "admin": "that takes the role admin",
+    "peer": "only nodes do",
+    "nobody": "nobody may",
+}

@@ -1,0 +1,154 @@
+"""Makes a cut of all shards, and passes its keys on from the nodes that keep them.
+
+Invariant 26: a backup is the cluster at one moment. Nobody hears of an entry before its leader has committed it. So all leaders
+stop committing; when the last has said so, that is the moment; each keeps a view of what is committed, and goes on. A
+transaction that is committed in its anchor's view has all its votes in the others' views, and is completed from them; any other
+has taken effect nowhere. Nothing is locked and nothing written: docs/adr/0018-a-cut-without-locks.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from kvapi.v1 import backup_pb2, cuts_pb2
+from kvnode import __version__, level, limits
+from kvnode.backup.cuts import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, Cuts
+from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
+from kvnode.protocol.placement.cluster_map import ClusterMap
+from kvnode.runtime.tasks import BackgroundTasks
+from kvnode.runtime.transport import PeerUnreachable
+from kvnode.types import Hlc, NodeName, Seconds, Shard
+
+if TYPE_CHECKING:
+    from kvnode.node import Node
+
+IDLE_MAX: Seconds = 300.0
+READ_WITHIN: Seconds = 10.0
+
+
+def header_of(cluster_id: str, cluster_map: ClusterMap, hlc: Hlc) -> backup_pb2.BackupHeader:
+    """Without tokens: those that are revoked later would live again."""
+    header = backup_pb2.BackupHeader(release=__version__, cluster_id=cluster_id, hlc=hlc, access=cluster_map.access)
+    header.access.ClearField("tokens")
+    return header
+
+
+@dataclass(slots=True)
+class _Backup:
+    keepers: dict[Shard, NodeName]
+    commits: list[cuts_pb2.CutCommit]
+    read_at: Seconds
+    kept_at: Seconds
+
+
+class Backups:
+    """Those that clients make through this node. Call `step` regularly."""
+
+    def __init__(self, node: Node) -> None:
+        self._node, self._loop = node, node.loop
+        self.cuts = Cuts(node.me.node, node.local, node.tables)
+        self._running: dict[int, _Backup] = {}
+        self._tasks = BackgroundTasks(node.loop, lambda error: None)  # (Who is not reached ends its views by itself.)
+
+    def step(self) -> None:
+        """Has the views kept that are still read."""
+        self.cuts.step()
+        now = self._loop.time()
+        for cut, backup in list(self._running.items()):
+            if now >= backup.read_at + IDLE_MAX:
+                self._keep(cut, self._running.pop(cut).keepers.values(), False)
+            elif now >= backup.kept_at + KEPT / 4:
+                backup.kept_at = now
+                self._keep(cut, backup.keepers.values(), True)
+
+    async def stop(self) -> None:
+        """Ends all."""
+        await asyncio.gather(self._tasks.stop(), self.cuts.stop())
+
+    async def begin(self, request: backup_pb2.BeginBackupRequest) -> backup_pb2.BeginBackupResponse:
+        """One attempt. Raises `Unavailable` where another may succeed."""
+        node = self._node
+        level.require(node.map.level, level.BACKUP, "backups")
+        node.local.check_serving()
+        if request.hold_ms > HOLD_MS_MAX:
+            raise InvalidRequest("hold_ms", f"{request.hold_ms}; it is at most {HOLD_MS_MAX}")
+        if len(request.prefix) > limits.KEY_SIZE_BYTES_MAX:
+            raise InvalidRequest("prefix", f"longer than any key, which has at most {limits.KEY_SIZE_BYTES_MAX} bytes")
+        cut, me = node.ports.rng.getrandbits(64), node.me.node
+        asked = [one.name for one in node.map.members if one.name == me or (one.uid and node.local.answers(one.name))]
+        try:
+            keepers = await self._hold(cut, asked, request.hold_ms or HOLD_MS_DEFAULT)
+            names = sorted(dict.fromkeys(keepers.values()), key=lambda name: name == me)  # (The others' way is longer.)
+            releases = (self._ask(name, cuts_pb2.ReleaseRequest(cut=cut, prefix=request.prefix)) for name in names)
+            answers = dict(zip(names, await asyncio.gather(*releases), strict=True))
+        except BaseException:
+            self._keep(cut, asked, False)
+            raise
+        self._keep(cut, [name for name in asked if name not in answers], False)
+        header = header_of(
+            node.config.cluster.id, node.map, max(node.stamp(), *(one.message.sent_at for one in answers.values()))
+        )
+        header.cut.extend(answers[keepers[shard]].applied[shard] for shard in sorted(keepers))
+        header.pending_eventual = sum(one.pending_eventual for one in answers.values())
+        commits = [commit for one in answers.values() for commit in one.commits]
+        self._running[cut] = _Backup(keepers, commits, self._loop.time(), self._loop.time())
+        return backup_pb2.BeginBackupResponse(backup=cut, header=header, held_us=max(one.held_us for one in answers.values()))
+
+    async def _hold(self, cut: int, names: list[NodeName], hold_ms: int) -> dict[Shard, NodeName]:
+        """Who holds each shard, as soon as all are held."""
+        keepers: dict[Shard, NodeName] = {}
+        silent, shards, enough = dict.fromkeys(names), range(self._node.shard_map.shards), asyncio.Event()
+        troubles: list[str] = []
+
+        async def hold(name: NodeName) -> None:
+            try:
+                held = await self._ask(name, cuts_pb2.HoldRequest(cut=cut, hold_ms=hold_ms))
+                keepers.update({shard: name for shard in held.shards if shard in shards})
+            except KvnodeError as error:
+                troubles.append(error.message)
+            del silent[name]
+            if not silent or len(keepers) == len(shards):
+                enough.set()
+
+        for name in names:
+            self._tasks.start(hold(name), f"have {name} hold")
+        self._loop.call_later(hold_ms / 1000, enough.set)
+        await enough.wait()
+        if missing := [shard for shard in shards if shard not in keepers]:
+            why = "; ".join([*troubles, *(f"{name} has not answered within {hold_ms} ms" for name in silent)])
+            raise Unavailable(f"no cut of shard {missing[0]}: {why or 'it has no leader'}", shard=missing[0])
+        return dict(keepers)
+
+    async def read(self, request: backup_pb2.ReadBackupRequest) -> backup_pb2.ReadBackupResponse:
+        """Raises `Unavailable` where the same may be asked again."""
+        backup = self._running.get(request.backup)
+        if backup is None:
+            why = f"it was restarted, or nothing was read for {IDLE_MAX:.0f} s"
+            raise InvalidRequest("backup", f"{self._node.me.node} does not know it: {why}. Begin another one")
+        if request.shard not in backup.keepers:
+            raise InvalidRequest("shard", f"there is no shard {request.shard}, the cluster has {len(backup.keepers)}")
+        backup.read_at = self._loop.time()
+        asked = cuts_pb2.ReadCutRequest(read=request, commits=() if request.number else backup.commits)
+        answer: cuts_pb2.ReadCutResponse = await self._ask(backup.keepers[request.shard], asked, READ_WITHIN)
+        return answer.read
+
+    async def end(self, request: backup_pb2.EndBackupRequest) -> backup_pb2.EndBackupResponse:
+        """It may have ended before."""
+        if (backup := self._running.pop(request.backup, None)) is not None:
+            self._keep(request.backup, backup.keepers.values(), False)
+        return backup_pb2.EndBackupResponse()
+
+    def _keep(self, cut: int, names: Iterable[NodeName], keep: bool) -> None:
+        for name in dict.fromkeys(names):
+            self._tasks.start(self._ask(name, cuts_pb2.KeepCutRequest(cut=cut, keep=keep)), f"tell {name} of a cut")
+
+    async def _ask(self, name: NodeName, request: Any, timeout: Seconds = 2 * CONFIRM_WITHIN) -> Any:
+        if name == self._node.me.node:
+            return await self.cuts.handlers[type(request)](request)
+        try:
+            return await self._node.transport.call(name, request, timeout)
+        except PeerUnreachable as error:
+            raise Unavailable(f"{name} does not answer ({error})") from error

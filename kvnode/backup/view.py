@@ -1,0 +1,100 @@
+"""One shard's keys as of one applied index, read at leisure while the shard goes on."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Iterator
+from operator import itemgetter
+
+from kvapi.v1.backup_pb2 import BackupChunk
+from kvapi.v1.cuts_pb2 import CutCommit
+from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
+from kvnode.shard.evaluate import Effect, effects_of
+from kvnode.shard.state import DATA, State
+from kvnode.shard.version import Version, decode_version, encode_version
+from kvnode.storage.store import Row, successor
+from kvnode.storage.table import Table
+
+SLICE_ROWS, SLICE_SIZE_BYTES = 200, 128 * 1024
+"""About half a millisecond of work."""
+
+
+def commits_of(state: State) -> list[CutCommit]:
+    """The decisions of which the shard is the anchor, as long as a participant may lack them (invariant 10)."""
+    return [
+        CutCommit(transaction=id_of(txn), succeeded=end.succeeded, committed_at=end.committed_at)
+        for txn, end in state.transactions.spreading.items()
+    ]
+
+
+class View:
+    """`table` is that of `state`."""
+
+    def __init__(self, state: State, table: Table, prefix: bytes = b"") -> None:
+        """Raises `DamagedRow`."""
+        self._prefix, self._age_ms, self._leases = prefix, state.expiry.age_ms, dict(state.expiry.leases.living)
+        self._rows = table.view(DATA + prefix, successor(DATA + prefix) or b"")
+        self.missing = 0 if prefix else state.keys
+        """Keys that the shard has counted, and that were not read: in the end none, unless the store has lost rows."""
+        self._staged = {
+            (txn, succeeded): (vote.index, list(effects_of(branch, state)))
+            for txn, vote in state.transactions.prepared.items()
+            for succeeded, branch in ((True, vote.command.part.then), (False, vote.command.part.otherwise))
+            if vote.matched or not succeeded
+        }
+
+    def slices(self, commits: Iterable[CutCommit]) -> Iterator[BackupChunk]:
+        """The keys in order, once. Transactions that the shard has voted for are in it if they are among `commits`."""
+        keys: list[bytes] = []
+        versions: list[Version] = []
+        size = 0
+        for count, (key, row) in enumerate(self._with(commits), 1):
+            version = decode_version(row)
+            size += len(row)
+            if version.value is not None:
+                keys.append(key[1:])
+                versions.append(version)
+            if count % SLICE_ROWS == 0 or size >= SLICE_SIZE_BYTES:
+                yield self._chunk(keys, versions)
+                keys, versions, size = [], [], 0
+        yield self._chunk(keys, versions)
+
+    def _with(self, commits: Iterable[CutCommit]) -> Iterable[Row]:
+        written: dict[bytes, bytes] = {}
+        for commit in commits:
+            index, effects = self._staged.get((txn_of(commit.transaction), commit.succeeded), (0, []))
+            for effect in effects:
+                if effect.key.startswith(self._prefix):
+                    written[DATA + effect.key] = _row(effect, index, commit.committed_at)
+                    self._count((effect.old is not None and effect.old.value is not None) - (effect.value is not None))
+        if not written:
+            return self._rows
+        return heapq.merge(sorted(written.items()), (row for row in self._rows if row[0] not in written), key=itemgetter(0))
+
+    def _count(self, keys: int) -> None:
+        if not self._prefix:
+            self.missing -= keys
+
+    def _chunk(self, keys: list[bytes], versions: list[Version]) -> BackupChunk:
+        if not keys:
+            return BackupChunk()
+        self._count(len(keys))
+        revisions, created, numbers, hlcs, _, _, _, values, expiries, leases = zip(*versions, strict=True)
+        ttls = list(map(self._ttl_ms, versions)) if any(expiries) or any(leases) else expiries
+        return BackupChunk(
+            keys=keys, values=values, revisions=revisions, create_revisions=created, versions=numbers, hlcs=hlcs, ttls_ms=ttls
+        )
+
+    def _ttl_ms(self, version: Version) -> int:
+        """No lease outlives a restore; its keys stay for as long as its holder may still count on it."""
+        if version.lease:
+            return self._leases[version.lease].ttl_ms if version.lease in self._leases else 1
+        return max(1, version.expires - 1 - self._age_ms) if version.expires else 0
+
+
+def _row(effect: Effect, revision: int, hlc: int) -> bytes:
+    _, value, old, (expires, lease) = effect
+    created, number = (old.create_revision, old.version + 1) if old and old.value is not None else (revision, 1)
+    return encode_version(
+        revision, created, number, max(hlc, old.hlc + 1 if old else 0), revision, "", 0, value, expires, lease
+    )

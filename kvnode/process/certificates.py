@@ -1,0 +1,82 @@
+"""Keeps a process's certificates those of its files and settings. What does not fit together changes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+import structlog
+
+from kvclient.credentials import PLAIN, Credentials
+from kvclient.errors import InvalidArgument
+from kvnode.config.settings import Config, ConfigError
+from kvnode.security.guard import Guard
+from kvnode.types import Seconds
+
+if TYPE_CHECKING:
+    from kvnode.security.tls import Tls
+
+logger = structlog.get_logger(__name__)
+
+LOOK_INTERVAL: Seconds = 1.0
+
+
+def load_tls(config: Config) -> Tls | None:
+    """None where it has none. Raises `ConfigError`."""
+    if not config.security.credentials:
+        return None
+    from kvnode.security.tls import Tls  # (Others start without `cryptography`.)
+
+    return Tls(config)
+
+
+class Certificates:
+    """Gives the guard its TLS."""
+
+    def __init__(self, config: Config, guard: Guard, on_change: Callable[[], None]) -> None:
+        """Raises `ConfigError`."""
+        self._config, self._guard, self._on_change = config, guard, on_change
+        guard.tls = load_tls(config)
+        self.can_change = config.node.transport == "kvwire"
+        """grpcio's asyncio server keeps what it was started with."""
+
+    @property
+    def for_peers(self) -> Credentials:
+        """With which this node calls others."""
+        tls = self._guard.tls
+        return PLAIN if tls is None or self._guard.settings.plain == "use" else tls.credentials
+
+    def configure(self, config: Config) -> None:
+        """Takes `security`, and the files that it names. Raises `ConfigError`."""
+        self._take(config, load_tls(config))
+
+    def _take(self, config: Config, tls: Tls | None) -> None:
+        self._config, self._guard.settings, self._guard.tls = config, config.security, tls
+        self._on_change()
+
+    async def follow_files(self) -> None:
+        """For ever. Trouble is told when it lasts: files are replaced one after the other."""
+        before = told = ""
+        while True:
+            await asyncio.sleep(LOOK_INTERVAL)
+            trouble = await self._look()
+            if trouble == before != told:
+                if told := trouble:
+                    logger.error("certificates not reloaded: those before stay in use", why=trouble)
+            before = trouble
+
+    async def _look(self) -> str:
+        config, tls = self._config, self._guard.tls
+        try:
+            if tls is None or await asyncio.to_thread(tls.credentials.renewed) is tls.credentials:
+                return ""
+            following = await asyncio.to_thread(load_tls, config)
+        except (InvalidArgument, ConfigError) as error:
+            return str(error)
+        if not self.can_change:
+            return "with node.transport grpcio that takes a restart"
+        if self._guard.tls is tls:
+            self._take(config, following)
+            logger.info("certificates reloaded")
+        return ""

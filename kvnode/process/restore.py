@@ -1,0 +1,132 @@
+"""`kvnode restore` and `kvnode salvage`: files, directories and words around `kvnode.backup`."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+import sys
+import time
+import uuid
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, nullcontext
+from pathlib import Path
+
+from kvapi.v1.backup_pb2 import BackupChunk
+from kvclient.backup_file import BackupFile, BadBackup, encoded
+from kvnode.backup import restore as restoring
+from kvnode.backup.salvage import Remains, Salvage
+from kvnode.config.fields import MIB
+from kvnode.config.settings import Config, ConfigError
+from kvnode.errors import Corrupt, KvnodeError, UnusableDirectory
+from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, UNUSABLE_DATA, USAGE, exit_code
+from kvnode.runtime.recovery import replay
+from kvnode.storage import data_format
+from kvnode.storage.directory import STORE_NAME, own_files, take
+from kvnode.storage.disk import DiskFailed, OutOfSpace, ReadOnlyDisk, RealDisk, claim
+from kvnode.storage.log import Log
+from kvnode.storage.records import Record
+from kvnode.storage.store import LmdbStore
+
+_TROUBLES = (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError)
+
+
+def restore(config: Config, file: str, serves_alone: bool) -> int:
+    """Runs the command and returns its exit code; `file` "-": standard input."""
+    began = time.monotonic()
+    try:
+        with nullcontext(sys.stdin.buffer) if file == "-" else open(file, "rb") as source:
+            backup = BackupFile(source)
+            _restore(config, backup, serves_alone)
+    except BadBackup as bad:
+        return _fail(f"{'the input' if file == '-' else file} {bad}. Nothing was restored", UNUSABLE_DATA)
+    except ConfigError as error:
+        return _fail(error.problems[0], UNUSABLE_CONFIG)
+    except _TROUBLES as error:
+        return _fail(f"{error}. Nothing was restored", exit_code(error))
+    header, others = backup.header, ", ".join(name for name in config.cluster.members if name != config.node.name)
+    taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime((header.hlc >> 16) / 1000))
+    print(f"Restored {backup.keys:,} keys of {header.cluster_id}, as of {taken}, in {time.monotonic() - began:.1f} s.")
+    print(
+        f"Start {config.node.name}" + (f"; and {others} with empty data directories: restore nothing there." if others else ".")
+    )
+    if others and not serves_alone:
+        print("Strong writes are taken once all copies are there; kvctl node list shows how far that is.")
+    if header.access.epoch:
+        print("Users and roles are those of that time, and tokens are gone: see kvctl user list, and kvctl token new.")
+    return OK
+
+
+def _restore(config: Config, backup: BackupFile, serves_alone: bool) -> None:
+    directory, now_ms = Path(config.node.data_dir), time.time_ns() // 1_000_000
+    restoring.check(config, backup.header, now_ms)
+    with ExitStack() as stack:
+        stack.callback(os.close, take(directory))
+        if any(Path(path).name != data_format.FORMAT_NAME for path, _ in own_files(str(directory))):
+            raise UnusableDirectory(f"{directory} is not empty: move it aside, since it may be worth something")
+        cluster_map = restoring.first_map(
+            config, backup.header, uuid.uuid4().hex, random.getrandbits(64) or 1, now_ms, serves_alone
+        )
+        try:
+            disk = RealDisk(directory, config.storage.quota_bytes, 0)
+            with closing(LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max)) as store:
+                restoring.restore(config, cluster_map, backup.header, _counted(backup), disk, store, now_ms)
+        except BaseException:
+            for path, is_directory in own_files(str(directory)):
+                shutil.rmtree(path) if is_directory else os.remove(path)
+            raise
+
+
+def salvage(directories: Sequence[str], confirmed: str) -> int:
+    """Runs the command and returns its exit code; `confirmed`: the cluster's id, as typed."""
+    try:
+        with ExitStack() as stack:
+            found = Salvage([_remains(path, stack) for path in dict.fromkeys(map(os.path.realpath, directories))])
+            print(*found.header.losses, sep="\n", file=sys.stderr)
+            if confirmed != found.header.cluster_id or sys.stdout.isatty():
+                return _fail(f"nothing was written. To do it: kvnode salvage … --yes {found.header.cluster_id} > FILE", USAGE)
+            sys.stdout.buffer.writelines(encoded(found.header, _counted(found.chunks())))
+            sys.stdout.buffer.flush()
+    except _TROUBLES as error:
+        return _fail(str(error), exit_code(error))
+    print("Written; the directories are as they were. Next: kvnode restore FILE --config …", file=sys.stderr)
+    return OK
+
+
+def _remains(path: str, stack: ExitStack) -> Remains:
+    stack.callback(os.close, claim(path))
+    disk = ReadOnlyDisk(path)
+    stack.callback(disk.close_all)
+    data_format.check(data_format.version_of(disk, path), path)
+    troubles: list[str] = []
+    recovered = replay(_as_far_as_whole(Log(disk).recover(), path, troubles))
+    if recovered.identity is None or recovered.cluster_map is None:
+        raise UnusableDirectory(f"{path} belongs to no cluster, as far as its log can be read: leave it out")
+    store = stack.enter_context(closing(LmdbStore(os.path.join(path, STORE_NAME), MIB, is_read_only=True)))
+    store.skipped = {}
+    for shard in range(recovered.identity.shards):
+        deque(store.scan(shard, b"", None), maxlen=0)
+    return Remains(recovered.identity, recovered.cluster_map, recovered, store, store.skipped, troubles)
+
+
+def _as_far_as_whole(records: Iterator[Record], path: str, troubles: list[str]) -> Iterator[Record]:
+    try:
+        yield from records
+    except Corrupt as error:
+        troubles.append(f"{path}: {error.message.partition(': ')[0]}; what its log has behind that is lost.")
+
+
+def _counted(chunks: Iterable[BackupChunk]) -> Iterator[BackupChunk]:
+    """On a terminal it says how far it is."""
+    keys, is_shown = 0, sys.stderr.isatty()
+    for chunk in chunks:
+        keys += len(chunk.keys)
+        if is_shown:
+            print(f"{keys:,} keys …", end="\r", file=sys.stderr)
+        yield chunk
+
+
+def _fail(why: str, code: int) -> int:
+    print(f"kvnode: {why}", file=sys.stderr)
+    return code

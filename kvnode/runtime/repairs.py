@@ -1,0 +1,135 @@
+"""Finds damaged rows before a request does, and has their shard replaced by a snapshot of another replica.
+
+The replica's log is whole, so it goes on voting and acknowledging, and no majority is at stake. It only applies nothing while
+the snapshot comes, which would else be behind it. A leader hands over first. Where there is no other voter the shard's other
+rows are served, and an entry that needs the damaged one ends the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING
+
+import structlog
+
+from kvapi.v1 import replication_pb2
+from kvnode.errors import Corrupt, KvnodeError, NotLeader
+from kvnode.runtime.tasks import BackgroundTasks
+from kvnode.runtime.transport import PeerUnreachable
+from kvnode.shard.replica import Replica
+from kvnode.types import Seconds, Shard
+
+if TYPE_CHECKING:
+    from kvnode.node import Node
+
+logger = structlog.get_logger(__name__)
+
+FIRST_SCRUB_AFTER: Seconds = 60.0
+SCRUB_PAUSE: Seconds = 600.0
+SCRUB_SLICE_BYTES = 32 * 1024
+PAUSE_MIN: Seconds = 0.25
+PAUSE_MAX: Seconds = 60.0
+"""Between two attempts, doubling: all replicas may be damaged."""
+REPAIR_TIMEOUT: Seconds = 3_600.0
+ALONE = "no other replica can repair it: restore a backup, or keep all other keys by `kvnode salvage` (docs/backup.md)"
+
+
+class Repairs:
+    """Of one node. Call `step` regularly."""
+
+    def __init__(self, node: Node) -> None:
+        self._node, self._loop, self._store = node, node.loop, node.store
+        self._tasks = BackgroundTasks(node.loop, node.driver.fatal)
+        self._under_way: dict[Shard, None] = {}
+        self._scrub_at = node.loop.time() + FIRST_SCRUB_AFTER
+        self.repaired = self.scrubbed_bytes = 0
+
+    async def stop(self) -> None:
+        """Ends all tasks."""
+        await self._tasks.stop()
+
+    @property
+    def damaged(self) -> list[Shard]:
+        """Of the shards that are held here."""
+        return [shard for shard in sorted(self._store.damaged) if shard in self._node.replicas]
+
+    def step(self) -> None:
+        """Begins what is due. Raises `Corrupt` where a shard can never go on."""
+        if self._loop.time() >= self._scrub_at and self._node.config.storage.scrub_bytes_per_s:
+            self._scrub_at = float("inf")
+            self._tasks.start(self._scrub(), "scrub")
+        for shard, why in list(self._store.damaged.items()):
+            replica = self._node.replicas.get(shard)
+            if replica is None:
+                logger.error("a stored row of no shard is damaged: check the disk, and replace this node", why=why)
+                self._store.damaged.pop(shard, None)
+            elif replica.machine.torn_by is not None and _is_alone(replica):
+                raise Corrupt(f"shard {shard}: {why}, and {ALONE}")
+            elif replica.machine.torn_by is not None and replica.takes_proposals and shard in self._under_way:
+                self._node.handover.offer(replica)
+            elif shard not in self._under_way:
+                cure = ALONE if _is_alone(replica) else "it is repaired from another replica"
+                logger.error(f"a stored row is damaged: check the disk; {cure}", shard=shard, why=why)
+                self._under_way[shard] = None
+                self._tasks.start(self._repair(replica), f"repair shard {shard}")
+
+    async def _scrub(self) -> None:
+        after, rate = b"", self._node.config.storage.scrub_bytes_per_s
+        while True:
+            after, size = await self._node.ports.store_worker.submit(self._store.scrub, after, SCRUB_SLICE_BYTES)
+            self.scrubbed_bytes += size
+            await asyncio.sleep(size / rate)
+            if not after:
+                break
+        self._scrub_at = self._loop.time() + SCRUB_PAUSE
+
+    async def _repair(self, replica: Replica) -> None:
+        shard, pause = replica.shard, PAUSE_MIN
+        while self._node.replicas.get(shard) is replica:
+            if replica.is_leader:
+                self._node.handover.offer(replica)
+            elif replica.raft.leader:
+                await self._fetch(replica)
+            if shard not in self._store.damaged:
+                self.repaired += 1
+                logger.info("repaired from another replica", shard=shard)
+                break
+            if pause == PAUSE_MAX and not _is_alone(replica):
+                logger.error(f"not repaired for a minute or more. If all its replicas are damaged, {ALONE}", shard=shard)
+            await asyncio.sleep(pause)
+            pause = min(PAUSE_MAX, 2 * pause)
+        del self._under_way[shard]
+
+    async def _fetch(self, replica: Replica) -> None:
+        leader, request = replica.raft.leader, replication_pb2.RepairRequest(shard=replica.shard)
+        asking = self._loop.create_task(self._node.transport.call(leader, request, REPAIR_TIMEOUT))
+        replica.awaits_repair = True
+        try:
+            while not asking.done() and replica.raft.leader == leader:
+                await asyncio.wait((asking,), timeout=PAUSE_MIN)
+            if asking.done():
+                asking.result()
+        except (PeerUnreachable, KvnodeError) as error:
+            logger.warning("not repaired yet", shard=replica.shard, error=str(error))
+        finally:
+            asking.cancel()
+            replica.awaits_repair = False
+            self._node.driver.wake(replica.shard)
+
+    async def on_repair(self, request: replication_pb2.RepairRequest) -> replication_pb2.RepairResponse:
+        """Sends a snapshot that is not behind what the follower has applied."""
+        node, shard, to = self._node, request.shard, request.message.from_node
+        replica = node.replicas.get(shard)
+        if replica is None or not replica.is_leader or to not in replica.raft.progress or shard in self._store.damaged:
+            raise NotLeader(f"shard {shard}: {node.me.node} does not lead {to}, or is damaged itself", shard=shard, leader="")
+        confirmed = self._loop.create_future()
+        replica.read(confirmed, self._loop.time())
+        node.driver.wake(shard)
+        if await confirmed > replica.flushed:
+            await asyncio.shield(node.flusher.flush())
+        await node.snapshots.send(to, shard)
+        return replication_pb2.RepairResponse()
+
+
+def _is_alone(replica: Replica) -> bool:
+    return list(replica.raft.voters) == [replica.me.node]

@@ -1,0 +1,57 @@
+"""Who calls, and what all of its roles together allow."""
+
+from __future__ import annotations
+
+import math
+from contextvars import ContextVar
+from dataclasses import dataclass
+
+from kvnode.shard.evaluate import prefix_interval
+
+ALL = (b"",)
+
+
+@dataclass(frozen=True, slots=True)
+class Rights:
+    """`read` and `write` are prefixes of keys. The first include the second: comparisons and revisions tell what is there."""
+
+    read: tuple[bytes, ...] = ()
+    write: tuple[bytes, ...] = ()
+    operate: bool = False
+    admin: bool = False
+    peer: bool = False
+
+    def reads_between(self, start: bytes, end: bytes | None) -> bool:
+        """Whether [start, end) lies within one prefix; `end` None: without a bound."""
+        bounds = (prefix_interval(prefix).end for prefix in self.read if start.startswith(prefix))
+        return any(bound is None or (end is not None and end <= bound) for bound in bounds)
+
+    def reads_all_of(self, other: Rights) -> bool:
+        """Whether nothing is lost that those could read."""
+        return all(prefix.startswith(self.read) for prefix in other.read)
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    """`kind`: "user", "node", or empty where nobody is asked who they are."""
+
+    kind: str
+    name: str
+    rights: Rights
+    credential: str
+    """In words, without a secret."""
+    expires: float = math.inf
+    """Unix seconds."""
+    token: str = ""
+    """Its id."""
+    number: int = 0
+    """Of a user: the ids of its leases begin with it."""
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}" if self.kind else "anybody"
+
+
+ANYBODY = Caller("", "", Rights(ALL, ALL, operate=True, admin=True, peer=True), "no credentials")
+"""On a plain connection, where those are taken."""
+CALLER: ContextVar[Caller] = ContextVar("caller", default=ANYBODY)
+"""Of the unary call that this task serves."""

@@ -1,0 +1,161 @@
+"""Tells who calls: by a token, else by the certificate of the connection, which TLS has verified.
+
+Every node can tell by itself, from the rules in its map, and does so for each call: nobody logs in, and no restart cuts anybody
+off. No secret gets into a message or a log, not even a wrong one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+from urllib.parse import unquote
+
+from kvapi.v1.access_pb2 import AccessRules, AccessToken
+from kvclient.addresses import is_loopback
+from kvclient.credentials import TOKEN_FORM
+from kvnode.config.settings import Security
+from kvnode.errors import PermissionDenied, Unauthenticated, Unavailable
+from kvnode.observe.calls import ACCESS_EPOCH, HOPS
+from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, node_of
+from kvnode.security.audit import FIRST_USE, Audit
+from kvnode.security.caller import ALL, ANYBODY, Caller, Rights
+from kvnode.security.rules import ADMIN, rights_of, user_of
+
+if TYPE_CHECKING:
+    from kvnode.security.tls import Tls
+
+REMEMBERED_MAX = 10_000
+IN_USE_S = 600.0
+"""For so long after its last call a credential is in the metrics."""
+
+
+class Guard:
+    """Of one process."""
+
+    def __init__(self, settings: Security, audit: Audit) -> None:
+        self.settings, self.audit = settings, audit
+        self.tls: Tls | None = None
+        self.map, self.rules = ClusterMap(), AccessRules()
+        self.former: frozenset[str] = frozenset()
+        """Nodes that were removed; their certificates are as good as ever."""
+        self.is_informed = False
+        """Whether its peers were asked for the rules since the start: those on the disk may have a token that is revoked."""
+        self.plain_calls = 0
+        """Those that were let in although there is TLS."""
+        self._tokens: dict[str, AccessToken] = {}
+        self._known: dict[str | bytes, Caller] = {}
+        self._used: dict[str, tuple[Caller, float]] = {}
+
+    def follow(self, cluster_map: ClusterMap) -> None:
+        """Its rules count from the next call on."""
+        self.map, self.rules = cluster_map, cluster_map.access
+        self.former = frozenset(map(node_of, cluster_map.taken)) - {node_of(one.name) for one in cluster_map.members}
+        self._tokens = {token.id: token for token in self.rules.tokens}
+        self._known.clear()
+
+    def identify(self, connection: Mapping[str, Sequence[bytes]], metadata: Iterable[tuple[str, Any]], peer: str) -> Caller:
+        """`connection` and `peer` as grpc's `auth_context()` and `peer()`. Raises `Unauthenticated`; `PermissionDenied` for
+        what only nodes say; `Unavailable` where another node knows better."""
+        authorization, is_forwarded, epoch = "", False, "0"
+        for key, value in metadata:
+            if key == "authorization":
+                authorization = value
+            elif key == HOPS:
+                is_forwarded = True
+            elif key == ACCESS_EPOCH:
+                epoch = value
+        if self.tls is None and "kvt_" not in authorization:
+            return ANYBODY
+        if b"ssl" not in connection.get("transport_security_type", ()) and self._is_anybody(authorization, peer):
+            return ANYBODY
+        shown = authorization or connection.get("x509_pem_cert", (b"",))[0]
+        caller, now = self._known.get(shown) or self._recognise(shown), time.time()
+        if now >= caller.expires:
+            cure = f"kvctl token new {caller.name}" if caller.token else f"kvctl cert renew CLUSTER {caller.name}"
+            raise Unauthenticated(f"{caller.credential} of {caller} has expired: {cure}")
+        self._use(caller.credential, caller, peer, now)
+        if is_forwarded and not caller.rights.peer:
+            raise PermissionDenied(f"{caller} may not send {HOPS}: only nodes forward")
+        if is_forwarded and epoch.isdecimal() and int(epoch[:20]) < self.rules.epoch:
+            raise Unavailable(f"{caller} has let the request in by permissions that have changed since; try again")
+        return caller
+
+    def _is_anybody(self, authorization: str, peer: str) -> bool:
+        """On a plain connection. False: its token says who it is."""
+        if self.tls is not None and self.settings.plain == "refuse":
+            raise Unauthenticated("this node takes calls only with TLS, and a certificate or a token")
+        if "kvt_" not in authorization:
+            self.plain_calls += 1
+            self._use(peer.rpartition(":")[0], ANYBODY, peer, 0.0)
+            return True
+        if not is_loopback(unquote(peer.partition(":")[2])):
+            raise Unauthenticated("a token is taken only with TLS; this one was sent in the clear: revoke it")
+        return False
+
+    def _recognise(self, shown: str | bytes) -> Caller:
+        if not shown:
+            raise Unauthenticated("the call has neither a certificate nor a token")
+        if len(self._known) >= REMEMBERED_MAX:
+            self._known.clear()
+        caller = self._known[shown] = self._by_token(shown) if isinstance(shown, str) else self._by_certificate(shown)
+        return caller
+
+    def _by_token(self, authorization: str) -> Caller:
+        scheme, _, token = authorization.partition(" ")
+        form = TOKEN_FORM.fullmatch(token)
+        if form is None or scheme.lower() != "bearer":
+            raise Unauthenticated("authorization is not 'Bearer TOKEN', with one of kvctl token new")
+        self._check_informed()
+        known = self._tokens.get(form[1])
+        if known is None or not hmac.compare_digest(known.sha256, hashlib.sha256(token.encode()).digest()):
+            raise Unauthenticated(f"token {form[1]} is not known: it is wrong, revoked, or of another cluster")
+        return self._user(known.user, f"token {known.id}", known.expires_ms / 1000, known.id)
+
+    def _by_certificate(self, pem: bytes) -> Caller:
+        from kvclient.certificates import read_certificates  # (A node without TLS starts without `cryptography`.)
+
+        try:
+            certificate = read_certificates(pem)[0]
+        except ValueError:
+            raise Unauthenticated("the certificate cannot be read") from None
+        name, credential = certificate.name, f"certificate {certificate.parsed.serial_number:x}"
+        if certificate.kind == "node":
+            keys = ALL if member_of(self.map, name) is not None else ()
+            return Caller(
+                "node", name, Rights(keys, keys, operate=name not in self.former, peer=True), credential, certificate.expires
+            )
+        if not name:
+            raise Unauthenticated("the certificate does not say whose it is, by one alternative name URI:kvnode:user:NAME")
+        if name != ADMIN:
+            self._check_informed()
+        return self._user(name, credential, certificate.expires, "")
+
+    def _user(self, name: str, credential: str, expires: float, token: str) -> Caller:
+        user = user_of(self.rules, name)
+        if user is None:
+            raise Unauthenticated(f"the cluster has no user {name}; an admin makes it: kvctl user set {name} ROLE")
+        return Caller("user", name, rights_of(self.rules, user), credential, expires, token, user.number)
+
+    def _check_informed(self) -> None:
+        if not self.is_informed:
+            raise Unavailable("this node is starting, and does not know yet who may do what; try again")
+
+    def _use(self, credential: str, caller: Caller, peer: str, now: float) -> None:
+        if credential not in self._used:
+            if len(self._used) >= REMEMBERED_MAX:
+                self._used.clear()
+            self.audit.note(FIRST_USE, caller=str(caller), credential=caller.credential, peer=peer)
+        self._used[credential] = caller, now
+
+    def seconds_left(self) -> dict[tuple[str, str], float]:
+        """Of this node's certificate and its authority, and of what users have called with lately, by kind and user."""
+        now = time.time()
+        left = {(kind, ""): expires - now for kind, expires in self.tls.expires.items()} if self.tls else {}
+        for caller, used in self._used.values():
+            if caller.kind == "user" and now < used + IN_USE_S:
+                whose = "token" if caller.token else "user", caller.name
+                left[whose] = min(left.get(whose, caller.expires), caller.expires - now)
+        return left

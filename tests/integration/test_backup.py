@@ -1,0 +1,175 @@
+"""Backups of real nodes under load, restored and compared (invariants 25 and 26); salvage; a bit that flips on a disk."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from contextlib import nullcontext
+from pathlib import Path
+
+import grpc
+import pytest
+
+from kvapi.v1 import kv_pb2
+from kvclient import Increment, errors
+from kvclient.backup_file import BackupFile
+from kvctl.playground.cluster import Playground
+from tests.integration import harness
+from tests.integration.restored import everything, in_place_of, kvnode, restore
+from tests.integration.secured import kvctl
+from tests.sim.backups import contents
+
+ACCOUNTS = [f"account/{number}" for number in range(12)]
+
+
+async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nodes(tmp_path: Path) -> None:
+    """With the bank's sum, every write acknowledged before, revisions, times and users; without tokens."""
+    file = tmp_path / "backup"
+    with harness.playground(directory=tmp_path, settings=harness.SMALL_STORAGE) as old:
+        kvctl(old, "user", "set", "alice", "admin")
+        kvctl(old, "token", "new", "alice")
+        async with harness.connect(old, 30) as kv:
+            await kv.put_many({f"large/{number}": random.randbytes(300_000) for number in range(12)})
+            await kv.put("expires", "1", ttl=500)
+            async with harness.Writers(kv, "load") as writers:
+                await writers.acked_after(time.monotonic(), 30)
+                before = dict(writers.ledger.strong)
+                saving = asyncio.create_task(asyncio.to_thread(kvctl, old, "backup", file, "--hold-ms", 300))
+
+                async def transfer() -> None:
+                    while not saving.done():
+                        giver, taker = random.sample(ACCOUNTS, 2)
+                        await kv.txn().then(Increment(giver, -7), Increment(taker, 7)).run()
+
+                await asyncio.gather(saving, transfer(), transfer(), transfer())
+    assert (writers.ledger.errors, file.stat().st_mode & 0o077) == ([], 0)
+    with file.open("rb") as source:
+        saved = contents(BackupFile(source))
+    balances = [int(seen.value) for key, seen in saved.items() if key.startswith(b"account/")]
+    assert (sum(balances), any(balances)) == (0, True)
+    assert before == {key: saved[key].value for key in before}
+    new = in_place_of(old, "new", 3)
+    restore(file, new)
+    try:
+        new.start("n1")
+        async with harness.connect(new, 60) as kv, harness.connect_node(new.endpoints[0]) as first:
+            assert await everything(kv) == saved
+            with pytest.raises(grpc.RpcError, match="when all copies are there"):
+                await first.kv.Put(kv_pb2.PutRequest(key=b"early"), timeout=10)
+            for name in ("n2", "n3"):
+                new.start(name, is_invited=True)
+            await kv.delete("late")
+            harness.await_agreement(new)
+            new.kill("n1")
+            assert await everything(kv) == saved
+            assert 300 < (await kv.get("expires")).ttl <= 500
+        assert (len(kvctl(new, "user", "list")["users"]), kvctl(new, "token", "list")["tokens"]) == (2, [])
+    finally:
+        new.down()
+
+
+@pytest.mark.parametrize("shards", [2, 5])
+async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore(tmp_path: Path, shards: int) -> None:
+    """In etcd it would wait for its old revision. Here nothing goes back, not at a second restore of the same file either."""
+    file = tmp_path / "backup"
+    with harness.playground(1, directory=tmp_path, shards=2) as old:
+        async with harness.connect(old, 30) as kv, kv.mirror("k/") as mirror:
+            await kv.put("k/a", "saved")
+            doubtful = kv_pb2.RequestId(session=bytes(16), sequence=1, started=(await kv.get("k/a")).served.hlc)
+            kvctl(old, "backup", file)
+            session = kv.session()
+            last = [await session.put(key, "lost") for key in ("k/lost", "k/a", "k/a")][-1]
+            async with kv.lock("job") as lock:
+                fence = lock.token
+            await asyncio.to_thread(harness.until, lambda: len(mirror) == 2)
+            async with kv.watch(prefix="k/") as changes:
+                token = changes.token
+            old.down()
+            for name in ("first", "second"):
+                restore(file, new := in_place_of(old, name, shards))
+                with new:
+                    assert (await kv.get("k/a")).text == "saved"
+                    with pytest.raises(errors.SessionLost, match="restore"):
+                        await session.get("k/a")
+                    async with harness.connect_node(new.endpoints[0]) as node:
+                        with pytest.raises(grpc.RpcError, match="too old"):
+                            await node.kv.Increment(kv_pb2.IncrementRequest(key=b"n", request=doubtful), timeout=10)
+                    written = [await kv.put(f"k/{name}/{number}", "new") for number in range(9)]
+                    assert all(one.revision > last.revision and one.served.hlc > last.served.hlc for one in written)
+                    async with kv.lock("job") as lock:
+                        assert lock.token > fence
+                    last, fence = written[-1], lock.token
+                    missing = set(await everything(kv))
+                    with nullcontext() if shards == 2 else pytest.raises(errors.SessionLost, match="5 shards instead of 2"):
+                        await mirror.wait_for(lambda keys=missing: set(mirror) == keys, 30)
+                        assert mirror["k/a"].text == "saved"
+                    async with kv.watch(prefix="k/", resume=token) as changes:
+                        while missing:
+                            change = await changes.next(30)
+                            assert change is not None, missing
+                            missing.discard(getattr(change, "key", None))
+
+
+def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_path: Path) -> None:
+    """The old id, a directory with data, half a file; and an old node beside the new one."""
+    file, half = tmp_path / "backup", tmp_path / "half"
+    with harness.playground(2, directory=tmp_path, shards=1) as old:
+        kvctl(old, "put", "k", "v")
+        kvctl(old, "backup", file)
+        old.stop("n1")
+        assert "as that of the backup" in restore(file, old, exit_code=78)
+        assert "is not empty" in restore(file, old, "--cluster.id", "other", exit_code=65)
+        half.write_bytes(file.read_bytes()[:-10])
+        assert "is cut off" in kvctl(old, "backup", "verify", half, exit_code=7)["error"]["message"]
+        assert kvctl(old, "backup", "verify", file, "--max-age", 0, exit_code=1)["error"]["reason"] == "TOO_OLD"
+        new = in_place_of(old, "new", 1)
+        assert "is cut off" in restore(half, new, exit_code=65)
+        restore(file, new, "--serve-alone")
+        try:
+            new.start("n1")
+            assert new.cluster_id in harness.await_log(old, "n2", "heartbeat refused")
+        finally:
+            new.down()
+
+
+def flip(cluster: Playground, name: str) -> None:
+    """A bit of the value "precious", in the store of a node that has stopped."""
+    store = cluster.node(name).data_path / "store/data.mdb"
+    data = store.read_bytes()
+    assert b"precious" in data
+    store.write_bytes(data.replace(b"precious", b"prdcious"))
+
+
+async def test_flipped_bit_is_never_served_but_repaired_or_named_by_salvage(tmp_path: Path) -> None:
+    """Salvage of a minority, as it was killed, has all other keys, and changes nothing."""
+    with harness.playground(directory=tmp_path, shards=2, settings=harness.SMALL_STORAGE) as old:
+        async with harness.connect(old, 30) as kv:
+            await kv.put("k", "precious", ttl=3600)
+            harness.await_agreement(old)
+            old.stop("n2")
+            flip(old, "n2")
+            old.start("n2")
+            async with harness.connect_node(old.node("n2").address) as node:
+                request = kv_pb2.GetRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+                with pytest.raises(grpc.RpcError, match="DATA_LOSS"):
+                    await node.kv.Get(request, timeout=10)
+                harness.await_log(old, "n2", '"event":"repaired from')
+                assert (await node.kv.Get(request, timeout=10)).value == b"precious"
+            await kv.put_many({f"later/{number}": "v" for number in range(50)})
+            expected = await everything(kv)
+        harness.await_agreement(old)
+        left = old.node("n2").data_path
+        assert b"in use" in kvnode("salvage", left, exit_code=1).stderr
+        old.kill_all(old.names)
+    flip(old, "n2")
+    before = {path: path.read_bytes() for path in left.rglob("*") if path.is_file()}
+    assert kvnode("salvage", left, exit_code=2).stdout == b""
+    done = kvnode("salvage", left, "--yes", old.cluster_id)
+    assert b"damaged keys are lost" in done.stderr
+    assert before == {path: path.read_bytes() for path in left.rglob("*") if path.is_file()}
+    (tmp_path / "salvaged").write_bytes(done.stdout)
+    restore(tmp_path / "salvaged", new := harness.create(tmp_path / "new", 1, 2, None))
+    with new:
+        async with harness.connect(new) as kv:
+            assert await everything(kv) == {key: row for key, row in expected.items() if key != b"k"}

@@ -1,0 +1,137 @@
+"""Pages of docs/, done: every command is executed, in a playground, and prints what the page shows."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+import kvclient
+from kvctl.playground.cluster import free_base_port
+from tests.integration import harness
+from tests.systemd.page import Block, anchors, blocks, difference, inline_commands
+from tests.tidy.source import ROOT
+from tests.wire.test_interop_programs import program
+
+PAGES = pytest.mark.parametrize(
+    "page", [ROOT / "docs" / f"{name}.md" for name in ("members", "security", "backup")], ids=lambda page: page.stem
+)
+PLAYGROUNDS = {"demo": 8, "again": 4}
+"""Their directories, and shards."""
+NODES, NODES_MAX = 3, 6
+TIMEOUT_S = 120.0
+
+
+@pytest.fixture
+def place(tmp_path: Path) -> Iterator[Path]:
+    """Where a page's commands run. Playgrounds are laid out already, only to be on free ports; nothing is left of them."""
+    clusters = [
+        harness.create(tmp_path / name, NODES, shards, None, nodes_max=NODES_MAX) for name, shards in PLAYGROUNDS.items()
+    ]
+    try:
+        yield tmp_path
+    finally:
+        for cluster in clusters:
+            if (cluster.directory / "cluster.json").exists():
+                harness.print_logs(cluster)
+                cluster.down(purge=True, timeout_s=5)
+
+
+def run(commands: str, place: Path) -> tuple[int, str]:
+    """In a shell of its own, which ends at the first command that fails; answers the exit code, and all that was printed."""
+    own = {"HOME": str(place), "LC_ALL": "C.UTF-8", "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    others = {name: value for name, value in os.environ.items() if not name.startswith(("KV", "XDG_"))}
+    with subprocess.Popen(
+        ["bash", "-ec", commands],
+        cwd=place,
+        env=others | own,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        start_new_session=True,
+    ) as shell:
+        try:
+            printed, _ = shell.communicate(timeout=TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            os.killpg(shell.pid, signal.SIGKILL)
+            raise
+    return shell.returncode, printed
+
+
+def execute(block: Block, place: Path) -> None:
+    """Run a block of a page, and compare."""
+    began = time.monotonic()
+    exit_code, printed = run(block.commands, place)
+    wrong = f"exit code {exit_code}, not {block.exit_code}" if exit_code != block.exit_code else ""
+    if why := wrong or difference(block.expected, printed):
+        pytest.fail(f"line {block.line}: {why}\n{block.commands}--- printed\n{printed}", pytrace=False)
+    print(f"line {block.line}, {time.monotonic() - began:.1f} s")
+
+
+@PAGES
+@pytest.mark.timeout(300)
+def test_page_followed_to_the_letter_does_what_it_says(page: Path, place: Path) -> None:
+    """Each block of commands, in order: its exit code, and every line of output that is shown."""
+    for block in blocks(page.read_text()):
+        assert not block.is_repeatable, "nothing here is to be looked at twice: `--wait` waits"
+        if block.place not in OTHER_STORES:
+            assert block.place == "playground"
+            execute(block, place)
+
+
+OTHER_STORES = {
+    "etcd": (
+        "etcd --data-dir {place}/etcd --logger zap --log-level error --listen-peer-urls http://127.0.0.1:0 "
+        "--listen-client-urls http://127.0.0.1:{port} --advertise-client-urls http://127.0.0.1:{port}",
+        "export ETCDCTL_ENDPOINTS=127.0.0.1:{port}",
+        "etcdctl put a 1; etcdctl put b ''; etcdctl put c 3 --lease $(etcdctl lease grant 500 | cut -d' ' -f2)",
+    ),
+    "redis": (
+        "redis-server --bind 127.0.0.1 --port {port} --dir {place}",
+        "export REDIS_URL=redis://127.0.0.1:{port}",
+        'for words in "set a 1 ex 500" "set b \'\'" "lpush c 3"; do eval redis-cli -u $REDIS_URL $words; done',
+    ),
+}
+"""How each is started, found, and filled."""
+
+
+@pytest.mark.parametrize("store", OTHER_STORES)
+def test_recipe_for_another_store_brings_its_keys_over(store: str, tmp_path: Path) -> None:
+    """Where that is installed."""
+    (block,) = (block for block in blocks((ROOT / "docs/backup.md").read_text()) if block.place == store)
+    program(OTHER_STORES[store][0].split()[0])
+    with harness.playground(1) as cluster, kvclient.connect_sync(cluster.uri) as kv:
+        port = free_base_port(1)
+        start, find, fill = (text.format(port=port, place=tmp_path) for text in OTHER_STORES[store])
+        with harness.running(*start.split()):
+            harness.until(lambda: run(f"{find}; {fill}", tmp_path)[0] == 0)
+            execute(replace(block, commands=f"{find} KVCTL_ENDPOINTS={cluster.endpoints[0]}\n{block.commands}"), tmp_path)
+        found = [(one.key, one.value, one.ttl is not None) for one in kv.range(prefix="")]
+    assert found == [(b"a", b"1", store == "redis"), (b"b", b"", False)]
+
+
+@PAGES
+def test_commands_of_ours_in_a_page_s_text_are_executed_somewhere_in_it(page: Path) -> None:
+    """Whoever types what stands in a sentence, or in the table at the top, gets what a test has seen."""
+    executed = " ".join(" ".join(block.commands.split()) for block in blocks(page.read_text()))
+    for line, command in inline_commands(page.read_text(), ("kvctl", "kvnode")):
+        assert command in executed, f"{page}:{line}: {command} is in the text, and in no block"
+
+
+@PAGES
+def test_links_of_a_page_lead_somewhere(page: Path) -> None:
+    """Files that are there, and headings of this page and of others."""
+    for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text()):
+        path, _, anchor = target.partition("#")
+        file = (page.parent / path) if path else page
+        assert file.exists(), target
+        assert not anchor or anchor in anchors(file.read_text()), target

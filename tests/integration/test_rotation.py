@@ -1,0 +1,94 @@
+"""From plain to TLS, and from one authority to the next, while strong writes go on and no node restarts."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from pathlib import Path
+
+import grpc
+import pytest
+
+import kvclient
+from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, members_pb2_grpc
+from kvclient import Credentials, errors
+from kvclient.authenticated import LOOK_INTERVAL_S
+from kvclient.transport import async_channel, blocking_channel
+from kvctl.playground.cluster import Playground
+from tests.integration import harness
+from tests.integration.secured import SETTINGS, as_admin, certify, kvctl, secured
+
+
+async def await_line(cluster: Playground, names: list[str], text: str, cause: Callable[[], object]) -> None:
+    """Does something, and waits until each of the nodes has logged the text once more."""
+
+    def count(name: str) -> int:
+        return cluster.node(name).log_path.read_text().count(text)
+
+    before = {name: count(name) for name in names}
+    cause()
+    await asyncio.to_thread(harness.until, lambda: all(count(name) > before[name] for name in names), what=text)
+
+
+async def reload(cluster: Playground, plain: str, writers: harness.Writers) -> None:
+    """One node after the other, with writes in between."""
+    await asyncio.to_thread(Playground.create, cluster.directory, settings=SETTINGS | {"security.plain": plain})
+    for node in cluster.nodes:
+        await await_line(cluster, [node.name], f"security.plain = '{plain}'", partial(os.kill, node.pid, signal.SIGHUP))
+        await writers.acked_after(time.monotonic() + 0.2, 20)
+
+
+@pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
+async def test_cluster_under_load_gets_tls_and_another_authority_without_a_failed_write(tmp_path: Path, transport: str) -> None:
+    """Clients of either transport follow their files; who keeps the old ones is out, with the connection that he has."""
+    with harness.playground(directory=tmp_path, shards=4, transport="kvwire") as cluster:
+        authority = certify(cluster)
+        admin = Credentials.read(authority.directory / "admin")
+        uri = f"{cluster.uri}?timeout=10&transport={transport}"
+        async with AsyncExitStack() as stack:
+            plain = await stack.enter_async_context(kvclient.connect(uri))
+            async with harness.Writers(plain, "plain") as before:
+                await reload(cluster, "use", before)
+                await reload(cluster, "accept", before)
+            kv = await stack.enter_async_context(kvclient.connect(uri, credentials=admin))
+            old = await stack.enter_async_context(async_channel(transport, cluster.endpoints[0], (), admin))
+            health = old.unary_stream("/grpc.health.v1.Health/Watch")(b"", timeout=60)
+            await health.read()
+            changes = await stack.enter_async_context(kv.watch(prefix="last"))
+            async with harness.Writers(kv, "secure") as after:
+                await reload(cluster, "refuse", after)
+                with pytest.raises(errors.Unauthenticated, match="only with TLS"):
+                    await plain.get("k")
+                for step in (authority.trust, authority.sign, authority.retire):
+                    await await_line(cluster, cluster.names, "certificates reloaded", step)
+                    await after.acked_after(time.monotonic() + LOOK_INTERVAL_S, 20)
+                with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
+                    await health.read()
+                wrong_key = partial((authority.directory / "n1/tls.key").write_bytes, admin.key)
+                await await_line(cluster, ["n1"], "tls.key is not the key", wrong_key)
+            await kv.put("last", "1")
+            assert (await changes.next(20)).key == b"last"
+            for name, writers in (("plain", before), ("secure", after)):
+                assert writers.ledger.errors == []
+                await harness.verify(kv, writers.ledger, name)
+        await await_line(cluster, ["n1"], "certificates reloaded", partial(authority.issue, "node", "n1", days=3))
+        with as_admin(authority):
+            assert "kvctl cert renew CLUSTER n1" in " ".join(kvctl(cluster, "health", exit_code=4)["problems"])
+
+
+def test_node_that_was_removed_gets_nothing_for_its_certificate(tmp_path: Path) -> None:
+    """Neither keys, nor a say in who is a member."""
+    with secured(tmp_path, {}, "kvwire") as (cluster, authority):
+        kvctl(cluster, "node", "remove", "n3", "--copies", 1, "-t", 30)
+        cluster.wait_removed("n3", 60)
+        with blocking_channel(cluster.endpoints[0], (), Credentials.read(authority.directory / "n3")) as channel:
+            with pytest.raises(grpc.RpcError, match="no member of the cluster"):
+                kv_pb2_grpc.KVStub(channel).Get(kv_pb2.GetRequest(key=b"k"), timeout=10)
+            later = members_pb2.IntroduceRequest(message={"from_node": "n3"}, map={"epoch": 1_000})
+            with pytest.raises(grpc.RpcError, match="was removed"):
+                members_pb2_grpc.MembersStub(channel).Introduce(later, timeout=10)

@@ -1,0 +1,142 @@
+"""Users, roles and tokens: how they change, and whom a guard takes a caller for."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import itertools
+import time
+from typing import Any
+
+import pytest
+import structlog
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvapi.v1 import access_pb2, kv_pb2
+from kvapi.v1.members_pb2 import ClusterMap
+from kvclient.lease_rules import OWNER_MAX
+from kvnode.api.permissions import OPERATIONS
+from kvnode.config.settings import Security
+from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied, Unauthenticated, Unavailable
+from kvnode.routing.ranges import range_bounds
+from kvnode.security import audit, rules
+from kvnode.security.caller import ANYBODY, Caller, Rights
+from kvnode.security.guard import Guard
+from tests.fuzz.profile import fuzz
+
+ID = "a" * 12
+TOKEN = f"kvt_{ID}_{'b' * 64}"
+SHOWN = [("authorization", f"Bearer {TOKEN}")]
+HERE = "ipv6:%5B::1%5D:5000"
+
+
+def changed(known: access_pb2.AccessRules, **change: Any) -> access_pb2.AccessRules:
+    """By one change."""
+    return rules.changed(known, access_pb2.ChangeAccessRequest(**change), 0)
+
+
+def with_token(lasts_s: float = 60, role: str = "shop") -> access_pb2.AccessRules:
+    """The user alice, who has `TOKEN`."""
+    known = changed(access_pb2.AccessRules(), set_role={"name": "shop", "write": [b"shop/"]})
+    known = changed(known, set_user={"name": "alice", "roles": [role]})
+    token = {"id": ID, "user": "alice", "sha256": hashlib.sha256(TOKEN.encode()).digest()}
+    return changed(known, add_token=token | {"expires_ms": int((time.time() + lasts_s) * 1000)})
+
+
+def guard_of(known: access_pb2.AccessRules) -> Guard:
+    """Without TLS."""
+    guard = Guard(Security(), audit.Audit(asyncio.get_running_loop()))
+    guard.follow(ClusterMap(access=known))
+    guard.is_informed = True
+    return guard
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [
+        ({"delete_user": "admin"}, "as they are"),
+        ({"set_role": {"name": "admin"}}, "as they are"),
+        ({"delete_role": "shop"}, "a role of alice"),
+        ({"set_user": {"name": "bob", "roles": ["shpo"]}}, "no role 'shpo'"),
+        ({"set_user": {"name": "two words"}}, "a name has"),
+        ({"add_token": {"id": ID, "user": "admin", "sha256": bytes(32), "expires_ms": 1}}, "another token"),
+        ({"set_role": {"name": "large", "read": [bytes(400)] * 1000}}, "delete some first"),
+    ],
+)
+def test_change_that_cannot_be_is_refused_in_words(change: dict[str, Any], words: str) -> None:
+    """Nobody locks the admin out, or leaves a user with a role that is none."""
+    with pytest.raises((ChangeRefused, InvalidRequest), match=words):
+        changed(with_token(), **change)
+
+
+def test_user_made_anew_has_neither_the_tokens_nor_the_number_of_the_one_before() -> None:
+    """And numbers that come round pass over those in use."""
+    again = changed(changed(with_token(), delete_user="alice"), set_user={"name": "alice"})
+    assert (len(again.tokens), again.users[0].number) == (0, 2)
+    known = with_token()
+    known.last_number = OWNER_MAX
+    assert [user.number for user in changed(known, set_user={"name": "bob", "number": 1}).users] == [1, 2]
+
+
+def test_user_who_may_write_less_loses_his_leases() -> None:
+    """Else he could keep, and delete, keys that are not his any more."""
+    numbers = [changed(with_token(), set_role={"name": "shop", "write": [own]}).users[0].number for own in (b"sh", b"shop/a")]
+    assert numbers == [1, 2]
+
+
+def test_wish_of_an_admin_who_is_none_any_more_is_refused_by_the_leader() -> None:
+    """The node that has let it in may not have heard."""
+    known, by = with_token(role="admin"), access_pb2.AccessToken(user="alice", id=ID)
+    rules.check_admin(known, by)
+    for change in ({"revoke_token": ID}, {"delete_user": "alice"}, {"set_user": {"name": "alice", "roles": ["shop"]}}):
+        with pytest.raises(PermissionDenied):
+            rules.check_admin(changed(known, **change), by)
+
+
+async def test_token_without_tls_counts_on_loopback_and_only_while_it_lasts() -> None:
+    """Nor before a node that starts has asked the others."""
+    guard = guard_of(with_token())
+    guard.is_informed = False
+    with pytest.raises(Unavailable):
+        guard.identify({}, SHOWN, HERE)
+    guard.is_informed = True
+    assert (guard.identify({}, SHOWN, HERE).name, guard.identify({}, [], HERE)) == ("alice", ANYBODY)
+    assert 50 < guard.seconds_left()["token", "alice"] <= 60
+    with pytest.raises(Unauthenticated, match="in the clear"):
+        guard.identify({}, SHOWN, "ipv4:10.0.0.9:5000")
+    with pytest.raises(Unauthenticated, match="has expired: kvctl token new alice"):
+        guard_of(with_token(-1)).identify({}, SHOWN, HERE)
+
+
+_keys = st.lists(st.sampled_from([0, 97, 98, 255]), max_size=3).map(bytes)
+
+
+@fuzz(500)
+@given(_keys, _keys, _keys, _keys, _keys, st.booleans())
+def test_range_that_is_allowed_has_no_key_beyond_the_prefix(
+    own: bytes, prefix: bytes, start: bytes, end: bytes, token: bytes, reverse: bool
+) -> None:
+    """Whatever its bounds and its page's token say; and the prefix itself is always allowed."""
+    caller = Caller("user", "alice", Rights((own,)), "")
+    OPERATIONS["range"](caller, kv_pb2.RangeRequest(prefix=own))
+    request = kv_pb2.RangeRequest(prefix=prefix, start=start, end=end, page_token=token, reverse=reverse)
+    with contextlib.suppress(PermissionDenied):
+        OPERATIONS["range"](caller, request)
+        first, behind = range_bounds(request)
+        keys = [bytes(key) for size in range(1, 5) for key in itertools.product((0, 97, 98, 255), repeat=size)]
+        assert all(key.startswith(own) for key in keys if first <= key and (behind is None or key < behind))
+
+
+async def test_flood_of_refusals_is_counted_and_pushes_no_change_out() -> None:
+    """Each event has its own queue."""
+    with structlog.testing.capture_logs() as lines:
+        log = audit.Audit(asyncio.get_running_loop())
+        for _ in range(audit.WAITING_MAX + 7):
+            log.note(audit.REFUSED)
+        log.note(audit.CHANGE)
+        await asyncio.sleep(0)
+        assert [line["event"] for line in lines] == ["refused", "change"]
+        log.flush()
+    assert (len(lines), +log.lost) == (audit.WAITING_MAX + 1, {"refused": 7})

@@ -1,0 +1,85 @@
+"""Bits that flip in the store's file: no such row is answered, and none hides the others."""
+
+from __future__ import annotations
+
+import itertools
+from contextlib import closing, suppress
+from pathlib import Path
+
+import pytest
+
+from kvnode.errors import DamagedRow
+from kvnode.storage.store import LmdbStore
+
+ROWS = [(b"d%03d" % number, b"value %d" % number) for number in range(300)]
+
+
+def opened(directory: Path) -> closing[LmdbStore]:
+    """For a `with`."""
+    return closing(LmdbStore(directory, 1 << 24))
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Path:
+    """Three shards with the same rows, of which two were written before there were checksums."""
+    with opened(tmp_path) as store:
+        store.commit({0: ROWS, 1: ROWS})
+        store.add_checksums()
+        store.commit({2: ROWS})
+    return tmp_path
+
+
+def flip(directory: Path, row: int, bit: int) -> None:
+    """A bit of one row of shard 1, counted from its end."""
+    file, stored = directory / "data.mdb", b"\0\1" + b"".join(ROWS[row])
+    file.write_bytes(file.read_bytes().replace(stored, (int.from_bytes(stored) ^ 1 << bit).to_bytes(len(stored))))
+
+
+def scrubbed(store: LmdbStore) -> set[int]:
+    """The damaged shards after a whole pass in small steps."""
+    after, _ = store.scrub(b"", 400)
+    while after:
+        after, _ = store.scrub(after, 400)
+    return set(store.damaged)
+
+
+def test_rows_from_before_and_after_checksums_are_read_as_written(directory: Path) -> None:
+    """They are added once."""
+    with opened(directory) as store:
+        store.add_checksums()
+        assert [list(store.scan(shard, b"", None)) for shard in range(3)] == [ROWS] * 3
+        assert (store.get(1, b"d004"), scrubbed(store)) == (b"value 4", set())
+
+
+def test_flipped_value_is_refused_and_its_neighbours_are_served(directory: Path) -> None:
+    """Also by scans that end right at it."""
+    flip(directory, 4, 0)
+    with opened(directory) as store:
+        assert list(store.scan(1, b"", b"d004")) == ROWS[:4]
+        assert list(store.scan(1, b"d005", None, reverse=True)) == ROWS[:4:-1]
+        with pytest.raises(DamagedRow):
+            store.get(1, b"d004")
+        assert scrubbed(store) == {1}
+
+
+@pytest.mark.parametrize("row", [0, 10, 150, 299])
+def test_flip_anywhere_in_a_key_gives_no_wrong_answer_and_is_gone_with_a_snapshot(directory: Path, row: int) -> None:
+    """No key seems absent, none of the old ones outlives the snapshot, and the other shards lose nothing."""
+    whole = (directory / "data.mdb").read_bytes()
+    for bit in range(48):
+        (directory / "data.mdb").write_bytes(whole)
+        flip(directory, row, 8 * len(ROWS[row][1]) + bit)
+        with opened(directory) as store:
+            assert scrubbed(store) == {1}
+            for reverse in (False, True):
+                with pytest.raises(DamagedRow):
+                    list(store.scan(1, b"", None, reverse))
+            for shard, (key, value) in itertools.product(range(3), ROWS):
+                with suppress(DamagedRow):
+                    assert store.get(shard, key) == value
+                with suppress(DamagedRow):
+                    assert next(store.scan(shard, key, None)) == (key, value)
+            store.replace(1, b"l", ROWS[:100])
+            for shard, rows in enumerate((ROWS, ROWS[:100], ROWS)):
+                assert list(store.scan(shard, b"", None)) == [(key, store.get(shard, key)) for key, _ in rows] == rows
+            assert not scrubbed(store)

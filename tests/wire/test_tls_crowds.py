@@ -1,0 +1,89 @@
+"""Who gets into a kvwire server when many want to, and when its certificates change meanwhile."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from contextlib import ExitStack, closing, suppress
+
+import pytest
+
+import kvwire
+from kvwire.core import limits
+from kvwire.server.handshakes import Handshakes
+from tests.wire.certificates import authority
+from tests.wire.frames import PREFACE, settings
+from tests.wire.pairs import path, service, soon, unary_unary
+
+
+async def test_handshakes_go_host_by_host_and_the_newest_first() -> None:
+    """The first one need not wait; one whose client has gone gets no turn."""
+    handshakes, order = Handshakes(asyncio.get_running_loop()), []
+
+    async def take_turn(name: str, connection: socket.socket) -> None:
+        with suppress(ConnectionResetError):
+            await handshakes.wait_turn(connection)
+            order.append(name)
+
+    with ExitStack() as stack:
+        listener, turns = stack.enter_context(socket.create_server(("127.0.0.1", 0))), []
+        for name in ("first", "old", "gone", "new", "other host"):
+            source = ("127.0.0.2" if name == "other host" else "127.0.0.1", 0)
+            client = stack.enter_context(socket.create_connection(listener.getsockname(), source_address=source))
+            turns.append(take_turn(name, stack.enter_context(listener.accept()[0])))
+            if name == "gone":
+                client.close()
+        await soon(asyncio.gather(*turns))
+    assert order == ["first", "new", "other host", "old"]
+
+
+async def test_strangers_make_room_and_who_is_known_stays(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Of two connections, the older one has passed the gate."""
+    monkeypatch.setattr(limits, "CONNECTIONS_MAX", 2)
+
+    async def peer(request: bytes, context: kvwire.ServerCall) -> bytes:
+        return context.peer().encode()
+
+    def gate(call: kvwire.ServerCall) -> bool:
+        if call.path == path("Known"):
+            server.strangers.pop(call.link, None)
+        return True
+
+    server = kvwire.server(handlers=[service(Known=unary_unary(peer), Open=unary_unary(peer))])
+    server.gate, address = gate, f"127.0.0.1:{server.add_insecure_port('127.0.0.1:0')}"
+    await server.start()
+    known, stranger, late = channels = [kvwire.insecure_channel(address) for _ in range(3)]
+    try:
+        first = await soon(known.unary_unary(path("Known"))(b""))
+        await soon(stranger.unary_unary(path("Open"))(b""))
+        await soon(late.unary_unary(path("Known"))(b""))
+        assert await soon(known.unary_unary(path("Known"))(b"")) == first
+        assert not server.strangers
+    finally:
+        await asyncio.gather(*(channel.close() for channel in channels), server.stop(0))
+
+
+async def test_handshake_that_began_under_earlier_certificates_ends_its_connection() -> None:
+    """It has asked authorities that may not be trusted any more."""
+    credentials, following = (kvwire.ssl_server_credentials([authority().server]) for _ in range(2))
+    assert credentials.context is not None
+    credentials.context.sni_callback = lambda *_: setattr(credentials, "context", following.context)
+    client = ssl.create_default_context(cadata=authority().root.decode())
+    client.set_alpn_protocols(["h2"])
+    server = kvwire.server()
+    port = server.add_secure_port("127.0.0.1:0", credentials)
+    await server.start()
+
+    async def is_answered() -> bool:
+        with suppress(ConnectionError):
+            reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=client, server_hostname="localhost")
+            with closing(writer):
+                writer.write(PREFACE + settings())
+                return bool(await soon(reader.read(1)))
+        return False
+
+    try:
+        assert [await is_answered(), await is_answered()] == [False, True]
+    finally:
+        await server.stop(0)
