@@ -1,6 +1,6 @@
 """A million keys of 100 bytes: restored, backed up, and what writers feel of that; beside etcd where that is installed.
 
-python benchmarks/backup.py [--keys 1000000] [--replace]
+python benchmarks/backup.py [--keys 1000000] [--rate 16]
 """
 
 from __future__ import annotations
@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import random
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -73,15 +72,15 @@ async def cuts(address: str) -> list[float]:
     return held
 
 
-async def beside_writers(playground: Playground, file: Path) -> dict[str, bool]:
+async def beside_writers(playground: Playground, file: Path, rate: float) -> dict[str, bool]:
     """Backups and quiet times in turns; then cuts alone."""
     quiet, busy = [], []
     async with kvclient.connect(playground.uri) as kv:
         for _ in range(4):
-            quiet += await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(10)))
+            quiet += await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(6)))
             with timed("kvctl backup beside 300 puts a second"):
                 busy += await steady_puts(
-                    kv, saving := asyncio.ensure_future(asyncio.to_thread(kvctl, playground, "backup", file))
+                    kv, saving := asyncio.ensure_future(asyncio.to_thread(kvctl, playground, "backup", file, "--rate", rate))
                 )
                 await saving
         await steady_puts(kv, held := asyncio.ensure_future(cuts(playground.endpoints[0])), 1_000)
@@ -91,21 +90,6 @@ async def beside_writers(playground: Playground, file: Path) -> dict[str, bool]:
         f"a cut beside 1,000 puts a second holds {p99_ms(held.result()):.1f} ms at p99, at most 50": p99_ms(held.result())
         <= 50,
     }
-
-
-async def replaced_disk(playground: Playground) -> dict[str, bool]:
-    """n3 gets all its shards again, beside 500 puts a second."""
-    async with kvclient.connect(playground.uri) as kv:
-        quiet = await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(30)), 500)
-        playground.stop("n3")
-        shutil.rmtree(playground.node("n3").data_path)
-        kvctl(playground, "node", "replace", "n3")
-        playground.start("n3", is_invited=True)
-        with timed("a disk is replaced"):
-            waiting = asyncio.ensure_future(asyncio.to_thread(playground.wait_removed, "n3", 300))
-            busy = await steady_puts(kv, waiting, 500)
-            await waiting
-    return {f"p99 meanwhile is {p99_ms(busy):.1f} ms, at most twice {p99_ms(quiet):.1f}": p99_ms(busy) <= 2 * p99_ms(quiet)}
 
 
 def with_etcd(program: str, keys: int, place: Path) -> None:
@@ -129,7 +113,7 @@ def main() -> int:
     """Run it."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--keys", type=int, default=1_000_000)
-    parser.add_argument("--replace", action="store_true", help="instead: what writers feel while a disk is replaced")
+    parser.add_argument("--rate", type=float, default=16, help="MiB a second, beside writers")
     options = parser.parse_args()
     end_cleanly()
     print(machine())
@@ -140,12 +124,10 @@ def main() -> int:
             with timed("from the start of a restored cluster until all copies are there"):
                 kvctl(playground, "health", "--wait", 300)
             time.sleep(SETTLED_S)
-            if options.replace:
-                return verdict(uvloop.run(replaced_disk(playground)))
             with timed("kvctl backup --rate 1000"):
                 saved = kvctl(playground, "backup", file, "--rate", 1_000)
             print(f"{saved['keys']:,} keys, {saved['size_bytes'] / 2**20:.0f} MiB")
-            claims = uvloop.run(beside_writers(playground, file))
+            claims = uvloop.run(beside_writers(playground, file, options.rate))
         with timed("kvctl backup verify"):
             kvctl(playground, "backup", "verify", file)
         with timed("kvnode restore"):

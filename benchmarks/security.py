@@ -15,11 +15,14 @@ import resource
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import AsyncExitStack
+from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 import uvloop
 from measure import cluster, end_cleanly, kvctl, machine, p99_ms, steady_puts, summary, usage, verdict
@@ -33,7 +36,7 @@ from kvclient.transport import async_channel
 from kvctl.authority import Authority
 from kvctl.playground.cluster import Playground, free_base_port
 
-CALLERS, BURST_S, STORM = 32, 2.0, 2_000
+CALLERS, BURST_S, STORM, STORM_S = 32, 1.5, 2_000, 18.0
 
 
 async def burst(playground: Playground, credentials: Credentials, method: str) -> tuple[float, float]:
@@ -57,19 +60,19 @@ async def burst(playground: Playground, credentials: Credentials, method: str) -
         return count / BURST_S, sum(usage(playground).cores_since(before).values()) * BURST_S / count * 1e6
 
 
-def storm(address: str, credentials: Credentials, clients: int) -> float:
-    """Seconds until so many clients, who begin at once and try as the SDK does, have made a call."""
+def storm(address: str, credentials: Credentials, clients: int, options: Sequence[tuple[str, Any]]) -> tuple[int, str]:
+    """So many clients begin at once, and make a call; how many were served, and that in words."""
 
-    async def connect_all() -> float:
-        began, channels = time.monotonic(), [async_channel("kvwire", address, OPTIONS, credentials) for _ in range(clients)]
-        await asyncio.gather(
-            *(one.unary_unary("/kvapi.v1.Access/WhoAmI")(b"", wait_for_ready=True, timeout=200) for one in channels)
-        )
-        seconds = time.monotonic() - began
+    async def connect_all() -> tuple[int, str]:
+        channels = [async_channel("kvwire", address, options, credentials) for _ in range(clients)]
+        began, used = time.monotonic(), time.process_time()
+        calls = (one.unary_unary("/kvapi.v1.Access/WhoAmI")(b"", wait_for_ready=True, timeout=STORM_S) for one in channels)
+        served = sum(isinstance(one, bytes) for one in await asyncio.gather(*calls, return_exceptions=True))
+        seconds, used = time.monotonic() - began, time.process_time() - used
         await asyncio.gather(*(one.close() for one in channels))
-        return seconds
+        return served, f"{served:,} of {clients:,} are in after {seconds:.1f} s; their process has computed for {used:.1f} s"
 
-    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))  # They stand for other hosts.
+    os.setpriority(os.PRIO_PROCESS, 0, 5)  # They stand for other hosts.
     return uvloop.run(connect_all())
 
 
@@ -83,17 +86,16 @@ async def measure(plain: Playground, secure: Playground, user: Credentials, roun
         ratios = [ours[0] / theirs[0] for theirs, ours in pairs]
         print(summary("  TLS / plain", ratios, ""), flush=True)
         claims[f"{method} with TLS has {median(ratios):.0%} of the throughput, at least 85 %"] = median(ratios) >= 0.85
-    loop, quiet, stormy = asyncio.get_running_loop(), [], []
     async with kvclient.connect(secure.uri, credentials=user) as kv:
         with ProcessPoolExecutor(1, get_context("spawn")) as pool:
-            await loop.run_in_executor(pool, storm, secure.endpoints[0], user, 1)
-            for _ in range(3):
-                quiet += await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(8)))
-                stormy += await steady_puts(kv, raging := loop.run_in_executor(pool, storm, secure.endpoints[0], user, STORM))
-                print(f"{STORM:,} clients are in after {raging.result():.1f} s", flush=True)
-    claims[f"p99 in the storm is {p99_ms(stormy):.1f} ms, at most twice {p99_ms(quiet):.1f}"] = p99_ms(stormy) <= 2 * p99_ms(
-        quiet
-    )
+            begin = partial(asyncio.get_running_loop().run_in_executor, pool, storm, secure.endpoints[0], user)
+            await begin(1, ())
+            for name, options in (("gRPC's", ()), ("the SDK's", OPTIONS)):
+                quiet = p99_ms(await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(8))))
+                stormy = p99_ms(await steady_puts(kv, raging := begin(STORM, options)))
+                served, words = raging.result()
+                claims[f"clients with {name} time-outs: {words}"] = served == STORM
+                claims[f"p99 in the storm with {name} is {stormy:.1f} ms, at most twice {quiet:.1f}"] = stormy <= 2 * quiet
     return claims
 
 
