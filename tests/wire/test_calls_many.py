@@ -114,7 +114,10 @@ async def test_calls_that_wait_their_turn_can_be_cancelled(rig: Rig) -> None:
     assert not any(call.done() for call in (queued[0], *queued[2:]))
     go.set()
     assert await soon(holding) == b"x"
-    assert await soon(asyncio.gather(queued[0], *queued[2:])) == [b"0", b"2", b"3", b"4"]
+    for number in (0, 2, 3, 4):
+        if rig.pair.server.name == GRPCIO and await soon(queued[number].code()) is StatusCode.UNAVAILABLE:
+            continue  # It was sent, and refused as in the test above.
+        assert await soon(queued[number]) == b"%d" % number
 
 
 async def test_calls_above_maximum_concurrent_rpcs_are_refused(rig: Rig) -> None:
