@@ -16,7 +16,7 @@ from kvnode.storage.store import Row, successor
 from kvnode.storage.table import Table
 
 SLICE_ROWS, SLICE_SIZE_BYTES = 200, 128 * 1024
-"""About half a millisecond of work."""
+"""Read in one turn of the event loop."""
 
 
 def commits_of(state: State) -> list[CutCommit]:

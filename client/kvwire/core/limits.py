@@ -104,7 +104,7 @@ ACCEPTED_PER_TURN_MAX: Final = 64
 CONNECTIONS_MAX: Final = 8_192
 """Of one server. A connection beyond is closed at once."""
 HANDSHAKE_INTERVAL_SECONDS: Final = 0.004
-"""Between the beginnings of two TLS handshakes, each of which keeps the event loop for about a millisecond."""
+"""Between the beginnings of two TLS handshakes, which are computed on the event loop."""
 HANDSHAKE_SECONDS_MAX: Final = 10.0
 """From accept to the end of the client's preface and first SETTINGS, TLS included."""
 FRAME_SECONDS_MAX: Final = 20.0

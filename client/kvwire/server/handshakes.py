@@ -1,4 +1,4 @@
-"""When a TLS handshake begins: at a pace, so that thousands of clients that connect at once do not keep the others waiting.
+"""When a TLS handshake begins: at a pace, so that others are served in between when thousands connect at once.
 
 Hosts take turns, and of each the newest comes first. Clients give an attempt up after a second or so; served in order, each of
 a crowd would get its turn just when it has gone (Maurer 2015, "Fail at Scale", on adaptive LIFO).
