@@ -1,4 +1,4 @@
-"""A million keys of 100 bytes: restored, backed up, and what writers feel of that; beside etcd where that is installed.
+"""A million keys of 100 bytes: restored, backed up, copied to a new disk, and what writers feel of that; beside etcd.
 
 python benchmarks/backup.py [--keys 1000000] [--rate 16]
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import random
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -18,16 +19,18 @@ from pathlib import Path
 
 import grpc
 import uvloop
-from measure import end_cleanly, kvctl, machine, p99_ms, steady_puts, verdict
+from measure import end_cleanly, kvctl, machine, p99_ms, steady_puts, tail_within, verdict
 from systems import SETTLED_S, Etcd, etcd_program
 
 import kvclient
-from kvapi.v1 import backup_pb2, backup_pb2_grpc, kv_pb2
+from kvapi.v1 import backup_pb2, backup_pb2_grpc, cluster_pb2, cluster_pb2_grpc, kv_pb2
 from kvclient.backup_file import encoded
 from kvclient.transport import async_channel
 from kvctl.playground.cluster import Playground, free_base_port
 
 CUTS = 200
+QUIET_S = 35
+"""More than from one flush to the next."""
 
 
 @contextmanager
@@ -41,7 +44,7 @@ def timed(what: str) -> Iterator[None]:
 def chunks(keys: int, size: int) -> Iterator[backup_pb2.BackupChunk]:
     """The data."""
     for first in range(0, keys, size):
-        names = [b"key/%08d" % number for number in range(first, min(first + size, keys))]
+        names = [b"bench/%08d" % number for number in range(first, min(first + size, keys))]
         ones = dict.fromkeys(("revisions", "create_revisions", "versions", "hlcs"), (1,) * len(names))
         yield backup_pb2.BackupChunk(
             keys=names, values=[random.randbytes(100) for _ in names], ttls_ms=[0] * len(names), **ones
@@ -72,24 +75,50 @@ async def cuts(address: str) -> list[float]:
     return held
 
 
-async def beside_writers(playground: Playground, file: Path, rate: float) -> dict[str, bool]:
+async def beside_writers(playground: Playground, file: Path, rate: float, keys: int) -> dict[str, bool]:
     """Backups and quiet times in turns; then cuts alone."""
     quiet, busy = [], []
     async with kvclient.connect(playground.uri) as kv:
-        for _ in range(4):
-            quiet += await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(6)))
+        for _ in range(2):
+            quiet += await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(QUIET_S)), keys=keys)
             with timed("kvctl backup beside 300 puts a second"):
                 busy += await steady_puts(
-                    kv, saving := asyncio.ensure_future(asyncio.to_thread(kvctl, playground, "backup", file, "--rate", rate))
+                    kv,
+                    saving := asyncio.ensure_future(asyncio.to_thread(kvctl, playground, "backup", file, "--rate", rate)),
+                    keys=keys,
                 )
                 await saving
         await steady_puts(kv, held := asyncio.ensure_future(cuts(playground.endpoints[0])), 1_000)
+    held_ms = p99_ms(held.result())
     return {
-        f"p99 during a backup is {p99_ms(busy):.1f} ms, at most 1.5 times {p99_ms(quiet):.1f}": p99_ms(busy)
-        <= 1.5 * p99_ms(quiet),
-        f"a cut beside 1,000 puts a second holds {p99_ms(held.result()):.1f} ms at p99, at most 50": p99_ms(held.result())
-        <= 50,
+        **tail_within("during a backup", busy, 1.5, quiet),
+        f"a cut beside 1,000 puts a second holds {held_ms:.1f} ms at p99, at most 50": held_ms <= 50,
     }
+
+
+async def has_left(address: str, name: str) -> None:
+    """Waits until that member is gone."""
+    async with async_channel("kvwire", address) as channel, asyncio.timeout(600):
+        stub = cluster_pb2_grpc.ClusterStub(channel)
+        names = [name]
+        while name in names:
+            await asyncio.sleep(1)
+            names = [one.name for one in (await stub.Topology(cluster_pb2.TopologyRequest())).members]
+
+
+async def replaced_disk(playground: Playground, keys: int) -> dict[str, bool]:
+    """n3 gets all its shards again, beside 500 puts a second."""
+    async with kvclient.connect(playground.uri) as kv:
+        quiet = await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(2 * QUIET_S)), 500, keys)
+        playground.stop("n3")
+        shutil.rmtree(playground.node("n3").data_path)
+        began = time.monotonic()
+        kvctl(playground, "node", "replace", "n3")
+        playground.start("n3", is_invited=True)
+        busy = await steady_puts(kv, leaving := asyncio.ensure_future(has_left(playground.endpoints[0], "n3")), 500, keys)
+        await leaving
+        seconds = time.monotonic() - began
+    return {**tail_within("during a replacement", busy, 2, quiet), f"it takes {seconds:.0f} s, at most 180": seconds <= 180}
 
 
 def with_etcd(program: str, keys: int, place: Path) -> None:
@@ -127,7 +156,8 @@ def main() -> int:
             with timed("kvctl backup --rate 1000"):
                 saved = kvctl(playground, "backup", file, "--rate", 1_000)
             print(f"{saved['keys']:,} keys, {saved['size_bytes'] / 2**20:.0f} MiB")
-            claims = uvloop.run(beside_writers(playground, file, options.rate))
+            claims = uvloop.run(beside_writers(playground, file, options.rate, options.keys))
+            claims |= uvloop.run(replaced_disk(playground, options.keys))
         with timed("kvctl backup verify"):
             kvctl(playground, "backup", "verify", file)
         with timed("kvnode restore"):

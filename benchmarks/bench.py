@@ -14,21 +14,24 @@ from __future__ import annotations
 import argparse
 import importlib.util
 import json
+import os
 import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import grpc
-from measure import end_cleanly, machine
+from measure import end_cleanly, machine, memory_mib
 from systems import GET_EVENTUAL, GET_STRONG, PUT_EVENTUAL, PUT_STRONG, Etcd, Kvnode, System, etcd_program
 
 LEVELS = {"1 caller": (1, 1), "32 callers": (4, 8), "1,024 callers": (8, 128)}
 """Connections, and calls in flight on each."""
 HISTORY = Path(__file__).with_name("history.jsonl")
 VALUE_SIZE_BYTES = 64
+OVERLOAD_S = 60
 
 
 def compare(systems: Sequence[System], rounds: int, seconds: float) -> dict[str, float]:
@@ -59,20 +62,31 @@ def compare(systems: Sequence[System], rounds: int, seconds: float) -> dict[str,
 
 
 def overload(kvnode: Kvnode, seconds: float) -> None:
-    """What is left of the peak when far more calls come than can be served; each waits for a second."""
-    _, peak = (kvnode.load(PUT_STRONG, 9, 128, 3, VALUE_SIZE_BYTES)["per_second"] for _ in ("cold", "warm"))
+    """What is left of the peak when far more calls come than can be served; each waits for a second.
+
+    The loader gets a core of its own: else what it needs to make five times the calls is taken from the nodes."""
+    own, *others = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, {own})
+    for node in kvnode.playground.nodes:
+        for thread in os.listdir(f"/proc/{node.pid}/task"):
+            os.sched_setaffinity(int(thread), others or {own})
+    closed_loop = partial(kvnode.load, PUT_STRONG, 9, 128, seconds, VALUE_SIZE_BYTES, "-d", "1000")
+    _, peak = (closed_loop()["per_second"] for _ in ("cold", "warm"))
     print(f"peak: {peak:,.0f} strong puts a second")
-    for factor in (1, 2, 5):
+    terms = kvnode.terms()
+    for factor, lasting in ((1, seconds), (2, seconds), (5, OVERLOAD_S)):
         more = ("-o", str(int(peak * factor)), "-d", "1000")
-        found = kvnode.load(PUT_STRONG, 12, 1_000, seconds, VALUE_SIZE_BYTES, *more)
+        found = kvnode.load(PUT_STRONG, 12, 1_000, lasting, VALUE_SIZE_BYTES, *more)
         refused, other = found["bad"].pop("8", 0), sum(found["bad"].values())
         print(
             f"{factor} times that: {found['per_second'] / peak:4.0%} of the peak, p99 {found['p99_us'] / 1000:.0f} ms; "
             f"{refused:,} refused, {found['late'] + other:,} late or unknown, {found['unsent']:,} never sent",
             flush=True,
         )
+    memory = max(one["private"] for one in memory_mib(kvnode.playground).values())
+    print(f"{kvnode.terms() - terms} elections; {memory:.0f} MiB on the largest node")
     time.sleep(5)
-    again = kvnode.load(PUT_STRONG, 9, 128, 3, VALUE_SIZE_BYTES)["per_second"]
+    again = closed_loop()["per_second"]
     print(f"5 s later: {again / peak:.0%} of the peak")
 
 
@@ -91,7 +105,7 @@ def failover(system: System, kills: int) -> list[float]:
         killed_at = time.monotonic()
         for attempt in range(10_000):
             try:
-                puts[attempt % len(puts)](request, timeout=0.5)
+                puts[attempt % len(puts)](request, timeout=0.1)
                 break
             except grpc.RpcError:
                 time.sleep(0.005)

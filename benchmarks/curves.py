@@ -1,6 +1,6 @@
 """How throughput grows with callers, with the size of values, with shards, nodes and keys: the curves of docs/performance.md.
 
-    make curves                                  everything, in some six minutes
+    make curves                                  everything, most of it for ten million keys
     python benchmarks/curves.py --only callers   or: values, shards, nodes, keys
 
 One machine runs all nodes and the loader, so that the shape of a curve counts, not its height.
@@ -13,6 +13,8 @@ import statistics
 import sys
 import time
 from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 from measure import disk_mib, end_cleanly, machine, memory_mib
 from systems import GET_EVENTUAL, GET_STRONG, PUT_EVENTUAL, PUT_STRONG, Kvnode
@@ -22,7 +24,7 @@ import kvclient
 OPERATIONS = (PUT_STRONG, GET_STRONG, PUT_EVENTUAL, GET_EVENTUAL)
 ROUNDS, SECONDS = 3, 0.7
 BAR = 24
-BATCH = 1_000
+BATCH, WRITERS = 250, 4
 
 
 def draw(title: str, rows: Iterable[tuple[str, dict[str, float]]]) -> None:
@@ -74,17 +76,18 @@ def nodes() -> None:
 def keys() -> None:
     """What keys cost: memory, disk, the time to come back."""
 
+    def fill(client: kvclient.Client, first: int) -> int:
+        return client.put_many(((f"key/{number:09}", b"x" * 100) for number in range(first, first + BATCH)), timeout=60)
+
     def grow(kvnode: Kvnode) -> Iterable[tuple[str, dict[str, float]]]:
         written = 0
-        with kvclient.connect_sync(kvnode.playground.uri) as client:
-            for goal in (10_000, 100_000, 1_000_000):
-                began = time.monotonic()
-                while written < goal:
-                    batch = client.batch()
-                    for number in range(written, written + BATCH):
-                        batch.put(f"key/{number:09}", b"x" * 100)
-                    batch.run(timeout=60)
-                    written += BATCH
+        with kvclient.connect_sync(kvnode.playground.uri) as client, ThreadPoolExecutor(WRITERS) as writers:
+            for goal in (10_000, 100_000, 1_000_000, 10_000_000):
+                began, before = time.monotonic(), written
+                for count in writers.map(partial(fill, client), range(written, goal, BATCH)):
+                    written += count
+                    if not written % 500_000:
+                        print(f"{written:,} keys after {time.monotonic() - began:.0f} s", file=sys.stderr)
                 took = time.monotonic() - began
                 memory, disk = memory_mib(kvnode.playground), disk_mib(kvnode.playground)
                 name = kvnode.playground.nodes[0].name
@@ -95,7 +98,7 @@ def keys() -> None:
                 yield (
                     f"{goal:,}",
                     {
-                        "puts/s in batches": goal * 0.9 / took,
+                        "puts/s in batches": (goal - before) / took,
                         "private MiB a node": statistics.median(one["private"] for one in memory.values()),
                         "disk MiB a node": statistics.median(disk.values()),
                         "ms until it is back": (time.monotonic() - back) * 1000,

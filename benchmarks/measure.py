@@ -6,9 +6,11 @@ Owns no workload. Processes are ended by their ids, through `Playground`; direct
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import os
 import platform
+import random
 import shutil
 import signal
 import statistics
@@ -118,20 +120,22 @@ def kvctl(playground: Playground, *arguments: object) -> Any:
     return json.JSONDecoder().raw_decode(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout)[0]
 
 
-async def steady_puts(kv: AsyncClient, until: asyncio.Future[Any], rate: float = 300) -> list[float]:
-    """Strong puts at a fixed rate, whatever became of those before, while something lasts; the seconds of each. None may
-    fail."""
+async def steady_puts(kv: AsyncClient, until: asyncio.Future[Any], rate: float = 300, keys: int = 1_000) -> list[float]:
+    """Strong puts of random keys at a fixed rate, whatever became of those before, while something lasts; the seconds of each.
+    None may fail."""
     seconds: list[float] = []
 
-    async def put(number: int) -> None:
+    async def put() -> None:
         began = time.monotonic()
-        await kv.put(b"bench/%d" % (number % 1_000), bytes(100))
+        await kv.put(b"bench/%08d" % random.randrange(keys), bytes(100))
         seconds.append(time.monotonic() - began)
 
+    gc.freeze()  # (This process's own pauses would be in the tail.)
     began, number = time.monotonic(), 0
     async with asyncio.TaskGroup() as puts:
         while not until.done():
-            puts.create_task(put(number := number + 1))
+            puts.create_task(put())
+            number += 1
             await asyncio.sleep(began + number / rate - time.monotonic())
     return seconds
 
@@ -139,3 +143,17 @@ async def steady_puts(kv: AsyncClient, until: asyncio.Future[Any], rate: float =
 def p99_ms(seconds: Sequence[float]) -> float:
     """Of durations."""
     return sorted(seconds)[int(len(seconds) * 0.99)] * 1000
+
+
+def tail_within(what: str, busy: Sequence[float], factor: float, quiet: Sequence[float]) -> dict[str, bool]:
+    """Prints both; the claim about their p99. That of a typical thousand puts leaves out what is rare, as a disk that
+    stalls."""
+    for name, seconds in (("quiet", quiet), (what, busy)):
+        typical = statistics.median(p99_ms(seconds[at : at + 1_000]) for at in range(0, len(seconds), 1_000))
+        print(
+            f"{name}: {len(seconds):,} puts; p50 {statistics.median(seconds) * 1000:.1f} ms, p99 {p99_ms(seconds):.1f}, "
+            f"of a typical thousand {typical:.1f}; longest {max(seconds) * 1000:.0f}",
+            flush=True,
+        )
+    ratio = p99_ms(busy) / p99_ms(quiet)
+    return {f"p99 {what} is {ratio:.2f} times the quiet one, at most {factor:g}": ratio <= factor}

@@ -1,6 +1,6 @@
 """What mutual TLS and permissions cost: two clusters, loaded in turns; then a storm of handshakes beside a steady caller.
 
-    python benchmarks/security.py [--rounds 7]
+    python benchmarks/security.py [--rounds 21]
 
 Callers make plain gRPC calls through kvwire, each to its key's leader, as a user who may write one prefix. They share the cores
 with the nodes, so the nodes' processor time for an operation is told, too.
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import os
 import resource
 import sys
@@ -17,7 +18,7 @@ import tempfile
 import time
 from collections.abc import Sequence
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 from multiprocessing import get_context
 from pathlib import Path
@@ -25,7 +26,7 @@ from statistics import median
 from typing import Any
 
 import uvloop
-from measure import cluster, end_cleanly, kvctl, machine, p99_ms, steady_puts, summary, usage, verdict
+from measure import cluster, end_cleanly, kvctl, machine, p99_ms, steady_puts, summary, tail_within, usage, verdict
 from systems import KEYS, SETTLED_S
 
 import kvclient
@@ -36,7 +37,8 @@ from kvclient.transport import async_channel
 from kvctl.authority import Authority
 from kvctl.playground.cluster import Playground, free_base_port
 
-CALLERS, BURST_S, STORM, STORM_S = 32, 1.5, 2_000, 18.0
+CALLERS, BURST_S, STORM, STORM_S = 32, 0.7, 2_000, 120.0
+RATE = 300
 
 
 async def burst(playground: Playground, credentials: Credentials, method: str) -> tuple[float, float]:
@@ -47,6 +49,7 @@ async def burst(playground: Playground, credentials: Credentials, method: str) -
             one: await stack.enter_async_context(async_channel("kvwire", one, (), credentials)) for one in playground.endpoints
         }
         calls = [channels[(await kv.locate(key)).leader].unary_unary(f"/kvapi.v1.KV/{method}") for key in KEYS[:CALLERS]]
+        await asyncio.gather(*(one.channel_ready() for one in channels.values()))  # (Handshakes are the storm's subject.)
         count, before, until = 0, usage(playground), time.monotonic() + BURST_S
 
         async def caller(number: int) -> None:
@@ -60,19 +63,35 @@ async def burst(playground: Playground, credentials: Credentials, method: str) -
         return count / BURST_S, sum(usage(playground).cores_since(before).values()) * BURST_S / count * 1e6
 
 
-def storm(address: str, credentials: Credentials, clients: int, options: Sequence[tuple[str, Any]]) -> tuple[int, str]:
-    """So many clients begin at once, and make a call; how many were served, and that in words."""
+def stand_aside() -> None:
+    """This process stands for other hosts: it gets only the processor time that is left. (Linux shares that by sessions
+    first.)"""
+    os.setsid()
+    with suppress(OSError):
+        Path("/proc/self/autogroup").write_text("19")
+    os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
+    gc.disable()
 
-    async def connect_all() -> tuple[int, str]:
+
+def compute(seconds: float) -> None:
+    """Takes the processor as the storm's clients do, and connects to nobody."""
+    until = time.monotonic() + seconds
+    while time.monotonic() < until:
+        pass
+
+
+def storm(address: str, credentials: Credentials, clients: int, options: Sequence[tuple[str, Any]]) -> tuple[int, float]:
+    """So many clients begin at once, and make a call; how many were served, after how many seconds. Then they leave."""
+
+    async def connect_all() -> tuple[int, float]:
         channels = [async_channel("kvwire", address, options, credentials) for _ in range(clients)]
-        began, used = time.monotonic(), time.process_time()
+        began = time.monotonic()
         calls = (one.unary_unary("/kvapi.v1.Access/WhoAmI")(b"", wait_for_ready=True, timeout=STORM_S) for one in channels)
         served = sum(isinstance(one, bytes) for one in await asyncio.gather(*calls, return_exceptions=True))
-        seconds, used = time.monotonic() - began, time.process_time() - used
+        seconds = time.monotonic() - began
         await asyncio.gather(*(one.close() for one in channels))
-        return served, f"{served:,} of {clients:,} are in after {seconds:.1f} s; their process has computed for {used:.1f} s"
+        return served, seconds
 
-    os.setpriority(os.PRIO_PROCESS, 0, 5)  # They stand for other hosts.
     return uvloop.run(connect_all())
 
 
@@ -86,23 +105,35 @@ async def measure(plain: Playground, secure: Playground, user: Credentials, roun
         ratios = [ours[0] / theirs[0] for theirs, ours in pairs]
         print(summary("  TLS / plain", ratios, ""), flush=True)
         claims[f"{method} with TLS has {median(ratios):.0%} of the throughput, at least 85 %"] = median(ratios) >= 0.85
+    plain.down()
+    return claims | await storms(secure, user)
+
+
+async def storms(secure: Playground, user: Credentials) -> dict[str, bool]:
+    """The clients take a core of this machine, which callers feel whatever the node does: so that is what quiet means here."""
+    claims = {}
     async with kvclient.connect(secure.uri, credentials=user) as kv:
-        with ProcessPoolExecutor(1, get_context("spawn")) as pool:
-            begin = partial(asyncio.get_running_loop().run_in_executor, pool, storm, secure.endpoints[0], user)
-            await begin(1, ())
+        with ProcessPoolExecutor(1, get_context("spawn"), stand_aside) as pool:
+            aside = partial(asyncio.get_running_loop().run_in_executor, pool)
+            await aside(storm, secure.endpoints[0], user, 1, ())
             for name, options in (("gRPC's", ()), ("the SDK's", OPTIONS)):
-                quiet = p99_ms(await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(8))))
-                stormy = p99_ms(await steady_puts(kv, raging := begin(STORM, options)))
-                served, words = raging.result()
-                claims[f"clients with {name} time-outs: {words}"] = served == STORM
-                claims[f"p99 in the storm with {name} is {stormy:.1f} ms, at most twice {quiet:.1f}"] = stormy <= 2 * quiet
+                await asyncio.sleep(SETTLED_S)
+                alone = await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(15)), RATE)
+                print(f"with nothing beside them, the puts' p99 is {p99_ms(alone):.1f} ms")
+                quiet = await steady_puts(kv, aside(compute, 20), RATE)
+                stormy = await steady_puts(kv, raging := aside(storm, secure.endpoints[0], user, STORM, options), RATE)
+                await asyncio.sleep(SETTLED_S)
+                quiet += await steady_puts(kv, aside(compute, 20), RATE)  # Before and after: the machine's speed drifts.
+                served, seconds = raging.result()
+                claims[f"{served:,} of {STORM:,} clients with {name} time-outs are in after {seconds:.0f} s"] = served == STORM
+                claims |= tail_within(f"in the storm with {name}", stormy[: int(seconds * RATE)], 2, quiet)
     return claims
 
 
 def main() -> int:
     """Run it."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--rounds", type=int, default=21)
     rounds = parser.parse_args().rounds
     end_cleanly()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)

@@ -69,6 +69,7 @@ class System(ABC):
             keys.write("".join(f"{nodes.index(node)} {key.decode()}\n" for key, node in where.items()))
             keys.flush()
             each = max(1, connections // len(nodes))
+            in_flight = connections * in_flight // (each * len(nodes))  # As many callers, however many nodes lead.
             size = value if operation in (PUT_STRONG, PUT_EVENTUAL) else -1
             command = [build_grpcload(), "-t", ",".join(nodes), "-p", self.paths[operation], "-k", keys.name, "-c", each]
             command += ["-m", in_flight, "-s", seconds, "-w", WARM_UP_S, "-v", size, "-x", self.tails.get(operation, ""), *more]
@@ -107,6 +108,12 @@ class Kvnode(System):
         with grpc.insecure_channel(alive.address) as channel:
             stub = cluster_pb2_grpc.ClusterStub(channel)
             return {key: stub.Locate(cluster_pb2.LocateRequest(key=key), timeout=5).leader for key in keys}
+
+    def terms(self) -> int:
+        """Of all shards together: it grows with each election."""
+        with grpc.insecure_channel(self.addresses[0]) as channel:
+            topology = cluster_pb2_grpc.ClusterStub(channel).Topology(cluster_pb2.TopologyRequest(), timeout=5)
+        return sum(shard.term for shard in topology.shards)
 
     def kill(self, address: str) -> None:
         """See `System`."""

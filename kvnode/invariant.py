@@ -9,7 +9,8 @@ class InvariantViolated(BaseException):
     """Never caught outside the driver, which halts the node. A `BaseException`, so that no `except Exception` hides it."""
 
 
-def invariant(condition: object, message: str) -> None:
-    """Demand `condition`; unlike `assert` it survives `python -O`."""
+def invariant(condition: object, message: str, *values: object) -> None:
+    """Demand `condition`; unlike `assert` it survives `python -O`. `values` are put into the message by `%`, and only if it
+    fails."""
     if not condition:
-        raise InvariantViolated(message)
+        raise InvariantViolated(message % values if values else message)

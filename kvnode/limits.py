@@ -3,24 +3,27 @@
 A bound is part of the API: what it refuses is refused with its name and the number, before anything is stored.
 """
 
+from typing import Final
+
 from kvnode.errors import Overloaded
 
 
-def admit(count: int, limit: int, what: str, **where: object) -> None:
-    """Raises `Overloaded` if `count`, with the one that comes, is more than the limit; `where`: `shard=…` or `node=…`."""
+def admit(count: int, limit: int, what: str, *, shard: int | None = None, node: str | None = None) -> None:
+    """Raises `Overloaded` if `count`, with the one that comes, is more than the limit."""
     if count > limit:
+        where = {name: value for name, value in (("shard", shard), ("node", node)) if value is not None}
         place = ", ".join(f"{name} {value}" for name, value in where.items())
         raise Overloaded(f"{place}: {limit} {what}, which is the maximum", **where)
 
 
-KEY_SIZE_BYTES_MAX = 400
+KEY_SIZE_BYTES_MAX: Final = 400
 """Keys are LMDB keys with a prefix of shard and space; LMDB takes 511 bytes."""
-VALUE_SIZE_BYTES_MAX = 1024 * 1024
-REQUEST_SIZE_BYTES_MAX = 4 * 1024 * 1024
+VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
+REQUEST_SIZE_BYTES_MAX: Final = 4 * 1024 * 1024
 """A whole request, also a batch. It bounds what one client can make the server buffer."""
 
-BATCH_OPERATIONS_MAX = 1_024
-TRANSACTION_OPERATIONS_MAX = 128
+BATCH_OPERATIONS_MAX: Final = 1_024
+TRANSACTION_OPERATIONS_MAX: Final = 128
 TRANSACTION_RESULTS_SIZE_BYTES_MAX = 2 * 1024 * 1024
 """What the reads of one branch may return from one shard: both branches of it fit into a peer's message."""
 TRANSACTION_RESPONSE_SIZE_BYTES_MAX = 3 * 1024 * 1024
@@ -37,13 +40,13 @@ TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX = 16 * 1024 * 1024
 """Eventual writes of one shard that wait for transactions to end; beyond either, the leader sequences none."""
 LOCK_WAITERS_PER_SHARD_MAX = 1_024
 """Requests of one node that wait for locks of one shard. Beyond: OVERLOADED."""
-TURNS_PER_KEY_MAX = 4_096
+TURNS_PER_KEY_MAX: Final = 4_096
 """Transactions that stand in line to read one key. Beyond: OVERLOADED."""
 TRANSACTIONS_COORDINATED_MAX = 8_192
 """Of one node: transactions under way, and requests to shards for them, those that resolve too."""
 
 CLIENT_SESSIONS_PER_SHARD_MAX = 10_000
-CLIENT_SESSION_IDLE_MS_MAX = 30 * 60 * 1000
+CLIENT_SESSION_IDLE_MS_MAX: Final = 30 * 60 * 1000
 """By the stamps of the shard's log entries."""
 CLIENT_RESULTS_PER_SESSION_MAX = 4_096
 """Results of one client's unacknowledged writes, in one shard: more than a client has under way."""
@@ -52,17 +55,17 @@ CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX = 4 * 1024 * 1024
 CLIENT_RESULTS_SIZE_BYTES_MAX = 32 * 1024 * 1024
 """Of all clients' results in one shard; the longest idle clients' go first."""
 
-RANGE_LIMIT_DEFAULT = 100
-RANGE_LIMIT_MAX = 1_000
-RANGE_RESPONSE_SIZE_BYTES_MAX = 3 * 1024 * 1024
+RANGE_LIMIT_DEFAULT: Final = 100
+RANGE_LIMIT_MAX: Final = 1_000
+RANGE_RESPONSE_SIZE_BYTES_MAX: Final = 3 * 1024 * 1024
 """A page ends early before its answer outgrows what clients receive by default (4 MiB)."""
 
-BATCH_RESPONSE_SIZE_BYTES_MAX = 8 * 1024 * 1024
+BATCH_RESPONSE_SIZE_BYTES_MAX: Final = 8 * 1024 * 1024
 """Reads of a batch whose values do not fit any more fail with OVERLOADED, and are asked again."""
 
-ACKS_MAX = 7
+ACKS_MAX: Final = 7
 """`acks` of an eventual write: at most the replicas of a shard."""
-SESSION_TOKEN_SIZE_BYTES_MAX = 64 * 1024
+SESSION_TOKEN_SIZE_BYTES_MAX: Final = 64 * 1024
 
 PROPOSALS_PER_SHARD_MAX = 4_096
 """Strong writes of one shard between proposal and answer. Beyond: OVERLOADED. At 10,000/s this is 0.4 s of work."""
@@ -72,26 +75,26 @@ READS_PER_SHARD_MAX = 16_384
 """Strong reads of one shard that wait for a quorum round."""
 PENDING_EVENTUAL_PER_SHARD_MAX = 65_536
 """Eventual writes held without a place in the log; a node cut off from the others fills this, then says OVERLOADED."""
-DEADLINE_S_MAX = 3_600.0
+DEADLINE_S_MAX: Final = 3_600.0
 """A caller that would wait for longer is treated as one without a deadline."""
 FORWARDS_IN_FLIGHT_MAX = 4_096
-REQUEST_TIMEOUT_S_DEFAULT = 10.0
+REQUEST_TIMEOUT_S_DEFAULT: Final = 10.0
 """For callers that set no deadline."""
 
-PEER_MESSAGE_SIZE_BYTES_MAX = 16 * 1024 * 1024
-APPEND_SIZE_BYTES_MAX = 1024 * 1024
+PEER_MESSAGE_SIZE_BYTES_MAX: Final = 16 * 1024 * 1024
+APPEND_SIZE_BYTES_MAX: Final = 1024 * 1024
 """Entries of one AppendRequest, over all its shards; one larger entry still goes alone."""
 APPENDS_IN_FLIGHT_MAX = 8
 """Unanswered AppendRequests a peer: the pipeline's depth."""
-EVENTUAL_BATCH_WRITES_MAX = 1_024
-SNAPSHOT_CHUNK_SIZE_BYTES = 256 * 1024
-SNAPSHOTS_SENT_AT_ONCE_MAX = 2
+EVENTUAL_BATCH_WRITES_MAX: Final = 1_024
+SNAPSHOT_CHUNK_SIZE_BYTES: Final = 48 * 1024
+SNAPSHOTS_SENT_AT_ONCE_MAX: Final = 2
 """By one node: each holds a read transaction of the store, and the log's tail behind it."""
-LOG_TAIL_SIZE_BYTES_MAX = 16 * 1024 * 1024
+LOG_TAIL_SIZE_BYTES_MAX: Final = 16 * 1024 * 1024
 """Flushed entries that a shard keeps in memory for slow followers, besides the bound on their number."""
-LOG_TAIL_SIZE_BYTES_MAX_FOR_SNAPSHOT = 64 * 1024 * 1024
+LOG_TAIL_SIZE_BYTES_MAX_FOR_SNAPSHOT: Final = 64 * 1024 * 1024
 """The same while a follower installs a snapshot, so that it need not take the next one right after."""
-EVENTUAL_BATCH_SIZE_BYTES_MAX = 1024 * 1024
+EVENTUAL_BATCH_SIZE_BYTES_MAX: Final = 1024 * 1024
 RANGE_ROWS_SCANNED_MAX = 20_000
 """Rows that one page of a range looks at, tombstones too; the page ends there, however few keys it has found."""
 SUPERSEDED_KEPT_PER_SHARD = 1_024
@@ -100,28 +103,28 @@ PLACED_KEPT_PER_SHARD = 8_192
 """The latest applied eventual writes whose place in the log can still be asked for; older ones answer SETTLED."""
 EVENTS_KEPT = 10_000
 """Failure detector's events kept durably."""
-METRICS_CONNECTIONS_MAX = 64
+METRICS_CONNECTIONS_MAX: Final = 64
 """Of the server of metrics, open at once; one more is closed without a word."""
-FAULTS_MAX = 64
+FAULTS_MAX: Final = 64
 """Injected faults of one node at a time: each message is held against all of them."""
 
-SHARDS_MAX = 1_024
-NODES_MAX = 100
-NODE_NAME = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}"
+SHARDS_MAX: Final = 1_024
+NODES_MAX: Final = 100
+NODE_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}"
 """What a configuration may call a node. (A member's name may end with the number of its data directory besides: "n3~2".)"""
 
-CLOCK_SKEW_MS_MAX = 500
+CLOCK_SKEW_MS_MAX: Final = 500
 """How far a stamp may be ahead of the leader's clock before it counts as the leader's time plus this; replicas must agree
 on it, so it is not a configuration."""
-SEQUENCE_ENTRY_WRITES_MAX = 256
-SEQUENCE_ENTRY_SIZE_BYTES_MAX = 256 * 1024
-SEQUENCE_ENTRIES_IN_FLIGHT_MAX = 4
-"""Log entries with eventual writes that are proposed and not applied, for each shard."""
+SEQUENCE_ENTRY_WRITES_MAX: Final = 256
+SEQUENCE_ENTRY_SIZE_BYTES_MAX: Final = 256 * 1024
+SEQUENCE_ENTRIES_IN_FLIGHT_MAX: Final = 4
+"""Full log entries of eventual writes that are proposed and not applied, for each shard; or as much in smaller ones."""
 COLLECT_TOMBSTONES_MAX = 1_000
 """Tombstones that one log entry collects: bounds the work of its apply."""
-APPLY_ENTRIES_MAX = 256
+APPLY_ENTRIES_MAX: Final = 256
 """Entries applied in one turn of the event loop, so that a catching-up shard leaves time for heartbeats."""
-APPLY_EVENTS_MAX = 512
+APPLY_EVENTS_MAX: Final = 512
 """The same in keys, for entries that write many; the last one goes beyond it."""
 
 WATCHES_MAX = 100_000
@@ -131,20 +134,20 @@ WATCH_REQUESTS_SIZE_BYTES_MAX = 64 * 1024 * 1024
 WATCH_FILTERS_ALIKE_MAX = 1_024
 """Different filters in one shard for the same key, or whose bounds begin alike: a write there looks at all of them."""
 WATCH_PAGE_EVENTS_MAX = 256
-WATCH_PAGE_SIZE_BYTES_MAX = 64 * 1024
+WATCH_PAGE_SIZE_BYTES_MAX: Final = 64 * 1024
 """Of one response; a larger event goes alone."""
-WATCH_STALENESS_MS_MIN = 1_000
+WATCH_STALENESS_MS_MIN: Final = 1_000
 """Staleness is known from heartbeats: with a bound near their interval a watch would end all the time."""
-WATCH_STALENESS_MS_DEFAULT = 5_000
-WATCH_MARK_MS_MIN = 100
+WATCH_STALENESS_MS_DEFAULT: Final = 5_000
+WATCH_MARK_MS_MIN: Final = 100
 
 KEY_TTL_MS_MIN, KEY_TTL_MS_MAX = 100, 100 * 366 * 86_400_000
 LEASE_TTL_MS_MIN, LEASE_TTL_MS_MAX = 5_000, 86_400_000
 """An election must fit between two renewals."""
-LEASE_TTL_MS_DEFAULT = 15_000
-LEASES_PER_SHARD_MAX = 200_000
+LEASE_TTL_MS_DEFAULT: Final = 15_000
+LEASES_PER_SHARD_MAX: Final = 200_000
 """They are in memory. Beyond: OVERLOADED; so it is with more renewals than this that wait for one entry."""
-RENEW_LEASES_MAX = 10_000
+RENEW_LEASES_MAX: Final = 10_000
 LEASES_PAGE_MAX = 256
 EXPIRE_MAX = 256
 """Leases that one entry ends, and keys that it deletes: bounds the work of its apply."""

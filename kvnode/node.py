@@ -36,13 +36,14 @@ from kvnode.observe.observer import Observer
 from kvnode.protocol.clock import HybridLogicalClock
 from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
 from kvnode.protocol.gossip import Gossip, GossipSettings
-from kvnode.protocol.placement.cluster_map import ClusterMap, replicas_of
+from kvnode.protocol.placement.cluster_map import ClusterMap, receivers, replicas_of
 from kvnode.protocol.raft import leader
 from kvnode.routing.lease_router import LeaseRouter
 from kvnode.routing.local import LocalShards
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.routing.timekeeper import Timekeeper
+from kvnode.runtime.background import FLUSH_SHARE, SNAPSHOT_SHARE, Background
 from kvnode.runtime.closing import close
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.endpoint import Endpoint
@@ -164,6 +165,11 @@ class Node:
         """The node's hybrid logical clock."""
         return self.clock.now(self.ports.wall_ms())
 
+    def background(self, share: float) -> Background:
+        """For a kind of work that gives way to this node's callers, and to those of the leaders that it follows."""
+        times, recorder = self.driver.times, self.observer.recorder
+        return Background(times.clock, lambda: times.writes + recorder.ended, share)
+
     def _hold(self, recovered: Recovered) -> None:
         """The shards that the map gives to this node, and those that it was giving up when it stopped."""
         holdings = self.holdings
@@ -239,6 +245,7 @@ class Node:
             config.replication.entries_retained,
             history,
             len(self.map.shards),
+            self.background(FLUSH_SHARE),
         )
         self.snapshots = Snapshots(
             self.driver,
@@ -249,6 +256,8 @@ class Node:
             self.flusher,
             ports.store_worker,
             self.transport,
+            self.background(SNAPSHOT_SHARE),
+            lambda peer: peer in self.membership.failed_nodes(),
         )
         episodes = Episodes(self.me.node, self.observer)
         episodes.watch(self.driver, self.membership, self.snapshots)
@@ -260,11 +269,11 @@ class Node:
             return link
 
         self.local = LocalShards(self.me.node, self.driver, self.holdings.serving, self.transport, self.stamp, self.shard_map)
-        self.local.is_rejected = lambda: self.heartbeats.is_rejected
+        self.local.intake.is_rejected = self.heartbeats.is_rejected
         self.local.answers = lambda peer: not detector.suspected(peer)
         self.outbox = PeerOutbox(make_link, peers, self.heartbeats, self.snapshots, self.loop)
         self.driver.outbox = self.outbox
-        self.holdings.start(self.driver, self.flusher, ports.store_worker, self.transport, self.local.watch)
+        self.holdings.start(self.driver, self.flusher, ports.store_worker, self.transport, self.local.intake.watch)
         self.router = Router(self.me.node, self.shard_map, self.local, self.transport, detector.routable)
         recorder = self.observer.recorder
         push_after = config.transactions.push_after_ms / 1000
@@ -287,7 +296,7 @@ class Node:
         self.timekeeper = Timekeeper(self.local, ports.monotonic or self.loop.time)
         leases = LeaseRouter(self.router, self.timekeeper, config.election.clock_drift_max)
         self.kv = KvService(self.router, self.two_phase.router, leases, self.watches, self.calls)
-        self.backups, self.repairs, self.local.damaged = Backups(self), Repairs(self), self.store.damaged
+        self.backups, self.repairs, self.local.intake.damaged = Backups(self), Repairs(self), self.store.damaged
         parts = self.heartbeats, self.membership, self.snapshots
         others = {
             **self.two_phase.participants.handlers,
@@ -387,14 +396,14 @@ class Node:
 
     def _every_second(self) -> None:
         now, detector = self.loop.time(), self.membership.detector
-        leads = 0
+        leads, busy = 0, receivers(self.map)  # (Callers would wait for such a leader; nobody waits for one slow follower.)
         for shard, replica in self.replicas.items():
             if replica.is_leader:
                 leads += 1
                 preferred = replica.raft.configuration.voters[0]
                 well = preferred != self.me.node and detector.healthy(preferred) and detector.state(preferred) == ACTIVE
                 if not self.driver.out_of_space:
-                    leader.maybe_rebalance(replica.raft, well, now)
+                    leader.maybe_rebalance(replica.raft, well and preferred not in busy, now)
                 elif self.ticks % FULL_DISK_TRANSFER_TICKS == 0 and self.handover.others_are_a_majority(replica):
                     self.handover.offer(replica)
                 self.driver.wake(shard)
@@ -422,6 +431,7 @@ class Node:
         if self._housekeeping is not None:
             self._housekeeping.cancel()
             await asyncio.gather(self._housekeeping, return_exceptions=True)
-        parts = (self.heartbeats, self.outbox, self.two_phase, self.membership, self.keeper, self.holdings, self.watches)
+        self.heartbeats.stop()
+        parts = (self.outbox, self.two_phase, self.membership, self.keeper, self.holdings, self.watches)
         await asyncio.gather(*(part.stop() for part in (*parts, self.backups, self.repairs)))
         return await close(self, until)

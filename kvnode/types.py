@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 Shard = int
 """A shard's number, from 0."""
@@ -22,15 +23,43 @@ Change = bytes | int | None
 """What a write does to a key: a new value, something to add to the number it holds, or its deletion."""
 
 
-class Entry(NamedTuple):
+class Value:
+    """In place of a named tuple, for what every request makes: mypyc compiles the making of a class, and leaves that of named
+    tuples and dataclasses to the interpreter. Never changed once it is made."""
+
+    __slots__ = ()
+
+    def _fields(self) -> tuple[object, ...]:
+        raise NotImplementedError
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self._fields())
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Value) and type(other) is type(self) and other._fields() == self._fields()
+
+    def __hash__(self) -> int:
+        return hash(self._fields())
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}{self._fields()}"
+
+
+class Entry(Value):
     """One entry of a shard's log, in memory."""
 
-    index: Index  # type: ignore[assignment]
-    term: Term
-    kind: int
-    """`EntryKind` of replication.proto."""
-    data: bytes
-    """A serialized `Command`."""
+    __slots__ = ("data", "index", "kind", "term")
+
+    def __init__(self, index: Index, term: Term, kind: int, data: bytes) -> None:
+        self.index = index
+        self.term = term
+        self.kind = kind
+        """`EntryKind` of replication.proto."""
+        self.data = data
+        """A serialized `Command`."""
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.index, self.term, self.kind, self.data
 
 
 class HardState(NamedTuple):

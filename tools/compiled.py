@@ -25,6 +25,7 @@ OFF = "KVNODE_COMPILED"
 """Environment variable: 0 makes plain wheels, as for a machine without a compiler."""
 
 CLIENT = (
+    "kvclient/hashing.py",
     "kvclient/histogram.py",
     *(
         f"kvwire/core/{name}.py"
@@ -37,24 +38,42 @@ CLIENT = (
     *(f"kvwire/client/{name}.py" for name in ("connection", "stream")),
 )
 SERVER = (
-    *(f"kvnode/{name}.py" for name in ("invariant", "limits", "types")),
-    *(f"kvnode/api/{name}.py" for name in ("check_expiry", "convert", "overload", "short_way")),
+    *(f"kvnode/{name}.py" for name in ("invariant", "limits", "plain", "types", "wire")),
+    *(
+        f"kvnode/api/{name}.py"
+        for name in ("callers", "check_expiry", "check_peer", "convert", "judge", "overload", "peer_streams", "short_way")
+    ),
     "kvnode/backup/view.py",
-    *(f"kvnode/observe/{name}.py" for name in ("calls", "log_times", "recorder", "stages")),
+    "kvnode/security/guard.py",
+    *(
+        f"kvnode/observe/{name}.py"
+        for name in ("calls", "log_times", "outcomes", "recorder", "request_log", "stages", "token_bucket")
+    ),
     *(
         f"kvnode/protocol/{name}.py"
-        for name in ("clock", "lease_clock", "ready", "eventual/holder", "eventual/verdict", "eventual/watermarks")
+        for name in (
+            "clock",
+            "lease_clock",
+            "ready",
+            "eventual/holder",
+            "eventual/verdict",
+            "eventual/watermarks",
+            "eventual/write",
+        )
     ),
     *(f"kvnode/protocol/two_phase_commit/{name}.py" for name in ("lock_queue", "locks")),
     *(
         f"kvnode/protocol/raft/{name}.py"
         for name in (
             *("candidate", "configuration", "core", "follower", "leader", "leadership", "log", "progress", "quorum", "role"),
-            "validation",
+            *("messages", "validation"),
         )
     ),
-    *(f"kvnode/routing/{name}.py" for name in ("context", "session")),
-    *(f"kvnode/runtime/{name}.py" for name in ("driver", "envelope", "log_batch", "tokens")),
+    *(f"kvnode/routing/{name}.py" for name in ("context", "intake", "responses", "seen", "session", "shard_map")),
+    *(
+        f"kvnode/runtime/{name}.py"
+        for name in ("appends", "driver", "envelope", "heartbeats", "inbound", "lives", "log_batch", "outbox", "tokens")
+    ),
     *(
         f"kvnode/shard/{name}.py"
         for name in (
@@ -63,7 +82,7 @@ SERVER = (
             *("state_machine", "superseded", "transaction_table", "version", "waiting_writes", "waits"),
         )
     ),
-    *(f"kvnode/storage/{name}.py" for name in ("checksums", "frame", "log", "records", "table")),
+    *(f"kvnode/storage/{name}.py" for name in ("checksums", "frame", "log", "records", "snapshot", "table")),
     *(f"kvnode/watch/{name}.py" for name in ("audience", "cursor", "filter", "page", "stream")),
 )
 PACKAGES = {"client": CLIENT, ".": SERVER}
@@ -75,13 +94,22 @@ def extensions(package: str) -> list[Any]:
     if not {"bdist_wheel", "build_ext"} & set(sys.argv) or os.environ.get(OFF) == "0":
         return []
     if not _can_compile():
-        print("There is no C compiler, or no Python.h: the package will run interpreted, at about two thirds of the speed.")
+        print("There is no C compiler, or no Python.h: the package will run interpreted, at a third to a half of the speed.")
         print("On Debian: apt-get install gcc python3-dev")
         return []
     from mypyc.build import mypycify
 
     files = [f"--config-file={ROOT}/tools/mypyc.ini", *PACKAGES[package]]
-    made: list[Any] = mypycify(files, opt_level="1", debug_level="0", separate=True, target_dir=BUILD)
+    # One library for each top-level package: calls between its modules are direct, and mypyc's runtime is in the caches once.
+    tops = sorted({module.split("/")[0] for module in PACKAGES[package]})
+    groups: list[tuple[list[str], str | None]] = [
+        ([module for module in PACKAGES[package] if module.startswith(f"{top}/")], f"{top}.compiled") for top in tops
+    ]
+    made: list[Any] = mypycify(files, opt_level="2", debug_level="0", separate=groups, multi_file=True, target_dir=BUILD)
+    for extension in made:
+        # (The directory: findings/mypyc_group_in_a_package.sh.)
+        extension.include_dirs = [*extension.include_dirs, f"{BUILD}/{extension.name.split('.')[0]}"]
+        extension.extra_compile_args = [*extension.extra_compile_args, "-fvisibility=hidden", "-fno-plt"]
     return made
 
 

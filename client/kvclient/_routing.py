@@ -42,7 +42,9 @@ class ShardMap:
         self.nodes = tuple(self.address_of.values())
         self.directories = frozenset(member.uid for member in topology.members if member.uid)
         """Identities of the members' data."""
-        self.down = tuple(member.address for member in topology.members if member.state in _DOWN and member.address)
+        # (A member that is being replaced shares its address with its successor.)
+        up = {member.address for member in topology.members if member.state not in _DOWN}
+        self.down = tuple(address for address in self.nodes if address not in up)
         known = sorted(topology.shards, key=lambda placement: placement.shard)
         if topology.key_hash != KEY_HASH or [placement.shard for placement in known] != list(range(len(known))):
             known = []

@@ -9,7 +9,7 @@ a new name.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import xxhash
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     from kvapi.v1 import kv_pb2
 
-KEY_HASH = "xxh3-64/tag"
+KEY_HASH: Final = "xxh3-64/tag"
 """`TopologyResponse.key_hash` of the rule below."""
 
 
@@ -27,9 +27,9 @@ def hashed_part(key: bytes) -> bytes:
 
     Source: Redis Cluster specification, "Hash tags".
     """
-    opening = key.find(b"{")
-    if opening < 0:
+    if ord("{") not in key:
         return key
+    opening = key.find(b"{")
     closing = key.find(b"}", opening + 1)
     if closing <= opening + 1:
         return key

@@ -10,10 +10,11 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from kvapi.v1 import observability_pb2
 
-VALUE_US_MAX = (1 << 36) - 1
+VALUE_US_MAX: Final = (1 << 36) - 1
 """Nineteen hours; what takes longer counts as that."""
 
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import io
+import os
+import stat
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -31,3 +34,11 @@ def reading(file: str) -> Iterator[BinaryIO]:
         return
     with Path(file).open("rb") as source:
         yield source
+
+
+def sync(target: BinaryIO) -> None:
+    """Brings what was written to the disk, if that is where it goes."""
+    target.flush()
+    with suppress(io.UnsupportedOperation):
+        if stat.S_ISREG(os.fstat(target.fileno()).st_mode):
+            os.fsync(target.fileno())

@@ -7,8 +7,8 @@ release sends. Never: decides whether what is well-formed is true.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Final
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
@@ -21,14 +21,14 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Shard
 
-NAME_SIZE_MAX = 80
+NAME_SIZE_MAX: Final = 80
 """Characters of a member's name: a node's, and the number of its data directory."""
 
 
 class PeerChecks:
     """Of one node: what its shards and their replicas make of a request."""
 
-    def __init__(self, me: NodeName, shard_map: ShardMap, replicas: Mapping[Shard, Replica]) -> None:
+    def __init__(self, me: NodeName, shard_map: ShardMap, replicas: dict[Shard, Replica]) -> None:
         self._me, self._map, self._replicas = me, shard_map, replicas
         self._requests: dict[type, Callable[[Any], None]] = {
             failure_detection_pb2.HeartbeatRequest: self._heartbeat,
@@ -80,14 +80,14 @@ class PeerChecks:
 
     def _heartbeat(self, request: failure_detection_pb2.HeartbeatRequest) -> None:
         sender = request.message.from_node
-        for number, lead in enumerate(request.leads):
+        for number, lead in enumerate(request.leads[:]):
             replica = self._replicas.get(lead.shard)
             if replica is not None and (why := validation.why_not_leader(replica.raft, sender, lead.term)):
                 raise InvalidRequest(f"leads[{number}].term", why)
 
     def _append(self, request: replication_pb2.AppendRequest) -> None:
         sender = request.message.from_node
-        for number, append in enumerate(request.appends):
+        for number, append in enumerate(request.appends[:]):
             replica = self._replicas.get(append.shard)
             if replica is None:
                 self._check_shard(append.shard)
@@ -107,13 +107,13 @@ class PeerChecks:
             )
 
     def _acks(self, answer: failure_detection_pb2.HeartbeatResponse) -> None:
-        for number, ack in enumerate(answer.acks):
+        for number, ack in enumerate(answer.acks[:]):
             replica = self._replicas.get(ack.shard)
             if replica is not None and (why := validation.why_not_term(replica.raft, ack.term)):
                 raise InvalidRequest(f"acks[{number}].term", why)
 
     def _appended(self, answer: replication_pb2.AppendResponse) -> None:
-        for number, result in enumerate(answer.results):
+        for number, result in enumerate(answer.results[:]):
             replica = self._replicas.get(result.shard)
             if replica is None:
                 self._check_answered(f"results[{number}]", result.shard)

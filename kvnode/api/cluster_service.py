@@ -18,7 +18,7 @@ from kvnode.error_status import abort
 from kvnode.errors import InvalidRequest, KvnodeError, NoLeader, NotLeader
 from kvnode.observe.calls import headers_of
 from kvnode.protocol.raft import leader
-from kvnode.routing.local import ROLES
+from kvnode.routing.responses import ROLES
 from kvnode.routing.shard_map import KEY_HASH
 from kvnode.runtime.waiting import wait_for_news
 from kvnode.shard.replica import Replica

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from kvapi.v1 import kv_pb2, two_phase_commit_pb2
-from kvnode import limits
+from kvnode import limits, plain
 from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.routing import session
+from kvnode.shard.client_sessions import RequestId
 
 STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
-WRITE_LEVELS = (STRONG, EVENTUAL)
-REQUEST_SESSION_SIZE_BYTES = 16
+WRITE_LEVELS: Final = (STRONG, EVENTUAL)
+REQUEST_SESSION_SIZE_BYTES: Final = 16
 """Of a client's session, and of a transaction in a line."""
 Write = kv_pb2.PutRequest | kv_pb2.DeleteRequest | kv_pb2.IncrementRequest
 Read = kv_pb2.GetRequest | kv_pb2.RangeRequest | kv_pb2.WatchRequest
-READ_LEVELS = (STRONG, EVENTUAL, kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_BOUNDED)
+ONLY_STRONG_NAMED: Final = "only strong writes take a request id; leave it out of eventual writes"
+READ_LEVELS: Final = (STRONG, EVENTUAL, kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_BOUNDED)
 
 
 def check_put(request: kv_pb2.PutRequest) -> None:
@@ -24,6 +28,16 @@ def check_put(request: kv_pb2.PutRequest) -> None:
     check_value(request.value)
     _check_level(request, WRITE_LEVELS)
     _check_write(request)
+
+
+def check_plain(request: plain.Request) -> None:
+    """The same of a plain put or get, but for its session, which `LocalShards.check_session` reads."""
+    check_key(request.key)
+    check_value(request.value)
+    if request.request is not None:
+        _check_name(request.request, "request")
+        if request.consistency == plain.EVENTUAL:
+            raise InvalidRequest("request", ONLY_STRONG_NAMED)
 
 
 def check_delete(request: kv_pb2.DeleteRequest) -> None:
@@ -191,9 +205,11 @@ def check_session(request: Write | Read | kv_pb2.TxnRequest) -> None:
 
 def check_request_id(request: Write | kv_pb2.TxnRequest | two_phase_commit_pb2.DecideRequest, path: str) -> None:
     """Raises `InvalidRequest` for a request id that names nothing."""
-    if not request.HasField("request"):
-        return
-    name = request.request
+    if request.HasField("request"):
+        _check_name(request.request, path)
+
+
+def _check_name(name: RequestId, path: str) -> None:
     if len(name.session) != REQUEST_SESSION_SIZE_BYTES:
         raise InvalidRequest(f"{path}.session", f"{len(name.session)} bytes; it is {REQUEST_SESSION_SIZE_BYTES} random ones")
     if not name.acknowledged < name.sequence:
@@ -204,7 +220,7 @@ def _check_write(request: Write) -> None:
     check_request_id(request, "request")
     if request.consistency == EVENTUAL:
         if request.HasField("request"):
-            raise InvalidRequest("request", "only strong writes take a request id; leave it out of eventual writes")
+            raise InvalidRequest("request", ONLY_STRONG_NAMED)
         if not isinstance(request, kv_pb2.IncrementRequest) and request.HasField("if_revision"):
             raise InvalidRequest("if_revision", "only a strong write can compare; an eventual write has no revision yet")
         if request.acks > limits.ACKS_MAX:

@@ -14,23 +14,19 @@ from typing import Any
 import grpc
 from google.protobuf import text_format
 
-import kvwire
 from kvapi.v1 import access_pb2, kv_pb2, members_pb2
 from kvclient.credentials import TOKEN_FORM
 from kvnode import limits
 from kvnode.api import convert, permissions
 from kvnode.api.decoding import Behavior, Unreadable
-from kvnode.api.permissions import NOBODY, TABLE, key_of
+from kvnode.api.judge import Judge, Prompt, gate
+from kvnode.api.permissions import key_of
 from kvnode.api.watch_call import RefusedWatch
-from kvnode.error_status import abort, finish, to_operation_error
-from kvnode.errors import KvnodeError, PermissionDenied, Unauthenticated, Unavailable
-from kvnode.security.audit import CHANGE, REFUSED, WRITE
+from kvnode.error_status import abort, to_operation_error
+from kvnode.errors import KvnodeError, Unauthenticated, Unavailable
 from kvnode.security.caller import ANYBODY, CALLER, Caller
 from kvnode.security.guard import Guard
 
-Prompt = Callable[[kvwire.ServerCall, bytes], bool]
-STRANGER_SIZE_BYTES_MAX = 1_024
-"""Of a message that anybody may send."""
 AUDITED_SIZE_MAX = 4_096
 """Characters of a request in a line."""
 
@@ -40,7 +36,8 @@ class Door:
 
     def __init__(self, server: Any, guard: Guard) -> None:
         self._server, self._guard = server, guard
-        self._methods: dict[str, _Method] = {}
+        self._judges: dict[str, Judge] = {}
+        self.gate = partial(gate, self._judges)
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
         """Nothing: only what is registered by name is served."""
@@ -50,83 +47,25 @@ class Door:
         guarded = {}
         for name, handler in handlers.items():
             path = f"/{service}/{name}"
-            method = self._methods[path] = _Method(self._guard, path, handler)
-            guarded[name] = handler if path == permissions.OPEN else method.handler()
+            judge = self._judges[path] = Judge(self._guard, path, handler)
+            guarded[name] = handler if path == permissions.OPEN else _Method(self._guard, judge, handler).handler()
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, guarded),))
         self._server.add_registered_method_handlers(service, guarded)
 
     def add_prompts(self, service: str, prompts: Mapping[str, Prompt]) -> None:
         """The same for what serves without a task, where the server can."""
         if hasattr(self._server, "add_prompts"):
-            guarded = {name: partial(self._methods[f"/{service}/{name}"].prompt, inner) for name, inner in prompts.items()}
+            guarded = {name: partial(self._judges[f"/{service}/{name}"].prompt, inner) for name, inner in prompts.items()}
             self._server.add_prompts(service, guarded)
-
-    def gate(self, call: kvwire.ServerCall) -> bool:
-        """For `kvwire.Server.gate`: a caller is judged by the headers first, so that nothing is kept for strangers."""
-        link = call.link
-        method = self._methods.get(call.path)
-        if method is None or method.path == permissions.OPEN:
-            call.message_size_max = STRANGER_SIZE_BYTES_MAX
-            return True
-        try:
-            if not method.admit(link.auth_context, call.head.metadata, link.peer).rights.peer:
-                call.message_size_max = limits.REQUEST_SIZE_BYTES_MAX
-            call.server.strangers.pop(link, None)
-        except KvnodeError as error:
-            finish(call, method.refused(error, link.peer))
-        return not call.is_over
 
 
 class _Method:
-    def __init__(self, guard: Guard, path: str, inner: Any) -> None:
-        self._guard, self.path, self._inner, self._row = guard, path, inner, TABLE.get(path, NOBODY)
+    def __init__(self, guard: Guard, judge: Judge, inner: Any) -> None:
+        self._guard, self._judge, self._inner = guard, judge, inner
         self._shape = "_".join(
             "stream" if streams else "unary" for streams in (inner.request_streaming, inner.response_streaming)
         )
         self._serve: Behavior = getattr(inner, self._shape)
-
-    # ---- judging ----------------------------------------------------------------------------------------------------
-
-    def admit(self, connection: Any, metadata: Any, peer: str) -> Caller:
-        caller, right = self._guard.identify(connection, metadata, peer), self._row.right
-        if right and not getattr(caller.rights, right, False):
-            raise permissions.denied(caller, f"call {self.path[1:]}: {permissions.LACKS[right]}")
-        return caller
-
-    def _check(self, caller: Caller, request: Any) -> None:
-        if caller is ANYBODY or self._row.rule is None or type(request) is Unreadable:
-            return
-        self._row.rule(caller, request)
-        if type(request) is members_pb2.IntroduceRequest and caller.name in self._guard.former:
-            if request.map.epoch > self._guard.map.epoch or request.prepare_level:
-                raise PermissionDenied(f"{caller} was removed, and may not say who is a member")
-
-    def refused(self, error: KvnodeError, peer: str) -> KvnodeError:
-        if isinstance(error, Unauthenticated | PermissionDenied):
-            self._guard.audit.note(REFUSED, method=self.path, peer=peer, why=error.message, **error.metadata)
-        return error
-
-    def _is_audited(self, caller: Caller) -> bool:
-        if self._row.audited == WRITE:
-            return self._guard.settings.audit_writes and caller.kind != "node"
-        return self._row.audited == CHANGE and (caller is not ANYBODY or self._guard.tls is not None)
-
-    # ---- serving ----------------------------------------------------------------------------------------------------
-
-    def prompt(self, inner: Prompt, call: kvwire.ServerCall, message: bytes) -> bool:
-        link = call.link
-        try:
-            caller = self.admit(link.auth_context, call.head.metadata, link.peer)
-            if caller is not ANYBODY and not caller.rights.admin:
-                request = self._inner.request_deserializer(message)
-                self._check(caller, request)
-                if type(request) is kv_pb2.BatchRequest:  # (Its parts are served as the rules have left them.)
-                    message = request.SerializeToString()
-        except KvnodeError as error:
-            if self._inner.request_streaming:
-                finish(call, self.refused(error, link.peer))
-            return call.is_over  # Else the handler refuses it.
-        return not self._is_audited(caller) and inner(call, message)
 
     def handler(self) -> Any:
         inner = self._inner
@@ -137,14 +76,14 @@ class _Method:
 
     async def _answered(self, request: Any, context: Any) -> Any:
         peer = context.peer()
-        admit = partial(self.admit, context.auth_context(), context.invocation_metadata() or (), peer)
+        admit = partial(self._judge.admit, context.auth_context(), context.invocation_metadata() or (), peer)
         try:
             CALLER.set(caller := admit())
             if self._inner.request_streaming:
                 return await self._serve(self._checked(request, admit, peer), context)
             if type(request) is kv_pb2.BatchRequest:
                 return await self._batch(caller, request, context)
-            self._check(caller, request)
+            self._judge.check(caller, request)
             response = await self._audited(caller, request, context)
             if type(response) is kv_pb2.OperationResponse and response.key and not response.key.startswith(caller.rights.read):
                 raise permissions.denied(caller, "ask about this operation, which is of another's key")
@@ -152,7 +91,7 @@ class _Method:
                 response.map.ClearField("access")
             return response
         except KvnodeError as error:
-            await abort(context, self.refused(error, peer))
+            await abort(context, self._judge.refused(error, peer))
 
     async def _batch(self, caller: Caller, request: kv_pb2.BatchRequest, context: Any) -> Any:
         """Each operation by itself: an SDK puts those of many callers into one."""
@@ -163,7 +102,7 @@ class _Method:
                 try:
                     permissions.operation(caller, operation)
                 except KvnodeError as error:
-                    refusals[number] = self.refused(error, context.peer())
+                    refusals[number] = self._judge.refused(error, context.peer())
         for number in reversed(refusals):
             del request.operations[number]
         response = await self._audited(caller, request, context)
@@ -172,7 +111,7 @@ class _Method:
         return response
 
     async def _audited(self, caller: Caller, request: Any, context: Any) -> Any:
-        what = _described(request) if self._is_audited(caller) and type(request) is not Unreadable else None
+        what = _described(request) if self._judge.is_audited(caller) and type(request) is not Unreadable else None
         if what is None:
             return await self._serve(request, context)
         outcome, peer = "CANCELLED", context.peer()
@@ -185,7 +124,9 @@ class _Method:
             raise
         finally:
             who = {"caller": str(caller), "credential": caller.credential, "peer": peer}
-            self._guard.audit.note(self._row.audited, method=self.path, **who, request=what[:AUDITED_SIZE_MAX], outcome=outcome)
+            self._guard.audit.note(
+                self._judge.row.audited, method=self._judge.path, **who, request=what[:AUDITED_SIZE_MAX], outcome=outcome
+            )
 
     async def _streamed(self, request: Any, context: Any) -> AsyncIterator[Any]:
         peer, connection, metadata = context.peer(), context.auth_context(), context.invocation_metadata() or ()
@@ -194,7 +135,7 @@ class _Method:
         def admit() -> Caller:
             nonlocal before
             try:
-                caller = self.admit(connection, metadata, peer)
+                caller = self._judge.admit(connection, metadata, peer)
             except Unauthenticated as error:  # Its caller may have renewed what the stream began with.
                 raise error if before is None else Unavailable(f"{error.message}; resume with what you have now") from None
             if before is not None and caller is not before and not caller.rights.reads_all_of(before.rights):
@@ -207,20 +148,20 @@ class _Method:
             if self._inner.request_streaming:
                 request = self._checked(request, admit, peer)
             else:
-                self._check(caller, request)
+                self._judge.check(caller, request)
             async for response in self._serve(request, context):
                 admit()
                 yield response
         except KvnodeError as error:
-            await abort(context, self.refused(error, peer))
+            await abort(context, self._judge.refused(error, peer))
 
     async def _checked(self, requests: AsyncIterator[Any], admit: Callable[[], Caller], peer: str) -> AsyncIterator[Any]:
         async for request in requests:
             caller = admit()
             try:
-                self._check(caller, request)
+                self._judge.check(caller, request)
             except KvnodeError as error:
-                self.refused(error, peer)
+                self._judge.refused(error, peer)
                 if type(request) is not kv_pb2.WatchRequest:
                     raise
                 request = RefusedWatch(request.watch, error)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from typing import Any, TypeVar
 
 import grpc
@@ -239,7 +239,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         return self.whole(results)
 
     @staticmethod
-    def whole(results: Sequence[kv_pb2.BatchResult]) -> kv_pb2.BatchResponse:
+    def whole(results: Iterable[kv_pb2.BatchResult]) -> kv_pb2.BatchResponse:
         """The answer to a batch, without the values for which it has no room."""
         response = kv_pb2.BatchResponse()
         size = 0

@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
 
 import grpc
-from google.protobuf.message import DecodeError
 
-import kvwire
 from kvnode import limits
-from kvnode.error_status import abort, finish
-from kvnode.errors import InvalidRequest, KvnodeError
+from kvnode.api.peer_streams import PeerStreams
+from kvnode.error_status import abort
+from kvnode.errors import KvnodeError
 from kvnode.runtime.endpoint import Endpoint
 from kvnode.runtime.rpcs import HEARTBEAT, PEER_RPCS
 from kvnode.runtime.transport import PeerEndpoint
@@ -25,9 +23,8 @@ class PeerService:
 
     def __init__(self, endpoint: PeerEndpoint) -> None:
         self._endpoint = endpoint
-        self._quick = endpoint if isinstance(endpoint, Endpoint) else None
+        self._quick = PeerStreams(endpoint.inbound) if isinstance(endpoint, Endpoint) else None
         self._streams: dict[asyncio.Task[Any], None] = {}
-        self._prompt_streams: dict[kvwire.ServerCall, _Answers] = {}
         self._ended = False
 
     def add_to(self, server: Any) -> None:
@@ -48,30 +45,8 @@ class PeerService:
         found: dict[str, dict[str, Any]] = {}
         for rpc in PEER_RPCS.values():
             if rpc.shape == "stream_stream":
-                found.setdefault(rpc.service, {})[rpc.name] = partial(self._take, rpc.request.FromString)
+                found.setdefault(rpc.service, {})[rpc.name] = partial(self._quick.take, rpc.request.FromString)
         return found
-
-    def _take(self, read: Callable[[bytes], Any], call: kvwire.ServerCall, message: bytes) -> bool:
-        """One request of a stream; its answer follows when there is one."""
-        if self._ended:
-            call.finish(0)
-            return True
-        assert self._quick is not None
-        answers = self._prompt_streams.get(call)
-        if answers is None:
-            answers = self._prompt_streams[call] = _Answers(call)
-            call.add_done_callback(lambda _: self._forget(call))
-        answered = answers.expect()
-        try:
-            self._quick.take(read(message), answered)
-        except KvnodeError as error:
-            answered(error)
-        except DecodeError as error:
-            answered(InvalidRequest("request", f"cannot be parsed: {error}"))
-        return True
-
-    def _forget(self, call: kvwire.ServerCall) -> None:
-        self._prompt_streams.pop(call, None)
 
     async def _beat(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
         """Answers each heartbeat at once: it waits for nothing, and an idle cluster does little else."""
@@ -127,8 +102,8 @@ class PeerService:
         self._ended = True
         for reader in list(self._streams):
             reader.cancel()
-        for call in list(self._prompt_streams):
-            call.finish(0)
+        if self._quick is not None:
+            self._quick.end()
 
     async def _install_snapshot(self, requests: AsyncIterator[Any], context: Any) -> Any:
         """A snapshot in parts."""
@@ -142,32 +117,6 @@ class PeerService:
             return await self._endpoint.handle(request)
         except KvnodeError as error:
             await abort(context, error)
-
-
-class _Answers:
-    """The answers of one stream: they leave in the order of its requests, whichever was ready first."""
-
-    def __init__(self, call: kvwire.ServerCall) -> None:
-        self._call = call
-        self._due: deque[list[Any]] = deque()
-
-    def expect(self) -> Callable[[Any], None]:
-        """What takes the answer to the next request, or the error that ends the stream."""
-        place: list[Any] = []
-        self._due.append(place)
-
-        def answered(answer: Any) -> None:
-            place.append(answer)
-            while self._due and self._due[0]:
-                self._leave(self._due.popleft()[0])
-
-        return answered
-
-    def _leave(self, answer: Any) -> None:
-        if isinstance(answer, KvnodeError):
-            finish(self._call, answer)
-        else:
-            self._call.post(answer.SerializeToString())
 
 
 async def _refused(error: KvnodeError) -> Any:

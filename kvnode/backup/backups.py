@@ -18,6 +18,7 @@ from kvnode import __version__, level, limits
 from kvnode.backup.cuts import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, Cuts
 from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
 from kvnode.protocol.placement.cluster_map import ClusterMap
+from kvnode.runtime.background import BACKUP_SHARE
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.transport import PeerUnreachable
 from kvnode.types import Hlc, NodeName, Seconds, Shard
@@ -49,7 +50,7 @@ class Backups:
 
     def __init__(self, node: Node) -> None:
         self._node, self._loop = node, node.loop
-        self.cuts = Cuts(node.me.node, node.local, node.tables)
+        self.cuts = Cuts(node.me.node, node.local, node.tables, node.background(BACKUP_SHARE))
         self._running: dict[int, _Backup] = {}
         self._tasks = BackgroundTasks(node.loop, lambda error: None)  # (Who is not reached ends its views by itself.)
 
@@ -72,7 +73,7 @@ class Backups:
         """One attempt. Raises `Unavailable` where another may succeed."""
         node = self._node
         level.require(node.map.level, level.BACKUP, "backups")
-        node.local.check_serving()
+        node.local.intake.check_serving()
         if request.hold_ms > HOLD_MS_MAX:
             raise InvalidRequest("hold_ms", f"{request.hold_ms}; it is at most {HOLD_MS_MAX}")
         if len(request.prefix) > limits.KEY_SIZE_BYTES_MAX:

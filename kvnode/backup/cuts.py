@@ -14,6 +14,7 @@ from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.routing.context import RequestContext
 from kvnode.routing.local import LocalShards
+from kvnode.runtime.background import Background
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.waiting import wait_for_outcome
 from kvnode.shard.replica import Replica
@@ -26,8 +27,7 @@ CUTS_MAX = 4
 KEPT: Seconds = 60.0
 """After the last word of the node that makes the backup."""
 CONFIRM_WITHIN: Seconds = 1.0
-CHUNK_SLICES, CHUNK_SIZE_BYTES = 10, 256 * 1024
-SLICE_PAUSE: Seconds = 0.001
+CHUNK_SLICES, CHUNK_SIZE_BYTES = 16, 256 * 1024
 
 
 class _Hold(NamedTuple):
@@ -48,8 +48,8 @@ class _Reading:
 class Cuts:
     """Of one node. Call `step` regularly."""
 
-    def __init__(self, me: NodeName, local: LocalShards, tables: Mapping[Shard, Table]) -> None:
-        self._me, self._local, self._tables = me, local, tables
+    def __init__(self, me: NodeName, local: LocalShards, tables: Mapping[Shard, Table], background: Background) -> None:
+        self._me, self._local, self._tables, self._background = me, local, tables, background
         self._loop, self._clock = local.driver.loop, local.driver.times.clock
         self._hold: _Hold | None = None
         self._readings: dict[int, dict[Shard, _Reading]] = {}
@@ -77,7 +77,7 @@ class Cuts:
         await self._tasks.stop()
 
     async def _on_hold(self, request: cuts_pb2.HoldRequest) -> cuts_pb2.HoldResponse:
-        self._local.check_serving()
+        self._local.intake.check_serving()
         limits.admit(len(self._readings) + 1, CUTS_MAX, "backups run", node=self._me)
         if self._hold is not None:
             raise Unavailable(f"{self._me} holds for another backup")
@@ -142,7 +142,7 @@ class Cuts:
                 raise NoLeader(f"shard {replica.shard}: {self._me} does not lead it any more", shard=replica.shard)
 
     async def _on_read(self, request: cuts_pb2.ReadCutRequest) -> cuts_pb2.ReadCutResponse:
-        self._local.check_serving()
+        self._local.intake.check_serving()
         read = request.read
         reading = self._readings.get(read.backup, {}).get(read.shard)
         if reading is None:
@@ -160,15 +160,16 @@ class Cuts:
         self, shard: Shard, reading: _Reading, commits: Iterable[cuts_pb2.CutCommit]
     ) -> backup_pb2.ReadBackupResponse:
         reading.slices = reading.slices or reading.view.slices(commits)
-        response, size = backup_pb2.ReadBackupResponse(), 0
+        response, size, began = backup_pb2.ReadBackupResponse(), 0, self._clock()
         for count, part in enumerate(reading.slices, 1):
             response.chunk.MergeFrom(part)
             size += part.ByteSize()
+            await asyncio.sleep(self._background.pause(began))
             if count == CHUNK_SLICES or size >= CHUNK_SIZE_BYTES:
                 return response
-            await asyncio.sleep(SLICE_PAUSE)
+            began = self._clock()
         if reading.view.missing:
-            why = self._local.damaged[shard] = f"{reading.view.missing} keys are missing from the store of {self._me}"
+            why = self._local.intake.damaged[shard] = f"{reading.view.missing} keys are missing from the store of {self._me}"
             raise Corrupt(f"shard {shard}: {why}", shard=shard)
         response.done = True
         return response

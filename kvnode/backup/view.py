@@ -15,7 +15,7 @@ from kvnode.shard.version import Version, decode_version, encode_version
 from kvnode.storage.store import Row, successor
 from kvnode.storage.table import Table
 
-SLICE_ROWS, SLICE_SIZE_BYTES = 200, 128 * 1024
+SLICE_ROWS, SLICE_SIZE_BYTES = 64, 64 * 1024
 """Read in one turn of the event loop."""
 
 
@@ -79,10 +79,14 @@ class View:
         if not keys:
             return BackupChunk()
         self._count(len(keys))
-        revisions, created, numbers, hlcs, _, _, _, values, expiries, leases = zip(*versions, strict=True)
-        ttls = list(map(self._ttl_ms, versions)) if any(expiries) or any(leases) else expiries
         return BackupChunk(
-            keys=keys, values=values, revisions=revisions, create_revisions=created, versions=numbers, hlcs=hlcs, ttls_ms=ttls
+            keys=keys,
+            values=[one.value or b"" for one in versions],
+            revisions=[one.revision for one in versions],
+            create_revisions=[one.create_revision for one in versions],
+            versions=[one.version for one in versions],
+            hlcs=[one.hlc for one in versions],
+            ttls_ms=[self._ttl_ms(one) for one in versions],
         )
 
     def _ttl_ms(self, version: Version) -> int:

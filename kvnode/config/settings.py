@@ -131,7 +131,7 @@ class Security(Section):
 
 
 class FailureDetection(Section):
-    """Who is alive. It chooses routes and starts elections early; it never grants a vote, a lease or a commit."""
+    """Who is alive. It chooses routes and starts elections early; no guarantee rests on its being right."""
 
     heartbeat_interval_ms: Milliseconds = 200
     """Between two heartbeats to each peer. Shorter finds failures sooner; cost: 2 * (nodes - 1) * 1000 / interval messages
@@ -269,6 +269,8 @@ class Tracing(Section):
 
     sample_ratio: float = Field(default=0.01, ge=0, le=1)
     """Share of requests traced among those whose caller did not decide. A traced request costs some 100 microseconds a node."""
+    sampled_load_max: int = Field(default=1_000, ge=1)
+    """Requests a second of which that share is taken: a busier node traces no more than that, unless the share is 1."""
     slow_ms: float = Field(default=100, ge=0)
     """A request that takes longer is kept, sampled or not; so is one slower than 99 % of its kind. 0: no such bound."""
     kept_per_second_max: int = Field(default=20, ge=0, le=10_000)

@@ -7,7 +7,7 @@ A lost call ends as on a silent network: with `PeerUnreachable` at its time-out,
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any
 
 from kvapi.v1 import replication_pb2
@@ -36,7 +36,7 @@ class FaultyTransport(PostsByCall):
         return await self._carry(to, timeout, lambda left: self._transport.forward(to, request, left, hops))
 
     async def install_snapshot(
-        self, to: NodeName, requests: Iterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
+        self, to: NodeName, requests: AsyncIterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
     ) -> replication_pb2.InstallSnapshotResponse:
         """See `Transport.install_snapshot`. A cut in its middle ends the stream there; the peer leaves everything as it was."""
 
@@ -128,12 +128,12 @@ def _unreachable(peer: NodeName) -> PeerUnreachable:
 class _UntilCut:
     """Parts of a snapshot, until the link is cut."""
 
-    def __init__(self, requests: Iterable[Any], is_cut: Callable[[], bool]) -> None:
+    def __init__(self, requests: AsyncIterable[Any], is_cut: Callable[[], bool]) -> None:
         self._requests, self._is_cut = requests, is_cut
         self.cut = False
 
-    def __iter__(self) -> Iterator[Any]:
-        for request in self._requests:
+    async def __aiter__(self) -> AsyncIterator[Any]:
+        async for request in self._requests:
             if self._is_cut():
                 self.cut = True
                 return

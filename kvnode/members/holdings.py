@@ -8,6 +8,7 @@ What outlives a replica (docs/protocols/members.md):
 - So does the place where its log ended. A replica that comes back empty votes as if it had that log still; else a candidate
   that was cut off since before the shard moved could win with its vote, and lose what the others have committed (invariant 5).
 - Eventual writes that were acknowledged here are held by somebody who stays before anything is deleted (invariant 11).
+- Their numbers are not given again in this life (invariant 9).
 """
 
 from __future__ import annotations
@@ -72,6 +73,7 @@ class Holdings:
         self._hard_states = {shard: found.hard_state for shard, found in recovered.shards.items()}
         self._given_up: dict[Shard, None] = {}
         """Shards whose former replica still has something to do."""
+        self._numbered: dict[Shard, int] = {}
         self._tasks: BackgroundTasks | None = None
 
     @property
@@ -165,6 +167,7 @@ class Holdings:
             return False
         promised = self._hard_states.get(shard, HardState())
         self.open(shard, voters, ShardRecovery(hard_state=promised._replace(commit=0)))
+        self.replicas[shard].holder.numbered = self._numbered.get(shard, 0)
         logger.info("holds a shard from now on", shard=shard)
         self._driver.wake(shard)
         return True
@@ -179,6 +182,7 @@ class Holdings:
         self._driver.forget(shard)
         del self.replicas[shard]
         self._given_up[shard] = None
+        self._numbered[shard] = replica.holder.numbered
         assert self._tasks is not None
         self._tasks.start(self._delete(replica), f"give up shard {shard}")
 

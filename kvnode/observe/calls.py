@@ -10,7 +10,7 @@ The semantic conventions for spans of RPCs: https://opentelemetry.io/docs/specs/
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from opentelemetry.context import attach
 
@@ -21,9 +21,9 @@ from kvnode.observe.recorder import Recorder
 from kvnode.observe.stages import Timeline, server_timing
 from kvnode.observe.tracing import TRACEPARENT, TRACESTATE, Tracing, child_of, context_of, span_context_of
 
-TIMING = "x-kvnode-timing"
-HOPS = "kvnode-hops"
-ACCESS_EPOCH = "kvnode-access"
+TIMING: Final = "x-kvnode-timing"
+HOPS: Final = "kvnode-hops"
+ACCESS_EPOCH: Final = "kvnode-access"
 """Metadata of a forwarded request: how often it was, and which rules its sender knows."""
 
 
@@ -92,7 +92,8 @@ class Calls:
 
     def end(self, timeline: Timeline, error: BaseException | None = None) -> None:
         """Such a call is answered, or has failed."""
-        self._recorder.end(timeline, *outcome_of(error))
+        outcome, status = outcome_of(error)
+        self._recorder.end(timeline, outcome, status)
 
     def operation(self, operation: str, consistency: int, batch: Timeline, traceparent: str, number: int) -> Timeline:
         """One operation of a batch, in a task of its own."""

@@ -113,12 +113,12 @@ class Episodes:
             is_superseded = one.superseded is not None
             if one.index <= self._recovered.get(shard, 0):
                 continue
-            if link is None and not (is_superseded and one.write.node == self._me and self._recorder.allows()):
+            if link is None and not (is_superseded and one.write.origin.node == self._me and self._recorder.allows()):
                 continue
             now = self._observer.clock()
             attributes: dict[str, Any] = {
                 "kvnode.shard": shard,
-                "kvnode.node": one.write.node,
+                "kvnode.node": one.write.origin.node,
                 "kvnode.revision": one.index,
                 "kvnode.outcome": "superseded" if is_superseded else "applied",
             }

@@ -7,16 +7,14 @@ anything: a moment that is forgotten only makes a timeline coarser. Invariant: o
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Final
 
 from kvapi.v1 import replication_pb2
 from kvclient.histogram import Histogram
 from kvnode.observe.stages import Clock
 from kvnode.types import Index, NodeName, Shard
 
-MOMENTS_KEPT = 256
+MOMENTS_KEPT: Final = 256
 """Of each kind and shard. A request asks about its entry at most some milliseconds after it was applied."""
 
 
@@ -35,53 +33,53 @@ class LogWrite:
         """When the event loop heard that it is durable; 0: not yet."""
 
 
-class Moment(NamedTuple):
-    """Something reached an index."""
+class Moment:
+    """Something reached an index; `by`: whose word completed the quorum."""
 
-    index: Index  # type: ignore[assignment]
-    at: float
-    by: NodeName = ""
-    """Whose word completed the quorum."""
+    def __init__(self, index: Index, at: float, by: NodeName = "") -> None:
+        self.index, self.at, self.by = index, at, by
 
 
-class FollowerAppend(NamedTuple):
+class FollowerAppend:
     """A follower holds everything up to an index."""
 
-    index: Index  # type: ignore[assignment]
-    sent: float
-    answered: float
-    timing: replication_pb2.AppendTiming
+    def __init__(self, index: Index, sent: float, answered: float, timing: replication_pb2.AppendTiming) -> None:
+        self.index, self.sent, self.answered, self.timing = index, sent, answered, timing
 
 
 class _Memory:
     """Growing numbers, each with what belongs to it; the oldest are forgotten."""
 
-    __slots__ = ("_kept",)
+    __slots__ = ("_count", "_kept", "_numbers")
 
     def __init__(self) -> None:
-        self._kept: deque[tuple[int, object]] = deque(maxlen=MOMENTS_KEPT)
+        self._numbers = [0] * MOMENTS_KEPT
+        self._kept: list[object] = [None] * MOMENTS_KEPT
+        self._count = 0
+        """How many were put into these two rings."""
 
     def add(self, number: int, what: object, *, again: bool = False) -> None:
         """`again`: said about the last number once more, it replaces what was said first."""
-        last = self._kept[-1][0] if self._kept else 0
-        if number == last:
+        last = (self._count - 1) % MOMENTS_KEPT
+        if number == self._numbers[last]:
             if again:
-                self._kept[-1] = (number, what)
+                self._kept[last] = what
             return
-        if number < last:
+        if number < self._numbers[last]:
             # A new leader's log may be shorter than the old one's: what was remembered is another history.
-            self._kept.clear()
-        self._kept.append((number, what))
+            self._count = 0
+        self._numbers[self._count % MOMENTS_KEPT], self._kept[self._count % MOMENTS_KEPT] = number, what
+        self._count += 1
 
     def covering(self, number: int) -> object | None:
         """What belongs to the least number that is not below `number`; None if that may be forgotten, or is still to come."""
         found = None
-        for kept, what in reversed(self._kept):
-            if kept < number:
+        for at in range(self._count - 1, max(self._count - MOMENTS_KEPT, 0) - 1, -1):
+            if self._numbers[at % MOMENTS_KEPT] < number:
                 return found
-            found = what
+            found = self._kept[at % MOMENTS_KEPT]
         # (The first one kept may cover it, or one that is forgotten.)
-        return found if len(self._kept) < MOMENTS_KEPT else None
+        return found if self._count < MOMENTS_KEPT else None
 
 
 class LogTimes:
@@ -109,7 +107,7 @@ class LogTimes:
 
     # ---- what the driver and the links say ---------------------------------------------------------------------------
 
-    def on_submit(self, records: int, ends: Iterable[tuple[Shard, Index, int]]) -> LogWrite:
+    def on_submit(self, records: int, ends: list[tuple[Shard, Index, int]]) -> LogWrite:
         """A batch goes to the log; `ends`: of each shard in it the last index, and the last of this node's eventual writes."""
         self._submitted += 1
         write = LogWrite(self._submitted, records, self.clock())

@@ -163,7 +163,7 @@ def _queues(node: Node) -> Iterator[Reading]:
     yield from _queue("forwards", [node.router.forwards_in_flight], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("leader", [node.router.leader_waits], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("transactions", [coordinators.under_way], limits.TRANSACTIONS_COORDINATED_MAX)
-    proposed = node.local.proposed_size_bytes
+    proposed = node.local.intake.proposed_size_bytes
     yield Reading(families.PROPOSED_BYTES, (), proposed)
     yield Reading(families.QUEUE_FILL, ("proposed_bytes",), proposed / limits.PROPOSED_SIZE_BYTES_MAX)
 

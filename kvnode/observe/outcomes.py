@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Final
 
 import grpc
 
 from kvnode.errors import KvnodeError
 
-_STATUS = {code.value[0]: code.name for code in grpc.StatusCode}
+_STATUS: Final = {code.value[0]: code.name for code in grpc.StatusCode}
 
 
 def outcome_of(error: BaseException | None) -> tuple[str, str]:

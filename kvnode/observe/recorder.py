@@ -9,9 +9,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
-from opentelemetry.context import attach, detach
 from opentelemetry.trace import SpanContext, TraceFlags
 
 from kvclient.histogram import Histogram
@@ -20,22 +19,23 @@ from kvnode.observe.log_times import LogTimes, LogWrite
 from kvnode.observe.request_log import RequestLog
 from kvnode.observe.spans import CONSISTENCIES, Spans
 from kvnode.observe.stages import Clock, Timeline
-from kvnode.observe.tracing import NOT_SAMPLED, Tracing, child_of, context_of, root
+from kvnode.observe.token_bucket import TokenBucket
+from kvnode.observe.tracing import Tracing
 from kvnode.types import Seconds
 
 T = TypeVar("T")
 
-SPANS_AFTER_S: Seconds = 0.1
+SPANS_AFTER_S: Final[Seconds] = 0.1
 """Until a kept request's spans are made: slower followers answer meanwhile."""
-TIMER_BLUR: Seconds = 0.01
+TIMER_BLUR: Final[Seconds] = 0.01
 """By so much a timer may ring early."""
-SPANS_AT_ONCE = 32
+SPANS_AT_ONCE: Final = 32
 """Requests whose spans are made in one turn of the event loop: a few milliseconds, for which all others wait."""
-PENDING_MAX = 10_000
+PENDING_MAX: Final = 10_000
 """Requests whose spans are to be made."""
-WINDOW = 2_000
+WINDOW: Final = 2_000
 """Requests of one kind after which what is slow for it is decided anew."""
-EXPECTED = frozenset({"OK", "INVALID_ARGUMENT", "COMPARE_FAILED", "LEASE_ENDED", "CANCELLED"})
+EXPECTED: Final = frozenset({"OK", "INVALID_ARGUMENT", "COMPARE_FAILED", "LEASE_ENDED", "CANCELLED"})
 """Outcomes that are not a failure of the store: their spans are not kept for them."""
 
 
@@ -92,6 +92,7 @@ class Recorder:
         self.series: dict[tuple[str, int], Series] = {}
         self.kept: dict[str, int] = {}
         """Why -> how many requests' spans were kept."""
+        self.ended = 0
         self.unkept = 0
         """Requests that were slow or failed, and had to go without spans."""
         self.keep(tracing.settings)
@@ -100,7 +101,7 @@ class Recorder:
         """From now on keeps the requests that `settings` call slow, and at most so many a second."""
         self._slow_s = settings.slow_ms / 1000 if settings.slow_ms else float("inf")
         self._per_second = settings.kept_per_second_max
-        self._allowance, self._allowed_at = float(self._per_second), self.clock()
+        self._allowance = TokenBucket()
         for series in self.series.values():
             series.slow_s = self._slow_s  # until the next window says what is usual
 
@@ -126,11 +127,12 @@ class Recorder:
     def end(self, timeline: Timeline, outcome: str = "OK", status: str = "OK") -> None:
         """It is answered: with OK, or the reason of its error and the gRPC status."""
         timeline.finish()
+        self.ended += 1
         series = self._series_of(timeline.operation, timeline.consistency)
         seconds = series.record(timeline, outcome, self._slow_s)
         failed = outcome not in EXPECTED
         if self._request_log and (failed or seconds > self._slow_s):
-            self._tell(self._request_log, timeline, outcome, failed)
+            self._request_log.tell(timeline, outcome, failed)
         span = timeline.span or timeline.parent
         if span is not None and span.trace_flags & TraceFlags.SAMPLED:
             self._keep(timeline, outcome, status, "sampled")
@@ -139,30 +141,15 @@ class Recorder:
         elif seconds > series.slow_s:
             self._maybe_keep(timeline, outcome, status, "slow")
 
-    @staticmethod
-    def _tell(log: RequestLog, timeline: Timeline, outcome: str, failed: bool) -> None:
-        """In the request's trace, whoever ends it."""
-        if timeline.span is None:
-            timeline.span = child_of(timeline.parent) if timeline.parent else root(NOT_SAMPLED)
-        token = attach(context_of(timeline.span))
-        try:
-            log.tell(timeline, outcome, failed)
-        finally:
-            detach(token)
-
     def _maybe_keep(self, timeline: Timeline, outcome: str, status: str, why: str) -> None:
         if self.allows():
             self._keep(timeline, outcome, status, why)
 
     def allows(self) -> bool:
         """Whether something that nobody sampled may leave spans now; each True uses up a share of the second's."""
-        now = self.clock()
-        self._allowance = min(self._per_second, self._allowance + (now - self._allowed_at) * self._per_second)
-        self._allowed_at = now
-        if self._allowance < 1:
+        if not self._allowance.take(self.clock(), self._per_second):
             self.unkept += 1
             return False
-        self._allowance -= 1
         return True
 
     def _keep(self, timeline: Timeline, outcome: str, status: str, why: str) -> None:

@@ -6,9 +6,12 @@ fill the disk. Never looks into requests.
 
 from __future__ import annotations
 
+from opentelemetry.context import attach, detach
+
 from kvnode.observe.logging import get_logger
 from kvnode.observe.spans import CONSISTENCIES
 from kvnode.observe.stages import Clock, Timeline
+from kvnode.observe.tracing import NOT_SAMPLED, child_of, context_of, root
 from kvnode.types import Seconds
 
 logger = get_logger("requests")
@@ -28,7 +31,7 @@ class RequestLog:
         """Outcome -> when it was told last, and how many there were since then."""
 
     def tell(self, timeline: Timeline, outcome: str, failed: bool) -> None:
-        """A request has ended: it failed, or was slow. The line gets the current trace context."""
+        """A request has ended: it failed, or was slow. The line is in the request's trace, whoever ends it."""
         if timeline.operation.startswith(OPERATORS):
             return
         now = self._clock()
@@ -37,6 +40,16 @@ class RequestLog:
             self._told[outcome] = told, others + 1
             return
         self._told[outcome] = now, 0
+        if timeline.span is None:
+            timeline.span = child_of(timeline.parent) if timeline.parent else root(NOT_SAMPLED)
+        token = attach(context_of(timeline.span))
+        try:
+            self._write(timeline, outcome, failed, others)
+        finally:
+            detach(token)
+
+    @staticmethod
+    def _write(timeline: Timeline, outcome: str, failed: bool, others: int) -> None:
         stage, spent = max(timeline.sums().items(), key=lambda item: item[1])
         log = logger.warning if failed else logger.info
         log(

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from opentelemetry.context import attach, detach
 from opentelemetry.trace import SpanContext, TraceFlags
@@ -20,39 +20,39 @@ if TYPE_CHECKING:
     from kvnode.observe.log_times import LogTimes, LogWrite
     from kvnode.types import Index, Shard
 
-ADMISSION = "admission"
+ADMISSION: Final = "admission"
 """From arrival in the handler: checked, routed."""
-LEADER_WAIT = "leader_wait"
+LEADER_WAIT: Final = "leader_wait"
 """No leader is known, or it hands over."""
-LOCK_WAIT = "lock_wait"
+LOCK_WAIT: Final = "lock_wait"
 """A transaction holds the key."""
-FORWARD = "forward"
+FORWARD: Final = "forward"
 """Another node serves it."""
-LOG_QUEUE = "log_queue"
+LOG_QUEUE: Final = "log_queue"
 """Proposed; the log still writes an earlier batch."""
-LOG_WRITE = "log_write"
+LOG_WRITE: Final = "log_write"
 """This node writes and syncs its batch."""
-QUORUM = "quorum"
+QUORUM: Final = "quorum"
 """Durable here; followers are waited for."""
-APPLY = "apply"
+APPLY: Final = "apply"
 """Committed; being applied."""
-READ_INDEX = "read_index"
+READ_INDEX: Final = "read_index"
 """A strong read: a majority confirms the leader, and this replica applies up to its index."""
-SESSION_WAIT = "session_wait"
+SESSION_WAIT: Final = "session_wait"
 """The replica does not yet have what the session has seen."""
-ACKS = "acks"
+ACKS: Final = "acks"
 """Other replicas shall hold an eventual write."""
-PREPARE = "prepare"
+PREPARE: Final = "prepare"
 """The shards of a transaction vote."""
-DECIDE = "decide"
+DECIDE: Final = "decide"
 """The anchor's log decides."""
-COLLECT = "collect"
+COLLECT: Final = "collect"
 """Several shards are read."""
-OPERATIONS = "operations"
+OPERATIONS: Final = "operations"
 """The operations of a batch run."""
-RETRY_PAUSE = "retry_pause"
+RETRY_PAUSE: Final = "retry_pause"
 """A transaction was aborted for another; a pause before it is tried again."""
-REPLY = "reply"
+REPLY: Final = "reply"
 """The answer is made."""
 
 Clock = Callable[[], float]
@@ -130,9 +130,10 @@ class Timeline:
         committed = now if commit is None else min(commit.at, now)
         pieces, at = self._pieces, began
         if write is not None:
-            at = min(max(write.submitted, at), committed)
+            # (Also where the followers have committed it before: it is applied only when it is durable here.)
+            at = min(max(write.submitted, at), now)
             pieces.append((LOG_QUEUE, at, None, None))
-            durable = min(write.done or now, committed)
+            durable = min(write.done or now, now)
             if durable > at:
                 at = durable
                 pieces.append((LOG_WRITE, at, write, None))
@@ -248,7 +249,7 @@ class _Untimed(Timeline):
         return False
 
 
-UNTIMED: Timeline = _Untimed()
+UNTIMED: Final[Timeline] = _Untimed()
 
 
 def server_timing(timeline: Timeline) -> str:

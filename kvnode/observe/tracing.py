@@ -28,6 +28,7 @@ from kvclient.otlp_json import JsonLinesExporter, as_line
 from kvnode import __version__
 from kvnode.config.fields import headers
 from kvnode.config.settings import Tracing as TracingSettings
+from kvnode.observe.token_bucket import TokenBucket
 from kvnode.refusals import cannot_write_spans
 from kvnode.types import Seconds
 
@@ -72,6 +73,7 @@ class Tracing:
         """Of every call's span."""
         identity = {"service.name": "kvnode", "service.instance.id": node, "service.version": __version__}
         self.resource = Resource.create(identity)
+        self._allowance = TokenBucket()
         self._latest: deque[ReadableSpan] = deque(maxlen=SPANS_KEPT)
         self._processors = [
             BatchSpanProcessor(exporter, schedule_delay_millis=_EXPORT_DELAY_MS)
@@ -82,11 +84,17 @@ class Tracing:
         """The first span of a trace that begins here: sampled, for the share that is. None where nobody traces anything."""
         if self.is_silent:
             return None
-        return root(SAMPLED if _IDS.random() < self.settings.sample_ratio else NOT_SAMPLED)
+        return root(SAMPLED if self._samples() else NOT_SAMPLED)
 
     def begin_sampled(self) -> SpanContext | None:
         """The same, only if it is sampled."""
-        return None if self.is_silent or _IDS.random() >= self.settings.sample_ratio else root(SAMPLED)
+        return None if self.is_silent or not self._samples() else root(SAMPLED)
+
+    def _samples(self) -> bool:
+        ratio = self.settings.sample_ratio
+        return _IDS.random() < ratio and (
+            ratio == 1 or self._allowance.take(time.monotonic(), ratio * self.settings.sampled_load_max)
+        )
 
     def emit(self, spans: Iterable[ReadableSpan]) -> None:
         """Spans that have ended: kept in memory for a while, and handed to the exporters."""

@@ -46,6 +46,7 @@ RELOADABLE: Mapping[str, Callable[[Running, Config], None]] = {
     "storage.memtable_size_bytes": _flushes,
     "storage.flush_interval_s": _flushes,
     "tracing.sample_ratio": _tracing,
+    "tracing.sampled_load_max": _tracing,
     "tracing.slow_ms": _tracing,
     "tracing.kept_per_second_max": _tracing,
 }

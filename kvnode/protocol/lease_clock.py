@@ -13,10 +13,11 @@ and so has the one from which the clock will go on. tests/unit/protocol/test_lea
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from kvnode.types import Seconds, Term
 
-STEP_MAX: Seconds = 0.5
+STEP_MAX: Final[Seconds] = 0.5
 """Between two readings, which are 50 ms apart at most while the node runs. One that was paused could take no renewals, and
 expires nobody on waking."""
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from kvnode.types import Entry, HardState, Index, NodeName, Seconds, Term
+from kvnode.types import Entry, HardState, Index, NodeName, Seconds, Term, Value
 
 
 class Send(NamedTuple):
@@ -26,52 +26,62 @@ class Send(NamedTuple):
     message: Any
 
 
-class Answer(NamedTuple):
+# (Plain classes: mypyc compiles their making, and not that of a named tuple.)
+
+
+class Answer:
     """The answer to the peer's request that came with `token`."""
 
-    token: Any
-    message: Any
+    def __init__(self, token: Any, message: Any) -> None:
+        self.token, self.message = token, message
 
 
-class Reply(NamedTuple):
+class Reply:
     """The outcome of a local request that came with `token`: a result, or a `KvnodeError`."""
 
-    token: Any
-    result: Any
+    def __init__(self, token: Any, result: Any) -> None:
+        self.token, self.result = token, result
 
 
-class DurableMark(NamedTuple):
+class DurableMark(Value):
     """What the core learns when a `Ready` is on disk."""
 
-    index: Index  # type: ignore[assignment]
-    term: Term
-    """Of the last entry written, or zeros."""
-    hard_term: Term
-    """The term of the hard state written, or 0."""
-    eventual: tuple[tuple[str, int, int], ...]
-    """(node, incarnation, last sequence) of the eventual writes written."""
+    __slots__ = ("eventual", "hard_term", "index", "term")
+
+    def __init__(self, index: Index, term: Term, hard_term: Term, eventual: tuple[tuple[str, int, int], ...]) -> None:
+        self.index = index
+        self.term = term
+        """Of the last entry written, or zeros."""
+        self.hard_term = hard_term
+        """The term of the hard state written, or 0."""
+        self.eventual = eventual
+        """(node, incarnation, last sequence) of the eventual writes written."""
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.index, self.term, self.hard_term, self.eventual
 
 
-class Ready(NamedTuple):
+class Ready:
     """Everything that became due since the last one."""
 
-    deadline: Seconds
-    hard_state: HardState | None = None
-    entries: tuple[Entry, ...] = ()
-    eventual: tuple[bytes, ...] = ()
-    durable: DurableMark | None = None
-    """None: nothing to write."""
-    send: tuple[Send, ...] = ()
-    answers: tuple[Answer, ...] = ()
-    accepted: tuple[Reply, ...] = ()
-    replies: tuple[Reply, ...] = ()
-    append_to: tuple[NodeName, ...] = ()
-    """Peers for which `next_append` has something."""
-    snapshot_to: tuple[NodeName, ...] = ()
-    """Peers that need a snapshot."""
-    round_wanted: bool = False
-    """A heartbeat round should start now: strong reads wait for it."""
-    more: bool = False
-    """Call `ready` again soon: committed entries wait for their turn."""
-    settled: tuple[Any, ...] = ()
-    """Eventual writes that got their place, where somebody may want to hear of it. Losing it is safe."""
+    def __init__(self, deadline: Seconds) -> None:
+        self.deadline = deadline
+        self.hard_state: HardState | None = None
+        self.entries: tuple[Entry, ...] = ()
+        self.eventual: tuple[bytes, ...] = ()
+        self.durable: DurableMark | None = None
+        """None: nothing to write."""
+        self.send: tuple[Send, ...] = ()
+        self.answers: tuple[Answer, ...] = ()
+        self.accepted: tuple[Reply, ...] = ()
+        self.replies: tuple[Reply, ...] = ()
+        self.append_to: tuple[NodeName, ...] = ()
+        """Peers for which `next_append` has something."""
+        self.snapshot_to: tuple[NodeName, ...] = ()
+        """Peers that need a snapshot."""
+        self.round_wanted = False
+        """A heartbeat round should start now: strong reads wait for it."""
+        self.more = False
+        """Call `ready` again soon: committed entries wait for their turn."""
+        self.settled: tuple[Any, ...] = ()
+        """Eventual writes that got their place, where somebody may want to hear of it. Losing it is safe."""

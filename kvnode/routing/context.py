@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Final
 
 from kvnode.observe.stages import UNTIMED, Timeline
 from kvnode.types import Seconds
 
-HOPS_MAX = 2
+HOPS_MAX: Final = 2
 """A request is forwarded at most so often: once to a replica, once more from there to the leader."""
-ANSWER_SHARE = 0.1
-ANSWER_S_MAX: Seconds = 0.1
+ANSWER_SHARE: Final = 0.1
+ANSWER_S_MAX: Final[Seconds] = 0.1
 """What is left of a caller's time when a node ends its waiting, so that the word of what it waited for still arrives."""
 
 

@@ -36,7 +36,7 @@ class LeaseRouter:
         if leader != self._router.me:
             forwarded: T = await self._router.forward(leader, request, context, not isinstance(request, kv_pb2.LeasesRequest))
             return forwarded
-        return await serve(self._local.replicas[shard], request, context)
+        return await serve(self._local.replica(shard), request, context)
 
     async def _at_leaders(self, requests: Mapping[Shard, Any], serve: Serve[T], context: RequestContext) -> list[T]:
         if len(requests) > 1:

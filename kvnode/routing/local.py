@@ -1,40 +1,36 @@
 """Operations on the shards that this node holds: they wait for the core's outcome, within the caller's deadline.
 
-Owns admission (bounded numbers of waiting requests), and what every answer says was served. Never chooses a node: `router`
-does.
+Writes begin in `intake`, answers are made by `responses`. Never chooses a node: `router` does.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import (
     DeadlineExpired,
-    InvalidRequest,
     KvnodeError,
     NoLeader,
-    NoSpace,
     NotLeader,
     OutcomeUnknown,
-    Overloaded,
     Unavailable,
 )
-from kvnode.observe.stages import ACKS, LOG_QUEUE, READ_INDEX, REPLY, SESSION_WAIT, UNTIMED, Timeline
-from kvnode.protocol.raft.role import Role
+from kvnode.observe.stages import ACKS, READ_INDEX, REPLY, SESSION_WAIT, UNTIMED, Timeline
+from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
+from kvnode.routing.intake import Intake
 from kvnode.routing.lock_waits import LockWaits
+from kvnode.routing.responses import Responses
 from kvnode.routing.shard_map import ShardMap
 from kvnode.routing.turns import Turns
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.transport import PeerUnreachable, Transport
 from kvnode.runtime.waiting import wait_for_news, wait_for_outcome
-from kvnode.shard.evaluate import locks_of
 from kvnode.shard.outcomes import Applied
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id
@@ -42,18 +38,8 @@ from kvnode.shard.transaction_table import Locked
 from kvnode.shard.waits import Waits
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
 
-ROLES: Mapping[Role, kv_pb2.Role] = {
-    Role.FOLLOWER: kv_pb2.ROLE_FOLLOWER,
-    Role.PRE_CANDIDATE: kv_pb2.ROLE_CANDIDATE,
-    Role.CANDIDATE: kv_pb2.ROLE_CANDIDATE,
-    Role.LEADER: kv_pb2.ROLE_LEADER,
-}
 FATE_WAIT_MAX: Seconds = 0.7
 """How long a node that has said that it stops waits for the fate of its writes; less than its server's time of grace."""
-RESTORING = (
-    "the cluster was restored, and takes strong writes when all copies are there: start the other nodes with empty data "
-    "directories, or remove those that will not come; see kvctl node list"
-)
 SCAN_ROWS_PER_TURN = 2_000
 """Rows counted in one turn of the event loop."""
 
@@ -65,38 +51,27 @@ class LocalShards:
         self,
         me: NodeName,
         driver: Driver,
-        replicas: Mapping[Shard, Replica],
+        replicas: dict[Shard, Replica],
         transport: Transport,
         clock: Callable[[], Hlc],
         shard_map: ShardMap,
     ) -> None:
         """`replicas` are those that may serve."""
-        self.driver, self.replicas, self._map = driver, replicas, shard_map
-        self._me, self._transport, self._clock = me, transport, clock
+        self.driver, self.replicas = driver, replicas
+        self._me, self._transport = me, transport
         self._times = driver.times
         self._loop = driver.loop
-        self.locks = LockWaits(driver.loop, clock, self.check_serving)
-        self.turns = Turns(driver.loop, self.check_serving)
-        self._ack_waiters: dict[Shard, list[tuple[int, int, asyncio.Future[None]]]] = {}
-        self.proposed_size_bytes = 0
-        """Of the proposals of all shards whose fate is not known yet."""
+        self.intake = Intake(me, driver, clock, shard_map)
+        self.responses = Responses(me, shard_map, clock, driver.time)
         for replica in replicas.values():
-            self.watch(replica)
-        self.serving = True
-        self.is_rejected: Callable[[], bool] = lambda: False
+            self.intake.watch(replica)
+        self.locks = LockWaits(driver.loop, clock, self.intake.check_serving)
+        self.turns = Turns(driver.loop, self.intake.check_serving)
+        self._ack_waiters: dict[Shard, list[tuple[int, int, asyncio.Future[int]]]] = {}
         self.answers: Callable[[NodeName], bool] = lambda peer: True
         """Whether a peer is heard."""
-        self.damaged: dict[Shard, str] = {}
-        """See `Store.damaged`."""
-
-    def watch(self, replica: Replica) -> None:
-        """This node serves from another replica."""
-        replica.waiting.on_size = self._count_proposed
 
     # ---- waiting ----------------------------------------------------------------------------------------------------
-
-    def _count_proposed(self, change_bytes: int) -> None:
-        self.proposed_size_bytes += change_bytes
 
     def _check_deadline(self, context: RequestContext) -> None:
         if self._loop.time() >= context.deadline:
@@ -108,32 +83,14 @@ class LocalShards:
         Where nobody took over, a leader's writes may still be committed: their fate is called unknown a little later, while
         there is time to say so.
         """
-        self.serving = False
+        self.intake.serving = False
         self._end_waits(is_last_word=False)
         self._loop.call_later(FATE_WAIT_MAX, self._end_waits, True)
 
     def _end_waits(self, is_last_word: bool) -> None:
         for shard, replica in self.replicas.items():
-            replica.end_waits(self._stopping(), is_last_word)
+            replica.end_waits(self.intake.stopping(), is_last_word)
             self.driver.wake(shard)
-
-    def check_serving(self) -> None:
-        """Raises `Unavailable` where it would be in vain to wait here."""
-        if not self.serving:
-            raise self._stopping()
-
-    def _stopping(self) -> Unavailable:
-        return Unavailable(f"{self._me} is stopping; use another node")
-
-    def check_writable(self) -> None:
-        """Raises why nothing can be written here now."""
-        self.check_serving()
-        if self.is_rejected():
-            raise Unavailable(
-                f"{self._me} is refused by its peers, so it cannot take writes; use another node, and see the log of this one"
-            )
-        if self.driver.out_of_space:
-            raise NoSpace(f"{self._me} has no disk space left: writes are refused until there is; reads go on")
 
     # ---- strong -----------------------------------------------------------------------------------------------------
 
@@ -153,35 +110,12 @@ class LocalShards:
         """Proposes a command on this leader and waits until it is applied."""
         self._check_deadline(context)
         future = self._loop.create_future()
-        index = self.start(replica, command, future, context.timeline)
+        index = self.intake.start(replica, command, future, context.timeline)
         try:
             result: Applied = await wait_for_outcome(future, context.deadline, lambda: self.late_write(replica))
             return result
         finally:
             context.timeline.proposed(self._times, replica.shard, index)
-
-    def start(self, replica: Replica, command: replication_pb2.Command, token: Any, timeline: Timeline) -> Index:
-        """Proposes a command, whose outcome goes to `token`; answers its place in the log. Raises why it cannot be written now,
-        and nothing has changed then."""
-        self.check_writable()
-        if self._map.is_restoring and not command.HasField("cluster"):
-            raise Unavailable(RESTORING)
-        if replica.shard in self.damaged or len(replica.raft.voters) == 1:
-            _look_at_keys(replica, command)
-        limits.admit(len(replica.waiting) + 1, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
-        command.hlc = self._clock()
-        if age_ms := replica.age_ms():
-            command.age_ms = age_ms
-        if traceparent := timeline.traceparent:
-            command.traceparent = traceparent
-        data = command.SerializeToString()
-        size = self.proposed_size_bytes + len(data)
-        limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
-        timeline.enter(LOG_QUEUE)
-        index = replica.raft.log.last_index + 1
-        replica.propose([(token, data)], self._loop.time())
-        self.driver.wake(replica.shard)
-        return index
 
     def silent(self, replica: Replica) -> list[NodeName]:
         """The other replicas of the shard that this node does not hear."""
@@ -215,7 +149,9 @@ class LocalShards:
             replica.read(future, self._loop.time())
         else:
             index = await self._ask_index(replica.shard, leader_name, context)
-            self.check_serving()
+            self.intake.check_serving()
+            if self.driver.out_of_space and index > replica.raft.log.stable:
+                raise Unavailable(f"shard {replica.shard}: {self._me} is behind, and has no disk space; use another node")
             replica.waits.for_applied(index, future)
         self.driver.wake(replica.shard)
         try:
@@ -248,7 +184,7 @@ class LocalShards:
 
     async def accept(
         self, replica: Replica, key: bytes, change: Change, acks: int, token: bytes, context: RequestContext, ttl_ms: int = 0
-    ) -> tuple[replication_pb2.EventualWrite, int]:
+    ) -> tuple[Write, int]:
         """Accepts an eventual write here; answers it, and how many replicas hold it durably.
 
         The session's earlier writes and reads, maybe on nodes with faster clocks, come before it.
@@ -256,7 +192,7 @@ class LocalShards:
         self._check_deadline(context)
         future = self._loop.create_future()
         timeline = context.timeline
-        self.start_eventual(replica, key, change, acks, token, future, timeline, ttl_ms)
+        self.intake.start_eventual(replica, key, change, acks, token, future, timeline, ttl_ms)
         write = await wait_for_outcome(future, context.deadline, lambda: self.late_write(replica))
         timeline.accepted(self._times, replica.shard, write.sequence)
         if acks <= 1:
@@ -266,45 +202,16 @@ class LocalShards:
         timeline.enter(REPLY)
         return write, held
 
-    def start_eventual(
-        self,
-        replica: Replica,
-        key: bytes,
-        change: Change,
-        acks: int,
-        session_token: bytes,
-        token: Any,
-        timeline: Timeline,
-        ttl_ms: int = 0,
-    ) -> None:
-        """Accepts an eventual write, which goes to `token` once it is durable here. Raises why it cannot be accepted."""
-        self.check_writable()
-        replicas = len(replica.raft.configuration.replicas)
-        if acks > replicas:
-            raise InvalidRequest("acks", f"{acks}, shard {replica.shard} has {replicas} replicas")
-        if replica.holder.is_full:
-            raise Overloaded(
-                f"shard {replica.shard}: {limits.PENDING_EVENTUAL_PER_SHARD_MAX} eventual writes wait for a place in the log; "
-                "is a majority of its replicas reachable?",
-                shard=replica.shard,
-            )
-        seen = session.position(session.decode(session_token), replica.shard) if session_token else None
-        # (A token is a client's word: no stamp of the future comes in by it.)
-        above = min(seen.hlc, self._clock() + (limits.CLOCK_SKEW_MS_MAX << 16)) if seen else 0
-        timeline.enter(LOG_QUEUE)
-        replica.accept(key, change, above, token, self._loop.time(), timeline.traceparent, ttl_ms)
-        self.driver.wake(replica.shard)
-
     async def _wait_acks(self, replica: Replica, sequence: int, acks: int, context: RequestContext) -> int:
         holder = replica.holder
         holder.ack_wanted = max(holder.ack_wanted, sequence)
-        future: asyncio.Future[None] = self._loop.create_future()
+        future: asyncio.Future[int] = self._loop.create_future()
         self._ack_waiters.setdefault(replica.shard, []).append((sequence, acks, future))
         self.on_held(replica.shard)
         if self.driver.outbox:
-            self.driver.outbox.want_eventual()
-        await wait_for_outcome(future, context.deadline, lambda: self._late_acks(replica, sequence, acks))
-        return holder.replicas_holding(sequence)
+            self.driver.outbox.want_eventual(at_once=True)
+        # (Not counted anew: the shard may have left and come back, to another holder.)
+        return await wait_for_outcome(future, context.deadline, lambda: self._late_acks(replica, sequence, acks))
 
     def _late_acks(self, replica: Replica, sequence: int, acks: int) -> KvnodeError:
         held = replica.holder.replicas_holding(sequence)
@@ -317,18 +224,24 @@ class LocalShards:
 
     def on_held(self, shard: Shard) -> None:
         """A peer holds more of this node's writes: who waits for that?"""
-        waiters = self._ack_waiters.get(shard)
-        if not waiters:
+        waiters, replica = self._ack_waiters.get(shard), self.driver.replicas.get(shard)  # (Also a learner.)
+        if not waiters or replica is None:
             return
         still = []
         for sequence, acks, future in waiters:
             if future.done():
                 continue
-            if self.replicas[shard].holder.replicas_holding(sequence) >= acks:
-                future.set_result(None)
+            if (held := replica.holder.replicas_holding(sequence)) >= acks:
+                future.set_result(held)
             else:
                 still.append((sequence, acks, future))
         self._ack_waiters[shard] = still
+
+    def replica(self, shard: Shard) -> Replica:
+        """For a request that found it here before it waited. Raises `NoLeader`."""
+        if shard not in self.replicas:
+            raise NoLeader(f"shard {shard} has moved away from {self._me}; try again", shard=shard)
+        return self.replicas[shard]
 
     def check_session(self, token: bytes) -> None:
         """Raises `SessionLost` for a token of another history, before anything is done with the request."""
@@ -345,7 +258,7 @@ class LocalShards:
             return True
         timeline.enter(SESSION_WAIT)
         while not session.is_served_by(replica, seen):
-            self.check_serving()
+            self.intake.check_serving()
             if self._loop.time() >= until:
                 return False
             await wait_for_news(self._loop.create_future(), until, [replica.waits], Waits.for_change)
@@ -366,31 +279,4 @@ class LocalShards:
         hlc: Hlc = 0,
     ) -> kv_pb2.Served:
         """What an answer says about itself. `revision`: what the operation saw, or the applied index."""
-        applied = replica.applied
-        served = kv_pb2.Served(
-            node=self._me,
-            role=ROLES[replica.raft.role],
-            consistency=consistency,
-            shard=replica.shard,
-            revision=applied,
-            hlc=self._clock(),
-            session=session.advance(token, replica, applied if revision is None else revision, writes or {}, hlc),
-            epoch=self._map.epoch,
-        )
-        if consistency == kv_pb2.CONSISTENCY_STRONG:
-            served.staleness_ms = 0
-        else:
-            staleness = replica.staleness(self._loop.time())
-            if staleness is not None:
-                served.staleness_ms = int(staleness * 1000) + 1
-        return served
-
-
-def _look_at_keys(replica: Replica, command: replication_pb2.Command) -> None:
-    """Raises `DamagedRow` for a write that this replica could not apply: it may be the only one."""
-    if key := command.put.key or command.delete.key:
-        replica.machine.version(key)
-        return
-    locks = locks_of(command.transact.part if command.HasField("transact") else command.prepare.part)
-    for key in (*locks.writes, *locks.reads):
-        replica.machine.version(key)
+        return kv_pb2.Served.FromString(self.responses.served(replica, consistency, token, revision, writes, hlc))

@@ -88,7 +88,7 @@ class LockWaits:
     ) -> None:
         """`check_serving` raises where it would be in vain to wait: the node stops."""
         self._loop, self._clock, self._check_serving = loop, clock, check_serving
-        self._lines: dict[Shard, _Line] = {}
+        self.lines: dict[Shard, _Line] = {}
         self.pace: Seconds = 0.0
         """What a transaction takes from its turn to its decision, in the mean of the latest."""
         self._best: Seconds = 0.0
@@ -98,7 +98,7 @@ class LockWaits:
 
     def waiting(self, shard: Shard) -> int:
         """How many wait for locks of the shard."""
-        line = self._lines.get(shard)
+        line = self.lines.get(shard)
         return len(line.queue) + line.readers if line else 0
 
     def on_decided(self, took: Seconds) -> None:
@@ -108,7 +108,7 @@ class LockWaits:
 
     def check_time(self, replica: Replica, wanted: Locks, until: Seconds) -> None:
         """Raises `Overloaded`, with a time to come back, if those that come first will take longer."""
-        line = self._lines.get(replica.shard)
+        line = self.lines.get(replica.shard)
         count = line.queue.count_ahead(wanted) if line and len(line.queue) else 0
         wait = count * self._best
         if count and self._loop.time() + wait > until:
@@ -119,19 +119,19 @@ class LockWaits:
 
     def waited_for(self, shard: Shard) -> Counter[bytes]:
         """How many writes and transactions wait for each key of the shard."""
-        line = self._lines.get(shard)
+        line = self.lines.get(shard)
         waiters = line.queue if line else ()
         return Counter(key for waiter in waiters for key in (*waiter.wanted.writes, *waiter.wanted.reads))
 
     def claimed(self, shard: Shard) -> int:
         """How many locks of the shard are as good as taken."""
-        line = self._lines.get(shard)
+        line = self.lines.get(shard)
         return line.claims.count if line else 0
 
     def _line(self, replica: Replica) -> _Line:
-        line = self._lines.get(replica.shard)
+        line = self.lines.get(replica.shard)
         if line is None or line.replica is not replica:
-            line = self._lines[replica.shard] = _Line(replica)
+            line = self.lines[replica.shard] = _Line(replica)
         return line
 
     # ---- strong writes and votes ------------------------------------------------------------------------------------
@@ -142,7 +142,7 @@ class LockWaits:
 
     def are_free(self, replica: Replica, wanted: Locks) -> bool:
         """Whether a write of `wanted` need not wait."""
-        line = self._lines.get(replica.shard)
+        line = self.lines.get(replica.shard)
         if line is None:
             return not replica.machine.transactions.locks.conflicts(wanted)
         return not line.conflicts(wanted, None)
@@ -182,7 +182,7 @@ class LockWaits:
 
     def give_back(self, replica: Replica, me: Txn) -> None:
         """The transaction's vote is in the log, where it has the locks, or it will not come."""
-        line = self._lines.get(replica.shard)
+        line = self.lines.get(replica.shard)
         if line is not None and me in line.claims:
             line.claims.release(me)
             line.wake()

@@ -57,7 +57,7 @@ class RangeRouter:
                 parts[at] = await self._prepare_part(shard, request, each)
         if len(shards) > 1:
             context.timeline.enter(REPLY)
-        local = [self._local.replicas[shard] for shard, part in zip(shards, parts, strict=True) if part is None]
+        local = [self._local.replica(shard) for shard, part in zip(shards, parts, strict=True) if part is None]
         remote = [part for part in parts if part is not None]
         tentative = request.consistency in (EVENTUAL, SESSION)
         response = kv_pb2.RangeResponse(reverse=request.reverse)
@@ -139,7 +139,7 @@ class RangeRouter:
     def _is_behind(self, shard: Shard, request: kv_pb2.RangeRequest) -> bool:
         if request.consistency != BOUNDED:
             return False
-        staleness = self._local.replicas[shard].staleness(self._local.driver.loop.time())
+        staleness = self._local.replica(shard).staleness(self._local.driver.loop.time())
         return staleness is None or staleness * 1000 > request.max_staleness_ms
 
     async def _prepare_part(

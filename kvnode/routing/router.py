@@ -23,21 +23,21 @@ from kvnode.errors import (
 )
 from kvnode.observe.part import Part
 from kvnode.observe.stages import ADMISSION, FORWARD, LEADER_WAIT, REPLY
+from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
 from kvnode.routing.local import LocalShards
 from kvnode.routing.range_router import RangeRouter
-from kvnode.routing.seen import look
+from kvnode.routing.responses import write_result
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.transport import PeerUnreachable, Transport
 from kvnode.runtime.waiting import wait_for_news
 from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.evaluate import sequential_key
 from kvnode.shard.numbers import number_of
-from kvnode.shard.outcomes import Applied
 from kvnode.shard.replica import Replica
-from kvnode.shard.superseded import operation_id, parse_operation_id
+from kvnode.shard.superseded import parse_operation_id
 from kvnode.shard.waits import Waits
 from kvnode.types import Index, NodeName, Origin, Seconds, Shard
 
@@ -107,12 +107,12 @@ class Router:
         """The same, after an election or a handing-over, which is waited for within bounds."""
         if known := self.leader_now(shard, for_write):
             return known
-        replica = self.local.replicas[shard]
+        replica = self.local.replica(shard)
         now = self._loop.time()
         until = min(context.deadline, now + LEADER_WAIT_MAX)
         until_hopeless = min(until, now + HOPELESS_WAIT_SHARE * (context.deadline - now))
         while not (known := self.leader_now(shard, for_write)):
-            if not self.local.serving:
+            if not self.local.intake.serving:
                 message = f"{self.me} is stopping, and does not know who leads shard {shard} now; use another node"
                 raise Unavailable(message, shard=shard)
             if 2 * len(self.local.silent(replica)) >= len(replica.raft.voters):
@@ -172,14 +172,14 @@ class Router:
         to = await self._writer(shard, request, context)
         if to != self.me:
             return await self.forward(to, request, context, is_write=True)
-        replica = self.local.replicas[shard]
+        replica = self.local.replica(shard)
         if request.consistency == EVENTUAL:
             ttl_ms = 0 if value is None else request.ttl_ms
             write, acks = await self.local.accept(replica, request.key, value, request.acks, request.session, context, ttl_ms)
             return response(**self.accepted(replica, request, write, acks))
         wanted = Locks(writes=(request.key,))
         result = await self.local.execute(replica, self.command(request, value), wanted, context)
-        return self.written(replica, request, value, result)
+        return self._written(replica, request, value, write_result(result))
 
     async def _writer(self, shard: Shard, request: Any, context: RequestContext) -> NodeName:
         """Who takes a write."""
@@ -194,7 +194,7 @@ class Router:
         if to != self.me:
             forwarded: kv_pb2.IncrementResponse = await self.forward(to, request, context, is_write=True)
             return forwarded
-        replica, by = self.local.replicas[shard], request.by if request.HasField("by") else 1
+        replica, by = self.local.replica(shard), request.by if request.HasField("by") else 1
         if request.consistency == EVENTUAL:
             number_of(request.key, replica.machine.version(request.key))
             write, acks = await self.local.accept(
@@ -220,10 +220,10 @@ class Router:
         response.served.CopyFrom(self.local.served(replica, STRONG, request.session, revision=response.revision))
         return response
 
-    def accepted(self, replica: Replica, request: Any, write: replication_pb2.EventualWrite, acks: int) -> dict[str, Any]:
+    def accepted(self, replica: Replica, request: Any, write: Write, acks: int) -> dict[str, Any]:
         """The fields of the answer to an eventual write."""
-        served = self.local.served(replica, EVENTUAL, request.session, writes={replica.me: write.sequence}, hlc=write.hlc)
-        return {"operation_id": operation_id(replica.shard, replica.me, write.sequence), "acks": acks, "served": served}
+        put = kv_pb2.PutResponse.FromString(self.local.responses.accepted(replica, request.session, write, acks))
+        return {"operation_id": put.operation_id, "acks": put.acks, "served": put.served}
 
     @staticmethod
     def command(request: Any, value: bytes | None) -> replication_pb2.Command:
@@ -240,15 +240,12 @@ class Router:
             command.request.CopyFrom(request.request)
         return command
 
-    def written(self, replica: Replica, request: Any, value: bytes | None, result: Applied) -> Any:
-        """The answer to a strong write that was applied. Raises `InvalidRequest` if its id is that of a transaction."""
-        if not isinstance(result, WriteResult):
-            raise InvalidRequest("request", "this id belongs to another request, which was a transaction")
-        served = self.local.served(replica, STRONG, request.session, revision=result.revision)
+    def _written(self, replica: Replica, request: Any, value: bytes | None, result: WriteResult) -> Any:
         if value is None:
+            served = self.local.served(replica, STRONG, request.session, revision=result.revision)
             return kv_pb2.DeleteResponse(revision=result.revision, served=served, found=result.existed)
-        key = sequential_key(request.key, result.revision) if request.sequential else None
-        return kv_pb2.PutResponse(revision=result.revision, key=key, served=served)
+        key = sequential_key(request.key, result.revision) if request.sequential else b""
+        return kv_pb2.PutResponse.FromString(self.local.responses.written(replica, request.session, result.revision, key))
 
     # ---- reads ------------------------------------------------------------------------------------------------------
 
@@ -271,7 +268,7 @@ class Router:
         if leader != self.me:
             response: kv_pb2.GetResponse = await self.forward(leader, request, context, is_write=False)
             return response
-        replica = self.local.replicas[shard]
+        replica = self.local.replica(shard)
         if turn.over:
             turns.end(turn.transaction)
             return kv_pb2.GetResponse(served=self.local.served(replica, STRONG, request.session))
@@ -287,25 +284,8 @@ class Router:
 
     def shown(self, replica: Replica, request: kv_pb2.GetRequest) -> kv_pb2.GetResponse:
         """What this node's replica answers to a get that it may serve."""
-        level = request.consistency
-        seen = look(replica, request.key, tentative=level in (EVENTUAL, SESSION))
-        # (A tentative deletion is something that the session has seen, too.)
-        writes = {seen.tentative.origin: seen.tentative.sequence} if seen and seen.tentative else None
-        served = self.local.served(replica, level, request.session, writes=writes, hlc=seen.version.hlc if seen else 0)
-        if seen is None or seen.version.value is None:
-            return kv_pb2.GetResponse(found=False, served=served)
-        version = seen.version
-        return kv_pb2.GetResponse(
-            found=True,
-            value=seen.version.value,
-            revision=version.revision,
-            create_revision=version.create_revision,
-            version=version.version,
-            hlc=version.hlc,
-            tentative=seen.tentative is not None,
-            ttl_ms=seen.ttl_ms,
-            lease=version.lease,
-            served=served,
+        return kv_pb2.GetResponse.FromString(
+            self.local.responses.shown(replica, request.session, request.key, request.consistency)
         )
 
     async def prepare_read(
@@ -339,10 +319,19 @@ class Router:
                 )
             # (A leader that is behind a bound has not heard a majority for so long: it must ask, too.)
         if index is None:
+            if other := await self.reader_instead(replica, context):
+                return other
             index = await self.read_index(replica, context)
         # (What the session saw, or a majority confirmed, may be of a transaction that is not applied here yet.)
         await self.local.locks.until_readable(replica, what, index, context)
         return ""
+
+    async def reader_instead(self, replica: Replica, context: RequestContext) -> NodeName:
+        """The leader, where a full disk keeps this follower from catching up with it for a strong read; else empty."""
+        if not self.local.driver.out_of_space or not context.may_forward:
+            return ""
+        leader = await self.leader(replica.shard, context, for_write=False)
+        return "" if leader == self.me else leader
 
     async def _wait_recent(
         self, replica: Replica, request: kv_pb2.GetRequest | kv_pb2.RangeRequest, context: RequestContext
@@ -417,7 +406,7 @@ class Router:
         elif machine.waiting and machine.waiting.has(origin, sequence):
             response.state = kv_pb2.OPERATION_STATE_PENDING
         elif machine.sequenced[origin] >= sequence:
-            response.revision, response.key = machine.placed.get((origin, sequence), (0, b""))
+            response.revision, response.key = machine.place_of(origin, sequence)
             kept = response.revision > 0
             response.state = kv_pb2.OPERATION_STATE_APPLIED if kept else kv_pb2.OPERATION_STATE_SETTLED
         elif replica.holder.held(origin) >= sequence:

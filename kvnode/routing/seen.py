@@ -7,20 +7,26 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from kvnode.protocol.eventual.verdict import Current, Stamp, verdict
-from kvnode.shard.numbers import sum_of
+from kvnode.shard.numbers import changed
 from kvnode.shard.replica import Replica
 from kvnode.shard.version import Version
-from kvnode.types import Origin
+from kvnode.types import Origin, Value
 
 
-class Seen(NamedTuple):
+class Seen(Value):
     """What a replica shows for a key."""
 
-    version: Version
-    tentative: EventualOrigin | None
-    """Of a held write without a place in the log."""
-    ttl_ms: int | None = None
-    """What is left of its time."""
+    __slots__ = ("tentative", "ttl_ms", "version")
+
+    def __init__(self, version: Version, tentative: EventualOrigin | None, ttl_ms: int | None = None) -> None:
+        self.version = version
+        self.tentative = tentative
+        """Of a held write without a place in the log."""
+        self.ttl_ms = ttl_ms
+        """What is left of its time."""
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.version, self.tentative, self.ttl_ms
 
 
 class EventualOrigin(NamedTuple):
@@ -48,20 +54,22 @@ def _stored(replica: Replica, version: Version) -> Seen:
 def _overlay(replica: Replica, key: bytes, version: Version | None) -> Seen | None:
     # (What waits for a transaction to end has its place in the log, and no effect yet.)
     held = [*replica.machine.waiting.at_key(key), *replica.holder.at_key(key)]
+    if not held:
+        return None
     shown: Seen | None = None
     current: Current | None = version.current if version else None
-    for write in sorted(held, key=lambda w: (w.hlc, w.node, w.incarnation)):
-        stamp, adds = Stamp(write.hlc, write.node, write.incarnation), write.HasField("increment")
-        value = None if write.deletion else write.value
-        if adds and (value := sum_of(write, shown.version if shown else version)) is None:
+    for write in sorted(held, key=lambda w: (w.hlc, w.origin)):
+        stamp, adds = Stamp(write.hlc, write.origin.node, write.origin.incarnation), write.adds
+        value = changed(shown.version if shown else version, write.change)
+        if adds and value is None:
             continue
         if adds or verdict(stamp, write.base, current, replica.machine.horizon) is None:
             strong_index = current.strong_index if current else replica.machine.horizon
-            current = Current(max(stamp, current.stamp) if current else stamp, 0, strong_index)
-            as_version = Version(0, 0, 0, write.hlc, strong_index, write.node, write.incarnation, value)
+            current = Current(current.stamp if current and stamp.is_before(current.stamp) else stamp, 0, strong_index)
+            as_version = Version(0, 0, 0, write.hlc, strong_index, write.origin.node, write.origin.incarnation, value)
             before = (shown or (version and _stored(replica, version))) if adds else None
             ttl_ms = before.ttl_ms if before and before.ttl_ms is not None else write.ttl_ms or None
-            shown = Seen(as_version, EventualOrigin(Origin(write.node, write.incarnation), write.sequence), ttl_ms)
+            shown = Seen(as_version, EventualOrigin(write.origin, write.sequence), ttl_ms)
     return shown
 
 

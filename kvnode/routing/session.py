@@ -10,9 +10,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from google.protobuf.message import DecodeError
+from librt.strings import BytesWriter
 
 from kvapi.v1 import kv_pb2
-from kvnode import limits
+from kvnode import limits, wire
 from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.shard.replica import Replica
 from kvnode.types import Hlc, Index, Origin, Shard
@@ -95,29 +96,18 @@ def _has(replica: Replica, origin: Origin, sequence: int) -> bool:
     return replica.machine.sequenced[origin] >= sequence or replica.holder.shown(origin) >= sequence
 
 
-def advance(token: bytes, replica: Replica, revision: Index, writes: dict[Origin, int], hlc: Hlc) -> bytes:
+def advance(token: bytes, replica: Replica, revision: Index, writes: dict[Origin, int] | None, hlc: Hlc) -> bytes:
     """The token after an operation on the replica's shard that saw `revision`, eventual `writes` without a place yet, and a
     version stamped `hlc`."""
-    if not token and not writes:
-        return _plain(replica, revision, hlc)
-    before = decode(token) if token else kv_pb2.SessionToken()
-    merged = kv_pb2.SessionToken()
-    known = _by_shard(before)
-    known.setdefault(replica.shard, kv_pb2.SessionPosition(shard=replica.shard))
-    merged.positions.extend(known.values())
-    seen = next(p for p in merged.positions if p.shard == replica.shard)
-    seen.revision, seen.hlc, seen.history = max(seen.revision, revision), max(seen.hlc, hlc), replica.machine.history
+    if not token:
+        return _encode(replica, revision, writes, hlc)
+    known = _by_shard(decode(token))
+    seen = known.pop(replica.shard, None) or kv_pb2.SessionPosition()
     needed = {Origin(o.node, o.incarnation): o.sequence for o in seen.origins}
-    for origin, sequence in writes.items():
+    for origin, sequence in (writes or {}).items():
         needed[origin] = max(needed.get(origin, 0), sequence)
-    del seen.origins[:]
-    for origin, sequence in needed.items():
-        # A write that this replica applied is covered by an index that it has applied.
-        if replica.machine.sequenced[origin] >= sequence:
-            seen.revision = max(seen.revision, replica.applied)
-        else:
-            seen.origins.add(node=origin.node, incarnation=origin.incarnation, sequence=sequence)
-    return merged.SerializeToString()
+    others: bytes = kv_pb2.SessionToken(positions=known.values()).SerializeToString() if known else b""
+    return others + _encode(replica, max(seen.revision, revision), needed, max(seen.hlc, hlc))
 
 
 def joined(tokens: Iterable[bytes]) -> bytes:
@@ -126,7 +116,30 @@ def joined(tokens: Iterable[bytes]) -> bytes:
     return kv_pb2.SessionToken(positions=_by_shard(whole).values()).SerializeToString()
 
 
-def _plain(replica: Replica, revision: Index, hlc: Hlc) -> bytes:
-    token = kv_pb2.SessionToken()
-    token.positions.add(shard=replica.shard, revision=revision, hlc=hlc, history=replica.machine.history)
-    return token.SerializeToString()
+def _encode(replica: Replica, revision: Index, needed: dict[Origin, int] | None, hlc: Hlc) -> bytes:
+    """A token of one position."""
+    origins: list[bytes] = []
+    if needed is not None:
+        for origin, sequence in needed.items():
+            # A write that this replica applied is covered by an index that it has applied.
+            if replica.machine.sequenced[origin] >= sequence:
+                revision = max(revision, replica.applied)
+            else:
+                origins.append(_encode_origin(origin, sequence))
+    seen, token = BytesWriter(), BytesWriter()
+    wire.number(seen, 1, replica.shard)
+    wire.number(seen, 2, revision)
+    for encoded in origins:
+        wire.nested(seen, 3, encoded)
+    wire.fixed(seen, 4, hlc)
+    wire.fixed(seen, 5, replica.machine.history)
+    wire.nested(token, 1, seen.getvalue())
+    return token.getvalue()
+
+
+def _encode_origin(origin: Origin, sequence: int) -> bytes:
+    out = BytesWriter()
+    wire.blob(out, 1, origin.node.encode())
+    wire.number(out, 2, origin.incarnation)
+    wire.number(out, 3, sequence)
+    return out.getvalue()

@@ -57,7 +57,7 @@ class Timekeeper:
 
     def renew(self, shard: Shard, leases: Sequence[int]) -> asyncio.Future[Expired]:
         """With the shard's next entry. Raises why this node cannot write."""
-        self._local.check_writable()
+        self._local.intake.check_writable()
         tick = self._next.setdefault(shard, Tick())
         limits.admit(len(tick.leases) + len(leases), limits.LEASES_PER_SHARD_MAX, "renewals are waiting", shard=shard)
         tick.leases += leases

@@ -12,8 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Protocol
 
 import structlog
 
@@ -32,7 +33,9 @@ from kvnode.types import Index, NodeName, Seconds, Shard, Term
 
 logger = structlog.get_logger(__name__)
 
-SPACE_RETRY_INTERVAL: Seconds = 0.25
+SPACE_RETRY_INTERVAL: Final[Seconds] = 0.25
+TIMER_RESOLUTION: Final[Seconds] = 0.001
+"""uvloop rings at once for what is due in less: a timer that rang early, and is set again, would spin."""
 
 
 class Outbox(Protocol):
@@ -41,7 +44,7 @@ class Outbox(Protocol):
     def send(self, shard: Shard, to: NodeName, message: object) -> None: ...
     def want_append(self, shard: Shard, to: NodeName) -> None: ...
     def want_snapshot(self, shard: Shard, to: NodeName) -> None: ...
-    def want_eventual(self) -> None: ...
+    def want_eventual(self, at_once: bool) -> None: ...
     def want_round(self) -> None: ...
     def pump(self) -> None: ...
 
@@ -60,7 +63,7 @@ class Driver:
 
     def __init__(
         self,
-        replicas: Mapping[Shard, Replica],
+        replicas: dict[Shard, Replica],
         log: LogWriter,
         log_worker: Worker,
         loop: asyncio.AbstractEventLoop,
@@ -68,6 +71,7 @@ class Driver:
         times: LogTimes | None = None,
     ) -> None:
         self.replicas, self.loop = replicas, loop
+        self.time: Callable[[], Seconds] = loop.time
         self.times = times or LogTimes(lambda: 0.0)
         self.outbox: Outbox | None = None
         self.out_of_space = False
@@ -103,7 +107,7 @@ class Driver:
 
     def forget(self, shard: Shard) -> None:
         """This node gives the shard up: what its replica has to say is said now, and never again."""
-        ready = self.replicas[shard].ready(self.loop.time())
+        ready = self.replicas[shard].ready(self.time())
         self._collect(shard, self.replicas[shard], ready)
         for known in (self._dirty, self._deadlines, self._roles):
             known.pop(shard, None)
@@ -156,7 +160,7 @@ class Driver:
     @property
     def disk_wait(self) -> Seconds:
         """How long the oldest write has been waiting for the disk."""
-        return self.loop.time() - self._writing_since if self._writing else 0.0
+        return self.time() - self._writing_since if self._writing else 0.0
 
     def watch_disk(self, stall_after: Seconds) -> None:
         """To be called regularly: a leader whose disk hangs steps down (invariant 6)."""
@@ -166,10 +170,10 @@ class Driver:
             if stalled:
                 self._stalled_since = self._writing_since
             else:
-                self.on_disk_moves_again(self.loop.time() - self._stalled_since)
+                self.on_disk_moves_again(self.time() - self._stalled_since)
             logger.warning("disk stalled" if stalled else "disk moves again", waited_ms=round(self.disk_wait * 1000))
             for shard, replica in self.replicas.items():
-                replica.raft.on_disk_stalled(stalled, self.loop.time())
+                replica.raft.on_disk_stalled(stalled, self.time())
                 self.wake(shard)
 
     # ---- a turn -----------------------------------------------------------------------------------------------------
@@ -184,7 +188,7 @@ class Driver:
         self._scheduled = False
         if self._stopped:
             return
-        now = self.loop.time()
+        now = self.time()
         dirty, self._dirty = self._dirty, {}
         for shard in dirty:
             replica = self.replicas.get(shard)
@@ -228,9 +232,10 @@ class Driver:
             if ready.hard_state:
                 term, vote, commit = ready.hard_state
                 records.append(HardStateRecord(shard, term, vote, commit))
-            # (As `EntryRecord(shard, *entry)`, which takes three times as long, for every entry on every node.)
-            records.extend([tuple.__new__(EntryRecord, (shard, *entry)) for entry in ready.entries])
-            records.extend(EventualRecord(shard, data) for data in ready.eventual)
+            for entry in ready.entries:
+                records.append(EntryRecord(shard, entry.index, entry.term, entry.kind, entry.data))
+            for data in ready.eventual:
+                records.append(EventualRecord(shard, data))
             batch.marks.append((replica, ready.durable))
         batch.answers.extend(ready.answers)
         batch.accepted.extend(ready.accepted)
@@ -248,14 +253,16 @@ class Driver:
 
     def _arm(self, now: Seconds) -> None:
         # A timer that is due too early is harmless, and re-arming at each heartbeat would cost more than its wake-up.
-        due = max(min(self._deadlines.values()), now)
+        due = math.inf
+        for deadline in self._deadlines.values():
+            due = min(due, max(deadline, now))
         if self._timer is None or due < self._timer_due:
             if self._timer is not None:
                 self._timer.cancel()
             self._timer, self._timer_due = self.loop.call_at(due, self._on_timer), due
 
     def _on_timer(self) -> None:
-        now = self.loop.time()
+        now = self.time()
         self._timer = None
         try:
             for shard, due in self._deadlines.items():  # Duty 5.
@@ -265,7 +272,7 @@ class Driver:
         except (Exception, InvariantViolated) as error:
             self.fatal(error)
         if self._timer is None and self._deadlines and not self._scheduled and not self._stopped:
-            self._arm(now)
+            self._arm(now + TIMER_RESOLUTION)
 
     # ---- the log ----------------------------------------------------------------------------------------------------
 
@@ -281,7 +288,7 @@ class Driver:
         if not batch.records:
             self._complete(batch)
             return
-        self._writing, self._writing_since = batch, self.loop.time()
+        self._writing, self._writing_since = batch, self.time()
         write = self.times.on_submit(len(batch.records), batch.ends())
         self._log_worker.submit(self._write, batch.records, write).add_done_callback(
             lambda future: self._on_written(batch, write, future)
@@ -315,12 +322,13 @@ class Driver:
 
     def _complete(self, batch: LogBatch) -> None:
         """Duty 3: all of the batch is on disk."""
-        now = self.loop.time()
-        eventual = False
+        now = self.time()
+        eventual = led_elsewhere = False
         for replica, mark in batch.marks:
             replica.on_durable(mark, now)
             self.times.on_commit(replica.shard, replica.raft.commit, replica.me.node)
-            eventual = eventual or bool(mark.eventual)
+            if mark.eventual:
+                eventual, led_elsewhere = True, led_elsewhere or not replica.is_leader
             self.wake(replica.shard)
         for answer in batch.answers:
             deliver(answer.token, answer.message)
@@ -329,7 +337,7 @@ class Driver:
         for _, token in batch.tokens:
             deliver(token, None)
         if eventual and self.outbox:
-            self.outbox.want_eventual()
+            self.outbox.want_eventual(at_once=led_elsewhere)
         if self._idle_waiters and not self._has_work:
             waiters, self._idle_waiters = self._idle_waiters, []
             for waiter in waiters:

@@ -9,30 +9,23 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any
 
-import structlog
 from opentelemetry.context import attach
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, gossip_pb2, members_pb2, replication_pb2
 from kvnode import limits
-from kvnode.errors import InvalidRequest, NotLeader, StaleShardMap, Unavailable
+from kvnode.errors import NotLeader, StaleShardMap, Unavailable
 from kvnode.invariant import InvariantViolated, invariant
 from kvnode.observe.log_times import LogTimes
 from kvnode.observe.tracing import context_of, span_context_of
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.envelope import Envelopes
 from kvnode.runtime.heartbeats import Heartbeats
+from kvnode.runtime.inbound import Inbound
 from kvnode.runtime.membership import Membership
 from kvnode.runtime.snapshots import Snapshots
 from kvnode.runtime.tokens import Collector, deliver
 from kvnode.shard.replica import Replica
-from kvnode.types import NodeName, Seconds, Shard
-
-logger = structlog.get_logger(__name__)
-
-REFUSAL_LOGGED_EVERY: Seconds = 1.0
-"""Of one peer: whoever sends nonsense sends it again and again."""
-
-_UINT32_MAX = 2**32 - 1
+from kvnode.types import Shard
 
 
 class Endpoint:
@@ -41,7 +34,7 @@ class Endpoint:
     def __init__(
         self,
         driver: Driver,
-        replicas: Mapping[Shard, Replica],
+        replicas: dict[Shard, Replica],
         envelopes: Envelopes,
         heartbeats: Heartbeats,
         membership: Membership,
@@ -54,8 +47,7 @@ class Endpoint:
         no correct peer sends."""
         self._driver, self._replicas, self._envelopes = driver, replicas, envelopes
         self._heartbeats, self._membership, self._snapshots = heartbeats, membership, snapshots
-        self._times, self._check = times, check
-        self._refusal_logged: dict[NodeName, Seconds] = {}
+        self.inbound = Inbound(driver, replicas, envelopes, heartbeats, times, check)
         self._handlers: dict[type, Callable[[Any], Awaitable[Any]]] = {
             failure_detection_pb2.HeartbeatRequest: self._heartbeat,
             failure_detection_pb2.ProbeRequest: membership.on_probe,
@@ -74,7 +66,7 @@ class Endpoint:
             self._envelopes.check_stranger(request)
         else:
             self._envelopes.check(request)
-        self._check_content(request)
+        self.inbound.check_content(request)
         cause = request.message.trace.traceparent
         if cause and (span := span_context_of(cause)) is not None:
             attach(context_of(span))  # It ends with the task.
@@ -87,33 +79,6 @@ class Endpoint:
             raise
         return self._envelopes.seal(request.message.from_node, answer)
 
-    def take(self, request: Any, answered: Callable[[Any], None]) -> None:
-        """The same for heartbeats and appends, which are most of what comes, without a task: `answered` gets the answer."""
-        self._envelopes.check(request)
-        self._check_content(request)
-        sender = request.message.from_node
-        try:
-            if type(request) is failure_detection_pb2.HeartbeatRequest:
-                answered(self._envelopes.seal(sender, self._heartbeats.on_heartbeat(request)))
-            else:
-                self._take_append(request, lambda answer: answered(self._envelopes.seal(sender, answer)))
-        except InvariantViolated as violated:
-            self._driver.fatal(violated)
-            raise
-
-    def _check_content(self, request: Any) -> None:
-        """Raises `InvalidRequest`, and tells the operator: one of the two nodes is not as it should be."""
-        try:
-            self._check(request)
-        except InvalidRequest as error:
-            sender, now = request.message.from_node, self._driver.loop.time()
-            if now - self._refusal_logged.get(sender, -REFUSAL_LOGGED_EVERY) >= REFUSAL_LOGGED_EVERY:
-                self._refusal_logged[sender] = now
-                logger.error(
-                    "refused an invalid message from a peer", sender=sender, kind=type(request).__name__, error=error.message
-                )
-            raise
-
     async def install_snapshot(
         self, requests: AsyncIterator[replication_pb2.InstallSnapshotRequest]
     ) -> replication_pb2.InstallSnapshotResponse:
@@ -122,7 +87,7 @@ class Endpoint:
         sender = ""
         async for request in requests:
             self._envelopes.check(request)
-            self._check_content(request)
+            self.inbound.check_content(request)
             sender = request.message.from_node
             answer = await self._snapshots.on_part(request)
             if answer is not None:
@@ -159,40 +124,8 @@ class Endpoint:
 
     async def _append(self, request: replication_pb2.AppendRequest) -> replication_pb2.AppendResponse:
         future: asyncio.Future[replication_pb2.AppendResponse] = self._driver.loop.create_future()
-        self._take_append(request, lambda answer: deliver(future, answer))
+        self.inbound.take_append(request, lambda answer: deliver(future, answer))
         return await future
-
-    def _take_append(
-        self, request: replication_pb2.AppendRequest, answered: Callable[[replication_pb2.AppendResponse], None]
-    ) -> None:
-        now, sender, arrived = self._driver.loop.time(), request.message.from_node, self._times.clock()
-
-        def answer(results: list[replication_pb2.ShardAppendResult]) -> None:
-            answered(replication_pb2.AppendResponse(results=results, timing=self._timing(request, arrived)))
-
-        collector: Collector[replication_pb2.ShardAppendResult] = Collector(len(request.appends), answer)
-        for append in request.appends:
-            replica = self._replicas.get(append.shard)
-            if replica is None:
-                # The shard is on its way here, or has left: this must not hold up the other shards' appends.
-                refused = replication_pb2.ShardAppendResult(shard=append.shard, term=append.term, out_of_space=True)
-                collector.set_result(refused)
-                continue
-            replica.on_append(sender, append, collector, now)
-            self._driver.wake(append.shard)
-
-    def _timing(self, request: replication_pb2.AppendRequest, arrived: float) -> replication_pb2.AppendTiming:
-        """Where the time of an append went: the leader tells it of the requests that waited for it."""
-        timing = replication_pb2.AppendTiming(total_us=_us(self._times.clock() - arrived))
-        for append in request.appends:
-            if append.entries:
-                write = self._times.write_of(append.shard, append.previous_index + len(append.entries))
-                # (Of entries that were here already, when it was sent again, the write is not this append's.)
-                if write is not None and write.done > arrived:
-                    timing.log_queue_us = _us(write.began - arrived)
-                    timing.log_write_us, timing.fsync_us = _us(write.write_s), _us(write.fsync_s)
-                    break
-        return timing
 
     async def _read_index(self, request: replication_pb2.ReadIndexRequest) -> replication_pb2.ReadIndexResponse:
         replica = self._replica(request.shard)
@@ -216,8 +149,3 @@ class Endpoint:
             self._replicas[batch.shard].on_eventual(batch, collector, now)
             self._driver.wake(batch.shard)
         return replication_pb2.ReplicateEventualResponse(held=await held)
-
-
-def _us(duration: Seconds) -> int:
-    """Microseconds as a uint32: a disk may hang for longer than that, and the answer must leave all the same."""
-    return min(max(int(duration * 1e6), 0), _UINT32_MAX)

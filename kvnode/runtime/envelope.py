@@ -3,22 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Final
+
+from librt.strings import BytesWriter
 
 from kvapi.v1 import failure_detection_pb2, members_pb2, message_pb2
-from kvnode import level
+from kvnode import level, wire
 from kvnode.errors import InvalidRequest, Unavailable, WrongCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.runtime.lives import Lives
 from kvnode.runtime.rpcs import PEER_RPCS
 from kvnode.types import Hlc, NodeName
 
-UID_SIZE_MAX = 128
+UID_SIZE_MAX: Final = 128
 """Characters of a data directory's id."""
 
-TYPES = {message: rpc.type for rpc in PEER_RPCS.values() for message in (rpc.request, rpc.response)}
+TYPES: Final = {message: rpc.type for rpc in PEER_RPCS.values() for message in (rpc.request, rpc.response)}
 """What requests and answers are about."""
-HEARTBEATS = (failure_detection_pb2.HeartbeatRequest, failure_detection_pb2.HeartbeatResponse)
+HEARTBEATS: Final = (failure_detection_pb2.HeartbeatRequest, failure_detection_pb2.HeartbeatResponse)
 """By these a node introduces each of its starts."""
 
 
@@ -44,21 +46,31 @@ class Envelopes:
     def follow(self, cluster_map: ClusterMap) -> None:
         """Who is a member from now on."""
         self.level, self.history = cluster_map.level, cluster_map.history
+        self._sealed: dict[tuple[NodeName, type], bytes] = {}
+        """What all envelopes of a kind for a member have in common."""
         self.uids = {member.name: member.uid for member in cluster_map.members}
         """The data directory of each member; empty: it has not come yet."""
 
     def seal(self, to: NodeName, message: Any) -> Any:
         """Fills the envelope of a request or an answer for `to`."""
         self._next_id += 1
-        envelope = message.message
-        envelope.id = self._next_id
-        envelope.from_node, envelope.to_node = self.me, to
-        envelope.type = TYPES[type(message)]
-        envelope.sent_at = self.clock()
+        known = self._sealed.get((to, type(message)))
+        if known is None:
+            known = self._envelope(to, TYPES[type(message)])
+            if to in self.uids:
+                self._sealed[to, type(message)] = known
+        out = BytesWriter()
+        out.write(known)
+        wire.number(out, 1, self._next_id)
+        wire.fixed(out, 5, self.clock())
+        message.message.MergeFromString(out.getvalue())
+        return message
+
+    def _envelope(self, to: NodeName, kind: message_pb2.MessageType) -> bytes:
+        envelope = message_pb2.Message(from_node=self.me, to_node=to, type=kind, history=self.history)
         envelope.cluster_id, envelope.protocol_version = self.cluster_id, self.level
         envelope.from_incarnation, envelope.from_uid = self.incarnation, self.uid
-        envelope.history = self.history
-        return message
+        return envelope.SerializeToString()
 
     def check_stranger(self, message: Any) -> None:
         """Raises `WrongCluster` for a message of another cluster; its sender need be no member."""

@@ -1,25 +1,27 @@
 """Moves the memory tables into the store, then cuts the log; and makes room when the disk is full.
 
-All shards are frozen at the same moment, each at its applied index, and committed in one synced transaction with
-everything these indexes imply; only then may the log forget them (invariant 14; docs/protocols/storage.md).
+All shards are frozen at the same moment, each at its applied index. Each is committed in one synced transaction with everything
+its index implies; only then may the log forget it (invariant 14; docs/protocols/storage.md). Shards with few rows share a
+transaction, others do not: the log's syncs wait behind whatever the disk is given at once.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Protocol
 
 import structlog
 
 from kvclient.histogram import Histogram
+from kvnode.runtime.background import Background
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.worker import Worker
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import Disk, OutOfSpace
 from kvnode.storage.log import Log
 from kvnode.storage.store import Store
-from kvnode.storage.table import Table
+from kvnode.storage.table import Change, Table
 from kvnode.types import Seconds, Shard
 
 logger = structlog.get_logger(__name__)
@@ -30,10 +32,13 @@ NODE_ROWS: Shard = 65_535
 FULL_RETRY_INTERVAL: Seconds = 1.0
 """A flush that found no space is tried again after this: it costs the loop time, and space does not come back that fast."""
 
+PARTS_MAX = 32
+"""Transactions for full memory tables."""
+
 NOT_HELD = 1 << 62
 """Stands for the flushed index of a shard that is not held here."""
 
-Rows = list[tuple[bytes, bytes | None]]
+Rows = list[Change]
 
 
 class NodeState(Protocol):
@@ -61,6 +66,7 @@ class Flusher:
         entries_retained: int,
         node: NodeState,
         shards: int,
+        background: Background,
     ) -> None:
         """`shards`: how many the cluster has."""
         self._driver, self._replicas, self._tables = driver, replicas, tables
@@ -69,36 +75,43 @@ class Flusher:
         self.memtable_size_bytes, self.interval = memtable_size_bytes, interval
         """What is too large, and too old, to stay in memory; may be changed at any time."""
         self._entries_retained = entries_retained
-        self._node, self._shards = node, shards
+        self._node, self._shards, self._background = node, shards, background
         self._retry_at: Seconds = 0.0
         self.lock = asyncio.Lock()
         self._flushed_at = driver.loop.time()
         self._flush_out_of_space = False
         self.flushes = 0
         self.durations = Histogram()
-        """Of flushes that succeeded, the cutting of the log left out."""
+        """Of flushes that succeeded, with their pauses; the cutting of the log left out."""
         driver.on_space_wanted = self._on_space_wanted
         self._space_task: asyncio.Task[None] | None = None
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the tables have all the memory that they may have. Any thread may ask."""
+        return sum(table.size_bytes for table in list(self._tables.values())) >= self.memtable_size_bytes
 
     @property
     def due(self) -> bool:
         """Whether the tables are large enough, or old enough, to be flushed; after a full disk not at once again."""
         if self._driver.loop.time() < self._retry_at:
             return False
-        size = sum(table.size_bytes for table in self._tables.values())
         old = self._driver.loop.time() - self._flushed_at >= self.interval
         # (Not every entry writes into the table before it is frozen: votes, ends and results do not.)
-        return size >= self.memtable_size_bytes or (old and any(r.applied > r.flushed for r in self._replicas.values()))
+        return self.is_full or (old and any(r.applied > r.flushed for r in self._replicas.values()))
 
     async def maybe_flush(self) -> None:
         """To be called regularly."""
         if self._driver.out_of_space or self._flush_out_of_space:
             await self._maybe_leave_full_disk()
         if self.due and not self.lock.locked():
-            await self.flush()
+            await self.flush(gives_way=not self.is_full)
 
-    async def flush(self) -> bool:
-        """Flushes everything that is applied now. False: no space; nothing changed, and writes are refused."""
+    async def flush(self, gives_way: bool = False) -> bool:
+        """Flushes everything that is applied now; `gives_way`: to callers, until the next tables are full.
+
+        False: no space; the log keeps all, and writes are refused.
+        """
         async with self.lock:
             began = self._driver.loop.time()
             segment = self._log.active_segment
@@ -113,24 +126,29 @@ class Flusher:
                     flushed[shard] = replica.flushed
                     tables[shard].reset()
             rows: dict[Shard, Rows] = {}
+            sizes = {shard: table.size_bytes for shard, table in tables.items()}
             for shard, replica in replicas.items():
                 rows[shard] = list(tables[shard].freeze().items())
                 rows[shard].extend(replica.local_rows())
             rows[NODE_ROWS] = self._node.rows()
-            try:
-                await self._store_worker.submit(self._store.commit, rows)
-            except OutOfSpace as error:
-                for table in tables.values():
-                    table.thaw(flushed=False)
-                self._on_full(error)
-                return False
-            except BaseException as error:
-                self._driver.fatal(error)
-                raise
-            for table in tables.values():
-                table.thaw(flushed=True)
-            for shard, replica in replicas.items():
-                replica.on_flushed(flushed[shard], self._entries_retained)
+            for part in _parts(rows, sizes, self.memtable_size_bytes // PARTS_MAX):
+                paced = {
+                    shard: self._background.on_thread(part[shard], lambda: self.is_full or not gives_way) for shard in part
+                }
+                try:
+                    await self._store_worker.submit(self._store.commit, paced)
+                except OutOfSpace as error:
+                    for table in tables.values():
+                        table.thaw(flushed=False)
+                    self._on_full(error)
+                    return False
+                except BaseException as error:
+                    self._driver.fatal(error)
+                    raise
+                for shard in part:
+                    if shard in replicas:
+                        tables[shard].thaw(flushed=True)
+                        replicas[shard].on_flushed(flushed[shard], self._entries_retained)
             self._node.on_flushed()
             self._flushed_at = self._driver.loop.time()
             self.durations.record(int((self._flushed_at - began) * 1_000_000))
@@ -174,3 +192,18 @@ class Flusher:
         if self._space_task is not None:
             self._space_task.cancel()
             await asyncio.gather(self._space_task, return_exceptions=True)
+
+
+def _parts(
+    rows: Mapping[Shard, Rows], sizes: Mapping[Shard, int], size_bytes: int
+) -> Iterator[Mapping[Shard, Iterable[Change]]]:
+    """Whole shards, as many at a time as make up that size."""
+    part: dict[Shard, Rows] = {}
+    size = 0
+    for shard, of_shard in rows.items():
+        if size >= size_bytes and sizes.get(shard):
+            yield part
+            part, size = {}, 0
+        part[shard] = of_shard
+        size += sizes.get(shard, 0)
+    yield part

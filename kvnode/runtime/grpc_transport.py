@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import grpc
 
 import kvwire
-from kvapi.v1 import replication_pb2
+from kvapi.v1 import members_pb2, replication_pb2
 from kvclient.credentials import PLAIN, Credentials
 from kvclient.errors import Unavailable
 from kvclient.feeds import OnEnd, OnResponse, WatchStream
@@ -180,6 +180,11 @@ class _Connection:
         """What calls them, by the type of the request."""
         self._open: dict[type, _Stream] = {}
 
+    @property
+    def backs_off(self) -> bool:
+        """Whether calls fail at once, as the last attempt to connect did."""
+        return self.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+
     def stream(self, kind: type, give_up: Callable[[], None]) -> _Stream:
         """The open stream for requests of a kind; `give_up` is told when one is not answered in time."""
         stream = self._open.get(kind)
@@ -281,7 +286,7 @@ class GrpcTransport:
             answered(_stranger(to))
             return
         connection = peer.connection(kind)
-        if connection.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+        if connection.backs_off:
             answered = _repeated(answered)
         connection.stream(kind, partial(self._give_up, peer, connection, kind, timeout)).send(request, timeout, answered)
 
@@ -296,7 +301,10 @@ class GrpcTransport:
             future: asyncio.Future[Any] = self._loop.create_future()
             self.post(to, request, timeout, partial(_settle, future))
             return await future
-        return await self._unary(to, self._peer(to).connection(kind).methods[kind](request, timeout=max(timeout, 0.001)))
+        peer = self._peer(to)
+        if kind is members_pb2.IntroduceRequest and peer.connection(kind).backs_off:
+            peer.renew(peer.connection(kind))  # An operator may wait for this, who has just started the peer.
+        return await self._unary(to, peer.connection(kind).methods[kind](request, timeout=max(timeout, 0.001)))
 
     def _peer(self, name: NodeName) -> _Peer:
         peer = self._peers.get(name)
@@ -331,11 +339,11 @@ class GrpcTransport:
         return AsyncWatchStream(peer.open_channel(), peer.address, on_response, on_end)
 
     async def install_snapshot(
-        self, to: NodeName, requests: Iterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
+        self, to: NodeName, requests: AsyncIterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
     ) -> replication_pb2.InstallSnapshotResponse:
         """See `Transport.install_snapshot`."""
         try:
-            call = self._peer(to).bulk.methods[replication_pb2.InstallSnapshotRequest](_drip(requests), timeout=timeout)
+            call = self._peer(to).bulk.methods[replication_pb2.InstallSnapshotRequest](requests, timeout=timeout)
             response: replication_pb2.InstallSnapshotResponse = await call
             return response
         except grpc.RpcError as error:
@@ -364,14 +372,3 @@ def _repeated(answered: Answered) -> Answered:
         answered(answer)
 
     return repeat
-
-
-async def _drip(requests: Iterable[Any]) -> Any:
-    """One after the other; between them others are served for as long as it took to make one."""
-    loop = asyncio.get_running_loop()
-    began = loop.time()
-    for request in requests:
-        made_in = loop.time() - began
-        yield request
-        await asyncio.sleep(made_in)
-        began = loop.time()

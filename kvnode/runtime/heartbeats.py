@@ -8,10 +8,9 @@ peer is busy starts with the first heartbeat that can leave: so rounds batch by 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import structlog
 
@@ -23,20 +22,21 @@ from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.envelope import Envelopes
 from kvnode.runtime.transport import PeerUnreachable, Transport
+from kvnode.runtime.waiting import wait_for_event
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
-HEARTBEAT_TIMEOUT: Seconds = 1.0
+HEARTBEAT_TIMEOUT: Final[Seconds] = 1.0
 """After this a heartbeat's connection is given up; less than a leader may go without a majority's answers."""
-REFUSAL_SAID_AFTER: Seconds = 1.0
+REFUSAL_SAID_AFTER: Final[Seconds] = 1.0
 HEARD_WAIT_MAX: Seconds = 0.5
 """How long a node waits for its peers to hear that it is there, or that it goes."""
-STAMP_BITS = 44
+STAMP_BITS: Final = 44
 """Of a heartbeat's stamp, for milliseconds; above them the node's incarnation, modulo `LIVES`: after a reboot the monotonic
 clock begins anew, and a peer still echoes the last stamp of the life before."""
-LIVES = 1 << 20
+LIVES: Final = 1 << 20
 
 
 class Heartbeats:
@@ -45,7 +45,7 @@ class Heartbeats:
     def __init__(
         self,
         driver: Driver,
-        replicas: Mapping[Shard, Replica],
+        replicas: dict[Shard, Replica],
         peers: Mapping[NodeName, str],
         envelopes: Envelopes,
         transport: Transport,
@@ -115,7 +115,7 @@ class Heartbeats:
         # (Once is enough: a peer that has forgotten it, since it crashed just then, is told again.)
         return voters.has_won(dict.fromkeys((*self._known, self._envelopes.me), True))
 
-    async def stop(self) -> None:
+    def stop(self) -> None:
         """Sends nothing more."""
         self._stopped = True
         for timer in self._due.values():
@@ -127,7 +127,6 @@ class Heartbeats:
         """Peers that refuse to talk to this node, or the other way round: one of the two has an old map."""
         return self._refusals.keys()
 
-    @property
     def is_rejected(self) -> bool:
         """Whether peers refuse to talk to this node and none does talk: it lost its disk, or is configured for another cluster.
 
@@ -155,12 +154,10 @@ class Heartbeats:
             self.want_round()
             self.pump()
 
-    async def wait_heard(self, until: Seconds) -> None:
+    def wait_heard(self, until: Seconds) -> Coroutine[Any, Any, None]:
         """Waits until the peers that can be reached have heard the greeting, or the goodbye, a little while: they would take
         this node for dead, or not know yet that it catches up."""
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout_at(min(until, self._loop.time() + HEARD_WAIT_MAX)):
-                await self._all_heard.wait()
+        return wait_for_event(self._all_heard, min(until, self._loop.time() + HEARD_WAIT_MAX))
 
     def _want_heard(self, peers: Iterable[NodeName]) -> None:
         self._to_hear = dict.fromkeys(peers)
@@ -251,7 +248,7 @@ class Heartbeats:
         heard_at = self._loop.time()
         self._echoes[peer] = response.stamp
         self._detector.on_heard(peer, heard_at, response.message.from_incarnation, response.state, response.progress)
-        for ack in response.acks:
+        for ack in response.acks[:]:
             replica = self._replicas.get(ack.shard)
             if replica is not None:
                 replica.raft.on_lead_ack(peer, ack, response.round, sent_at, heard_at)
@@ -285,7 +282,7 @@ class Heartbeats:
         heard_after = self._time_of(request.echo)
         if heard_after is not None and heard_after > now:
             heard_after = None  # A time to come was given out by nobody.
-        for lead in request.leads:
+        for lead in request.leads[:]:
             replica = self._replicas.get(lead.shard)
             if replica is not None:
                 accepted = replica.on_lead(sender, lead, heard_after, now)

@@ -6,7 +6,6 @@ reserve for them): `set_aside` takes a batch apart, so that a full disk stops wr
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 from kvapi.v1 import election_pb2
@@ -29,14 +28,16 @@ class LogBatch:
         self.tokens: list[tuple[Record, Any]] = []
         """Of single records: who waits for each."""
 
-    def ends(self) -> Iterator[tuple[Shard, Index, int]]:
+    def ends(self) -> list[tuple[Shard, Index, int]]:
         """Of each shard: its last entry's index, and the last sequence of this node's own eventual writes; 0 for none."""
+        ends = []
         for replica, mark in self.marks:
             own = 0
             for node, incarnation, sequence in mark.eventual:
                 if node == replica.me.node and incarnation == replica.me.incarnation:
                     own = max(own, sequence)
-            yield replica.shard, mark.index, own
+            ends.append((replica.shard, mark.index, own))
+        return ends
 
     def set_aside(self, later: LogBatch) -> LogBatch:
         """What of this batch needs no room for entries; the rest goes behind what `later` has.
@@ -51,7 +52,7 @@ class LogBatch:
             if mark.hard_term:
                 now.marks.append((replica, DurableMark(0, 0, mark.hard_term, ())))
             if mark.index or mark.eventual:
-                later.marks.append((replica, mark._replace(hard_term=0)))
+                later.marks.append((replica, DurableMark(mark.index, mark.term, 0, mark.eventual)))
         waiting = dict.fromkeys(_shard_of(record) for record in later.records)
         for answer in self.answers:
             is_vote = isinstance(answer.message, election_pb2.RequestVoteResponse)

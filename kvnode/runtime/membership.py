@@ -1,6 +1,6 @@
 """Who is alive: runs the failure detector and gossip, and has every change of a node's state, and who leads, recorded.
 
-What it finds out chooses routes and lets followers campaign early; it never grants a vote, a lease or a commit.
+What it finds out chooses routes and lets followers campaign early; no guarantee rests on it.
 """
 
 from __future__ import annotations

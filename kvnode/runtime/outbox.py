@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable
+from typing import Any
 
 from kvnode.runtime.heartbeats import Heartbeats
 from kvnode.runtime.peers import PeerLink
@@ -43,9 +44,9 @@ class PeerOutbox:
         for link in self._links.values():
             link.start()
 
-    async def stop(self) -> None:
+    def stop(self) -> asyncio.Future[Any]:
         """Ends all sending."""
-        await asyncio.gather(*(link.stop() for link in self._links.values()), self._ending.finish())
+        return asyncio.gather(*[link.stop() for link in self._links.values()], self._ending.finish())
 
     def send(self, shard: Shard, to: NodeName, message: object) -> None:
         """A vote request, or the word to campaign."""
@@ -55,23 +56,23 @@ class PeerOutbox:
     def want_append(self, shard: Shard, to: NodeName) -> None:
         """The shard has entries for the peer."""
         if to in self._links:
-            self._links[to].want_append(shard)
+            self._links[to].appends.want(shard)
 
     def pump(self) -> None:
         """Everything wanted so far may leave."""
         self._heartbeats.pump()
         for link in self._links.values():
-            link.pump()
+            link.appends.pump()
 
     def want_snapshot(self, shard: Shard, to: NodeName) -> None:
         """The peer needs the shard's snapshot."""
         if to in self._links:
             self._links[to].want_snapshot(shard, self._snapshots.send)
 
-    def want_eventual(self) -> None:
+    def want_eventual(self, at_once: bool) -> None:
         """Eventual writes wait to be passed on."""
         for link in self._links.values():
-            link.want_eventual()
+            link.want_eventual(at_once)
 
     def want_round(self) -> None:
         """Strong reads wait for a heartbeat round."""

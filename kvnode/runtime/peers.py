@@ -1,14 +1,9 @@
-"""Requests to peers, a link a peer: appends in a pipeline, votes, eventual writes, snapshots.
-
-The link pulls: when its pipeline has room it asks each waiting shard for its next append, so that whatever gathered
-meanwhile leaves in one request. A peer that cannot be reached is tried again after a pause; nothing queues for it.
-"""
+"""Requests to peers, a link a peer: `appends`, votes, eventual writes, snapshots."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import structlog
@@ -18,6 +13,7 @@ from kvnode import limits
 from kvnode.errors import KvnodeError
 from kvnode.observe.log_times import LogTimes
 from kvnode.protocol.raft import leader
+from kvnode.runtime.appends import APPEND_TIMEOUT, RETRY_PAUSE, Appends
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.transport import PeerUnreachable, Transport
@@ -27,10 +23,7 @@ from kvnode.types import NodeName, Origin, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
-APPEND_TIMEOUT: Seconds = 5.0
-"""For one append to be answered. A frozen peer is found much earlier, by the failure detector."""
 VOTE_TIMEOUT: Seconds = 1.0
-RETRY_PAUSE: Seconds = 0.1
 RETRY_PAUSE_MIN: Seconds = 0.005
 """The first of a row of pauses; each is twice as long as the one before, up to `RETRY_PAUSE`."""
 
@@ -42,7 +35,7 @@ class PeerLink:
         self,
         peer: NodeName,
         driver: Driver,
-        replicas: Mapping[Shard, Replica],
+        replicas: dict[Shard, Replica],
         transport: Transport,
         replicate_interval: Seconds,
         times: LogTimes,
@@ -50,12 +43,11 @@ class PeerLink:
         self.peer = peer
         self._driver, self._replicas, self._transport = driver, replicas, transport
         self._replicate_interval, self._times = replicate_interval, times
+        self._will_look = False
         self._loop = driver.loop
         self._turn = 0
         """Whose eventual writes come first."""
-        self._wanted: dict[Shard, None] = {}
-        self._in_flight = 0
-        self._paused = False
+        self.appends = Appends(peer, driver, replicas, transport, times)
         self._eventual = asyncio.Event()
         self._tasks = BackgroundTasks(driver.loop, driver.fatal)
 
@@ -68,82 +60,8 @@ class PeerLink:
 
     async def stop(self) -> None:
         """Ends all tasks."""
+        self.appends.stop()
         await self._tasks.stop()
-
-    # ---- appends ----------------------------------------------------------------------------------------------------
-
-    def want_append(self, shard: Shard) -> None:
-        """The shard has something for the peer; it leaves with the next `pump`."""
-        self._wanted[shard] = None
-
-    def pump(self) -> None:
-        """Sends what is wanted, as far as the pipeline has room."""
-        while self._wanted and self._in_flight < limits.APPENDS_IN_FLIGHT_MAX and not self._paused and not self._tasks.closed:
-            request = self._next_request()
-            if request is None:
-                return
-            self._in_flight += 1
-            sent = self._times.clock()
-            self._transport.post(self.peer, request, APPEND_TIMEOUT, partial(self._on_answer, request, sent))
-
-    def _next_request(self) -> replication_pb2.AppendRequest | None:
-        now = self._loop.time()
-        request = replication_pb2.AppendRequest()
-        wanted, self._wanted = self._wanted, {}
-        size = 0
-        for shard in wanted:
-            if size > limits.APPEND_SIZE_BYTES_MAX:
-                self._wanted[shard] = None
-                continue
-            replica = self._replicas.get(shard)
-            if replica is None:
-                continue
-            append = leader.next_append(replica.raft, self.peer, now) if replica.is_leader else None
-            if append is None or replica.raft.append_wanted or not replica.raft.replicates(self.peer):
-                self._driver.wake(shard)
-            if append is not None:
-                request.appends.append(append)
-                size += append.ByteSize()
-        if not request.appends:
-            return None
-        return request
-
-    def _on_answer(self, request: replication_pb2.AppendRequest, sent: float, answer: Any) -> None:
-        self._in_flight -= 1
-        if not self._tasks.closed:
-            if isinstance(answer, Exception):
-                self._driver.run(self._on_append_failed, request)
-            else:
-                self._driver.run(self._on_appended, answer, sent)
-
-    def _on_appended(self, response: replication_pb2.AppendResponse, sent: float) -> None:
-        now = self._loop.time()
-        for result in response.results:
-            if result.shard not in self._replicas:  # This node has given it up meanwhile.
-                continue
-            raft = self._replicas[result.shard].raft
-            raft.on_append_result(self.peer, result, now)
-            if result.success:
-                self._times.on_append(result.shard, self.peer, result.index, sent, response.timing)
-                self._times.on_commit(result.shard, raft.commit, self.peer)
-            self._driver.wake(result.shard)
-
-    def _on_append_failed(self, request: replication_pb2.AppendRequest) -> None:
-        now = self._loop.time()
-        for append in request.appends:
-            replica = self._replicas.get(append.shard)
-            if replica is not None and replica.is_leader and replica.raft.term == append.term:
-                leader.on_append_failed(replica.raft, self.peer, now)
-                self._driver.wake(append.shard)
-                self._wanted[append.shard] = None
-        if not self._paused:
-            self._paused = True
-            self._loop.call_later(RETRY_PAUSE, self._resume)
-
-    def _resume(self) -> None:
-        self._paused = False
-        if self._wanted:
-            self._driver.wake(next(iter(self._wanted)))
 
     # ---- elections --------------------------------------------------------------------------------------------------
 
@@ -171,9 +89,10 @@ class PeerLink:
 
     # ---- eventual writes --------------------------------------------------------------------------------------------
 
-    def want_eventual(self) -> None:
-        """Eventual writes became durable here: pass them on."""
-        self._eventual.set()
+    def want_eventual(self, at_once: bool) -> None:
+        """Eventual writes became durable here: pass them on. A leader's go with its log: for them the next look will do."""
+        if at_once or not self._will_look:
+            self._eventual.set()
 
     async def _replicate_eventual(self) -> None:
         pause = self._replicate_interval
@@ -203,6 +122,7 @@ class PeerLink:
         now = self._loop.time()
         deadlines = [r.holder.relay_deadline(now) for r in self._replicas.values() if r.holder.size]
         due = min((deadline for deadline in deadlines if deadline is not None), default=None)
+        self._will_look = due is not None
         if due is None:
             await self._eventual.wait()
             return

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from kvapi.v1 import members_pb2, replication_pb2
 from kvnode.errors import RESTORE, Corrupt, WrongCluster
+from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.runtime.lives import Life, decode_lives
@@ -84,7 +85,7 @@ class ShardRecovery:
 
     entries: list[Entry] = field(default_factory=list)
     hard_state: HardState = HardState()
-    eventual: list[replication_pb2.EventualWrite] = field(default_factory=list)
+    eventual: list[Write] = field(default_factory=list)
 
     def on_entry(self, entry: Entry) -> None:
         """A later record for an index replaces it and what follows; a gap means that a snapshot came between.
@@ -158,14 +159,14 @@ def replay(records: Iterable[Record]) -> Recovered:
     for record in records:
         found.records += 1
         if type(record) is EntryRecord:
-            shard = shards.get(record[0])
+            shard = shards.get(record.shard)
             if shard is None:
-                shard = found.shard(record[0])
-            shard.on_entry(Entry(record[1], record[2], record[3], record[4]))
+                shard = found.shard(record.shard)
+            shard.on_entry(Entry(record.index, record.term, record.kind, record.data))
         elif type(record) is HardStateRecord:
             found.shard(record.shard).hard_state = HardState(record.term, record.vote, record.commit)
         elif type(record) is EventualRecord:
-            found.shard(record.shard).eventual.append(replication_pb2.EventualWrite.FromString(record.data))
+            found.shard(record.shard).eventual.append(decode_write(record.data))
         elif type(record) is NodeRecord:
             _on_node_record(found, record)
     return found

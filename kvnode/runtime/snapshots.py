@@ -2,12 +2,14 @@
 
 The sender reads one consistent view of the store; the receiver gathers the parts in a staging file and then replaces the
 shard's rows in one synced transaction, keeping its own held eventual writes. A crash leaves the old state or the new one.
+
+Only a few are sent at once. Invariant: a FAILED peer keeps no other waiting, which may be the one that a majority lacks.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 
 import google_crc32c
@@ -17,6 +19,7 @@ from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt, DamagedRow, KvnodeError
 from kvnode.protocol.raft import leader
+from kvnode.runtime.background import Background
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.tasks import BackgroundTasks
@@ -37,6 +40,7 @@ logger = structlog.get_logger(__name__)
 
 STALLED_AFTER: Seconds = 30.0
 """A peer that takes no part of a snapshot for so long gets it anew. (One that dies is noticed by its connection.)"""
+LOOK_INTERVAL: Seconds = 0.5
 INSTALL_TIMEOUT: Seconds = 600.0
 """From the last part until everything is installed."""
 SEND_TIMEOUT: Seconds = 7 * 24 * 3600.0
@@ -56,13 +60,18 @@ class Snapshots:
         flusher: Flusher,
         store_worker: Worker,
         transport: Transport,
+        background: Background,
+        has_failed: Callable[[NodeName], bool],
     ) -> None:
         self._driver, self._replicas, self._tables, self._store, self._disk = driver, replicas, tables, store, disk
         self._flusher, self._store_worker, self._transport = flusher, store_worker, transport
+        self._background, self._has_failed = background, has_failed
         self.sent = self.not_sent = self.installed = self.not_installed = 0
         """Snapshots since the start: brought to a peer, or not; taken from a leader, or refused."""
         self._staging: dict[Shard, tuple[tuple[NodeName, int, int], Staging]] = {}
         self._sending = asyncio.Semaphore(limits.SNAPSHOTS_SENT_AT_ONCE_MAX)
+        self._wanted = 0
+        """Those that are being sent, or wait for their turn."""
         self._told: dict[tuple[NodeName, Shard], str] = {}
         """Why the last snapshot for a peer was not delivered."""
         self._installs = BackgroundTasks(driver.loop, self._on_install_failed)
@@ -71,9 +80,18 @@ class Snapshots:
 
     async def send(self, to: NodeName, shard: Shard) -> None:
         """Brings a peer the shard as the last flush left it."""
-        async with self._sending:
-            if (replica := self._replicas.get(shard)) is not None:  # This node may have given it up meanwhile.
-                await self._send(to, replica)
+        self._wanted += 1
+        try:
+            async with self._sending:
+                if (replica := self._replicas.get(shard)) is not None:  # This node may have given it up meanwhile.
+                    await self._send(to, replica)
+        finally:
+            self._wanted -= 1
+
+    def _give_way(self, to: NodeName) -> None:
+        """Raises `PeerUnreachable`; only where others wait: a peer that has merely paused need not get hours' work anew."""
+        if self._wanted > limits.SNAPSHOTS_SENT_AT_ONCE_MAX and self._has_failed(to):
+            raise PeerUnreachable(f"{to} has failed, and other snapshots wait for their turn")
 
     async def _send(self, to: NodeName, replica: Replica) -> None:
         if not replica.is_leader:
@@ -81,6 +99,7 @@ class Snapshots:
         shard, term = replica.shard, replica.raft.term
         index, success, began = 0, False, self._driver.loop.time()
         try:
+            self._give_way(to)
             with ExitStack() as stack:
                 async with self._flusher.lock:
                     # No flush runs: the rows and the position they stand for are of one transaction.
@@ -110,23 +129,24 @@ class Snapshots:
         self, to: NodeName, requests: Iterator[replication_pb2.InstallSnapshotRequest]
     ) -> replication_pb2.InstallSnapshotResponse:
         """Raises `PeerUnreachable` once the peer takes nothing any more."""
-        taken, last = 0, False
+        now = self._driver.loop.time
+        taken_at, patience = now(), STALLED_AFTER
 
-        def counted() -> Iterator[replication_pb2.InstallSnapshotRequest]:
-            nonlocal taken, last
+        async def counted() -> AsyncIterator[replication_pb2.InstallSnapshotRequest]:
+            nonlocal taken_at, patience
             with suppress(DamagedRow):  # It ends before its last part, and changes nothing.
-                for request in requests:
-                    taken, last = taken + 1, request.done
+                async for request in self._background.on_loop(requests):
+                    taken_at, patience = now(), INSTALL_TIMEOUT if request.done else STALLED_AFTER
                     yield request
 
         sending = asyncio.ensure_future(self._transport.install_snapshot(to, counted(), SEND_TIMEOUT))
         try:
             while True:
-                before, patience = taken, INSTALL_TIMEOUT if last else STALLED_AFTER
-                await asyncio.wait((sending,), timeout=patience)
+                await asyncio.wait((sending,), timeout=LOOK_INTERVAL)
                 if sending.done():
                     return sending.result()
-                if taken == before:
+                self._give_way(to)
+                if now() - taken_at >= patience:
                     raise PeerUnreachable(f"{to} has taken nothing of a snapshot for {patience:g} s")
         finally:
             sending.cancel()
@@ -210,6 +230,7 @@ class Snapshots:
                 if self._needs(replica, request.last_index):
                     # (Refused rows are found before the transaction ends: the old state stays.)
                     rows = checked(staging.finish(), Position(request.last_index, request.last_term))
+                    rows = self._background.on_thread(rows, lambda: self._flusher.is_full)
                     await self._store_worker.submit(lambda: self._store.replace(shard, LOCAL, rows))
                     await self._store_worker.submit(staging.discard)
                     if not replica.log_continues(request.last_index, request.last_term):

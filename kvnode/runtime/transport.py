@@ -8,7 +8,7 @@ says nothing about whether the peer acted.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping
 from typing import Any, Protocol
 
 from kvapi.v1 import replication_pb2
@@ -43,7 +43,7 @@ class Transport(Protocol):
         ...
 
     async def install_snapshot(
-        self, to: NodeName, requests: Iterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
+        self, to: NodeName, requests: AsyncIterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
     ) -> replication_pb2.InstallSnapshotResponse:
         """Sends a snapshot in parts. Raises as `call`."""
         ...
@@ -121,10 +121,10 @@ class CheckedTransport:
         return response
 
     async def install_snapshot(
-        self, to: NodeName, requests: Iterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
+        self, to: NodeName, requests: AsyncIterable[replication_pb2.InstallSnapshotRequest], timeout: Seconds
     ) -> replication_pb2.InstallSnapshotResponse:
         """See `Transport.install_snapshot`."""
-        sealed = (self._envelopes.seal(to, request) for request in requests)
+        sealed = (self._envelopes.seal(to, request) async for request in requests)
         response = await self._transport.install_snapshot(to, sealed, timeout)
         self._envelopes.check(response)
         return response
@@ -147,7 +147,7 @@ class CheckedTransport:
 
 
 class PeerEndpoint(Protocol):
-    """Who answers peers; `runtime.endpoint` is the real one, which has a quicker way for some of them (`Endpoint.take`)."""
+    """Who answers peers; `runtime.endpoint` is the real one, which has a quicker way for some of them (`Inbound.take`)."""
 
     async def handle(self, request: Any) -> Any: ...
     async def install_snapshot(

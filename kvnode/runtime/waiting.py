@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 from kvnode.runtime.tokens import deliver
@@ -53,3 +54,10 @@ async def wait_for_news(
     finally:
         for waits in shards:
             waits.forget(future)
+
+
+async def wait_for_event(event: asyncio.Event, until: Seconds) -> None:
+    """Or until the time has come."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(until):
+            await event.wait()

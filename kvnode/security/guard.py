@@ -10,7 +10,7 @@ import hashlib
 import hmac
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from kvapi.v1.access_pb2 import AccessRules, AccessToken
@@ -27,8 +27,8 @@ from kvnode.security.rules import ADMIN, rights_of, user_of
 if TYPE_CHECKING:
     from kvnode.security.tls import Tls
 
-REMEMBERED_MAX = 10_000
-IN_USE_S = 600.0
+REMEMBERED_MAX: Final = 10_000
+IN_USE_S: Final = 600.0
 """For so long after its last call a credential is in the metrics."""
 
 

@@ -16,23 +16,29 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvnode import limits
+from kvnode import limits, plain
 from kvnode.errors import CompareFailed, SessionExpired
-from kvnode.types import Hlc, Index
+from kvnode.types import Hlc, Index, Value
 
-RESULT_OVERHEAD_BYTES = 120
+RESULT_OVERHEAD_BYTES: Final = 120
 SKEW: Hlc = limits.CLOCK_SKEW_MS_MAX << 16
 IDLE: Hlc = limits.CLIENT_SESSION_IDLE_MS_MAX << 16
 
 
-class WriteResult(NamedTuple):
+class WriteResult(Value):
     """A strong write took effect."""
 
-    revision: Index
-    existed: bool
+    __slots__ = ("existed", "revision")
+
+    def __init__(self, revision: Index, existed: bool) -> None:
+        self.revision = revision
+        self.existed = existed
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.revision, self.existed
 
 
 class ComparedInVain(NamedTuple):
@@ -47,6 +53,7 @@ class ComparedInVain(NamedTuple):
         return CompareFailed(self.message, revision=self.revision)
 
 
+RequestId = plain.RequestId | kv_pb2.RequestId
 Result = WriteResult | ComparedInVain | bytes
 """Of a put or delete; of one that compared in vain; of a transaction: its serialized `TxnResponse`."""
 
@@ -60,7 +67,7 @@ class _Session:
     active_at: Hlc = 0
     active_index: Index = 0
     size_bytes: int = 0
-    results: OrderedDict[int, Result] = field(default_factory=OrderedDict)
+    results: dict[int, Result] = field(default_factory=dict)
 
 
 class ClientSessions:
@@ -80,7 +87,7 @@ class ClientSessions:
 
     # ---- asking -----------------------------------------------------------------------------------------------------
 
-    def find(self, request: kv_pb2.RequestId, now: Hlc) -> Result | SessionExpired | None:
+    def find(self, request: RequestId, now: Hlc) -> Result | SessionExpired | None:
         """What became of the request, or that nobody can know; None: it was never executed here. `now`: the entry's stamp."""
         self.time = max(self.time, now)
         self._expire_idle()
@@ -98,14 +105,14 @@ class ClientSessions:
             clock=clock,
         )
 
-    def is_new(self, request: kv_pb2.RequestId) -> bool:
+    def is_new(self, request: RequestId) -> bool:
         """Whether it is sure that nothing applied here has executed the request. Changes nothing."""
         session = self._sessions.get(request.session)
         if session is None:
             return request.started > self.horizon
         return request.sequence > session.forgotten and request.sequence not in session.results
 
-    def record(self, request: kv_pb2.RequestId, result: Result, index: Index) -> None:
+    def record(self, request: RequestId, result: Result, index: Index) -> None:
         """The request was executed, by the entry `index`, which asked `find`."""
         session = self._sessions.get(request.session)
         if session is None:

@@ -7,7 +7,7 @@ many bytes of results, so many rows.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 import xxhash
 
@@ -20,7 +20,7 @@ from kvnode.shard.numbers import added, number_of
 from kvnode.shard.version import Version
 from kvnode.types import Index
 
-EQUAL = (kv_pb2.COMPARE_OPERATOR_UNSPECIFIED, kv_pb2.COMPARE_OPERATOR_EQUAL)
+EQUAL: Final = (kv_pb2.COMPARE_OPERATOR_UNSPECIFIED, kv_pb2.COMPARE_OPERATOR_EQUAL)
 Operations = Iterable[kv_pb2.BatchOperation]
 Results = list[kv_pb2.BatchResult]
 

@@ -8,12 +8,14 @@ Invariant: every event of every entry above `floor` is here, in order.
 
 from __future__ import annotations
 
-import marshal
 from bisect import bisect_right
-from typing import Final
+from typing import Any, Final
 
+from librt.strings import BytesWriter, read_f64_le, write_f64_le
+
+from kvnode import wire
 from kvnode.protocol.eventual.verdict import Superseded
-from kvnode.shard.version import Version
+from kvnode.shard.version import Version, decode_version, row_of
 from kvnode.types import Index
 
 Position = int
@@ -99,8 +101,20 @@ class Events:
     def add(self, place: Index, key: bytes, row: bytes, old: Version | None, lost: Superseded | None = None) -> None:
         """The next event of the entry that is being applied."""
         self._last = max(self._last, behind(place, 0)) + 1
-        source = self.source.cause, self.source.name, self.source.traceparent, self.source.writer
-        packed = marshal.dumps((row, old[:] if old else None, source, lost[:] if lost else None, self.now), 2)
+        out, source = BytesWriter(), self.source
+        wire.nested(out, 1, row)
+        if old is not None:
+            wire.nested(out, 2, row_of(old))
+        wire.number(out, 3, source.cause)
+        if source.name or source.traceparent:
+            wire.blob(out, 4, source.name.encode())
+            wire.blob(out, 5, source.traceparent.encode())
+        wire.blob(out, 6, source.writer)
+        if lost is not None:
+            wire.number(out, 7, lost.reason)
+            wire.fixed(out, 8, lost.by)
+        write_f64_le(out, self.now)
+        packed = out.getvalue()
         self.positions.append(self._last)
         self.keys.append(key)
         self._packed.append(packed)
@@ -108,10 +122,13 @@ class Events:
 
     def event(self, at: int) -> Event:
         """The one at that index of the columns."""
-        row, old, source, lost, now = marshal.loads(self._packed[at])
-        return Event(
-            self.positions[at], self.keys[at], row, old and Version(*old), Source(*source), lost and Superseded(*lost), now
-        )
+        packed = self._packed[at]
+        reader, now = wire.Reader(packed[:-8]), read_f64_le(packed, len(packed) - 8)
+        row, old = reader.blob(1), reader.nested(2)
+        source = Source(reader.number(3), reader.blob(4).decode(), reader.blob(5).decode(), reader.blob(6))
+        reason: Any = reader.number(7)
+        lost = Superseded(reason, reader.fixed(8)) if reason else None
+        return Event(self.positions[at], self.keys[at], row, None if old is None else decode_version(old), source, lost, now)
 
     def reaches(self, position: Position) -> bool:
         """Whether everything behind the position is here."""

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvnode.types import Index, Seconds
 
-CANDIDATES_MAX = 100
+CANDIDATES_MAX: Final = 100
 
 
 class _Commit(NamedTuple):

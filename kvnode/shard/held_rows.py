@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from typing import Final
 
-from kvapi.v1 import replication_pb2
+from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.shard.rows import readable
 
-LOCAL = b"l"
+LOCAL: Final = b"l"
 """What the keys of such rows begin with."""
 
 
@@ -18,10 +19,10 @@ class HeldRows:
         self._stored: dict[bytes, None] = {}
         self._in_flush: dict[bytes, None] = {}
 
-    def due(self, writes: Iterable[replication_pb2.EventualWrite]) -> list[tuple[bytes, bytes | None]]:
+    def due(self, writes: Iterable[Write]) -> list[tuple[bytes, bytes | None]]:
         """For a flush: what is held now; None deletes what the last flush held and is history since."""
         rows: list[tuple[bytes, bytes | None]] = [
-            (LOCAL + f"{w.node}\0{w.incarnation}\0{w.sequence}".encode(), w.SerializeToString()) for w in writes
+            (LOCAL + f"{w.origin.node}\0{w.origin.incarnation}\0{w.sequence}".encode(), w.encode()) for w in writes
         ]
         held = dict.fromkeys(key for key, _ in rows)
         rows.extend((key, None) for key in self._stored if key not in held)
@@ -34,10 +35,10 @@ class HeldRows:
         self._stored = self._in_flush
 
     @readable("a stored eventual write that waits for its place")
-    def read(self, rows: Iterable[tuple[bytes, bytes]]) -> list[replication_pb2.EventualWrite]:
+    def read(self, rows: Iterable[tuple[bytes, bytes]]) -> list[Write]:
         """Those of the last flush, at the start. Raises `Corrupt`."""
         writes = []
         for key, row in rows:
             self._stored[key] = None
-            writes.append(replication_pb2.EventualWrite.FromString(row))
+            writes.append(decode_write(row))
         return writes

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvapi.v1 import kv_pb2, replication_pb2
+from kvapi.v1 import kv_pb2
 from kvnode.errors import NotANumber
 from kvnode.shard.version import Version
+from kvnode.types import Change
 
 NUMBER_MIN: Final = -(1 << 63)
 NUMBER_MAX: Final = (1 << 63) - 1
@@ -41,8 +42,10 @@ def added(request: kv_pb2.IncrementRequest, number: int) -> int | None:
     return total if low <= total <= high else None
 
 
-def sum_of(write: replication_pb2.EventualWrite, version: Version | None) -> bytes | None:
-    """What an eventual increment makes of what the key holds; None: that, or the sum, is no number."""
+def changed(version: Version | None, change: Change) -> bytes | None:
+    """What an eventual write makes of what the key holds. None of an increment: that, or the sum, is no number."""
+    if not isinstance(change, int):
+        return change
     number = 0 if version is None or version.value is None else parse(version.value)
-    total = None if number is None else number + write.increment
+    total = None if number is None else number + change
     return b"%d" % total if total is not None and NUMBER_MIN <= total <= NUMBER_MAX else None

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from kvapi.v1 import members_pb2, replication_pb2
 
 CONFIGURATION, CLUSTER_MAP = b"v", b"g"
-FIRST_EPOCH = 1
+FIRST_EPOCH: Final = 1
 """Of the map that a cluster is founded with; no log has it."""
 
 

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
 from kvnode.types import Index, Term
 
 
-class Waiting(NamedTuple):
+class Waiting:
     """A proposal on its way through the log."""
 
-    term: Term
-    token: Any
-    size_bytes: int
+    def __init__(self, term: Term, token: Any, size_bytes: int) -> None:
+        self.term, self.token, self.size_bytes = term, token, size_bytes
 
 
 class Proposals:
@@ -34,8 +33,9 @@ class Proposals:
 
     def take(self, index: Index) -> Waiting | None:
         """The one at this index, which waits no more."""
-        waiting = self.by_index.pop(index, None)
+        waiting = self.by_index.get(index) if self.by_index else None
         if waiting is not None:
+            del self.by_index[index]
             self._count(-waiting.size_bytes)
         return waiting
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Sequence
+from typing import Final, TypeVar
 
 from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode import limits
@@ -15,6 +16,7 @@ from kvnode.errors import DamagedRow, KvnodeError, NoLeader, OutcomeUnknown
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.holder import Holder
 from kvnode.protocol.eventual.watermarks import EVERYTHING
+from kvnode.protocol.eventual.write import Sequencing, Write
 from kvnode.protocol.lease_clock import LeaseClock
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
@@ -32,9 +34,11 @@ from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.waits import Waits
 from kvnode.types import Change, Entry, HardState, Hlc, Index, NodeName, Origin, Seconds, Shard, Term
 
-UNKNOWN_AFTER: Seconds = 2.0
+T = TypeVar("T")
+
+UNKNOWN_AFTER: Final[Seconds] = 2.0
 """How long a proposal of a deposed leader waits to learn its fate before its outcome is called unknown."""
-QUORUM_AGE_UNKNOWN = (1 << 64) - 1
+QUORUM_AGE_UNKNOWN: Final = (1 << 64) - 1
 """`ShardLead.quorum_age_ms` of a leader that does not know yet what earlier ones committed: its commit index bounds nothing."""
 
 
@@ -93,7 +97,7 @@ class Replica:
         self._holds_more = False
         self._replies: list[Reply] = []
         self._accepted: list[Reply] = []
-        self._eventual_due: list[replication_pb2.EventualWrite] = []
+        self._eventual_due: list[Write] = []
         self.waits = Waits(self.applied)
         self.freshness = Freshness()
         self.lease_clock = LeaseClock()
@@ -185,13 +189,14 @@ class Replica:
         version = self.machine.version(key)
         # Above all that this replica shows for the key, whatever the clocks said: who read that must not lose against it.
         if not isinstance(change, int):  # (What is added is never superseded.)
-            hlc = max(hlc, (version.hlc if version else 0) + 1, *(w.hlc + 1 for w in self._pending_at(key)), 0)
-        write = self.holder.accept(key, change, hlc, self.applied, now)
-        write.traceparent, write.ttl_ms = traceparent, ttl_ms
+            hlc = max(hlc, (version.hlc if version else 0) + 1)
+            for pending in self._pending_at(key):
+                hlc = max(hlc, pending.hlc + 1)
+        write = self.holder.accept(key, change, hlc, self.applied, now, traceparent, ttl_ms)
         self._eventual_due.append(write)
         self._accepted.append(Reply(token, write))
 
-    def _pending_at(self, key: bytes) -> list[replication_pb2.EventualWrite]:
+    def _pending_at(self, key: bytes) -> list[Write]:
         """Eventual writes of the key without effect yet: held, or waiting for a transaction to end."""
         return [*self.machine.waiting.at_key(key), *self.holder.held_at_key(key)]
 
@@ -232,6 +237,7 @@ class Replica:
             commit=raft.commit,
             match=raft.progress[peer].match,
             quorum_age_ms=max(0, int(quorum_age * 1000) + 1) if known else QUORUM_AGE_UNKNOWN,
+            without_lease=not raft.settings.leader_lease,
         )
 
     def on_lead(
@@ -297,10 +303,10 @@ class Replica:
             self.holder.on_sequenced(origin, sequence)
         self._give_up_waiting(lambda at, waiting: at <= index)
 
-    def restore_held(self, writes: Sequence[replication_pb2.EventualWrite], now: Seconds) -> None:
+    def restore_held(self, writes: Sequence[Write], now: Seconds) -> None:
         """Eventual writes found on disk at the start, in any order."""
-        for write in sorted(writes, key=lambda w: (w.node, w.incarnation, w.sequence)):
-            self.holder.restore(write, self.machine.sequenced[Origin(write.node, write.incarnation)], now)
+        for write in sorted(writes, key=lambda w: (w.origin, w.sequence)):
+            self.holder.restore(write, self.machine.sequenced[write.origin], now)
 
     def local_rows(self) -> list[tuple[bytes, bytes | None]]:
         """The held eventual writes, for a flush: see `HeldRows`."""
@@ -328,9 +334,7 @@ class Replica:
         if self._knows_all and self.applied >= raft.commit:
             self._all_applied = (raft.term, now)
         while self.takes_proposals and (writes := self._sequencer.next(now)):
-            command = replication_pb2.Command(hlc=self.clock(), sequence=replication_pb2.SequenceCommand(writes=writes))
-            command.age_ms = self.age_ms()
-            leader.propose(raft, [command.SerializeToString()], now)
+            leader.propose(raft, [Sequencing(self.clock(), writes, self.age_ms()).encode()], now)
         for read in raft.out_reads:
             if read.index is None:
                 self._replies.append(Reply(read.token, self._no_leader()))
@@ -339,44 +343,29 @@ class Replica:
         raft.out_reads.clear()
         self._replies.extend(self.waits.released_by_state(self.applied, self._holds_more, self.machine.transactions.releases))
         self._holds_more = False
-        hard_state, entries = raft.hard_state_due(), tuple(raft.entries_due())
-        deadline = raft.deadline
+        ready = Ready(raft.deadline)
         if self._deposed_at is not None:
-            deadline = min(deadline, self._deposed_at + UNKNOWN_AFTER)
+            ready.deadline = min(ready.deadline, self._deposed_at + UNKNOWN_AFTER)
         if self._sequencer.due is not None and self.takes_proposals:
-            deadline = min(deadline, self._sequencer.due)
-        queues = (
-            *(raft.out_send, raft.out_answers, raft.out_snapshot_to, raft.append_wanted),
-            *(self._replies, self._accepted, self._eventual_due, self.machine.settled),
-        )
-        if not (hard_state or entries or more or raft.round_wanted or any(queues)):
-            return Ready(deadline)
-        durable = None
-        if hard_state or entries or self._eventual_due:
-            durable = DurableMark(
+            ready.deadline = min(ready.deadline, self._sequencer.due)
+        hard_state, entries, eventual = raft.hard_state_due(), raft.entries_due(), _drained(self._eventual_due)
+        if hard_state or entries or eventual:
+            ready.hard_state, ready.entries = hard_state, tuple(entries)
+            ready.eventual = tuple(w.encode() for w in eventual)
+            last = {w.origin: w.sequence for w in eventual}
+            ready.durable = DurableMark(
                 entries[-1].index if entries else 0,
                 entries[-1].term if entries else 0,
                 hard_state.term if hard_state else 0,
-                tuple((w.node, w.incarnation, w.sequence) for w in self._eventual_due),
+                tuple((node, incarnation, sequence) for (node, incarnation), sequence in last.items()),
             )
-        ready = Ready(
-            deadline,
-            hard_state=hard_state,
-            entries=entries,
-            eventual=tuple(w.SerializeToString() for w in self._eventual_due),
-            durable=durable,
-            send=tuple(raft.out_send),
-            answers=tuple(self._complete(answer) for answer in raft.out_answers),
-            accepted=tuple(self._accepted),
-            replies=tuple(self._replies),
-            append_to=tuple(raft.append_wanted),
-            snapshot_to=tuple(raft.out_snapshot_to),
-            round_wanted=raft.round_wanted,
-            more=more,
-            settled=tuple(self.machine.settled),
-        )
-        for queue in queues:
-            queue.clear()
+        ready.answers = tuple(self._complete(answer) for answer in _drained(raft.out_answers))
+        ready.send, ready.snapshot_to = _drained(raft.out_send), _drained(raft.out_snapshot_to)
+        ready.accepted, ready.replies = _drained(self._accepted), _drained(self._replies)
+        ready.settled, ready.round_wanted, ready.more = _drained(self.machine.settled), raft.round_wanted, more
+        if raft.append_wanted:
+            ready.append_to = tuple(raft.append_wanted)
+            raft.append_wanted.clear()
         return ready
 
     def _complete(self, answer: Answer) -> Answer:
@@ -447,3 +436,9 @@ class Replica:
             "take effect: read the key before you write again",
             shard=self.shard,
         )
+
+
+def _drained(queue: list[T]) -> tuple[T, ...]:
+    taken = tuple(queue)
+    queue.clear()
+    return taken

@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from google.protobuf.message import DecodeError
 
@@ -26,10 +26,11 @@ from kvnode.types import Index, Term
 if TYPE_CHECKING:
     from kvnode.shard.state import Position
 
-META_FIELDS = struct.Struct(">QQQQQQQ")
-HORIZON_FIELDS = struct.Struct(">QQQQ")
-_NUMBER = struct.Struct(">Q")
-_KEY_SIZE_BYTES_MAX = 1 + _NUMBER.size + limits.KEY_SIZE_BYTES_MAX
+META_FIELDS: Final = struct.Struct(">QQQQQQQ")
+HORIZON_FIELDS: Final = struct.Struct(">QQQQ")
+_UNREADABLE: Final = (struct.error, DecodeError, IndexError, ValueError, RecursionError)
+_NUMBER: Final = struct.Struct(">Q")
+_KEY_SIZE_BYTES_MAX: Final = 1 + _NUMBER.size + limits.KEY_SIZE_BYTES_MAX
 
 
 @contextmanager
@@ -37,11 +38,15 @@ def readable(what: str) -> Iterator[None]:
     """Within it (or a function that it decorates), stored bytes that cannot be read are `Corrupt`."""
     try:
         yield
-    except (struct.error, DecodeError, IndexError, ValueError, RecursionError) as error:
-        raise Corrupt(
-            f"{what} cannot be read: {error}. The other replicas go on without this node. Check the disk; restore the whole "
-            "data directory from a copy made while the node was stopped"
-        ) from error
+    except _UNREADABLE as error:
+        raise _unreadable(what, error) from error
+
+
+def _unreadable(what: str, error: Exception) -> Corrupt:
+    return Corrupt(
+        f"{what} cannot be read: {error}. The other replicas go on without this node. Check the disk; restore the whole "
+        "data directory from a copy made while the node was stopped"
+    )
 
 
 class _Counts:
@@ -59,9 +64,11 @@ def checked(rows: Iterable[tuple[bytes, bytes]], expected: Position) -> Iterator
         if not last < key or len(key) > _KEY_SIZE_BYTES_MAX:
             raise Corrupt(f"a snapshot's row {key[:40]!r} comes behind {last[:40]!r}: rows are missing, or came twice")
         last = key
-        with readable(f"a snapshot's row {key[:40]!r}"):
+        try:
             if not _is_row(key, row, counts):
                 raise Corrupt(f"a snapshot's row {key[:40]!r} is of a kind that this release does not know")
+        except _UNREADABLE as error:
+            raise _unreadable(f"a snapshot's row {key[:40]!r}", error) from error
         yield key, row
     if counts.meta is None:
         raise Corrupt("a snapshot ends without its position: it is not whole")

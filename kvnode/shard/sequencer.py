@@ -1,13 +1,14 @@
 """When eventual writes get their places in the log, on the shard's leader.
 
-Owns how many go at once: they are gathered for a moment, so that an entry takes many of them, and only a few entries are under
-way. Which writes come next is the holder's to say, what they do is the state machine's.
+Owns how many go at once: they are gathered for a moment, so that an entry takes many of them, and only a few entries' worth are
+under way. Which writes come next is the holder's to say, what they do is the state machine's.
 """
 
 from __future__ import annotations
 
 from kvnode import limits
-from kvnode.protocol.eventual.holder import EventualWrite, Holder
+from kvnode.protocol.eventual.holder import Holder
+from kvnode.protocol.eventual.write import Write
 from kvnode.shard.state_machine import StateMachine
 from kvnode.types import Seconds
 
@@ -18,7 +19,8 @@ class Sequencer:
     def __init__(self, holder: Holder, machine: StateMachine, gather_for: Seconds) -> None:
         self._holder, self._machine, self._gather_for = holder, machine, gather_for
         self._is_on = False
-        self._in_flight = 0
+        self._in_flight: list[float] = []
+        """How full each entry is that is under way. One ends where a key comes again, so those of hot keys are small."""
         self.due: Seconds | None = None
         """When the writes that are held now get their places; None: none wants one."""
 
@@ -29,13 +31,13 @@ class Sequencer:
 
     def stop(self) -> None:
         """It leads no more, or anew."""
-        self._is_on, self._in_flight, self.due = False, 0, None
+        self._is_on, self._in_flight, self.due = False, [], None
 
     def on_applied(self) -> None:
         """One of its entries has taken effect."""
-        self._in_flight = max(0, self._in_flight - 1)
+        del self._in_flight[:1]
 
-    def next(self, now: Seconds) -> list[EventualWrite]:
+    def next(self, now: Seconds) -> list[Write]:
         """What the next entry contains; nothing: none is due."""
         if not (self._is_on and self._holder.size and self._holder.wants_places):
             self.due = None
@@ -46,7 +48,7 @@ class Sequencer:
         if now < self.due:
             return []
         if (
-            self._in_flight >= limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX
+            sum(self._in_flight) + 1 > limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX
             or len(waiting) >= limits.TRANSACTION_WAITING_EVENTUAL_MAX
             or waiting.size_bytes >= limits.TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX
         ):
@@ -55,6 +57,8 @@ class Sequencer:
         writes = self._holder.next_to_sequence(
             self._machine.sequenced, limits.SEQUENCE_ENTRY_WRITES_MAX, limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX
         )
-        self._in_flight += bool(writes)
+        if writes:
+            by_size = sum(write.size_bytes for write in writes) / limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX
+            self._in_flight.append(min(1.0, max(by_size, len(writes) / limits.SEQUENCE_ENTRY_WRITES_MAX)))
         self.due = self.due if writes else None
         return writes

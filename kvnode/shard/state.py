@@ -26,16 +26,16 @@ Rows, by the first byte of their key:
 from __future__ import annotations
 
 import struct
-from collections import OrderedDict
-from collections.abc import Iterator
-from typing import NamedTuple
+from collections import OrderedDict, deque
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
 
 import xxhash
 
-from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.errors import DamagedRow
 from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
+from kvnode.protocol.eventual.write import decode_write
 from kvnode.shard.client_sessions import ClientSessions
 from kvnode.shard.events import Events
 from kvnode.shard.expiry import Expiry
@@ -47,9 +47,11 @@ from kvnode.shard.version import Version, decode_version, encode_version
 from kvnode.shard.waiting_writes import WaitingWrites
 from kvnode.types import Hlc, Index, Origin, Term
 
-DATA, TOMBSTONE, SUPERSEDED, META = b"d", b"t", b"s", b"m"
+DATA: Final = b"d"
+TOMBSTONE, SUPERSEDED, META = b"t", b"s", b"m"
 WAITING, PREPARED, ENDED, CLIENT, HORIZONS, HISTORY = b"w", b"p", b"e", b"c", b"n", b"h"
-_U64 = struct.Struct(">Q")
+_U64: Final = struct.Struct(">Q")
+_hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
 
 
 class Position(NamedTuple):
@@ -98,7 +100,7 @@ class State:
         self.place = Place(self.table)
         self.expiry = Expiry(self.table)
         self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
-        self.placed: OrderedDict[tuple[Origin, int], tuple[Index, bytes]] = OrderedDict()
+        self.placed: deque[tuple[Origin, int, Index, bytes]] = deque()
         """Where the latest eventual writes took effect, and on which key; not part of the state: it only answers questions."""
         for value in self._rows(SUPERSEDED):
             record = decode_superseded(value)
@@ -112,7 +114,7 @@ class State:
         self.transactions.restore(self._rows(PREPARED), self._rows(ENDED), horizon, ends)
         self.waiting = WaitingWrites()
         for key, row in self.table.scan(WAITING, _after(WAITING)):
-            self.waiting.restore(_U64.unpack_from(key, 1)[0], replication_pb2.EventualWrite.FromString(row))
+            self.waiting.restore(_U64.unpack_from(key, 1)[0], decode_write(row))
 
     def _rows(self, space: bytes) -> Iterator[bytes]:
         return (row for _, row in self.table.scan(space, _after(space)))
@@ -148,6 +150,13 @@ class State:
             self.table.put(key, row)
 
     # ---- reading ----------------------------------------------------------------------------------------------------
+
+    def place_of(self, origin: Origin, sequence: int) -> tuple[Index, bytes]:
+        """Where an eventual write took effect, and its key; 0: not lately. A search, as few ask, and mostly for the latest."""
+        for placed in reversed(self.placed):
+            if placed[1] == sequence and placed[0] == origin:
+                return placed[2], placed[3]
+        return 0, b""
 
     def version(self, key: bytes) -> Version | None:
         """The key's version, a tombstone too; None where nothing is remembered."""
@@ -235,7 +244,7 @@ class State:
         self._mix(record.key)
 
     def _mix(self, data: bytes) -> None:
-        self.state_hash = xxhash.xxh3_64_intdigest(data, seed=self.state_hash)
+        self.state_hash = _hash(data, self.state_hash)
 
 
 def _after(space: bytes) -> bytes:

@@ -11,18 +11,19 @@ from typing import Final
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvclient.lease_rules import OWNER_MAX
-from kvnode import limits
+from kvnode import limits, plain
 from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, LeaseEnded, NotANumber, Overloaded, SessionExpired
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.verdict import NOT_A_NUMBER, Stamp, Superseded, verdict
+from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing, write_of
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.shard.client_sessions import ComparedInVain, Result, WriteResult
+from kvnode.shard.client_sessions import ComparedInVain, RequestId, Result, WriteResult
 from kvnode.shard.evaluate import Operations, Reading, check_puts, effects_of, locks_of, name_sequential, sequential_key
 from kvnode.shard.events import Source
 from kvnode.shard.expiry import Due
 from kvnode.shard.leases import lease_id
-from kvnode.shard.numbers import sum_of
+from kvnode.shard.numbers import changed
 from kvnode.shard.outcomes import Applied, Decision, Expired
 from kvnode.shard.state import HISTORY, WAITING, State
 from kvnode.shard.superseded import Settled, SupersededRecord
@@ -33,7 +34,8 @@ from kvnode.types import Entry, Hlc, Index, Origin
 WRITE: Final[int] = kv_pb2.EVENT_CAUSE_WRITE
 TRANSACTION: Final[int] = kv_pb2.EVENT_CAUSE_TRANSACTION
 EVENTUAL: Final[int] = kv_pb2.EVENT_CAUSE_EVENTUAL
-_U64 = struct.Struct(">Q")
+_U64: Final = struct.Struct(">Q")
+Command = plain.Command | Sequencing | replication_pb2.Command
 
 
 class StateMachine(State):
@@ -42,36 +44,48 @@ class StateMachine(State):
     def apply(self, entry: Entry) -> Applied:
         """Applies the next entry. Answers the outcome of what a client or a coordinator asked for, or the eventual writes that
         got their place."""
-        invariant(entry.index == self.applied + 1, f"entry {entry.index} applied behind {self.applied}")
-        command = replication_pb2.Command.FromString(entry.data)
-        if entry.index == 1 or command.begins_history:
-            self.history = command.hlc
-            self.table.put(HISTORY, _U64.pack(self.history))
-        self.expiry.age_ms = max(self.expiry.age_ms, command.age_ms)
-        result = self._execute_once(entry.index, command)
+        invariant(entry.index == self.applied + 1, "entry %s applied behind %s", entry.index, self.applied)
+        put = plain.command(entry.data) if entry.index > 1 else None
+        if put is not None:
+            result = self._execute_once(entry.index, put, put.request)
+        elif entry.index > 1 and (sequencing := decode_sequencing(entry.data)) is not None:
+            result = self._execute_once(entry.index, sequencing, None)
+        else:
+            command = replication_pb2.Command.FromString(entry.data)
+            if entry.index == 1 or command.begins_history:
+                self.history = command.hlc
+                self.table.put(HISTORY, _U64.pack(self.history))
+            is_named = command.HasField("request") and not command.HasField("decide")
+            result = self._execute_once(entry.index, command, command.request if is_named else None)
         self.applied, self.applied_term = entry.index, entry.term
-        self._mix(_U64.pack(entry.index))
+        self._mix(entry.index.to_bytes(8, "big"))
         return result
 
-    def _execute_once(self, index: Index, command: replication_pb2.Command) -> Applied:
-        if not command.HasField("request") or command.HasField("decide"):
+    def _execute_once(self, index: Index, command: Command, request: RequestId | None) -> Applied:
+        self.expiry.age_ms = max(self.expiry.age_ms, command.age_ms)
+        if request is None:
             return self._execute(index, command)
-        known = self.clients.find(command.request, command.hlc)
+        known = self.clients.find(request, command.hlc)
         if known is not None:
             return known.error() if isinstance(known, ComparedInVain) else known
         result = self._execute(index, command)
         # (What was refused may be tried again under the same name.)
         if isinstance(result, CompareFailed):
-            self._record(index, command.request, ComparedInVain(int(result.metadata["revision"]), result.message))
-        elif isinstance(result, WriteResult | bytes):
-            self._record(index, command.request, result)
+            self._record(index, request, ComparedInVain(int(result.metadata["revision"]), result.message))
+        elif isinstance(result, (WriteResult, bytes)):
+            self._record(index, request, result)
         return result
 
-    def _record(self, index: Index, request: kv_pb2.RequestId, result: Result) -> None:
+    def _record(self, index: Index, request: RequestId, result: Result) -> None:
         self.clients.record(request, result, index)
-        self._mix(request.session + _U64.pack(request.sequence))
+        self._mix(request.session + request.sequence.to_bytes(8, "big"))
 
-    def _execute(self, index: Index, command: replication_pb2.Command) -> Applied:
+    def _execute(self, index: Index, command: Command) -> Applied:
+        if isinstance(command, plain.Command):
+            self.events.source = Source(WRITE, "", "", b"" if command.request is None else command.request.session)
+            return self._strong(index, command.hlc, command.key, command.value, None)
+        if isinstance(command, Sequencing):
+            return self._sequence_all(index, command.hlc, command.writes)
         operation = command.WhichOneof("operation")
         writer = command.request.session if command.HasField("request") else b""
         self.events.source = Source(TRANSACTION if operation == "transact" else WRITE, "", command.traceparent, writer)
@@ -85,7 +99,7 @@ class StateMachine(State):
             expected = delete.if_revision if delete.HasField("if_revision") else None
             return self._strong(index, command.hlc, delete.key, None, expected)
         if operation == "sequence":
-            return [self._sequence(index, command.hlc, write) for write in command.sequence.writes]
+            return self._sequence_all(index, command.hlc, [write_of(write) for write in command.sequence.writes])
         if operation == "transact":
             return self._transact(index, command.hlc, command.transact.part)
         if operation == "prepare":
@@ -283,52 +297,59 @@ class StateMachine(State):
 
     # ---- eventual writes --------------------------------------------------------------------------------------------
 
-    def _sequence(self, index: Index, now: Hlc, write: replication_pb2.EventualWrite) -> tuple[Origin, int]:
+    def _sequence_all(self, index: Index, now: Hlc, writes: list[Write]) -> list[tuple[Origin, int]]:
+        """Answers how far each origin's writes in it go."""
+        reached: dict[Origin, int] = {}
+        for write in writes:
+            reached[write.origin] = max(reached.get(write.origin, 0), self._sequence(index, now, write))
+        return list(reached.items())
+
+    def _sequence(self, index: Index, now: Hlc, write: Write) -> int:
         """An eventual write gets its place: here, or where the transaction ends that has its key locked."""
-        origin = Origin(write.node, write.incarnation)
+        origin, sequence = write.origin, write.sequence
         expected = self.sequenced[origin] + 1
-        if write.sequence < expected:
-            return origin, write.sequence
-        invariant(write.sequence == expected, f"eventual write {origin} {write.sequence} where {expected} was due")
-        self.sequenced[origin] = write.sequence
-        if self.transactions.locks.is_locked(write.key):
+        if sequence < expected:
+            return sequence
+        invariant(sequence == expected, "eventual write %s %s where %s was due", origin, sequence, expected)
+        self.sequenced[origin] = sequence
+        if self.transactions.locks and self.transactions.locks.is_locked(write.key):
             number = self.waiting.add(write)
-            self.table.put(WAITING + _U64.pack(number), write.SerializeToString())
+            self.table.put(WAITING + _U64.pack(number), write.encode())
         else:
             self._eventual(index, now, write)
-        return origin, write.sequence
+        return sequence
 
-    def _eventual(self, index: Index, now: Hlc, write: replication_pb2.EventualWrite) -> None:
-        origin = Origin(write.node, write.incarnation)
-        old = self.version(write.key)
+    def _eventual(self, index: Index, now: Hlc, write: Write) -> None:
+        origin, key, base, sequence = write.origin, write.key, write.base, write.sequence
+        old = self.version(key)
         self.events.source = source_of(write)
         # A stamp from a clock far ahead counts as the leader's time plus the tolerated skew.
         hlc = min(write.hlc, now + (limits.CLOCK_SKEW_MS_MAX << 16))
-        adds = write.HasField("increment")
-        if old is not None and (adds or write.base >= old.place or origin == (old.node, old.incarnation)):
+        adds = write.adds
+        if old is not None and (adds or base >= old.place or origin == (old.node, old.incarnation)):
             # It had seen what it replaces, or its own origin wrote that before it: above it, whatever the clocks said. (An
             # increment keeps what it finds.)
             hlc = max(hlc, old.hlc + 1)
-        value = sum_of(write, old) if adds else None if write.deletion else write.value
+        value = changed(old, write.change)
         lost: Superseded | None
         if adds:
             lost = None if value is not None else Superseded(NOT_A_NUMBER, old.revision if old else 0)
         else:
-            lost = verdict(Stamp(hlc, *origin), write.base, old.current if old else None, self.horizon)
-        if lost is not None or write.traceparent:
+            lost = verdict(Stamp(hlc, origin.node, origin.incarnation), base, old.current if old else None, self.horizon)
+        if lost is not None or self.events.source.traceparent:
             self.settled.append(Settled(write, index, lost))
         if lost is not None:
-            self.events.add(index, write.key, encode_version(0, 0, 0, hlc, 0, "", 0, value), None, lost)
-            self._remember_superseded(SupersededRecord(origin, write.sequence, write.key, index, lost, hlc))
+            self.events.add(index, key, encode_version(0, 0, 0, hlc, 0, "", 0, value), None, lost)
+            self._remember_superseded(SupersededRecord(origin, sequence, key, index, lost, hlc))
         else:
             strong_index = old.strong_index if old else self.horizon
             expires, lease = self.expiry.lifetime(0 if value is None else write.ttl_ms, 0, old if adds else None)
-            self._write(index, write.key, value, old, hlc, strong_index, origin.node, origin.incarnation, expires, lease)
-            self.placed[origin, write.sequence] = (index, write.key)
+            self._write(index, key, value, old, hlc, strong_index, origin.node, origin.incarnation, expires, lease)
+            self.placed.append((origin, sequence, index, key))
             if len(self.placed) > limits.PLACED_KEPT_PER_SHARD:
-                self.placed.popitem(last=False)
+                self.placed.popleft()
 
 
-def source_of(write: replication_pb2.EventualWrite) -> Source:
+def source_of(write: Write) -> Source:
     """What the events of an eventual write say of it."""
-    return Source(EVENTUAL, f"{write.node}.{write.incarnation}.{write.sequence}", write.traceparent)
+    return Source(EVENTUAL, f"{write.origin.node}.{write.origin.incarnation}.{write.sequence}", write.traceparent)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import struct
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from kvapi.v1 import replication_pb2
 from kvnode.protocol.eventual.verdict import Superseded
+from kvnode.protocol.eventual.write import Write
 from kvnode.types import Hlc, Index, Origin
 
-_SUPERSEDED = struct.Struct(">QBQQQQ")
+_SUPERSEDED: Final = struct.Struct(">QBQQQQ")
 
 
 class SupersededRecord(NamedTuple):
@@ -27,7 +27,7 @@ class SupersededRecord(NamedTuple):
 class Settled(NamedTuple):
     """An eventual write that got its place."""
 
-    write: replication_pb2.EventualWrite
+    write: Write
     index: Index  # type: ignore[assignment]
     superseded: Superseded | None
     """Why it has no effect; None: it has."""

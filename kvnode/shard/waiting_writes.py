@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from kvapi.v1 import replication_pb2
+from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.types import Index, Origin
-
-EventualWrite = replication_pb2.EventualWrite
 
 
 class WaitingWrites:
@@ -20,28 +18,25 @@ class WaitingWrites:
 
     def __init__(self) -> None:
         self.size_bytes = 0
-        self._writes: dict[int, EventualWrite] = {}
-        self._by_key: dict[bytes, list[EventualWrite]] = {}
+        self._writes: dict[int, Write] = {}
+        self._by_key: dict[bytes, list[Write]] = {}
 
     def __len__(self) -> int:
         return len(self._writes)
 
-    def add(self, write: EventualWrite) -> int:
-        """The write, a part of its log entry's command, waits; answers its number."""
-        # (A copy: a part of a message keeps the memory of the whole, here of all writes that came in the same entry.)
-        waiting = EventualWrite()
-        waiting.CopyFrom(write)
+    def add(self, write: Write) -> int:
+        """The write waits; answers its number."""
         number = next(reversed(self._writes), 0) + 1
-        self.restore(number, waiting)
+        self.restore(number, write)
         return number
 
-    def restore(self, number: int, write: EventualWrite) -> None:
+    def restore(self, number: int, write: Write) -> None:
         """A stored write; in the order of the numbers."""
         self._writes[number] = write
         self.size_bytes += len(write.key) + len(write.value)
         self._by_key.setdefault(write.key, []).append(write)
 
-    def take_unlocked(self, released: Locks, is_locked: Callable[[bytes], bool]) -> list[tuple[int, EventualWrite]]:
+    def take_unlocked(self, released: Locks, is_locked: Callable[[bytes], bool]) -> list[tuple[int, Write]]:
         """Takes out, in order, what need not wait any more now that these locks were given back."""
         free = {key for key in self._by_key if released.cover(key) and not is_locked(key)}
         if not free:
@@ -53,7 +48,7 @@ class WaitingWrites:
             self._by_key.pop(write.key, None)
         return taken
 
-    def at_key(self, key: bytes) -> list[EventualWrite]:
+    def at_key(self, key: bytes) -> list[Write]:
         """What waits for the key, in order."""
         return self._by_key.get(key, [])
 
@@ -63,7 +58,7 @@ class WaitingWrites:
 
     def has(self, origin: Origin, sequence: int) -> bool:
         """Whether this very write waits."""
-        return any(w.sequence == sequence and Origin(w.node, w.incarnation) == origin for w in self._writes.values())
+        return any(w.sequence == sequence and w.origin == origin for w in self._writes.values())
 
     def floor(self, applied: Index) -> Index:
         """No waiting write has a base below this."""

@@ -37,16 +37,16 @@ from kvnode.storage.disk import SECTOR_SIZE_BYTES
 
 MAGIC: Final = b"kvL1"
 SEGMENT, BATCH = 1, 2
-_HEADER = struct.Struct("<4sIIIQQIIHH")
-_FIELDS = struct.Struct("<IIQQIIHH")
+_HEADER: Final = struct.Struct("<4sIIIQQIIHH")
+_FIELDS: Final = struct.Struct("<IIQQIIHH")
 """The header behind its own checksum."""
-_FIELDS_OFFSET = 8
+_FIELDS_OFFSET: Final = 8
 HEADER_SIZE_BYTES: Final = _HEADER.size
 PAYLOAD_SIZE_BYTES_MAX: Final = 2**31
 
-_ZERO_SECTOR = bytes(SECTOR_SIZE_BYTES)
-_ZERO_BLOCK = bytes(256 * 1024)
-_PADDING = b"\xff" * SECTOR_SIZE_BYTES
+_ZERO_SECTOR: Final = bytes(SECTOR_SIZE_BYTES)
+_ZERO_BLOCK: Final = bytes(256 * 1024)
+_PADDING: Final = b"\xff" * SECTOR_SIZE_BYTES
 
 
 class Header(NamedTuple):

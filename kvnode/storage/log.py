@@ -23,6 +23,7 @@ import re
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import pairwise
+from typing import Final
 
 from kvnode.errors import RESTORE, Corrupt
 from kvnode.invariant import invariant
@@ -31,12 +32,12 @@ from kvnode.storage.disk import Disk, OutOfSpace
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
 from kvnode.types import Index, Shard
 
-SEGMENT_SIZE_BYTES_DEFAULT = 64 * 1024 * 1024
-SPARE_NAME = "log-spare"
-_NAME = re.compile(r"log-(\d{16})")
-_SEGMENT = struct.Struct("<HHIQQ")
+SEGMENT_SIZE_BYTES_DEFAULT: Final = 64 * 1024 * 1024
+SPARE_NAME: Final = "log-spare"
+_NAME: Final = re.compile(r"log-(\d{16})")
+_SEGMENT: Final = struct.Struct("<HHIQQ")
 """The data's format, two reserved, the segment's number and its size in bytes; the kept records follow."""
-_RESERVE_SIZE_BYTES_MIN = 2048
+_RESERVE_SIZE_BYTES_MIN: Final = 2048
 
 
 class _Segment:
@@ -207,7 +208,7 @@ class Log:
             return
         parts: list[bytes] = []
         size_bytes = records.encode_into(parts, batch)
-        invariant(size_bytes <= frame.PAYLOAD_SIZE_BYTES_MAX, f"a batch of {size_bytes} bytes is written to the log")
+        invariant(size_bytes <= frame.PAYLOAD_SIZE_BYTES_MAX, "a batch of %s bytes is written to the log", size_bytes)
         self._make_room(frame.frame_size(size_bytes), batch)
         segment = self._active
         assert segment is not None
@@ -267,8 +268,8 @@ class Log:
         """Remember what the next segments must carry on, and what must be flushed before this one may go."""
         largest = segment.largest
         for record in batch:
-            if type(record) is EntryRecord:
-                shard, index = record[0], record[1]
+            if isinstance(record, EntryRecord):
+                shard, index = record.shard, record.index
                 if index > largest.get(shard, 0):
                     largest[shard] = index
             elif type(record) is HardStateRecord:

@@ -17,20 +17,29 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+from librt.strings import BytesWriter, write_i32_le, write_i64_le
 
 from kvnode.errors import Corrupt
-from kvnode.types import Index, NodeName, Shard, Term
+from kvnode.types import Index, NodeName, Shard, Term, Value
+from kvnode.wire import signed
 
 
-class EntryRecord(NamedTuple):
+class EntryRecord(Value):
     """An entry appended to a shard's log; a later record with the same or a smaller index replaces what follows (Raft)."""
 
-    shard: Shard
-    index: Index  # type: ignore[assignment]  # shadows tuple.index, which nobody needs
-    term: Term
-    kind: int
-    data: bytes
+    __slots__ = ("data", "index", "kind", "shard", "term")
+
+    def __init__(self, shard: Shard, index: Index, term: Term, kind: int, data: bytes) -> None:
+        self.shard = shard
+        self.index = index
+        self.term = term
+        self.kind = kind
+        self.data = data
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.shard, self.index, self.term, self.kind, self.data
 
 
 class HardStateRecord(NamedTuple):
@@ -42,11 +51,16 @@ class HardStateRecord(NamedTuple):
     commit: Index
 
 
-class EventualRecord(NamedTuple):
+class EventualRecord(Value):
     """An eventual write that was accepted or received, in the words of the eventual protocol."""
 
-    shard: Shard
-    data: bytes
+    __slots__ = ("data", "shard")
+
+    def __init__(self, shard: Shard, data: bytes) -> None:
+        self.shard, self.data = shard, data
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.shard, self.data
 
 
 class NodeRecord(NamedTuple):
@@ -58,27 +72,28 @@ class NodeRecord(NamedTuple):
 
 Record = EntryRecord | HardStateRecord | EventualRecord | NodeRecord
 
-NODE_KINDS_KEPT = 16
+NODE_KINDS_KEPT: Final = 16
 
-ENTRY, HARD_STATE, EVENTUAL, NODE = 1, 2, 3, 4
+ENTRY: Final = 1
+HARD_STATE: Final = 2
+EVENTUAL: Final = 3
+NODE: Final = 4
 
-_LENGTH = struct.Struct("<I")
-_ENTRY = struct.Struct("<BHQQB")
-_HARD_STATE = struct.Struct("<BHQQ")
-_EVENTUAL = struct.Struct("<BH")
-_NODE = struct.Struct("<BB")
-_LENGTH_ENTRY = struct.Struct("<IBHQQB")
-_LENGTH_EVENTUAL = struct.Struct("<IBH")
-_SHARD_TO_KIND = struct.Struct("<HQQB")
-_SHARD = struct.Struct("<H")
+_LENGTH: Final = struct.Struct("<I")
+_ENTRY: Final = struct.Struct("<BHQQB")
+_HARD_STATE: Final = struct.Struct("<BHQQ")
+_EVENTUAL: Final = struct.Struct("<BH")
+_NODE: Final = struct.Struct("<BB")
+_SHARD_TO_KIND: Final = struct.Struct("<HQQB")
+_SHARD: Final = struct.Struct("<H")
 
 
 def encode(record: Record) -> bytes:
     """Return the record's body."""
     if type(record) is EntryRecord:
-        return _ENTRY.pack(ENTRY, record[0], record[1], record[2], record[3]) + record[4]
+        return _ENTRY.pack(ENTRY, record.shard, record.index, record.term, record.kind) + record.data
     if type(record) is EventualRecord:
-        return _EVENTUAL.pack(EVENTUAL, record[0]) + record[1]
+        return _EVENTUAL.pack(EVENTUAL, record.shard) + record.data
     if type(record) is HardStateRecord:
         return _HARD_STATE.pack(HARD_STATE, record.shard, record.term, record.commit) + record.vote.encode()
     if type(record) is NodeRecord:
@@ -111,27 +126,23 @@ def _decode(body: bytes) -> Record:
 
 def encode_into(parts: list[bytes], records: Iterable[Record]) -> int:
     """Append the records with their lengths to `parts`, to be joined into a frame; return the number of bytes."""
-    size_bytes = 0
-    append = parts.append
-    pack_entry, pack_eventual = _LENGTH_ENTRY.pack, _LENGTH_EVENTUAL.pack
+    out = BytesWriter()
     for record in records:
-        if type(record) is EntryRecord:
-            shard, index, term, kind, data = record
-            size = 20 + len(data)
-            append(pack_entry(size, ENTRY, shard, index, term, kind))
-            append(data)
-        elif type(record) is EventualRecord:
-            shard, data = record
-            size = 3 + len(data)
-            append(pack_eventual(size, EVENTUAL, shard))
-            append(data)
+        if isinstance(record, EntryRecord):
+            write_i32_le(out, 20 + len(record.data))
+            out.append(ENTRY)
+            out.append(record.shard & 255)
+            out.append(record.shard >> 8)
+            write_i64_le(out, signed(record.index))
+            write_i64_le(out, signed(record.term))
+            out.append(record.kind)
+            out.write(record.data)
         else:
             body = encode(record)
-            size = len(body)
-            append(_LENGTH.pack(size))
-            append(body)
-        size_bytes += size + 4
-    return size_bytes
+            write_i32_le(out, len(body))
+            out.write(body)
+    parts.append(out.getvalue())
+    return len(out)
 
 
 def decode_all(data: bytes, offset: int, end: int) -> list[Record]:
@@ -139,7 +150,6 @@ def decode_all(data: bytes, offset: int, end: int) -> list[Record]:
     records: list[Record] = []
     append = records.append
     length_of, fields_of = _LENGTH.unpack_from, _SHARD_TO_KIND.unpack_from
-    new = tuple.__new__
     try:
         while offset < end:
             (size,) = length_of(data, offset)
@@ -150,9 +160,9 @@ def decode_all(data: bytes, offset: int, end: int) -> list[Record]:
             tag = data[body]
             if tag == ENTRY:
                 shard, index, term, kind = fields_of(data, body + 1)
-                append(new(EntryRecord, (shard, index, term, kind, data[body + 20 : offset])))
+                append(EntryRecord(shard, index, term, kind, data[body + 20 : offset]))
             elif tag == EVENTUAL:
-                append(new(EventualRecord, (_SHARD.unpack_from(data, body + 1)[0], data[body + 3 : offset])))
+                append(EventualRecord(_SHARD.unpack_from(data, body + 1)[0], data[body + 3 : offset]))
             else:
                 append(_decode(data[body:offset]))
     except (struct.error, UnicodeDecodeError, IndexError) as error:

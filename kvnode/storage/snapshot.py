@@ -11,34 +11,35 @@ staging file never survives a restart.
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterable, Iterator
+from typing import Final
 
 import google_crc32c
+from librt.strings import BytesWriter, read_i16_le, read_i32_le, write_i16_le, write_i32_le
 
 from kvnode.errors import Corrupt
 from kvnode.storage.disk import Disk
 from kvnode.types import Shard
 
 _PREFIX = "snapshot-"
-_ROW = struct.Struct("<HI")
+_HEAD_SIZE: Final = 6
 _RESERVED_SIZE_BYTES = 4 * 1024 * 1024
 """Space is reserved in steps of this size."""
 
 
 def encode_chunks(rows: Iterable[tuple[bytes, bytes]], chunk_size_bytes: int) -> Iterator[bytes]:
     """Yield the rows as chunks; none, if there are no rows."""
-    parts: list[bytes] = []
-    size_bytes = 0
+    out = BytesWriter()
     for key, value in rows:
-        row_size_bytes = _ROW.size + len(key) + len(value)
-        if parts and size_bytes + row_size_bytes > chunk_size_bytes:
-            yield b"".join(parts)
-            parts, size_bytes = [], 0
-        parts += (_ROW.pack(len(key), len(value)), key, value)
-        size_bytes += row_size_bytes
-    if parts:
-        yield b"".join(parts)
+        if len(out) and len(out) + _HEAD_SIZE + len(key) + len(value) > chunk_size_bytes:
+            yield out.getvalue()
+            out.truncate(0)
+        write_i16_le(out, len(key))
+        write_i32_le(out, len(value))
+        out.write(key)
+        out.write(value)
+    if len(out):
+        yield out.getvalue()
 
 
 def decode_chunk(data: bytes) -> list[tuple[bytes, bytes]]:
@@ -46,14 +47,14 @@ def decode_chunk(data: bytes) -> list[tuple[bytes, bytes]]:
     rows: list[tuple[bytes, bytes]] = []
     offset, end = 0, len(data)
     while offset < end:
-        if offset + _ROW.size > end:
+        if offset + _HEAD_SIZE > end:
             raise Corrupt(f"a snapshot's chunk ends within a row, at byte {offset} of {end}")
-        key_size, value_size = _ROW.unpack_from(data, offset)
-        key_end = offset + _ROW.size + key_size
+        key_size, value_size = int(read_i16_le(data, offset)), int(read_i32_le(data, offset + 2))
+        key_end = offset + _HEAD_SIZE + key_size
         value_end = key_end + value_size
-        if value_end > end or not key_size:
+        if value_end > end or key_size <= 0 or value_size < 0:
             raise Corrupt(f"a snapshot's chunk has a malformed row at byte {offset} of {end}")
-        rows.append((data[offset + _ROW.size : key_end], data[key_end:value_end]))
+        rows.append((data[offset + _HEAD_SIZE : key_end], data[key_end:value_end]))
         offset = value_end
     return rows
 
@@ -103,12 +104,7 @@ class Staging:
         self._size_bytes = end
 
     def finish(self) -> Iterator[tuple[bytes, bytes]]:
-        """Sync the file, and yield its rows as they are read back. Corrupt, if a chunk is not what was written."""
-        if self._chunks:
-            self._disk.sync(self._name)
-        return self._read_back()
-
-    def _read_back(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the rows as they are read back. Corrupt, if a chunk is not what was written."""
         for offset, size_bytes, crc in self._chunks:
             data = self._disk.read(self._name, offset, size_bytes)
             if google_crc32c.value(data) != crc:

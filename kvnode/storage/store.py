@@ -31,10 +31,10 @@ from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed, OutOfSpace, sync_entries
 from kvnode.types import Shard
 
-CHUNK_ROWS = 256
-"""Rows put before the flush thread offers the interpreter to the event loop: half a millisecond of work."""
+CHUNK_ROWS = 64
+"""Rows that are put, or deleted, in one go: up to half a millisecond of work."""
 YIELD_S = 0.0002
-"""How long it then sleeps. Releasing the interpreter without sleeping does not hand it over: the releaser would mostly win it
+"""A thread's least pause. Releasing the interpreter without sleeping does not hand it over: the releaser would mostly win it
 back before the event loop's thread has woken up."""
 READERS_MAX = 64
 FULL_SIZE_BYTES = 1024 * 1024
@@ -186,7 +186,6 @@ class LmdbStore:
                         txn.delete(prefix + key)
                     if puts:
                         cursor.putmulti(puts)
-                    time.sleep(YIELD_S)
 
     def replace(self, shard: Shard, keep: bytes, rows: Iterable[Row]) -> None:
         prefix = self._prefix(shard)
@@ -197,7 +196,6 @@ class LmdbStore:
             pending = iter(rows)
             while chunk := [self._stored(prefix + key, value) for key, value in islice(pending, CHUNK_ROWS)]:
                 cursor.putmulti(chunk)
-                time.sleep(YIELD_S)
         self.damaged.pop(shard, None)
 
     def _delete(self, cursor: Any, shard: Shard, is_unwanted: Callable[[bytes], bool]) -> None:

@@ -17,7 +17,7 @@ from bisect import bisect_left, insort
 from collections.abc import Iterator, Mapping
 from operator import itemgetter
 from types import MappingProxyType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvnode.invariant import invariant
 from kvnode.types import Shard
@@ -25,9 +25,9 @@ from kvnode.types import Shard
 if TYPE_CHECKING:
     from kvnode.storage.store import Store
 
-ROW_OVERHEAD_BYTES = 160
+ROW_OVERHEAD_BYTES: Final = 160
 """What a row takes in memory beyond the bytes of its key and value: two object headers, a dictionary's slot, a list's."""
-INSERTED_SHARE = 32
+INSERTED_SHARE: Final = 32
 """New keys are inserted one by one if they are fewer than a 32nd of the sorted ones; else all are sorted anew."""
 
 
@@ -72,8 +72,9 @@ class Table:
 
     def get(self, key: bytes) -> bytes | None:
         """Return the key's value, or None."""
-        if key in self._memory:
-            return self._memory[key]
+        found = self._memory.get(key)
+        if found is not None or key in self._memory:
+            return found
         if self._frozen is not None and key in self._frozen:
             return self._frozen[key]
         return self._store.get(self._shard, key)

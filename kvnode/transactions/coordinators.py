@@ -146,7 +146,7 @@ class Coordinators:
     async def _run_in_turn(self, request: kv_pb2.TxnRequest, parts: Parts, txn: Txn, context: RequestContext) -> Outcome:
         """Waits for the anchor's locks first, while nothing is locked elsewhere: transactions that meet on their first key go
         one after the other, and whoever has lost by then costs nobody a vote."""
-        replica, part, locks = self._local.replicas[parts.anchor], parts.parts[parts.anchor], self._local.locks
+        replica, part, locks = self._local.replica(parts.anchor), parts.parts[parts.anchor], self._local.locks
         wanted, until = locks_of(part), context.deadline - SPARE_PACES * locks.pace
         locks.check_time(replica, wanted, until)
         await locks.until_free(replica, wanted, replace(context, deadline=until), txn, txn)

@@ -60,7 +60,7 @@ class TransactionRouter:
 
     async def _transact(self, request: kv_pb2.TxnRequest, parts: Parts, context: RequestContext) -> kv_pb2.TxnResponse:
         """Inside one shard: one log entry."""
-        part, replica = parts.parts[parts.anchor], self._local.replicas[parts.anchor]
+        part, replica = parts.parts[parts.anchor], self._local.replica(parts.anchor)
         command = replication_pb2.Command(transact=replication_pb2.TransactCommand(part=part))
         if request.HasField("request"):
             command.request.CopyFrom(request.request)
@@ -75,10 +75,9 @@ class TransactionRouter:
         """Inside one shard, read-only: one ReadIndex read. None: transactions that write are always in the way, take locks."""
         shard, part = parts.anchor, parts.parts[parts.anchor]
         replica = self._local.replicas.get(shard)
-        if replica is None:
-            forwarded: kv_pb2.TxnResponse = await self._router.forward(
-                self._router.nearest(shard), request, context, is_write=False
-            )
+        other = self._router.nearest(shard) if replica is None else await self._router.reader_instead(replica, context)
+        if other or replica is None:
+            forwarded: kv_pb2.TxnResponse = await self._router.forward(other, request, context, is_write=False)
             return forwarded
         index = await self._router.read_index(replica, context)
         wanted = locks_of(part)

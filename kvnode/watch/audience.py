@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvnode import limits
 from kvnode.shard.events import Position, behind, complete
@@ -23,7 +23,7 @@ from kvnode.watch.page import Page
 if TYPE_CHECKING:
     from kvnode.watch.cursor import Cursor
 
-EVENTS_TRIED_MAX = 4
+EVENTS_TRIED_MAX: Final = 4
 """With more near it at once a group is woken in any case: it looks through them in its own turn, which has a budget."""
 
 

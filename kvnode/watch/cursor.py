@@ -9,11 +9,13 @@ Invariant 17: events are read once and in order, and no token is ahead of what h
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap
-from kvnode.routing.local import ROLES, LocalShards
+from kvnode.routing.local import LocalShards
+from kvnode.routing.responses import ROLES
 from kvnode.shard.events import ORDINAL_BITS, WHOLE, Event, Position, behind, complete
 from kvnode.shard.state_machine import source_of
 from kvnode.shard.version import encode_version
@@ -25,9 +27,9 @@ from kvnode.watch.scan import Scan
 
 EVENTS, MARK = kv_pb2.WATCH_STATE_EVENTS, kv_pb2.WATCH_STATE_MARK
 RESET, ROWS, SYNCED = kv_pb2.WATCH_STATE_RESET, kv_pb2.WATCH_STATE_ROWS, kv_pb2.WATCH_STATE_SYNCED
-TOKEN_TRUSTED_SIZE_BYTES_MAX = 512
+TOKEN_TRUSTED_SIZE_BYTES_MAX: Final = 512
 """Each event repeats a token's origins: of a larger one only those count that the replica knows."""
-SCANS_IN_A_ROW_MAX = 2
+SCANS_IN_A_ROW_MAX: Final = 2
 """Who is overtaken by the writes so often before it has read the rows will not get through."""
 
 
@@ -262,14 +264,14 @@ class Cursor:
         budget.left_us -= len(writes)
         self._has_held = False
         for write in writes:
-            is_wanted = wanted.has(write.key) and not write.HasField("increment")  # (No sum is known before its place.)
+            is_wanted = wanted.has(write.key) and not write.adds  # (No sum is known before its place.)
             size += len(write.key) + len(write.value) if is_wanted else 0
             if is_full(len(response.events), size):
                 self._has_held = True
                 break
-            self._told[Origin(write.node, write.incarnation)] = write.sequence
+            self._told[write.origin] = write.sequence
             if is_wanted:
-                row = encode_version(0, 0, 0, write.hlc, 0, "", 0, None if write.deletion else write.value)
+                row = encode_version(0, 0, 0, write.hlc, 0, "", 0, None if write.change is None else write.value)
                 event = Event(0, write.key, row, None, source_of(write), None, 0.0)
                 if wanted.wants(event):
                     wanted.show_event(response, replica.shard, event).token = self._token(self.position)

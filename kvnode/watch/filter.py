@@ -89,13 +89,13 @@ class Filter:
     def show_row(self, into: kv_pb2.WatchResponse, key: bytes, version: Version, is_known: bool) -> None:
         """Adds a row to a response; without its value if the caller knows that."""
         shown = into.events.add(kind=UNCHANGED if is_known else PUT, place=version.place)
-        self._show(shown.item, key, version._replace(value=b"") if is_known else version)
+        self._show(shown.item, key, version, is_known)
 
-    def _show(self, item: kv_pb2.KeyValue, key: bytes, version: Version) -> None:
+    def _show(self, item: kv_pb2.KeyValue, key: bytes, version: Version, is_known: bool = False) -> None:
         item.key, item.revision, item.hlc = key, version.revision, version.hlc
         if version.value is not None:
             item.create_revision, item.version, item.lease = version.create_revision, version.version, version.lease
-            if not self.keys_only:
+            if not (self.keys_only or is_known):
                 item.value = version.value
         if self.text:
             item.key_text, item.value_text = key.decode(errors="replace"), item.value.decode(errors="replace")

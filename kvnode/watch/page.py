@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Final, Protocol
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.shard.events import Event
 
-TURN_US = 4_000
+TURN_US: Final = 4_000
 """What all watches of a node get of one turn of the event loop, so that heartbeats and writes pass. Work is counted, not timed:
 the simulator then takes the same turns."""
 VISIT_US, ENCODE_US, RESPONSE_US, LOOK_US = 3, 10, 25, 0.3

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import OrderedDict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvapi.v1 import kv_pb2
 from kvnode.error_status import to_operation_error
@@ -22,9 +22,9 @@ from kvnode.watch.page import RESPONSE_US, VISIT_US, Budget, Page, Reader
 if TYPE_CHECKING:
     from kvnode.watch.watches import Watches
 
-ROUND_SIZE_BYTES_MAX = 256 * 1024
+ROUND_SIZE_BYTES_MAX: Final = 256 * 1024
 """What a stream is given at once, and so what is kept for one that never reads."""
-RESPONSE_COST = 1_024
+RESPONSE_COST: Final = 1_024
 """Credit that a response takes beside its bytes: it is more than these in its receiver's memory."""
 
 

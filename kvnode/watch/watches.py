@@ -70,7 +70,7 @@ class Watches:
 
     def stream(self) -> Stream:
         """For a call. Raises `Unavailable`."""
-        self._local.check_serving()
+        self._local.intake.check_serving()
         stream = Stream(self)
         self.streams[stream] = None
         return stream
@@ -90,7 +90,7 @@ class Watches:
 
     def admit(self, request: kv_pb2.WatchRequest) -> Sequence[Shard]:
         """The shards of a watch. Raises `Overloaded`, `Unavailable`."""
-        self._local.check_serving()
+        self._local.intake.check_serving()
         shard_map = self._router.map
         if request.HasField("shard"):
             shards = [request.shard]

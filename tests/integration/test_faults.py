@@ -140,6 +140,20 @@ async def test_full_disks_refuse_writes_serve_reads_and_take_writes_when_healed(
         assert not any(status.out_of_space for status in harness.statuses(cluster).values())
 
 
+async def test_follower_that_its_full_disk_leaves_behind_has_the_leader_read(cluster: Playground, faults: FaultClient) -> None:
+    """It would wait for entries that it cannot take."""
+    follower = next(node for node in cluster.nodes if node.name != harness.leader_name(cluster, KEY))
+    faults.inject(follower.address, disk_fault(full=True))
+    async with harness.connect(cluster) as client, harness.connect_node(follower.address) as node:
+        await client.put(KEY, "missed")
+        get = kv_pb2.GetRequest(key=KEY)
+        assert (await node.kv.Get(get, timeout=5)).value == b"missed"
+        assert (await node.kv.Range(kv_pb2.RangeRequest(prefix=KEY), timeout=5)).items[0].value == b"missed"
+        assert (await node.kv.Txn(kv_pb2.TxnRequest(then=[{"get": get}]), timeout=5)).results[0].get.value == b"missed"
+        with pytest.raises(grpc.RpcError, match="no disk space"):  # (Forwarded as often as may be.)
+            await node.kv.Get(get, timeout=5, metadata=[("kvnode-hops", "2")])
+
+
 async def test_slow_disks_make_writes_slow_and_leave_the_event_loop_alone(cluster: Playground, faults: FaultClient) -> None:
     """A write waits for the log's write and its sync; meanwhile the nodes answer other calls at once."""
     async with harness.connect(cluster) as client:

@@ -76,10 +76,13 @@ async def test_range_backwards_over_all_shards_at_every_level(client: kvclient.A
     assert found == keys[::-1]
 
 
-async def test_many_thousand_writes_started_at_once_all_succeed(client: kvclient.AsyncClient) -> None:
-    """More than the cluster does within the client's time-out; then they are deleted together."""
-    written = await asyncio.gather(*(client.put(f"many/{number}", "x") for number in range(10_000)))
-    assert len(written) == 10_000 == await client.delete(prefix="many/")
+async def test_many_thousand_writes_started_at_once_all_succeed(cluster: Playground) -> None:
+    """More than the cluster does within the client's time-out; then they are deleted together. (While leaders stay: for what
+    else may happen, see docs/performance.md, "Overload".)"""
+    await asyncio.to_thread(harness.await_preferred_leaders, cluster)
+    async with harness.connect(cluster) as client:
+        written = await asyncio.gather(*(client.put(f"many/{number}", "x") for number in range(10_000)))
+        assert len(written) == 10_000 == await client.delete(prefix="many/")
 
 
 async def _put_all(client: kvclient.AsyncClient, keys: list[bytes]) -> list[object]:

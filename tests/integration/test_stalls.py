@@ -7,6 +7,7 @@ import random
 import time
 from pathlib import Path
 
+from kvnode.runtime.background import Background
 from kvnode.storage.store import LmdbStore
 
 MIB = 1024**2
@@ -18,7 +19,8 @@ async def test_store_lmdb_commit_of_many_rows_does_not_stall_the_event_loop(tmp_
     store = LmdbStore(tmp_path, 256 * MIB)
     rng = random.Random(1)
     rows = {rng.randbytes(20): rng.randbytes(150) for _ in range(20_000)}
-    commit = asyncio.get_running_loop().run_in_executor(None, store.commit, {1: rows.items()})
+    urgent = Background(time.perf_counter, int, 1).on_thread(rows.items(), lambda: True)
+    commit = asyncio.get_running_loop().run_in_executor(None, store.commit, {1: urgent})
     pauses, last = [], time.perf_counter()
     while not commit.done():
         await asyncio.sleep(0)

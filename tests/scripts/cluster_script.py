@@ -6,6 +6,7 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import KvnodeError
+from kvnode.protocol.eventual.write import Write, decode_write, write_of
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.ready import Ready, Reply
 from kvnode.shard.replica import QUORUM_AGE_UNKNOWN
@@ -69,7 +70,7 @@ class ScriptCluster(PureCluster):
             if ready.hard_state:
                 parts.append(f"term {ready.hard_state.term} vote {ready.hard_state.vote or 'none'}")
             parts.extend(f"entry {entry.index}/{entry.term} {command(entry.data)}" for entry in ready.entries)
-            parts.extend(held_write(replication_pb2.EventualWrite.FromString(data)) for data in ready.eventual)
+            parts.extend(held_write(decode_write(data)) for data in ready.eventual)
             self.say(f"  {node.name} writes {'; '.join(parts)}")
 
     # ---- commands ---------------------------------------------------------------------------------------------------
@@ -221,7 +222,7 @@ class ScriptCluster(PureCluster):
             reason = kv_pb2.SupersededReason.Name(lost.outcome.reason).removeprefix("SUPERSEDED_REASON_")
             self.say(f"  superseded at {lost.revision}: {reason} by {lost.outcome.by}")
         elif replica.machine.sequenced[origin] >= int(sequence):
-            self.say(f"  applied at {replica.machine.placed.get((origin, int(sequence)), (0,))[0]}")
+            self.say(f"  applied at {replica.machine.place_of(origin, int(sequence))[0]}")
         else:
             self.say("  held" if replica.holder.held(origin) >= int(sequence) else "  unknown")
 
@@ -255,7 +256,7 @@ def describe(message: Message) -> str:
         ack, round_, _, _ = body
         text = f"round {round_}" + (f" term {ack.term} {'follows' if ack.accepted else 'does not follow'}" if ack else "")
     elif kind == "eventual?":
-        writes = ", ".join(held_write(write) for write in body.writes)
+        writes = ", ".join(held_write(write_of(write)) for write in body.writes)
         text = f"of {body.node}.{body.incarnation}, placed to {body.sequenced}: [{writes}]"
     elif kind == "eventual!":
         text = f"of {body.node}.{body.incarnation}: holds to {body.held}"
@@ -275,7 +276,7 @@ def command(data: bytes) -> str:
     if operation == "delete":
         return f"delete {parsed.delete.key.decode()}"
     if operation == "sequence":
-        return "sequence [" + ", ".join(held_write(write) for write in parsed.sequence.writes) + "]"
+        return "sequence [" + ", ".join(held_write(write_of(write)) for write in parsed.sequence.writes) + "]"
     if operation == "collect":
         return f"collect up to {parsed.collect.horizon}"
     return "term start"
@@ -287,6 +288,6 @@ def outcome(result: object) -> str:
         return f"done, revision {result.revision}"
     if isinstance(result, KvnodeError):
         return result.reason
-    if isinstance(result, replication_pb2.EventualWrite):
-        return f"accepted as {result.node}.{result.incarnation}.{result.sequence}"
+    if isinstance(result, Write):
+        return f"accepted as {result.origin.node}.{result.origin.incarnation}.{result.sequence}"
     return f"read at {result}"

@@ -19,7 +19,6 @@ from kvnode.errors import KvnodeError
 from kvnode.protocol.two_phase_commit.attempt import Outcome
 from kvnode.protocol.two_phase_commit.locks import Locks, wounded_by
 from kvnode.protocol.two_phase_commit.messages import Ask, txn_of
-from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.outcomes import Applied, Decision
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_requests import STEPS
@@ -40,8 +39,11 @@ KINDS = {
 }
 
 
-class LastDigit(ShardMap):
-    """Key "b1" is in shard 1."""
+@dataclass
+class LastDigit:
+    """In place of a `ShardMap`: key "b1" is in shard 1."""
+
+    shards: int
 
     def shard_of(self, key: bytes) -> Shard:
         """What the key ends with."""
@@ -134,7 +136,7 @@ class PureShards:
     """Shards 0, 1, …, and a network. Subclasses watch `on_…`."""
 
     def __init__(self, shards: int) -> None:
-        self.map = LastDigit(1, {}, ((),) * shards)
+        self.map: Any = LastDigit(shards)
         self.shards = [PureShard(number) for number in range(shards)]
         self.attempts: dict[str, PureAttempt] = {}
         self.network: list[Message] = []

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kvapi.v1 import replication_pb2
+from kvnode.protocol.eventual.write import Write, decode_write, write_of
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Ready, Reply
@@ -76,15 +77,15 @@ class Schedule(PureCluster):
         record: Record
         for record in records:
             if isinstance(record, EntryRecord):
-                self.disks[node.name].on_entry(Entry(*record[1:]))
+                self.disks[node.name].on_entry(Entry(record.index, record.term, record.kind, record.data))
             elif isinstance(record, EventualRecord):
-                write = replication_pb2.EventualWrite.FromString(record.data)
-                self.disk_eventual[node.name][write.node, write.incarnation, write.sequence] = None
+                write = decode_write(record.data)
+                self.disk_eventual[node.name][write.origin.node, write.origin.incarnation, write.sequence] = None
 
     def on_flushed(self, node: PureNode) -> None:
         """Held writes are on disk by a flush too."""
         for write in node.replica.holder.writes():
-            self.disk_eventual[node.name][write.node, write.incarnation, write.sequence] = None
+            self.disk_eventual[node.name][write.origin.node, write.origin.incarnation, write.sequence] = None
 
     def on_ready(self, node: PureNode, ready: Ready) -> None:
         """Checks what a node became and applied."""
@@ -116,8 +117,8 @@ class Schedule(PureCluster):
         assert len(holders) * 2 > len(self.names), f"entry {entry.index} is applied, and durable on {holders} only"
         assert node.name in holders, f"entry {entry.index} is applied on {node.name}, and not durable there"
         command = replication_pb2.Command.FromString(entry.data)
-        for write in command.sequence.writes:
-            origin = Origin(write.node, write.incarnation)
+        for write in map(write_of, command.sequence.writes):
+            origin = write.origin
             expected = self.placed.get(origin, 0) + 1
             assert write.sequence == expected, f"{origin} {write.sequence} got a place where {expected} was due"
             self.placed[origin] = expected
@@ -139,14 +140,14 @@ class Schedule(PureCluster):
     def on_reply(self, node: PureNode, reply: Reply) -> None:
         """Checks what a local caller was told."""
         super().on_reply(node, reply)
-        token, result = reply
+        token, result = reply.token, reply.result
         if isinstance(result, WriteResult):
             self.acknowledged.append((self.time, result.revision, self.proposed[token]))
         elif token in self.reads and isinstance(result, int):
             assert result >= self.reads[token], f"a read at {node.name} got {result}, {self.reads[token]} was acknowledged"
-        elif isinstance(result, replication_pb2.EventualWrite):
-            self.accepted[Origin(result.node, result.incarnation)] = result.sequence
-            assert (result.node, result.incarnation, result.sequence) in self.disk_eventual[node.name]
+        elif isinstance(result, Write):
+            self.accepted[result.origin] = result.sequence
+            assert (result.origin.node, result.origin.incarnation, result.sequence) in self.disk_eventual[node.name]
 
     def check_now(self) -> None:
         """What must hold at any moment."""
@@ -167,7 +168,7 @@ class Schedule(PureCluster):
 
     def _check_held(self, node: PureNode) -> None:
         holder, machine = node.replica.holder, node.replica.machine
-        held = {(w.node, w.incarnation, w.sequence): None for w in holder.writes()}
+        held = {(w.origin.node, w.origin.incarnation, w.sequence): None for w in holder.writes()}
         for name in self.names:
             for life in range(1, self.nodes[name].life + 1):
                 for sequence in range(machine.sequenced[Origin(name, life)] + 1, holder.held(Origin(name, life)) + 1):

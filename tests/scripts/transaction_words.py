@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode.errors import KvnodeError
+from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Outcome
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.outcomes import Applied, Decision
@@ -133,7 +134,7 @@ def said_command(command: replication_pb2.Command) -> str:
     if which == "forget":
         return "forget " + " ".join(name_of(txn_of(one)) for one in command.forget.transactions)
     if which == "sequence":
-        return "sequence " + ", ".join(map(held_write, command.sequence.writes))
+        return "sequence " + ", ".join(map(held_write, map(write_of, command.sequence.writes)))
     if which == "transact":
         return f"transact {said_part(command.transact.part)}{client}"
     if which == "put":

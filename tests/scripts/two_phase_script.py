@@ -201,7 +201,7 @@ def shown(shard: PureShard) -> dict[str, str]:
         facts[f"{key} locked by"] = " ".join(holders)
     for key in sorted(machine.waiting.keys()):
         facts[f"{key.decode()} awaits"] = " ".join(
-            f"{w.node}.{w.incarnation}.{w.sequence}" for w in machine.waiting.at_key(key)
+            f"{w.origin.node}.{w.origin.incarnation}.{w.sequence}" for w in machine.waiting.at_key(key)
         )
     for (origin, sequence), record in machine.superseded.items():
         reason = kv_pb2.SupersededReason.Name(record.outcome.reason).removeprefix("SUPERSEDED_REASON_")

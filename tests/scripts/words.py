@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Protocol, TypeVar
 
-from kvapi.v1 import replication_pb2
+from kvnode.protocol.eventual.write import Write
 
 
 class Sent(Protocol):
@@ -37,7 +37,7 @@ def fits(link: str, message: Sent) -> bool:
     return source in ("*", message.source) and to in ("*", message.to)
 
 
-def held_write(write: replication_pb2.EventualWrite) -> str:
+def held_write(write: Write) -> str:
     """An eventual write in words."""
-    what = f"delete {write.key.decode()}" if write.deletion else f"put {write.key.decode()}={write.value.decode()}"
-    return f"{write.node}.{write.incarnation}.{write.sequence} base {write.base} {what}"
+    what = f"delete {write.key.decode()}" if write.change is None else f"put {write.key.decode()}={write.value.decode()}"
+    return f"{write.origin.node}.{write.origin.incarnation}.{write.sequence} base {write.base} {what}"

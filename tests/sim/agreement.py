@@ -62,7 +62,7 @@ def disagreement(world: World) -> str:
             if replica is None:
                 continue
             if replica.holder.size:
-                held = [(write.node, write.incarnation, write.sequence) for write in replica.holder.writes()][:5]
+                held = [(write.origin.node, write.origin.incarnation, write.sequence) for write in replica.holder.writes()][:5]
                 return f"shard {shard}: {name} still holds {replica.holder.size} eventual writes: {held}"
             machine = replica.machine
             if machine.transactions.prepared or len(machine.waiting):

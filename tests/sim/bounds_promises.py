@@ -72,7 +72,10 @@ def of_node(node: Node) -> list[Queue]:
         ("requests without a leader", router._leader_waits, limits.FORWARDS_IN_FLIGHT_MAX),
         ("coordinated transactions", coordinators._running, limits.TRANSACTIONS_COORDINATED_MAX),
         ("pushed transactions", len(node.two_phase.pushes._tasks), pushed),
-        *[(f"appends to {peer}", link._in_flight, limits.APPENDS_IN_FLIGHT_MAX) for peer, link in node.outbox._links.items()],
+        *[
+            (f"appends to {peer}", link.appends._in_flight, limits.APPENDS_IN_FLIGHT_MAX)
+            for peer, link in node.outbox._links.items()
+        ],
     ]
 
 
@@ -102,8 +105,8 @@ def left_waiting(node: Node) -> Iterator[str]:
         yield from (f"{count} {what} {where}" for what, count in counts.items() if count)
     if node.watches.count:
         yield f"{node.watches.count} watches"
-    if node.local.proposed_size_bytes:
-        yield f"{node.local.proposed_size_bytes} bytes of proposals, as they were counted"
+    if node.local.intake.proposed_size_bytes:
+        yield f"{node.local.intake.proposed_size_bytes} bytes of proposals, as they were counted"
     if node.two_phase.coordinators._tasks:
         yield f"{len(node.two_phase.coordinators._tasks)} requests of coordinators"
 

@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from kvapi.v1 import replication_pb2
+from kvnode.protocol.eventual.write import decode_write
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memory_store import MemoryStore
@@ -36,6 +36,8 @@ class DurableShard:
     eventual: dict[Origin, dict[int, None]] = field(default_factory=dict)
     floor: tuple[Term, Index] = (0, 0)
     """Where the log ended of former replicas, which had the shard here before it moved away and came back."""
+    is_left: bool = False
+    """The record that voids its log may be on the disk."""
 
     @property
     def end(self) -> tuple[Term, Index]:
@@ -56,6 +58,11 @@ class DurableShard:
             self.entries.clear()
         self.entries[index] = term
         self.last = index
+
+
+def shards_left(records: Sequence[Record]) -> list[Shard]:
+    """The shards whose log these records void, since they have moved away."""
+    return [record.shard for record in records if type(record) is EntryRecord and not record.index]
 
 
 class DurableNode:
@@ -80,6 +87,8 @@ class DurableNode:
     def on_write(self, records: Sequence[Record]) -> None:
         """`Log.write` begins."""
         self._in_flight = records
+        for shard in shards_left(records):
+            self.shard(shard).is_left = True
 
     def on_written(self, records: Sequence[Record]) -> None:
         """`Log.write` has returned."""
@@ -87,13 +96,13 @@ class DurableNode:
         for record in records:
             if type(record) is EntryRecord:
                 if record.kind:
-                    self.shard(record[0]).append(record[1], record[2])
+                    self.shard(record.shard).append(record.index, record.term)
             elif type(record) is HardStateRecord:
                 shard = self.shard(record.shard)
                 shard.term, shard.vote = record.term, record.vote
             elif type(record) is EventualRecord:
-                write = replication_pb2.EventualWrite.FromString(record.data)
-                held = self.shard(record.shard).eventual.setdefault(Origin(write.node, write.incarnation), {})
+                write = decode_write(record.data)
+                held = self.shard(record.shard).eventual.setdefault(write.origin, {})
                 held[write.sequence] = None
 
     def on_replaced(self, shard: Shard) -> None:
@@ -139,17 +148,26 @@ class DurableNode:
             missing.append(f"term {model.term} with a vote for {model.vote!r} became term {raft.term}, vote {raft.vote!r}")
         if machine.applied < self.flushed(replica.shard):
             missing.append(f"applied is {machine.applied}, the store holds {self.flushed(replica.shard)}")
+        if model.is_left and raft.floor >= model.end:  # It has let the log go, and knows where it ended.
+            self.on_given_up(replica.shard)
+        else:
+            missing += self._lost_of_the_log(replica)
+        self._follow(replica)
+        return missing
+
+    def _lost_of_the_log(self, replica: Replica) -> list[str]:
+        model, raft, machine = self.shard(replica.shard), replica.raft, replica.machine
+        missing: list[str] = []
         for index in range(machine.applied + 1, min(model.last + 1, self._replaced_from(replica))):
             wanted = model.entries.get(index)
             if wanted is not None and raft.log.term(index) != wanted:
                 missing.append(f"entry {index} of term {wanted} became term {raft.log.term(index)}")
-        held = {(w.node, w.incarnation, w.sequence) for w in replica.holder.writes()}
+        held = {(w.origin.node, w.origin.incarnation, w.sequence) for w in replica.holder.writes()}
         for origin, sequences in model.eventual.items():
             placed = machine.sequenced[origin]
             for sequence in sequences:
                 if sequence > placed and (*origin, sequence) not in held:
                     missing.append(f"eventual write {origin} {sequence} is lost (its watermark is {placed})")
-        self._follow(replica)
         return missing
 
     def _replaced_from(self, replica: Replica) -> Index:
@@ -164,5 +182,5 @@ class DurableNode:
         for index in range(raft.log.offset + 1, raft.log.last_index + 1):
             model.entries[index] = raft.log.term(index) or 0
         for write in replica.holder.writes():
-            model.eventual.setdefault(Origin(write.node, write.incarnation), {})[write.sequence] = None
+            model.eventual.setdefault(write.origin, {})[write.sequence] = None
         self._shards[replica.shard] = model

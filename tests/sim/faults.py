@@ -13,7 +13,7 @@ from .loop import SimulatedWorker
 from .machine import SimNode
 from .network import LinkQuality
 from .operators import Operators
-from .places import PLACES
+from .places import COMMON, OF_BACKUPS
 from .world import World
 
 PROCESS = ("kill", "power loss", "die within a sync", "die at a place", "pause", "SIGTERM", "power loss of all")
@@ -59,6 +59,7 @@ class Faults:
         self.kinds = [kind for kind in dict.fromkeys(SCENARIOS[scenario]) if self.rng.random() < 0.5 or kind in ALWAYS]
         self.kinds += 2 * [kind for kind in self.kinds if kind in MEMBERS]  # (They must come about between the others.)
         self._interval_s_mean, self._without = interval_s_mean, without
+        self._places = COMMON + 5 * OF_BACKUPS if scenario == "backup" else COMMON
         self.directories = Directories(world, lambda: self.running)
         self.operators = Operators(world, lambda: self.running)
         self._actions: dict[str, Callable[[SimNode], Awaitable[None]]] = {
@@ -162,7 +163,7 @@ class Faults:
 
     async def _die_at_a_place(self, _: SimNode) -> None:
         """Whoever comes there first; several places, since most are rare."""
-        names = self.rng.sample(PLACES, self.rng.choice((1, 3, 10)))
+        names = self.rng.sample(self._places, self.rng.choice((1, 3, 10)))
         if self.rng.random() < 0.5:
             names = [name for name in names if self.world.places.reached[name] < 1000] or names
         self.world.places.plan(names, power=self.rng.random() < 0.5)

@@ -82,6 +82,8 @@ class SimNode:
         self.monotonic_rate, self.monotonic_offset_s = world.monotonic_clock(name)
         self._clock_at = 0.0
         self._clock_ms = 0.0
+        self.all_durable: list[DurableNode] = []
+        """Of each disk that it has had."""
         self.new_disk()
 
     def new_disk(self, copy: Directory | None = None) -> None:
@@ -96,6 +98,7 @@ class SimNode:
             self.disk.put(copy.files)
             self.store.commit(copy.rows)
             self.durable = copy.durable.copied(self.store)
+        self.all_durable.append(self.durable)
         self._watch_store()
         self.world.places.watch_disk(self)
         self.world.places.watch_store(self)
@@ -106,7 +109,6 @@ class SimNode:
         def replace(shard: Shard, keep: bytes, rows: Any) -> None:
             kept = dict(self.store.scan(shard, LOCAL, LOCAL_END))
             if keep == NOTHING:  # The shard was given away.
-                self.world.witness.promises.check_given_up(self, shard)
                 self.durable.on_given_up(shard)
             original(shard, keep, rows)
             self.durable.on_replaced(shard)

@@ -126,16 +126,24 @@ def _both(names: Iterable[str]) -> Iterator[str]:
         yield f"after {name}"
 
 
-PLACES: tuple[str, ...] = (
-    *(f"{name} {stage}" for name in BETWEEN_NODES for stage in (SENT, ARRIVED, ANSWERED, HEARD)),
-    *(f"{name} {stage}" for name in FROM_CLIENTS for stage in (ARRIVED, ANSWERED)),
+def _messages(between_nodes: Iterable[str], from_clients: Iterable[str]) -> tuple[str, ...]:
+    return (
+        *(f"{name} {stage}" for name in between_nodes for stage in (SENT, ARRIVED, ANSWERED, HEARD)),
+        *(f"{name} {stage}" for name in from_clients for stage in (ARRIVED, ANSWERED)),
+    )
+
+
+OF_BACKUPS = _messages(("Hold", "Release", "ReadCut", "KeepCut"), ("BeginBackup", "ReadBackup", "EndBackup"))
+COMMON = (
+    *_messages(BETWEEN_NODES, FROM_CLIENTS),
     *_both(f"logging of {name}" for name in RECORDS),
     *_both(DISK_OPERATIONS),
     *_both(f"apply of {name}" for name in COMMANDS),
     *_both(STEPS),
     *ROLES,
 )
-"""All names. What is reached and not listed, `unlisted` tells: a test demands that it is nothing."""
+PLACES = (*COMMON, *OF_BACKUPS)
+"""All names. A run that reaches another one fails."""
 
 
 def unlisted(reached: Iterable[str]) -> list[str]:

@@ -131,7 +131,7 @@ class Promises:
             self._world.violate("who leaves a shard hands it over first", message)
 
     def check_given_up(self, sim: SimNode, shard: Shard) -> None:
-        """A shard's rows are about to go from this disk: others hold the eventual writes that wait here for their place."""
+        """A shard's log is about to be void on this disk: others hold the eventual writes that wait here for their place."""
         others = [other for other in self._world.nodes.values() if other is not sim and not other.lost]
         for origin, sequences in sim.durable.shard(shard).eventual.items():
             for sequence in sequences:

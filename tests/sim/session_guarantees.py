@@ -17,7 +17,8 @@ from .world import World
 def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
     """What a session's read of its own key was served from includes its last acknowledged write.
 
-    It may show an earlier write of the session all the same, one that is on its way yet, if that has the later clock.
+    It may show an earlier write of the session all the same, one that is on its way yet, if that has the later clock:
+    which it may have if it was never answered, or the clock of the last one was cut down.
     """
     found = []
     lost = [node.name for node in world.nodes.values() if node.lost]
@@ -33,8 +34,12 @@ def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
         if missed.operation_id.split(".")[1] in lost:
             continue
         included = outcome.state is EventualState.APPLIED and not read.tentative and read.revision >= outcome.revision
-        seen = by_key[read.key][read.seen - 1].operation_id if read.seen > 0 else ""
-        later = world.witness.was_cut_down(missed.operation_id) and _is_later(world, seen, missed.operation_id)
+        later = False
+        if read.seen > 0:
+            shown = by_key[read.key][read.seen - 1]
+            seen = shown.operation_id or world.witness.operation_ids.get(shown.operation.value, "")
+            may_be_later = not shown.is_in_token or world.witness.was_cut_down(missed.operation_id)
+            later = may_be_later and _is_later(world, seen, missed.operation_id)
         if included or later or outcome.state is EventualState.SUPERSEDED:
             world.counts["a session's later write lost against its earlier"] += 1
         else:

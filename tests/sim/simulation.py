@@ -42,6 +42,7 @@ from .loop import SimulatedLoop, SimulationError, run
 from .network import KEEPALIVE_S
 from .operators import unsettled
 from .outcomes import check_fates, check_outcomes
+from .places import unlisted
 from .sdk_client import simulated_sdk
 from .sdk_workload import SdkWorkload
 from .session_guarantees import check_read_your_writes, check_writes_follow_reads
@@ -358,6 +359,8 @@ def simulate(
         result.faults = world.faults + world.network.faults
         result.counts = world.counts
         result.places, result.deaths = world.places.reached, world.places.deaths
+        if nameless := unlisted(result.places):
+            result.violations.append(Violation("the harness works", f"add to `places.PLACES`: {nameless}"))
         for operation in simulation.workload.history.operations:
             result.operations[str(operation.outcome)] += 1
         if result.violations:

@@ -30,7 +30,7 @@ from .simulation import check_weak_reads, simulate
 from .staleness import Staleness
 from .workload import WeakRead
 
-STUCK_SEED, STALE_SEED, LATE_SEED = "6", "109", "5"
+STUCK_SEED, STALE_SEED, LATE_SEED = "2", "109", "5"
 """Seeds that catch the canaries, in worlds that cost little: few nodes, slow heartbeats."""
 
 
@@ -134,7 +134,7 @@ def test_node_that_bounds_nothing_is_found(monkeypatch: pytest.MonkeyPatch) -> N
         replicas={0: SimpleNamespace(waiting=SimpleNamespace(by_index=waiting))},
         router=SimpleNamespace(_forwards=1, _leader_waits=1),
         two_phase=SimpleNamespace(coordinators=SimpleNamespace(_running=1), pushes=SimpleNamespace(_tasks=range(33))),
-        outbox=SimpleNamespace(_links={"n2": SimpleNamespace(_in_flight=1)}),
+        outbox=SimpleNamespace(_links={"n2": SimpleNamespace(appends=SimpleNamespace(_in_flight=1))}),
     )
     world = FakeWorld()
     BoundsPromises(world).check(world.nodes["n1"], None, of_node(node))  # type: ignore[arg-type]

@@ -10,9 +10,10 @@ import pytest
 
 from kvapi.v1 import election_pb2, kv_pb2, message_pb2, two_phase_commit_pb2
 from kvnode.protocol.raft.configuration import Configuration
+from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.role import Role
 from kvnode.storage.memory_store import MemoryStore
-from kvnode.storage.records import HardStateRecord
+from kvnode.storage.records import EntryRecord, HardStateRecord
 from kvnode.types import Origin
 
 from .durable import DurableNode, DurableShard
@@ -160,6 +161,19 @@ def test_replica_that_forgets_where_its_former_log_ended_is_found(floor: tuple[i
     raft = SimpleNamespace(term=0, vote="", floor=floor, log=log)
     replica: Any = SimpleNamespace(shard=0, raft=raft, holder=SimpleNamespace(writes=list))
     assert (disk.on_taken(replica) == []) == passes
+
+
+@pytest.mark.parametrize(("is_left", "floor", "passes"), [(True, (5, 1), True), (True, (0, 0), False), (False, (5, 1), False)])
+def test_start_without_a_log_passes_only_where_the_shard_was_leaving(
+    is_left: bool, floor: tuple[int, int], passes: bool
+) -> None:
+    """The node died while it wrote that the log is void, and the rows were still there."""
+    disk = DurableNode(MemoryStore())
+    disk.shard(0).append(1, 5)
+    disk.on_write([EntryRecord(0, 0, 0, 0, b"")] if is_left else [])
+    raft = SimpleNamespace(term=0, vote="", floor=floor, log=RaftLog(0, 0))
+    replica: Any = SimpleNamespace(shard=0, raft=raft, holder=SimpleNamespace(writes=list), machine=SimpleNamespace(applied=0))
+    assert (disk.check_start(replica) == []) == passes
 
 
 @pytest.mark.parametrize(("acks", "passes"), [(1, True), (2, True), (3, False)])

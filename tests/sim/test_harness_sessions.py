@@ -29,7 +29,7 @@ def _read(**changes: Any) -> Any:
 
 def _workload(read: Any, state: EventualState = EventualState.APPLIED) -> Any:
     writes = [
-        SimpleNamespace(operation=SimpleNamespace(key=b"p"), number=number, operation_id=name)
+        SimpleNamespace(operation=SimpleNamespace(key=b"p"), number=number, operation_id=name, is_in_token=True)
         for number, name in enumerate((FIRST, SECOND), 1)
     ]
     outcome = EventualWrite(SECOND, b"p", True, state, 7)
@@ -59,6 +59,14 @@ def test_session_that_misses_its_write_is_found(first: Stamped, second: Stamped,
 def test_session_whose_clock_was_too_far_ahead_is_excused(first: Stamped, second: Stamped, cut_down: tuple[str, ...]) -> None:
     """The second write's clock was cut down to what nodes tolerate, and the first has the later one."""
     assert not check_read_your_writes(_world({FIRST: first, SECOND: second}, cut_down), _workload(_read()))
+
+
+@pytest.mark.parametrize(("clock", "is_found"), [(9, True), (11, False)])
+def test_write_whose_answer_was_lost_may_win_by_its_clock_only(clock: int, is_found: bool) -> None:
+    """The token knows nothing of it."""
+    workload = _workload(_read())
+    workload.eventual[0].is_in_token = False
+    assert bool(check_read_your_writes(_world({FIRST: Stamped(clock, clock), SECOND: Stamped(10, 10)}), workload)) is is_found
 
 
 def test_session_that_reads_a_state_behind_its_write_passes() -> None:

@@ -167,6 +167,9 @@ class PromptedCall:
         """Another status."""
         self._end(Status(next(one for one in Code if one.value[0] == code), details, checked(metadata)))
 
+    def shed_alike(self, ending: bytes, is_wanted: Callable[[float], bool]) -> None:
+        """Here each call is looked at."""
+
     def serve(self) -> None:
         """By the handler."""
         self._end(None)
@@ -467,6 +470,7 @@ class _Connection:
         """Both sides lose it, each at its own time: answers on their way are lost, handlers are cancelled."""
         for call in list(self._served.values()):
             self.network._later(self.network._rng.expovariate(1 / 0.01), call.cancel)
+        self._fail("Failed to connect to remote host: connect: Connection reset by peer (104)")  # (Unless it was ready.)
         self.end("recvmsg:Connection reset by peer")
 
     def end(self, why: str) -> None:

@@ -16,12 +16,14 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import election_pb2, replication_pb2
 from kvnode.limits import CLOCK_SKEW_MS_MAX
+from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.raft.role import Role
 from kvnode.shard.superseded import operation_id
 from kvnode.shard.version import Version
 from kvnode.types import Entry, Hlc, Index, NodeName, Origin, Shard, Term
 
 from .bounds_promises import BoundsPromises
+from .durable import shards_left
 from .history import AppliedWrite
 from .lock_age import LockAge
 from .promises import Promises
@@ -77,6 +79,8 @@ class Witness:
         """The place of every eventual write that took effect, by its operation's id."""
         self.horizons: dict[Shard, dict[Index, None]] = {}
         self.superseded: dict[str, tuple[Index, int]] = {}
+        self.operation_ids: dict[bytes, str] = {}
+        """Of eventual writes that have their place, by value."""
         self.stamps: dict[str, Stamped] = {}
         """The clocks of each eventual write that got its place, whether it took effect or not."""
         self._token_cut_down: dict[str, None] = {}
@@ -90,6 +94,8 @@ class Witness:
         write = node.log.write
 
         def write_and_note(records: Any) -> None:
+            for shard in shards_left(records):
+                self.promises.check_given_up(sim, shard)
             sim.durable.on_write(records)
             write(records)
             self.promises.check_records(sim, records)
@@ -169,7 +175,7 @@ class Witness:
             accept(key, value, above, token, now, *more)
             if cut_down:
                 write: Any = replica._accepted[-1].result
-                origin = Origin(write.node, write.incarnation)
+                origin = write.origin
                 self._token_cut_down[operation_id(replica.shard, origin, write.sequence)] = None
 
         replica.accept = accept_and_note  # type: ignore[method-assign]
@@ -186,7 +192,10 @@ class Witness:
         if (shard, entry.index) in self.hashes:
             return
         nodes = self._world.nodes
-        holders = [name for name, other in nodes.items() if other.durable.holds(shard, entry.index, entry.term)]
+        # (A disk may be destroyed while its word is on the way.)
+        holders = [
+            name for name, other in nodes.items() if any(one.holds(shard, entry.index, entry.term) for one in other.all_durable)
+        ]
         if not could_commit(replica.raft, entry.index, holders):
             message = f"{sim.name} applies entry {entry.index} of shard {shard}, term {entry.term}; durable only on {holders}"
             self._world.violate("committed means durable on a majority", message)
@@ -209,7 +218,7 @@ class Witness:
         """Notes what takes effect, and what is superseded, when the first replica applies the entry."""
         machine, shard = replica.machine, replica.shard
         write, place_eventual, collect = machine._write, machine._eventual, machine._collect
-        placed: list[replication_pb2.EventualWrite] = []
+        placed: list[Write] = []
         """The eventual write that gets its place now."""
 
         def is_first() -> bool:
@@ -228,18 +237,19 @@ class Witness:
             if is_first():
                 note("delete" if value is None else "put", key, value, old, bool(placed))
             # (`sums` checks what was added, `holders` what expires.)
-            if is_first() and not (placed and placed[0].HasField("increment")) and not key.startswith(b"ttl/"):
+            if is_first() and not (placed and placed[0].adds) and not key.startswith(b"ttl/"):
                 applied = AppliedWrite(key, revision, hlc, not placed, forgotten=old is None, place=machine.applied + 1)
                 if placed:
                     applied = self._note_eventual(shard, revision, placed[0], applied)
                     self.places[applied.operation_id] = machine.applied + 1
                 self.applied.setdefault(shard, {}).setdefault(machine.applied + 1, []).append(applied)
 
-        def place_and_note(index: Index, now: int, eventual: replication_pb2.EventualWrite) -> None:
+        def place_and_note(index: Index, now: int, eventual: Write) -> None:
             placed.append(eventual)
             place_eventual(index, now, eventual)
             placed.clear()
-            origin = Origin(eventual.node, eventual.incarnation)
+            origin = eventual.origin
+            self.operation_ids[eventual.value] = operation_id(shard, origin, eventual.sequence)
             self.stamps[operation_id(shard, origin, eventual.sequence)] = Stamped(eventual.hlc, min(eventual.hlc, now + SKEW))
             lost = machine.superseded.get((origin, eventual.sequence))
             if lost is not None and lost.revision == index and is_first():
@@ -255,14 +265,12 @@ class Witness:
         machine._eventual = place_and_note  # type: ignore[method-assign]
         machine._collect = collect_and_note  # type: ignore[method-assign]
 
-    def _note_eventual(
-        self, shard: Shard, revision: Index, write: replication_pb2.EventualWrite, applied: AppliedWrite
-    ) -> AppliedWrite:
+    def _note_eventual(self, shard: Shard, revision: Index, write: Write, applied: AppliedWrite) -> AppliedWrite:
         self._world.counts["eventual applied"] += 1
-        if not write.deletion:
+        if write.change is not None:
             self.placed_values[write.value] = revision
-        name = operation_id(shard, Origin(write.node, write.incarnation), write.sequence)
-        tie = f"{write.node}\0{write.incarnation:020d}"
+        name = operation_id(shard, write.origin, write.sequence)
+        tie = f"{write.origin.node}\0{write.origin.incarnation:020d}"
         return replace(applied, base=write.base, origin=tie, operation_id=name, place=0)
 
     def _check_role(self, sim: SimNode, replica: Replica) -> None:

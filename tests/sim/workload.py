@@ -39,6 +39,8 @@ class Eventual:
     acks: int = 0
     number: int = 0
     """Of a session's own key: its place among the session's writes to the key, from 1."""
+    is_in_token: bool = False
+    """Its session has heard the answer."""
 
 
 @dataclass
@@ -308,7 +310,7 @@ class Workload:
             write.number = len(own)
             if served is not None:
                 session.on_token(sent, served)
-                session.acknowledged[key] = write.number
+                session.acknowledged[key], write.is_in_token = write.number, True
             return
         request = kv_pb2.GetRequest(key=key, consistency=SESSION, session=sent)
         try:

@@ -26,7 +26,7 @@ def test_pure_modules_iterate_no_set() -> None:
 
 def test_pure_modules_import_only_what_is_below_them() -> None:
     """protocol/ knows nothing of shards, shard/ nothing of what waits, stores or serves."""
-    shared = ("types", "errors", "limits", "invariant")
+    shared = ("types", "errors", "limits", "invariant", "wire", "plain")
     allowed = {"kvnode/protocol": ("protocol", *shared), "kvnode/shard": ("shard", "protocol", *shared)}
     found = []
     for directory, rooms in allowed.items():

@@ -15,16 +15,19 @@ from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.pairs import (
     GRPCIO,
+    WIRES,
     Context,
     Rig,
     path,
     refusal,
+    service,
     soon,
     stream_stream,
     stream_unary,
     unary_stream,
     unary_unary,
 )
+from tests.wire.serving import served
 from tests.wire.stage import assert_unwound
 
 StatusCode = grpc.StatusCode
@@ -291,6 +294,19 @@ async def test_reset_behind_the_deadline_is_the_deadline() -> None:
                 assert await soon(waiting) is StatusCode.DEADLINE_EXCEEDED
         finally:
             await channel.close()
+
+
+async def test_server_keeps_deadlines_of_a_caller_that_does_not() -> None:
+    """kvwire sets most timers only at a later look: those of calls that are due before it, behind it, and after it is over."""
+    async with served(WIRES[1], service(Wait=unary_unary(waiting))) as address, raw.connect(address) as peer:
+
+        async def call(stream: int, ms: int) -> None:
+            began = time.monotonic()
+            assert (await peer.call(stream, path("Wait"), b"", [("grpc-timeout", f"{ms}m")])).status == 4
+            assert ms / 1000 - 0.01 <= time.monotonic() - began < ms / 1000 + LATE
+
+        await asyncio.gather(call(1, 900), call(3, 100), call(5, 600))
+        await call(7, 300)
 
 
 async def test_answer_before_the_deadline_leaves_no_timer(rig: Rig) -> None:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+import threading
 from contextlib import ExitStack, closing, suppress
 
 import pytest
 
 import kvwire
 from kvwire.core import limits
-from kvwire.server.handshakes import Handshakes
+from kvwire.server.handshakes import TLS_RECORD, Handshakes
 from tests.wire.certificates import authority
 from tests.wire.frames import PREFACE, settings
 from tests.wire.pairs import path, service, soon, unary_unary
@@ -19,23 +20,42 @@ from tests.wire.pairs import path, service, soon, unary_unary
 
 async def test_handshakes_go_host_by_host_and_the_newest_first() -> None:
     """The first one need not wait; one whose client has gone gets no turn."""
-    handshakes, order = Handshakes(asyncio.get_running_loop()), []
-
-    async def take_turn(name: str, connection: socket.socket) -> None:
-        with suppress(ConnectionResetError):
-            await handshakes.wait_turn(connection)
-            order.append(name)
-
-    with ExitStack() as stack:
-        listener, turns = stack.enter_context(socket.create_server(("127.0.0.1", 0))), []
-        for name in ("first", "old", "gone", "new", "other host"):
-            source = ("127.0.0.2" if name == "other host" else "127.0.0.1", 0)
-            client = stack.enter_context(socket.create_connection(listener.getsockname(), source_address=source))
-            turns.append(take_turn(name, stack.enter_context(listener.accept()[0])))
+    names, begun = {}, asyncio.Queue[socket.socket]()
+    credentials = kvwire.ssl_server_credentials([authority().server])
+    handshakes = Handshakes(asyncio.get_running_loop(), credentials, lambda one, is_secure: begun.put_nowait(one))
+    with ExitStack() as stack, closing(handshakes):
+        for name in ("first", "old", "gone", "silent", "new", "other host"):
+            client, accepted = map(stack.enter_context, socket.socketpair())
+            accepted.setblocking(False)
+            names[accepted] = name
+            client.sendall(b"" if name == "silent" else TLS_RECORD)
+            handshakes.add(accepted, "b" if name == "other host" else "a")
             if name == "gone":
                 client.close()
-        await soon(asyncio.gather(*turns))
-    assert order == ["first", "new", "other host", "old"]
+        assert [names[await soon(begun.get())] for _ in range(4)] == ["first", "new", "other host", "old"]
+        assert [name for one, name in names.items() if one.fileno() < 0] == ["gone"]
+
+
+async def test_handshake_that_takes_long_holds_up_nobody_and_is_waited_for_the_second_time() -> None:
+    """The event loop runs while it is computed. The client's first attempt ends in time; the next one stays in the queue."""
+    credentials, may_go_on, begun = kvwire.ssl_server_credentials([authority().server]), threading.Event(), []
+    assert credentials.context is not None
+    credentials.context.sni_callback = lambda *_: begun.append(may_go_on.wait(10))
+    server = kvwire.server()
+    port = server.add_secure_port("127.0.0.1:0", credentials)
+    await server.start()
+    options = [(f"grpc.{which}_reconnect_backoff_ms", 200) for which in ("initial", "min", "max")]
+    options.append(("grpc.ssl_target_name_override", "localhost"))
+    try:
+        async with kvwire.secure_channel(
+            f"127.0.0.1:{port}", kvwire.ssl_channel_credentials(authority().root), options
+        ) as channel:
+            asyncio.get_running_loop().call_later(1.2, may_go_on.set)
+            await soon(channel.channel_ready())
+        assert begun in ([True], [True, True])
+    finally:
+        may_go_on.set()
+        await server.stop(0)
 
 
 async def test_strangers_make_room_and_who_is_known_stays(monkeypatch: pytest.MonkeyPatch) -> None:

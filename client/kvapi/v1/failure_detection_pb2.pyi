@@ -18,18 +18,20 @@ class Progress(_message.Message):
     def __init__(self, event_loop: _Optional[int] = ..., disk: _Optional[int] = ..., disk_wait_ms: _Optional[int] = ...) -> None: ...
 
 class ShardLead(_message.Message):
-    __slots__ = ("shard", "term", "commit", "match", "quorum_age_ms")
+    __slots__ = ("shard", "term", "commit", "match", "quorum_age_ms", "without_lease")
     SHARD_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     MATCH_FIELD_NUMBER: _ClassVar[int]
     QUORUM_AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_LEASE_FIELD_NUMBER: _ClassVar[int]
     shard: int
     term: int
     commit: int
     match: int
     quorum_age_ms: int
-    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., match: _Optional[int] = ..., quorum_age_ms: _Optional[int] = ...) -> None: ...
+    without_lease: bool
+    def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., match: _Optional[int] = ..., quorum_age_ms: _Optional[int] = ..., without_lease: bool = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
     __slots__ = ("message", "round", "leads", "echo", "progress", "state", "lives")

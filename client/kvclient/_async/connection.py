@@ -187,9 +187,10 @@ class Connection:
             request = calls[0].request
         else:
             method = self._batch
-            request = kv_pb2.BatchRequest(
-                operations=[kv_pb2.BatchOperation(**{call.method.batched: call.request}) for call in calls]
-            )
+            request = kv_pb2.BatchRequest()
+            add = request.operations.add
+            for call in calls:
+                getattr(add(), call.method.batched).CopyFrom(call.request)
             if departure is not None:
                 departure.mark(request)
 

@@ -11,7 +11,7 @@ import typer
 
 from kvctl.command import CLUSTER, OPTIONS, Call, app, command
 from kvctl.failures import ExitCode, Failure, usage
-from kvctl.files import reading, writing
+from kvctl.files import reading, sync, writing
 from kvctl.output import Answer, Note
 from kvctl.pace import Pace, pace
 from kvctl.text import count_text, duration_text, size_text, time_text
@@ -19,6 +19,8 @@ from kvctl.text import count_text, duration_text, size_text, time_text
 if TYPE_CHECKING:
     from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
 
+SYNCED_BYTES = 512 * 1024
+"""At a time: the log of a node on the same disk would wait behind all of the file."""
 StepTimeout = Annotated[
     float | None,
     typer.Option("--timeout", "-t", min=0.001, metavar="SECONDS", help="For each step (default: 30).", rich_help_panel=OPTIONS),
@@ -62,6 +64,8 @@ def _save(call: Call, file: str, rate: float, hold_ms: int) -> Answer:
         for part in encoded(cut.begun.header, _counted(cut, done)):
             target.write(part)
             size += len(part)
+            if size % SYNCED_BYTES < len(part):
+                sync(target)
     header, held_ms = cut.begun.header, cut.begun.held_us / 1000
     lines = [f"saved  {done}; {size_text(size)}; writes waited {held_ms:.1f} ms", *_described(header)]
     if file == "-":

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import weakref
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvwire.core import compression, frames
 from kvwire.core.codes import (
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from kvwire.client.connection import ClientConnection
 
 
-RESET_CODES = {
+RESET_CODES: Final = {
     frames.REFUSED_STREAM: UNAVAILABLE,
     frames.CANCEL: CANCELLED,
     frames.ENHANCE_YOUR_CALM: RESOURCE_EXHAUSTED,
@@ -42,7 +42,7 @@ class Status(NamedTuple):
     trailers: ResponseHead | None = None
 
 
-DEADLINE_PASSED = Status(DEADLINE_EXCEEDED, "Deadline Exceeded")
+DEADLINE_PASSED: Final = Status(DEADLINE_EXCEEDED, "Deadline Exceeded")
 
 
 class ClientStream(Stream["ClientConnection"]):

@@ -22,10 +22,12 @@ import grpc
 
 from kvwire.client.connection import ClientConnection
 from kvwire.client.happy_eyeballs import first_success
+from kvwire.core import limits
 from kvwire.core.addresses import Address, resolve
 from kvwire.core.credentials import ALPN, ChannelCredentials
 from kvwire.core.link import Link
 from kvwire.core.options import Options
+from kvwire.core.tls import Tls
 
 logger = logging.getLogger(__name__)
 
@@ -181,8 +183,8 @@ class Subchannel:
 
     async def _open(self, address: Address, patience: float) -> None:
         """Has a connection to one place, within so many seconds, unless another place was quicker."""
-        async with asyncio.timeout(patience):
-            link = await self._greeted(address)
+        async with asyncio.timeout(patience) as limit:
+            link = await self._greeted(address, limit)
         if self._link is not None:
             link.close()
             return
@@ -192,20 +194,25 @@ class Subchannel:
             link.watch(self._keep_alive, self._keepalive_interval)
         self._on_change(link)
 
-    async def _greeted(self, address: Address) -> ClientLink:
+    async def _greeted(self, address: Address, limit: asyncio.Timeout) -> ClientLink:
         """A connection whose server has sent its SETTINGS."""
         credentials = self._credentials
         link: ClientLink
         connection = ClientConnection(self._options.metadata_size_max, lambda: self._on_change(link))
         link = ClientLink(self._loop, connection, lambda _: self._links.setdefault(link), lambda _: self._on_lost(link))
-        tls_arguments: dict[str, Any] = {}
-        if credentials is not None:
-            tls_arguments = {"ssl": credentials.context, "server_hostname": self._server_name}
+        secure = None if credentials is None else Tls(credentials.context, self._server_name)
         if address.path:
-            await self._loop.create_unix_connection(lambda: link, address.path, **tls_arguments)
+            await self._loop.create_unix_connection(lambda: secure or link, address.path)
         else:
-            await self._loop.create_connection(lambda: link, address.host, address.port, **tls_arguments)
-        tls = None if link.transport is None else link.transport.get_extra_info("ssl_object")
+            await self._loop.create_connection(lambda: secure or link, address.host, address.port)
+        if secure is not None:
+            if self.state is TRANSIENT_FAILURE:
+                # No call is kept waiting by this attempt. It may be one of a crowd, which only grows if each begins anew.
+                crowded = limits.HANDSHAKE_SECONDS_MAX * random.uniform(1 - BACKOFF_JITTER, 1)
+                limit.reschedule(max(limit.when() or 0.0, self._loop.time() + crowded))
+            await secure.shake_hands()
+            secure.carry(link)
+        tls = None if secure is None else secure.get_extra_info("ssl_object")
         try:
             if tls is not None and tls.selected_alpn_protocol() not in ALPN:
                 raise OSError("the server does not speak HTTP/2 (ALPN)")

@@ -6,6 +6,7 @@ Invariant: never more than the limit of a message is unpacked, whatever the pack
 from __future__ import annotations
 
 import zlib
+from typing import Final
 
 import grpc
 
@@ -13,8 +14,8 @@ from kvwire.core.codes import INTERNAL, RESOURCE_EXHAUSTED
 from kvwire.core.stream import MessageRefused
 
 IDENTITY, GZIP, DEFLATE = b"identity", b"gzip", b"deflate"
-_WBITS = {GZIP: 31, DEFLATE: 15}
-ACCEPTED = b"identity, deflate, gzip"
+_WBITS: Final = {GZIP: 31, DEFLATE: 15}
+ACCEPTED: Final = b"identity, deflate, gzip"
 """`grpc-accept-encoding`."""
 
 

@@ -15,7 +15,7 @@ A peer that breaks the protocol ends its connection: GOAWAY with the reason, and
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from kvwire.core import frames, limits
 from kvwire.core.frames import (
@@ -46,8 +46,8 @@ from kvwire.core.scheduler import Scheduler
 from kvwire.core.stream import Stream
 
 AnyStream = TypeVar("AnyStream", bound=Stream[Any])
-PRIORITY_SIZE = 5
-WORK_OF_BYTES = 9
+PRIORITY_SIZE: Final = 5
+WORK_OF_BYTES: Final = 9
 """Settings (512 bytes) that count as one more frame of work."""
 
 
@@ -162,7 +162,7 @@ class Connection(Output, Generic[AnyStream]):
     def _parse(self, data: bytes, now: float, position: int = 0) -> None:
         self.work, self.has_more = 0, False
         try:
-            for stream in list(self.postponed):
+            for stream in list(self.postponed) if self.postponed else []:
                 stream.go_on()
             if self.closed is None:
                 self._frames(data, position)

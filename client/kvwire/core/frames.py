@@ -4,35 +4,46 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
+from typing import Final
 
-PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-HEADER_SIZE = 9
-STREAM_ID_MAX = 2**31 - 1
-WINDOW_MAX = 2**31 - 1
-WINDOW_DEFAULT = 65_535
+PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+HEADER_SIZE: Final = 9
+STREAM_ID_MAX: Final = 2**31 - 1
+WINDOW_MAX: Final = 2**31 - 1
+WINDOW_DEFAULT: Final = 65_535
 """Of a connection, and of each stream until SETTINGS say otherwise."""
 
-DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
+DATA: Final = 0
+HEADERS: Final = 1
+PRIORITY: Final = 2
+RST_STREAM: Final = 3
+SETTINGS: Final = 4
+PUSH_PROMISE: Final = 5
+PING: Final = 6
+GOAWAY: Final = 7
+WINDOW_UPDATE: Final = 8
+CONTINUATION: Final = 9
 
-END_STREAM = ACK = 0x1
-END_HEADERS = 0x4
-PADDED = 0x8
-PRIORITY_FLAG = 0x20
+END_STREAM: Final = 0x1
+ACK: Final = 0x1
+END_HEADERS: Final = 0x4
+PADDED: Final = 0x8
+PRIORITY_FLAG: Final = 0x20
 
-NO_ERROR = 0x0
-PROTOCOL_ERROR = 0x1
-INTERNAL_ERROR = 0x2
-FLOW_CONTROL_ERROR = 0x3
-SETTINGS_TIMEOUT = 0x4
-STREAM_CLOSED = 0x5
-FRAME_SIZE_ERROR = 0x6
-REFUSED_STREAM = 0x7
-CANCEL = 0x8
-COMPRESSION_ERROR = 0x9
-CONNECT_ERROR = 0xA
-ENHANCE_YOUR_CALM = 0xB
-INADEQUATE_SECURITY = 0xC
-HTTP_1_1_REQUIRED = 0xD
+NO_ERROR: Final = 0x0
+PROTOCOL_ERROR: Final = 0x1
+INTERNAL_ERROR: Final = 0x2
+FLOW_CONTROL_ERROR: Final = 0x3
+SETTINGS_TIMEOUT: Final = 0x4
+STREAM_CLOSED: Final = 0x5
+FRAME_SIZE_ERROR: Final = 0x6
+REFUSED_STREAM: Final = 0x7
+CANCEL: Final = 0x8
+COMPRESSION_ERROR: Final = 0x9
+CONNECT_ERROR: Final = 0xA
+ENHANCE_YOUR_CALM: Final = 0xB
+INADEQUATE_SECURITY: Final = 0xC
+HTTP_1_1_REQUIRED: Final = 0xD
 
 HEADER_TABLE_SIZE, ENABLE_PUSH, MAX_CONCURRENT_STREAMS, INITIAL_WINDOW_SIZE, MAX_FRAME_SIZE, MAX_HEADER_LIST_SIZE = range(1, 7)
 
@@ -40,8 +51,16 @@ _head = struct.Struct(">IBI")
 _goaway = struct.Struct(">II")
 _setting = struct.Struct(">HI")
 _word = struct.Struct(">I")
-read_head = _head.unpack_from
-"""(length << 8 | type, flags, stream id with its reserved bit) of the frame at an offset."""
+
+
+def word_at(data: bytes, at: int) -> int:
+    """Four bytes, the highest first. (Compiled, this is quicker than any call of the library.)"""
+    return data[at] << 24 | data[at + 1] << 16 | data[at + 2] << 8 | data[at + 3]
+
+
+def read_head(data: bytes, at: int) -> tuple[int, int, int]:
+    """(length << 8 | type, flags, stream id with its reserved bit) of the frame at an offset."""
+    return word_at(data, at), data[at + 4], word_at(data, at + 5)
 
 
 class ProtocolError(Exception):
@@ -55,7 +74,7 @@ class ProtocolError(Exception):
 
 def head(kind: int, flags: int, stream: int, size: int) -> bytes:
     """The nine bytes before a payload of `size`."""
-    return _head.pack(size << 8 | kind, flags, stream)
+    return (size << 16 | kind << 8 | flags).to_bytes(5, "big") + stream.to_bytes(4, "big")
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
@@ -66,7 +85,7 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
 def headers(stream: int, block: bytes, flags: int, size_max: int) -> bytes:
     """A header block: HEADERS, and CONTINUATION for what a frame of `size_max` does not hold. `flags`: END_STREAM or 0."""
     if len(block) <= size_max:
-        return _head.pack(len(block) << 8 | HEADERS, flags | END_HEADERS, stream) + block
+        return head(HEADERS, flags | END_HEADERS, stream, len(block)) + block
     parts = [block[start : start + size_max] for start in range(0, len(block), size_max)]
     kinds = [HEADERS] + [CONTINUATION] * (len(parts) - 1)
     marks = [flags] + [0] * (len(parts) - 2) + [END_HEADERS]

@@ -25,8 +25,8 @@ STATIC: Final = tuple((bytes(name), bytes(value)) for name, value in HeaderTable
 _STATIC_NAMES: Final = {name: index for index, (name, _) in reversed(list(enumerate(STATIC, 1)))}
 _STATIC_FIELDS: Final = {field: index for index, field in enumerate(STATIC, 1)}
 
-BLOCK_WORK = 6
-FIELDS_OF_WORK = 8
+BLOCK_WORK: Final = 6
+FIELDS_OF_WORK: Final = 8
 """Bytes (64) and fields that count as one more frame of work, where they are not remembered."""
 
 

@@ -7,19 +7,19 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, Final
 
 from kvwire.core.codes import INTERNAL, PERMISSION_DENIED, UNAUTHENTICATED, UNAVAILABLE, UNIMPLEMENTED, UNKNOWN
 from kvwire.core.header_block import Field, list_size
 from kvwire.core.metadata import Metadatum, decode_message, decode_metadata, decode_timeout
 
-_CONNECTION_SPECIFIC = frozenset((b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"))
-_REQUEST_PSEUDO = frozenset((b":method", b":scheme", b":path", b":authority"))
+_CONNECTION_SPECIFIC: Final = frozenset((b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"))
+_REQUEST_PSEUDO: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
 
-_NAME = re.compile(rb":?[!#$%&'*+.^_`|~0-9a-z-]+")
-_NOT_IN_VALUES = re.compile(rb"[\x00\r\n]")
+_NAME: Final = re.compile(rb":?[!#$%&'*+.^_`|~0-9a-z-]+")
+_NOT_IN_VALUES: Final = re.compile(rb"[\x00\r\n]")
 
-HTTP_STATUS_CODES = {
+HTTP_STATUS_CODES: Final = {
     400: INTERNAL,
     401: UNAUTHENTICATED,
     403: PERMISSION_DENIED,
@@ -30,7 +30,7 @@ HTTP_STATUS_CODES = {
     504: UNAVAILABLE,
 }
 """Status of a call whose answer is not gRPC, by its HTTP status ("HTTP to gRPC Status Code Mapping"); others: UNKNOWN."""
-_GRPC = re.compile(rb"application/grpc($|[+;])")
+_GRPC: Final = re.compile(rb"application/grpc($|[+;])")
 
 
 def is_grpc(content_type: bytes) -> bool:

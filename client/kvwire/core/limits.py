@@ -12,7 +12,7 @@ from typing import Final
 KIB: Final = 1024
 MIB: Final = 1024 * 1024
 
-COUNTED = (
+COUNTED: Final = (
     *("calls", "connections", "memory", "message_size", "metadata", "streams"),
     *("control_frames", "pings", "resets", "settings", "window_updates"),
     *("frame_time", "handshake_time", "unread_output"),
@@ -103,8 +103,9 @@ ACCEPTED_PER_TURN_MAX: Final = 64
 """Connections that a server takes in one turn of the event loop."""
 CONNECTIONS_MAX: Final = 8_192
 """Of one server. A connection beyond is closed at once."""
-HANDSHAKE_INTERVAL_SECONDS: Final = 0.004
-"""Between the beginnings of two TLS handshakes, which are computed on the event loop."""
+HANDSHAKE_PAUSE_SECONDS_MIN: Final = 0.002
+HANDSHAKE_PAUSE_SECONDS_MAX: Final = 0.03
+"""Between the beginnings of two TLS handshakes."""
 HANDSHAKE_SECONDS_MAX: Final = 10.0
 """From accept to the end of the client's preface and first SETTINGS, TLS included."""
 FRAME_SECONDS_MAX: Final = 20.0

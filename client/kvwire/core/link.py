@@ -153,7 +153,7 @@ class Link(asyncio.Protocol):
 
     def end(self, patience: float = limits.CLOSE_SECONDS_MAX) -> None:
         """Says that nothing more follows, and reads on until the peer says so, too: what is on its way to a socket that is
-        closed would destroy our last words (a TCP reset does that). Over TLS: closes."""
+        closed would destroy our last words (a TCP reset does that)."""
         transport = self.transport
         if transport is None or self._closing is not None:
             return

@@ -10,21 +10,21 @@ import binascii
 import functools
 import re
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvwire.core.header_block import Field, integer
 
 MetadataPairs = Iterable[tuple[str, str | bytes]]
 
-_KEY = re.compile(rb"[0-9a-z_.\-]+")
-_VALUE = re.compile(rb"[\x20-\x7e]*")
-_ESCAPED = re.compile(rb"[^\x20-\x24\x26-\x7e]")
-_ESCAPE = re.compile(rb"%([0-9A-Fa-f]{2})")
-_ILLEGAL = "metadata value of {!r} is illegal: printable ASCII only; a key that ends in '-bin' takes any bytes"
-_TIMEOUT = re.compile(rb"([0-9]{1,8})([HMSmun])")
-_UNITS = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+_KEY: Final = re.compile(rb"[0-9a-z_.\-]+")
+_VALUE: Final = re.compile(rb"[\x20-\x7e]*")
+_ESCAPED: Final = re.compile(rb"[^\x20-\x24\x26-\x7e]")
+_ESCAPE: Final = re.compile(rb"%([0-9A-Fa-f]{2})")
+_ILLEGAL: Final = "metadata value of {!r} is illegal: printable ASCII only; a key that ends in '-bin' takes any bytes"
+_TIMEOUT: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
+_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 
-OF_THE_TRANSPORT = frozenset(
+OF_THE_TRANSPORT: Final = frozenset(
     (
         b"te",
         b"host",
@@ -38,7 +38,7 @@ OF_THE_TRANSPORT = frozenset(
     )
 )
 """Fields that are the transport's own: no part of the metadata that applications see."""
-_NOT_TO_BE_SAID = OF_THE_TRANSPORT | {b"user-agent"}
+_NOT_TO_BE_SAID: Final = OF_THE_TRANSPORT | {b"user-agent"}
 """Left out of what applications send, as by grpcio."""
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Final
 
 from kvwire.core import frames, limits
 
-VIEWED_BYTES_MIN = 4 * limits.KIB
+VIEWED_BYTES_MIN: Final = 4 * limits.KIB
 """A part below this is copied: that is cheaper than a part of its own."""
 
 

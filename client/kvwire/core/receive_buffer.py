@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-SMALL_BYTES = 1_024
+from typing import Final
+
+SMALL_BYTES: Final = 1_024
 """Pieces below this are gathered, so that a message in tiny frames costs no object for each of them."""
 
-KEPT_BYTES_MAX = 32 * 1024
+KEPT_BYTES_MAX: Final = 32 * 1024
 """Bytes of messages that were taken which may stay in memory, for the sake of what stands behind them."""
 
 

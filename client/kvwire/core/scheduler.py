@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from kvwire.core import limits
 
@@ -11,7 +11,7 @@ if TYPE_CHECKING:
     from kvwire.core.connection import Connection
     from kvwire.core.stream import Stream
 
-PUMPS_PER_TURN = limits.WRITTEN_PER_TURN_BYTES_MAX // limits.SENT_FRAME_SIZE_BYTES_MAX
+PUMPS_PER_TURN: Final = limits.WRITTEN_PER_TURN_BYTES_MAX // limits.SENT_FRAME_SIZE_BYTES_MAX
 
 
 class Scheduler:

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import struct
 from collections import deque
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from kvwire.core import frames, limits
 from kvwire.core.codes import INTERNAL, RESOURCE_EXHAUSTED
@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 
 AnyConnection = TypeVar("AnyConnection", bound="Connection[Any]")
 
-PREFIX_SIZE = 5
+PREFIX_SIZE: Final = 5
 """Of a message: one byte that says whether it is compressed, four of its size."""
 _prefix = struct.Struct(">BI").pack
-HALF_WINDOW = limits.STREAM_WINDOW_BYTES // 2
-CONTENT_OF_WRONG_LENGTH = "the content is not as long as its content-length says"
+HALF_WINDOW: Final = limits.STREAM_WINDOW_BYTES // 2
+CONTENT_OF_WRONG_LENGTH: Final = "the content is not as long as its content-length says"
 
 
 class MessageRefused(Exception):
@@ -156,7 +156,7 @@ class Stream(Generic[AnyConnection]):
             if (
                 self._partial is None
                 and length >= 0
-                and int.from_bytes(payload[1:5], "big") == length
+                and frames.word_at(payload, 1) == length
                 and length <= self.message_size_max
             ):
                 self.on_message(payload[0], payload[PREFIX_SIZE:])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvwire.core import compression
 from kvwire.core.codes import DEADLINE_EXCEEDED, INTERNAL, RESOURCE_EXHAUSTED, UNIMPLEMENTED
@@ -19,11 +19,11 @@ class Refusal(NamedTuple):
     http_status: bytes = b""
 
 
-METHOD_NOT_ALLOWED = Refusal(0, "", http_status=b"405")
-UNSUPPORTED_MEDIA_TYPE = Refusal(0, "", http_status=b"415")
-LIMIT_EXCEEDED = Refusal(RESOURCE_EXHAUSTED, "Concurrent RPC limit exceeded!")
-BAD_TIMEOUT = Refusal(INTERNAL, "Error parsing 'grpc-timeout' metadata: no time-out as '10S'")
-TOO_LATE = Refusal(DEADLINE_EXCEEDED, "Deadline Exceeded")
+METHOD_NOT_ALLOWED: Final = Refusal(0, "", http_status=b"405")
+UNSUPPORTED_MEDIA_TYPE: Final = Refusal(0, "", http_status=b"415")
+LIMIT_EXCEEDED: Final = Refusal(RESOURCE_EXHAUSTED, "Concurrent RPC limit exceeded!")
+BAD_TIMEOUT: Final = Refusal(INTERNAL, "Error parsing 'grpc-timeout' metadata: no time-out as '10S'")
+TOO_LATE: Final = Refusal(DEADLINE_EXCEEDED, "Deadline Exceeded")
 
 
 def refusal(head: RequestHead) -> Refusal | None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from kvwire.core import compression, frames, limits
 from kvwire.core.codes import (
@@ -32,7 +32,7 @@ from kvwire.core.inbox import Inbox
 from kvwire.core.stream import PREFIX_SIZE, MessageRefused, Stream
 from kvwire.server import handler
 from kvwire.server.admission import LIMIT_EXCEEDED, Refusal, refusal
-from kvwire.server.responses import RESPONSE, Refused, of_server, trailers, whole_answer
+from kvwire.server.responses import RESPONSE, Refused, Shedding, of_server, trailers, whole_answer
 from kvwire.server.servicer_context import ServicerContext
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-SMALL = 4 * limits.KIB
+SMALL: Final = 4 * limits.KIB
 """A request of so many bytes counts as a part of its call's overhead."""
 
 
@@ -111,8 +111,10 @@ class ServerCall(Stream["ServerConnection"]):
         if server.gate is not None and not server.gate(self):
             return
         if head.timeout is not None:
-            self.deadline = server.loop.time() + head.timeout
-            self._timer = server.loop.call_later(min(head.timeout, limits.TIMER_SECONDS_MAX), self._on_deadline)
+            now = server.loop.time()
+            self.deadline = now + head.timeout
+            if not self.connection.looks_within(head.timeout, now, server.loop):
+                self.keep_deadline(now)
         if server.default_compression is not None:
             server.compress(self, server.default_compression)
         try:
@@ -136,6 +138,11 @@ class ServerCall(Stream["ServerConnection"]):
             self._start()
         elif ended:
             self._on_no_more()
+
+    def keep_deadline(self, now: float) -> None:
+        """By a timer of its own, from now on."""
+        if self.deadline is not None and self._timer is None and not self._is_settled:
+            self._timer = self.server.loop.call_later(min(self.deadline - now, limits.TIMER_SECONDS_MAX), self._on_deadline)
 
     def _refuse_method(self) -> None:
         self.finish(UNIMPLEMENTED, "Method not found!")
@@ -397,6 +404,12 @@ class ServerCall(Stream["ServerConnection"]):
             if self.encoding != compression.IDENTITY:
                 block += encode(b"grpc-encoding", self.encoding)
             self.connection.put(self.connection.header_frames(self.id, block, 0))
+
+    def shed_alike(self, ending: bytes, is_wanted: Callable[[float], bool]) -> None:
+        """For a flood of small requests: the next calls of this method on this connection end with these `trailers` where
+        `is_wanted(now)` says so. They cost next to nothing, and no gate or handler sees them."""
+        if self.message is not None and len(self.message[1]) <= SMALL:
+            self.connection.shedding[self.head.path] = Shedding(ending, is_wanted, self.connection.received_at)
 
     def finish_with(self, context: ServicerContext) -> None:
         """Ends the call with what its handler said."""

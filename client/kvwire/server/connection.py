@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from kvwire.core import frames
+from kvwire.core import frames, limits
 from kvwire.core.connection import Connection
 from kvwire.core.frames import PREFACE, ProtocolError
 from kvwire.core.header_block import Field, HeadersTooLarge
 from kvwire.core.headers import RequestHead
 from kvwire.core.memory import Memory
 from kvwire.core.stream import CONTENT_OF_WRONG_LENGTH
+from kvwire.server.responses import Shedding
 
-FOR_STRANGERS = (
+LOOK_SECONDS_MIN: Final = 0.1
+LOOK_SECONDS_MAX: Final = 1.0
+FLOOD_WORK: Final = 3 * limits.WORK_PER_TURN_MAX
+"""More frames a turn, of a read of which calls were shed: those cost little, and a refusal should not have to queue."""
+FOR_STRANGERS: Final = (
     b"This port speaks gRPC, which needs HTTP/2, without TLS unless it was set up.\n"
     b"Call it by a gRPC client, such as grpcurl; a load balancer may check it by TCP or by gRPC's health checks.\n"
 )
-NOT_HTTP2 = (
+NOT_HTTP2: Final = (
     b"HTTP/1.1 505 HTTP Version Not Supported\r\nContent-Type: text/plain\r\nContent-Length: %d\r\nConnection: close\r\n\r\n%s"
     % (
         len(FOR_STRANGERS),
@@ -45,6 +51,11 @@ class ServerConnection(Connection["ServerCall"]):
         """`accept(connection, stream id)` makes the stream of a call. A ping may come every `ping_interval_s_min` seconds while
         nothing else is answered; more than `ping_strikes_max` (0: any number) that come earlier end the connection."""
         self._preface = PREFACE
+        self._look: asyncio.TimerHandle | None = None
+        self._look_at = 0.0
+        self._shed_at = -1.0
+        self.shedding: dict[bytes, Shedding] = {}
+        """By path; see `ServerCall.shed_alike`."""
         self._streams_max, self._accept = streams_max, accept
         self._ping_interval, self._pinged_at = ping_interval_s_min, float("-inf")
         self._ping_strikes, self._ping_strikes_max = 0, ping_strikes_max
@@ -77,6 +88,11 @@ class ServerConnection(Connection["ServerCall"]):
             self._greet()
         super().receive(data, now)
 
+    def _frames(self, data: bytes, position: int) -> None:
+        if self._shed_at == self.received_at:
+            self.work -= FLOOD_WORK
+        super()._frames(data, position)
+
     def _read_fields(self, fields: list[Field], begun: RequestHead | None) -> RequestHead:
         return RequestHead(fields, begun)
 
@@ -93,10 +109,20 @@ class ServerConnection(Connection["ServerCall"]):
         elif self._opens(stream_id):
             if made.malformed or (ended and made.content_length):
                 self.refuse(stream_id, frames.PROTOCOL_ERROR, made.malformed or CONTENT_OF_WRONG_LENGTH)
-            else:
+            elif not (self.shedding and self._sheds(stream_id, made.path)):
                 stream = self.streams[stream_id] = self._accept(self, stream_id)
                 stream.content_left = made.content_length
                 stream.on_request(made, ended)
+
+    def _sheds(self, stream_id: int, path: bytes) -> bool:
+        """Whether the call is refused by its headers. It never has a stream: its request is dropped as one that comes late."""
+        shedding = self.shedding.get(path)
+        if shedding is None or not shedding.refuses(self.received_at):
+            return False
+        self._shed_at = self.received_at
+        self.put(self.header_frames(stream_id, shedding.block, frames.END_STREAM))
+        self.rate_limits.expect_late(limits.STREAM_WINDOW_BYTES)
+        return True
 
     def _on_headers_too_large(self, stream_id: int, error: HeadersTooLarge, ended: bool) -> None:
         self.on_limit("metadata")
@@ -123,6 +149,26 @@ class ServerConnection(Connection["ServerCall"]):
             self.refuse(stream_id, frames.REFUSED_STREAM, "too many streams")
             return False
         return True
+
+    def looks_within(self, timeout: float, now: float, loop: asyncio.AbstractEventLoop) -> bool:
+        """Whether a call's deadline needs no timer yet: most end long before it, and the others get theirs at the last
+        look before it."""
+        if self._look is None and timeout >= 2 * LOOK_SECONDS_MIN:
+            pause = min(timeout / 2, LOOK_SECONDS_MAX)
+            self._look, self._look_at = loop.call_later(pause, self._keep_deadlines, loop), now + pause
+        return self._look is not None and self._look_at < now + timeout
+
+    def _keep_deadlines(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._look, now = None, loop.time()
+        for call in self.streams.values():
+            if call.deadline is not None and not self.looks_within(call.deadline - now, now, loop):
+                call.keep_deadline(now)
+
+    def lose(self, why: str) -> None:
+        """See `Connection.lose`."""
+        if self._look is not None:
+            self._look.cancel()
+        super().lose(why)
 
     def _on_pinged(self) -> None:
         if self.has_sent:  # Who gets data may measure the connection by pings.

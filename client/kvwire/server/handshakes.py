@@ -1,7 +1,8 @@
 """When a TLS handshake begins: at a pace, so that others are served in between when thousands connect at once.
 
 Hosts take turns, and of each the newest comes first. Clients give an attempt up after a second or so; served in order, each of
-a crowd would get its turn just when it has gone (Maurer 2015, "Fail at Scale", on adaptive LIFO).
+a crowd would get its turn just when it has gone (Maurer 2015, "Fail at Scale", on adaptive LIFO). Such a crowd comes again and
+again, so who waits is a socket and nothing else: no task, no timer.
 """
 
 from __future__ import annotations
@@ -9,60 +10,108 @@ from __future__ import annotations
 import asyncio
 import select
 import socket
+import time
+from collections import OrderedDict
+from collections.abc import Callable
 
 from kvwire.core import limits
+from kvwire.core.credentials import ServerCredentials
 
 TLS_RECORD = b"\x16"
 """What a handshake begins with (RFC 8446, section 5.1)."""
+SWEPT = 2
+"""Waiting connections that are looked at for each that comes, and each turn: most of those who wait are still there then."""
 
 
 class Handshakes:
-    """Of one listener."""
+    """Of one listener. Owns a connection from `add` until `begin`."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._waiting: dict[str, dict[asyncio.Future[None], socket.socket]] = {}
-        """By host."""
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, credentials: ServerCredentials, begin: Callable[[socket.socket, bool], None]
+    ) -> None:
+        """`begin` is told whether it is one with TLS."""
+        self._loop, self._credentials, self._begin = loop, credentials, begin
+        self._silent: dict[socket.socket, asyncio.TimerHandle] = {}
+        self._waiting: OrderedDict[socket.socket, tuple[str, float]] = OrderedDict()
+        """Its host, and until when; in the order in which they are swept."""
+        self._by_host: OrderedDict[str, OrderedDict[socket.socket, None]] = OrderedDict()
         self._is_pausing = False
 
-    async def is_wanted(self, connection: socket.socket) -> bool:
-        """Whether the client begins one, once it has sent anything. Raises OSError."""
-        readable, descriptor = asyncio.Event(), connection.fileno()
-        self._loop.add_reader(descriptor, readable.set)
-        try:
-            await readable.wait()
-        finally:
-            self._loop.remove_reader(descriptor)
-        return connection.recv(1, socket.MSG_PEEK) == TLS_RECORD
-
-    async def wait_turn(self, connection: socket.socket) -> None:
-        """Raises ConnectionResetError if the client has gone by then."""
-        turn = self._loop.create_future()
-        of_host = self._waiting.setdefault(str(connection.getpeername()[:1]), {})
-        of_host[turn] = connection
-        if not self._is_pausing:
-            self._next()
-        try:
-            await turn
-        finally:
-            of_host.pop(turn, None)
-
-    def _next(self) -> None:
-        of_host = None
-        while self._waiting and not of_host:
-            of_host = self._waiting.pop(host := next(iter(self._waiting)))
-        self._is_pausing = bool(of_host)
-        if not of_host:
+    def add(self, connection: socket.socket, host: str) -> None:
+        """One that was just accepted; non-blocking."""
+        if self._credentials.context is None:
+            self._begin(connection, False)
             return
-        self._waiting[host] = of_host
-        turn, connection = of_host.popitem()
-        if turn.done() or _has_hung_up(connection):
-            if not turn.done():
-                turn.set_exception(ConnectionResetError("the client has given up"))
-            self._loop.call_soon(self._next)
+        try:
+            first = connection.recv(1, socket.MSG_PEEK)
+        except BlockingIOError:
+            self._silent[connection] = self._loop.call_later(limits.HANDSHAKE_SECONDS_MAX, self._drop, connection)
+            self._loop.add_reader(connection.fileno(), self._on_spoken, connection, host)
+            return
+        except OSError:
+            first = b""
+        if not first:
+            connection.close()
+        elif first != TLS_RECORD and self._credentials.takes_plain:
+            self._begin(connection, False)
         else:
-            turn.set_result(None)
-            self._loop.call_later(limits.HANDSHAKE_INTERVAL_SECONDS, self._next)
+            self._sweep()
+            self._waiting[connection] = host, self._loop.time() + limits.HANDSHAKE_SECONDS_MAX
+            self._by_host.setdefault(host, OrderedDict())[connection] = None
+            if not self._is_pausing:
+                self._next(time.process_time())
+
+    def close(self) -> None:
+        """Hangs up on all."""
+        for connection in [*self._silent, *self._waiting]:
+            self._drop(connection)
+
+    def _on_spoken(self, connection: socket.socket, host: str) -> None:
+        self._forget(connection)
+        self.add(connection, host)
+
+    def _next(self, computed_before: float) -> None:
+        """The pause lasts three times what the process has computed since the last one began."""
+        self._sweep()
+        self._is_pausing = bool(self._waiting)
+        if not self._waiting:
+            return
+        host = next(iter(self._by_host))
+        self._by_host.move_to_end(host)
+        connection = next(reversed(self._by_host[host]))
+        if _has_hung_up(connection):
+            self._drop(connection)
+            self._loop.call_soon(self._next, computed_before)
+            return
+        self._forget(connection)
+        computed = time.process_time()
+        pause = min(
+            max(3 * (computed - computed_before), limits.HANDSHAKE_PAUSE_SECONDS_MIN), limits.HANDSHAKE_PAUSE_SECONDS_MAX
+        )
+        self._loop.call_later(pause, self._next, computed)
+        self._begin(connection, True)
+
+    def _sweep(self) -> None:
+        for _ in range(min(SWEPT, len(self._waiting))):
+            connection, (_, until) = next(iter(self._waiting.items()))
+            if self._loop.time() >= until or _has_hung_up(connection):
+                self._drop(connection)
+            else:
+                self._waiting.move_to_end(connection)
+
+    def _drop(self, connection: socket.socket) -> None:
+        self._forget(connection)
+        connection.close()
+
+    def _forget(self, connection: socket.socket) -> None:
+        if connection in self._silent:
+            self._silent.pop(connection).cancel()
+            self._loop.remove_reader(connection.fileno())
+            return
+        host, _ = self._waiting.pop(connection)
+        del self._by_host[host][connection]
+        if not self._by_host[host]:
+            del self._by_host[host]
 
 
 def _has_hung_up(connection: socket.socket) -> bool:

@@ -15,9 +15,11 @@ import os
 import socket
 import ssl
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 
 from kvwire.core import limits
 from kvwire.core.credentials import ServerCredentials
+from kvwire.core.tls import Tls
 from kvwire.server.handshakes import Handshakes
 from kvwire.server.throttled_log import ThrottledLog
 
@@ -34,12 +36,13 @@ class Listener:
         self,
         loop: asyncio.AbstractEventLoop,
         sock: socket.socket,
-        factory: Callable[[], asyncio.BaseProtocol],
+        factory: Callable[[], asyncio.Protocol],
         credentials: ServerCredentials | None = None,
     ) -> None:
         """`sock`: bound, and non-blocking. `factory` makes the protocol of a connection, over TLS if `credentials` say so."""
-        self._loop, self._sock, self._factory, self._credentials = loop, sock, factory, credentials
-        self._handshakes = Handshakes(loop)
+        self._loop, self._sock, self._factory, self._credentials = loop, sock, factory, credentials or ServerCredentials(None)
+        self._handshakes = Handshakes(loop, self._credentials, self._begin)
+        self._handshaker = ThreadPoolExecutor(1, "kvwire-handshakes")
         self._beginning: set[asyncio.Task[None]] = set()
         self._refusals = ThrottledLog()
         self._pause: asyncio.TimerHandle | None = None
@@ -55,8 +58,10 @@ class Listener:
             self._pause.cancel()
         if self._reserve is not None:
             os.close(self._reserve)
+        self._handshakes.close()
         for task in self._beginning:
             task.cancel()
+        self._handshaker.shutdown(wait=False)
 
     def _resume(self) -> None:
         self._pause = None
@@ -67,7 +72,7 @@ class Listener:
     def _accept(self) -> None:
         for _ in range(limits.ACCEPTED_PER_TURN_MAX):
             try:
-                connection, _ = self._sock.accept()
+                connection, peer = self._sock.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
@@ -78,9 +83,7 @@ class Listener:
                     self._pause = self._loop.call_later(PAUSE_SECONDS, self._resume)
                 return
             connection.setblocking(False)
-            task = self._loop.create_task(self._begin(connection))
-            self._beginning.add(task)
-            task.add_done_callback(self._beginning.discard)
+            self._handshakes.add(connection, peer[0] if isinstance(peer, tuple) else "")
 
     def _hang_up(self) -> bool:
         """Takes the next connection and closes it; False: that cannot be done either."""
@@ -95,30 +98,24 @@ class Listener:
             self._reserve = _open_reserve()
         return True
 
-    async def _begin(self, connection: socket.socket) -> None:
+    def _begin(self, connection: socket.socket, is_secure: bool) -> None:
+        task = self._loop.create_task(self._connect(connection, self._credentials.context if is_secure else None))
+        self._beginning.add(task)
+        task.add_done_callback(self._beginning.discard)
+
+    async def _connect(self, connection: socket.socket, context: ssl.SSLContext | None) -> None:
         try:
-            context = await self._context_for(connection)
-            timeout = None if context is None else limits.HANDSHAKE_SECONDS_MAX
-            await self._loop.connect_accepted_socket(self._factory, connection, ssl=context, ssl_handshake_timeout=timeout)
+            if context is None:
+                await self._loop.connect_accepted_socket(self._factory, connection)
+                return
+            _, tls = await self._loop.connect_accepted_socket(lambda: Tls(context), connection)
+            async with asyncio.timeout(limits.HANDSHAKE_SECONDS_MAX):
+                await tls.shake_hands(self._handshaker)
+            tls.carry(self._factory())
         except ssl.SSLCertVerificationError as error:
             self._refusals.warning(self._loop.time(), "a caller's certificate is refused: %s", error.verify_message)
         except OSError as error:
             logger.debug("a connection ended before it had begun: %s", error)
-
-    async def _context_for(self, connection: socket.socket) -> ssl.SSLContext | None:
-        """When its turn has come; None: it is a plain one. Closes it where it raises."""
-        credentials = self._credentials
-        if credentials is None or credentials.context is None:
-            return None
-        try:
-            async with asyncio.timeout(limits.HANDSHAKE_SECONDS_MAX):
-                if not await self._handshakes.is_wanted(connection) and credentials.takes_plain:
-                    return None
-                await self._handshakes.wait_turn(connection)
-        except BaseException:
-            connection.close()
-            raise
-        return credentials.context
 
 
 def _open_reserve() -> int | None:

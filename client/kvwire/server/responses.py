@@ -2,34 +2,30 @@
 
 from __future__ import annotations
 
-import struct
-from typing import Any
+from collections.abc import Callable
+from typing import Any, Final
 
 from kvwire.core import limits
 from kvwire.core.codes import RESOURCE_EXHAUSTED
-from kvwire.core.frames import DATA, END_HEADERS, END_STREAM, HEADERS
+from kvwire.core.frames import DATA, END_HEADERS, END_STREAM, HEADERS, head
 from kvwire.core.header_block import encode
 from kvwire.core.metadata import encode_message, encode_metadata
 from kvwire.core.stream import PREFIX_SIZE, MessageRefused
 
-RESPONSE = encode(b":status", b"200") + encode(b"content-type", b"application/grpc")
+RESPONSE: Final = encode(b":status", b"200") + encode(b"content-type", b"application/grpc")
 """The headers of a response without initial metadata."""
-OK_TRAILERS = encode(b"grpc-status", b"0")
+OK_TRAILERS: Final = encode(b"grpc-status", b"0")
 
-_before = struct.Struct(f">IBI{len(RESPONSE)}sIBIBI").pack
-_behind = struct.Struct(f">IBI{len(OK_TRAILERS)}s").pack
-_RESPONSE_WORD, _TRAILERS_WORD = len(RESPONSE) << 8 | HEADERS, len(OK_TRAILERS) << 8 | HEADERS
-_LAST = END_HEADERS | END_STREAM
+_HEADERS: Final = head(HEADERS, END_HEADERS, 0, len(RESPONSE))[:5]
+_TRAILERS: Final = head(HEADERS, END_HEADERS | END_STREAM, 0, len(OK_TRAILERS))[:5]
+"""Their frames' heads, up to the stream's id."""
 
 
 def whole_answer(stream_id: int, data: bytes) -> bytes:
     """Headers, one message and OK trailers: three frames."""
-    size = len(data)
-    return (
-        _before(_RESPONSE_WORD, END_HEADERS, stream_id, RESPONSE, size + PREFIX_SIZE << 8 | DATA, 0, stream_id, 0, size)
-        + data
-        + _behind(_TRAILERS_WORD, _LAST, stream_id, OK_TRAILERS)
-    )
+    stream, size = stream_id.to_bytes(4, "big"), len(data)
+    frame, prefix = (size + PREFIX_SIZE << 16 | DATA << 8).to_bytes(5, "big"), size.to_bytes(PREFIX_SIZE, "big")
+    return b"".join([_HEADERS, stream, RESPONSE, frame, stream, prefix, data, _TRAILERS, stream, OK_TRAILERS])
 
 
 def trailers(code: int, details: str, metadata: Any) -> bytes:
@@ -42,6 +38,23 @@ def trailers(code: int, details: str, metadata: Any) -> bytes:
     if details:
         block += encode(b"grpc-message", encode_message(details[: limits.DETAILS_SIZE_BYTES_MAX]))
     return block + encode_metadata(metadata) if metadata else block
+
+
+SHEDDING_SECONDS: Final = 1.0
+
+
+class Shedding:
+    """Refuses calls of one method on one connection, until a second has passed without a refusal."""
+
+    def __init__(self, ending: bytes, is_wanted: Callable[[float], bool], now: float) -> None:
+        self.block, self._is_wanted, self._refused_at = RESPONSE + ending, is_wanted, now
+
+    def refuses(self, now: float) -> bool:
+        """Whether a call that has come at this time is refused."""
+        if now - self._refused_at > SHEDDING_SECONDS or not self._is_wanted(now):
+            return False
+        self._refused_at = now
+        return True
 
 
 class Refused(Exception):

@@ -10,30 +10,43 @@ without gaps, so that a watermark is enough to apply each exactly once (invarian
 
 from __future__ import annotations
 
-from collections import deque
+from bisect import bisect_right
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Final
 
 from kvapi.v1 import replication_pb2
 from kvnode.protocol.eventual.watermarks import EVERYTHING, Watermarks
+from kvnode.protocol.eventual.write import Write, write_of
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
 
-EventualWrite = replication_pb2.EventualWrite
+_SEQUENCE: Final = attrgetter("sequence")
 
 
-@dataclass(slots=True)
+class _Held:
+    __slots__ = ("sequence", "since", "write")
+
+    def __init__(self, since: Seconds, write: Write) -> None:
+        self.since, self.write, self.sequence = since, write, write.sequence
+
+
 class _Queue:
     """One origin's held writes, oldest first."""
 
-    held: int = 0
-    """Everything up to this sequence is held here, or has a place in the log, maybe only by a peer's word."""
-    proven: int = 0
-    """The same without anybody's word: held here, or applied here. What peers may count on."""
-    durable: int = 0
-    """The same, on this node's disk."""
-    proposed: int = 0
-    """Leader: everything up to this has been put into the log in this term."""
-    writes: deque[tuple[Seconds, EventualWrite]] = field(default_factory=deque)
+    def __init__(self) -> None:
+        self.held = 0
+        """Everything up to this sequence is held here, or has a place in the log, maybe only by a peer's word."""
+        self.proven = 0
+        """The same without anybody's word: held here, or applied here. What peers may count on."""
+        self.durable = 0
+        """The same, on this node's disk."""
+        self.proposed = 0
+        """Leader: everything up to this has been put into the log in this term."""
+        self.writes: list[_Held] = []
+
+    def behind(self, sequence: int) -> int:
+        """Where in `writes` the first one above `sequence` is."""
+        return bisect_right(self.writes, sequence, key=_SEQUENCE)
 
 
 class Holder:
@@ -43,10 +56,12 @@ class Holder:
         """`held_max` writes at most; others' writes are passed on after `relay_after` without a place in the log."""
         self.shard, self.me, self.held_max, self.relay_after = shard, me, held_max, relay_after
         self._queues: dict[Origin, _Queue] = {}
-        self._by_key: dict[bytes, list[EventualWrite]] = {}
+        self._by_key: dict[bytes, list[Write]] = {}
         self._peer_holds: dict[tuple[NodeName, Origin], int] = {}
         self.size = 0
         self._turn = 0
+        self.numbered = 0
+        """The last sequence that this life has given, maybe by a former replica: the next only once that one is `held`."""
         self.ack_wanted = 0
         """A caller waits until several replicas hold this node's own writes up to this sequence."""
 
@@ -55,24 +70,17 @@ class Holder:
         """Whether no further write can be held."""
         return self.size >= self.held_max
 
-    def accept(self, key: bytes, change: Change, hlc: Hlc, base: Index, now: Seconds) -> EventualWrite:
+    def accept(
+        self, key: bytes, change: Change, hlc: Hlc, base: Index, now: Seconds, traceparent: str = "", ttl_ms: int = 0
+    ) -> Write:
         """Numbers a write of this replica's own clients and holds it."""
         queue = self._queue(self.me)
-        write = EventualWrite(
-            node=self.me.node,
-            incarnation=self.me.incarnation,
-            sequence=queue.held + 1,
-            hlc=hlc,
-            base=base,
-            key=key,
-            value=change if isinstance(change, bytes) else b"",
-            deletion=change is None,
-            increment=change if isinstance(change, int) else None,
-        )
+        self.numbered = queue.held + 1
+        write = Write(self.me, self.numbered, hlc, base, key, change, traceparent, ttl_ms)
         self._hold(queue, write, now)
         return write
 
-    def on_batch(self, batch: replication_pb2.EventualBatch, sequenced: int, now: Seconds) -> list[EventualWrite]:
+    def on_batch(self, batch: replication_pb2.EventualBatch, sequenced: int, now: Seconds) -> list[Write]:
         """Holds what is new of a peer's batch and answers it, for the disk. A gap, or a full replica, ends it early.
 
         `sequenced` is this replica's own watermark for the origin: what has a place in the log is not held again.
@@ -82,21 +90,18 @@ class Holder:
         settled = max(sequenced, batch.sequenced)
         queue.held, queue.durable = max(queue.held, settled), max(queue.durable, settled)
         new = []
-        for write in batch.writes:
+        for write in map(write_of, batch.writes):
             if write.sequence <= queue.held:
                 continue
             if write.sequence > queue.held + 1 or self.is_full:
                 break
-            # (A part of a message keeps the memory of the whole.)
-            copy = EventualWrite()
-            copy.CopyFrom(write)
-            self._hold(queue, copy, now)
-            new.append(copy)
+            self._hold(queue, write, now)
+            new.append(write)
         return new
 
-    def restore(self, write: EventualWrite, sequenced: int, now: Seconds) -> None:
+    def restore(self, write: Write, sequenced: int, now: Seconds) -> None:
         """Holds a write that was found on disk, unless it has its place in the log."""
-        queue = self._queue(Origin(write.node, write.incarnation))
+        queue = self._queue(write.origin)
         queue.held, queue.proven = max(queue.held, sequenced), max(queue.proven, sequenced)
         # (Writes come in each origin's order: see `Replica.restore_held`.)
         if write.sequence > queue.held:
@@ -104,21 +109,25 @@ class Holder:
         queue.durable = queue.held
 
     def _queue(self, origin: Origin) -> _Queue:
-        return self._queues.setdefault(origin, _Queue())
+        queue = self._queues.get(origin)
+        if queue is None:
+            queue = self._queues[origin] = _Queue()
+        return queue
 
-    def _hold(self, queue: _Queue, write: EventualWrite, now: Seconds) -> None:
-        if queue.proven + 1 == write.sequence:
-            queue.proven = write.sequence
-        queue.held = write.sequence
-        queue.writes.append((now, write))
+    def _hold(self, queue: _Queue, write: Write, now: Seconds) -> None:
+        held = _Held(now, write)
+        if queue.proven + 1 == held.sequence:
+            queue.proven = held.sequence
+        queue.held = held.sequence
+        queue.writes.append(held)
         self._by_key.setdefault(write.key, []).append(write)
         self.size += 1
 
     def _prove(self, queue: _Queue, applied: int) -> None:
         """The origin's writes up to `applied` are applied here; what is held without a gap behind them is proven too."""
         queue.proven = max(queue.proven, applied)
-        if queue.writes and queue.writes[0][1].sequence == queue.proven + 1:
-            for _, write in queue.writes:
+        if queue.writes and queue.writes[0].sequence == queue.proven + 1:
+            for write in queue.writes:
                 if write.sequence != queue.proven + 1:
                     break
                 queue.proven = write.sequence
@@ -145,13 +154,14 @@ class Holder:
             self._retire(origin)
             return
         queue = self._queue(origin)
-        while queue.writes and queue.writes[0][1].sequence <= sequence:
-            _, write = queue.writes.popleft()
-            self.size -= 1
-            same_key = self._by_key[write.key]
-            same_key.remove(write)
+        placed = queue.behind(sequence)
+        for held in queue.writes[:placed]:
+            same_key = self._by_key[held.write.key]
+            same_key.remove(held.write)
             if not same_key:
-                del self._by_key[write.key]
+                del self._by_key[held.write.key]
+        del queue.writes[:placed]
+        self.size -= placed
         queue.held, queue.durable = max(queue.held, sequence), max(queue.durable, sequence)
         queue.proposed = max(queue.proposed, sequence)
         if queue.proven < queue.held:
@@ -164,54 +174,46 @@ class Holder:
         for peer, origin in [(p, o) for p, o in self._peer_holds if o.node == last.node and o.incarnation <= last.incarnation]:
             del self._peer_holds[peer, origin]
 
-    def held_at_key(self, key: bytes) -> list[EventualWrite]:
+    def held_at_key(self, key: bytes) -> list[Write]:
         """Held writes to one key, those not durable yet too."""
         return self._by_key.get(key, [])
 
-    def at_key(self, key: bytes) -> list[EventualWrite]:
+    def at_key(self, key: bytes) -> list[Write]:
         """Held writes to one key that may be shown: a write that this node could still forget must be seen by nobody."""
         held = self._by_key.get(key)
-        return [w for w in held if w.sequence <= self._queues[Origin(w.node, w.incarnation)].durable] if held else []
+        return [w for w in held if w.sequence <= self._queues[w.origin].durable] if held else []
 
     def keys_held(self) -> Iterator[bytes]:
         """Keys that have held writes, in no useful order."""
         return iter(self._by_key)
 
-    def writes(self) -> Iterator[EventualWrite]:
+    def writes(self) -> Iterator[Write]:
         """All held writes, each origin's in order."""
         for queue in self._queues.values():
-            for _, write in queue.writes:
-                yield write
+            for held in queue.writes:
+                yield held.write
 
-    def shown_after(self, told: dict[Origin, int]) -> list[EventualWrite]:
+    def shown_after(self, told: dict[Origin, int]) -> list[Write]:
         """The held writes that may be shown, behind these sequences; each origin's in order."""
-        found: list[EventualWrite] = []
+        found: list[Write] = []
         for origin, queue in self._queues.items():
             known, shown = told.get(origin, 0), self.shown(origin)
-            newest_first: list[EventualWrite] = []
-            for _, write in reversed(queue.writes):
-                if write.sequence <= known:
-                    break
-                if write.sequence <= shown:
-                    newest_first.append(write)
-            found.extend(reversed(newest_first))
+            found += [held.write for held in queue.writes[queue.behind(known) : queue.behind(shown)]]
         return found
 
     def positions(self) -> dict[Origin, int]:
         """Of each origin with held writes the last one that may be shown: who saw all of them saw these."""
-        return {
-            origin: min(queue.writes[-1][1].sequence, queue.durable) for origin, queue in self._queues.items() if queue.writes
-        }
+        return {origin: min(queue.writes[-1].sequence, queue.durable) for origin, queue in self._queues.items() if queue.writes}
 
     def own_floor(self, applied: Index) -> Index:
         """No write that this node accepted, in any incarnation, and that still waits has a base below this."""
-        bases = (q.writes[0][1].base for origin, q in self._queues.items() if origin.node == self.me.node and q.writes)
-        return min(bases, default=applied)
+        bases = [q.writes[0].write.base for origin, q in self._queues.items() if origin.node == self.me.node and q.writes]
+        return min(bases) if bases else applied
 
     def unplaced_life(self) -> int:
         """Everything that this node accepted in lives before this one has a place in the log."""
-        waiting = (o.incarnation for o, queue in self._queues.items() if o.node == self.me.node and queue.writes)
-        return min(waiting, default=self.me.incarnation)
+        waiting = [o.incarnation for o, queue in self._queues.items() if o.node == self.me.node and queue.writes]
+        return min(waiting) if waiting else self.me.incarnation
 
     # ---- to peers ---------------------------------------------------------------------------------------------------
 
@@ -239,26 +241,26 @@ class Holder:
                     )
                 continue
             relayed = origin.node != self.me.node
-            since, first = queue.writes[0]
+            first = queue.writes[0]
             wait = self.relay_after
             if not relayed and (leader in ("", peer) or self.ack_wanted > (known or 0)):
                 wait = 0.0
             elif not relayed and leader != self.me.node and self._peer_holds.get((leader, origin), 0) < first.sequence:
                 wait /= 10
-            if now < since + wait:
+            if now < first.since + wait:
                 continue
             if known is not None and known >= queue.durable:
                 continue
             batch = replication_pb2.EventualBatch(
-                shard=self.shard, node=origin.node, incarnation=origin.incarnation, sequenced=queue.writes[0][1].sequence - 1
+                shard=self.shard, node=origin.node, incarnation=origin.incarnation, sequenced=queue.writes[0].sequence - 1
             )
             if known is not None or not relayed:
-                for _, write in queue.writes:
-                    if (known or 0) < write.sequence <= queue.durable:
-                        batch.writes.append(write)
-                        writes_max, size_bytes_max = writes_max - 1, size_bytes_max - len(write.key) - len(write.value) - 64
-                        if writes_max <= 0 or size_bytes_max <= 0:
-                            break
+                for at in range(queue.behind(known or 0), queue.behind(queue.durable)):
+                    write = queue.writes[at].write
+                    batch.writes.add().MergeFromString(write.encode())
+                    writes_max, size_bytes_max = writes_max - 1, size_bytes_max - write.size_bytes
+                    if writes_max <= 0 or size_bytes_max <= 0:
+                        break
                 if not batch.writes:
                     continue
             batches.append(batch)
@@ -274,7 +276,7 @@ class Holder:
     def is_covered_by(self, peer: NodeName) -> bool:
         """Whether the peer is known to hold everything that is held here. (Its own writes it has had first.)"""
         return all(
-            self._peer_holds.get((peer, origin), -1) >= queue.writes[-1][1].sequence
+            self._peer_holds.get((peer, origin), -1) >= queue.writes[-1].sequence
             for origin, queue in self._queues.items()
             if queue.writes and origin.node != peer
         )
@@ -287,7 +289,7 @@ class Holder:
     def relay_deadline(self, now: Seconds) -> Seconds | None:
         """When the oldest write may have waited for long enough to be passed on to everybody; None without any."""
         waiting = [
-            queue.writes[0][0] + (self.relay_after if origin.node != self.me.node else self.relay_after / 10)
+            queue.writes[0].since + (self.relay_after if origin.node != self.me.node else self.relay_after / 10)
             for origin, queue in self._queues.items()
             if queue.writes
         ]
@@ -303,15 +305,15 @@ class Holder:
     @property
     def wants_places(self) -> bool:
         """Whether writes are held that were not put into the log in this term."""
-        return any(queue.writes and queue.writes[-1][1].sequence > queue.proposed for queue in self._queues.values())
+        return any(queue.writes and queue.writes[-1].sequence > queue.proposed for queue in self._queues.values())
 
-    def next_to_sequence(self, sequenced: Watermarks, writes_max: int, size_bytes_max: int) -> list[EventualWrite]:
+    def next_to_sequence(self, sequenced: Watermarks, writes_max: int, size_bytes_max: int) -> list[Write]:
         """The next writes for the log, each origin's in order without gaps.
 
         A key comes once an entry, so that a revision names one version of a key; only increments of it may come together: the
         version is their sum.
         """
-        chosen: list[EventualWrite] = []
+        chosen: list[Write] = []
         keys: dict[bytes, bool] = {}
         size = 0
         # Another origin comes first each time: one that always fills the entry must not starve the others.
@@ -321,16 +323,14 @@ class Holder:
         for origin in origins[begin:] + origins[:begin]:
             queue = self._queues[origin]
             queue.proposed = max(queue.proposed, sequenced[origin])
-            for _, write in queue.writes:
-                if write.sequence <= queue.proposed:
-                    continue
-                adds = write.HasField("increment")
-                if write.sequence != queue.proposed + 1 or (write.key in keys and not (adds and keys[write.key])):
+            for at in range(queue.behind(queue.proposed), len(queue.writes)):
+                write = queue.writes[at].write
+                if write.sequence != queue.proposed + 1 or (write.key in keys and not (write.adds and keys[write.key])):
                     break
-                size += len(write.key) + len(write.value) + 64
+                size += write.size_bytes
                 if chosen and (len(chosen) >= writes_max or size > size_bytes_max):
                     return chosen
-                keys[write.key] = adds
+                keys[write.key] = write.adds
                 chosen.append(write)
                 queue.proposed = write.sequence
         return chosen

@@ -6,32 +6,39 @@ if nothing else came first.
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvapi.v1 import kv_pb2
-from kvnode.types import Hlc, Index, NodeName
+from kvnode.types import Hlc, Index, NodeName, Value
 
 STRONG_WRITE = kv_pb2.SUPERSEDED_REASON_STRONG_WRITE
-LATER_WRITE = kv_pb2.SUPERSEDED_REASON_LATER_WRITE
-HORIZON = kv_pb2.SUPERSEDED_REASON_HORIZON
+LATER_WRITE: Final = kv_pb2.SUPERSEDED_REASON_LATER_WRITE
+HORIZON: Final = kv_pb2.SUPERSEDED_REASON_HORIZON
 NOT_A_NUMBER = kv_pb2.SUPERSEDED_REASON_NOT_A_NUMBER
 
 
-class Stamp(NamedTuple):
+class Stamp(Value):
     """Order of eventual writes to one key: last writer wins by (HLC, origin)."""
 
-    hlc: Hlc
-    node: NodeName
-    incarnation: int
+    def __init__(self, hlc: Hlc, node: NodeName, incarnation: int) -> None:
+        self.hlc, self.node, self.incarnation = hlc, node, incarnation
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.hlc, self.node, self.incarnation
+
+    def is_before(self, other: Stamp) -> bool:
+        """In that order."""
+        if self.hlc != other.hlc:
+            return self.hlc < other.hlc
+        return (self.node, self.incarnation) < (other.node, other.incarnation)
 
 
-class Current(NamedTuple):
+class Current:
     """What the verdict needs to know of a key's present version, a tombstone's too."""
 
-    stamp: Stamp
-    revision: Index
-    strong_index: Index
-    """Log index of the key's last strong write. A key whose deletion was collected counts as written at the horizon."""
+    def __init__(self, stamp: Stamp, revision: Index, strong_index: Index) -> None:
+        self.stamp, self.revision, self.strong_index = stamp, revision, strong_index
+        """The last: log index of the key's last strong write. One whose deletion was collected was written at the horizon."""
 
 
 class Superseded(NamedTuple):
@@ -53,6 +60,6 @@ def verdict(stamp: Stamp, base: Index, current: Current | None, horizon: Index) 
         # (A transaction's write over several shards has the revision of its vote. A strong write that an eventual one has
         # replaced since is known by its place only.)
         return Superseded(STRONG_WRITE, current.strong_index if current.stamp.node else current.revision)
-    if stamp < current.stamp:
+    if stamp.is_before(current.stamp):
         return Superseded(LATER_WRITE, current.revision)
     return None

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
+from typing import Final
 
 from kvnode.types import NodeName, Origin
 
-EVERYTHING = 1 << 62
+EVERYTHING: Final = 1 << 62
 """The watermark of a retired life: no life has that many writes."""
-_ENTRY = struct.Struct(">QQB")
+_ENTRY: Final = struct.Struct(">QQB")
 """Watermark, incarnation, length of the node's name, which follows."""
 
 

@@ -111,3 +111,13 @@ def why_not_map(cluster_map: ClusterMap, shards: int) -> str | None:
         if strangers := [name for name in replicas_of(shard) if name not in names]:
             return f"shard {number} is held by {strangers[0][:64]!r}, who is no member"
     return None
+
+
+def receivers(cluster_map: ClusterMap) -> list[NodeName]:
+    """Members to which a shard is being copied."""
+    return [
+        name
+        for place in cluster_map.shards
+        for name in (*place.next.voters, *place.next.followers)
+        if name not in place.now.voters and name not in place.now.followers
+    ]

@@ -9,13 +9,13 @@ or not; one that is removed from the log again brings back the one before.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvapi.v1 import replication_pb2
 from kvnode.protocol.raft.quorum import majority
 from kvnode.types import Entry, Index, NodeName
 
-ENTRY_CONFIGURATION = int(replication_pb2.ENTRY_KIND_CONFIGURATION)
+ENTRY_CONFIGURATION: Final = int(replication_pb2.ENTRY_KIND_CONFIGURATION)
 """Kind of an entry whose `Command` is a `ConfigureCommand`."""
 
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, replication_pb2
-from kvnode.invariant import invariant
+from kvnode.invariant import InvariantViolated, invariant
 from kvnode.protocol.raft import candidate, follower, leader, leadership
 from kvnode.protocol.raft.configuration import Configuration, Configurations
 from kvnode.protocol.raft.log import RaftLog
@@ -86,6 +86,8 @@ class Raft:
         # A restarted voter has forgotten whom it promised to follow: it keeps the longest promise it can have made.
         self.leader_heard_at: Seconds = now if hard_state.term else float("-inf")
         self.leader_node_failed = False
+        self.term_without_lease: Term | None = None
+        """The latest whose leader has said that it takes none."""
         self.last_leader = leadership.LastLeader(now)
         self.holds_commit = False
         """As leader it commits nothing for a moment: a backup is cut."""
@@ -119,7 +121,7 @@ class Raft:
 
     def hard_state_due(self) -> HardState | None:
         """Term and vote if they changed since the last call."""
-        if (self.term, self.vote) == self._hard_state_saved[:2]:
+        if self.term == self._hard_state_saved.term and self.vote == self._hard_state_saved.vote:
             return None
         self._hard_state_saved = HardState(self.term, self.vote, self.commit)
         return self._hard_state_saved
@@ -192,8 +194,17 @@ class Raft:
         """Whether this voter is bound to a leader: it leads, or it heard its leader within the least time-out."""
         if self.role is Role.LEADER:
             return True
-        drift = 1 + self.settings.clock_drift_max
-        return now < self.leader_heard_at + self.settings.election_timeout_min * drift
+        return now < self.loyal_until(is_released=self.is_released)
+
+    @property
+    def is_released(self) -> bool:
+        """Whether its loyalty protects nothing: the leader's node is FAILED, and no lease counts on it."""
+        return self.leader_node_failed and self.term_without_lease == self.term
+
+    def loyal_until(self, *, is_released: bool) -> Seconds:
+        """Who is released still waits for half of the time, in which the other voters notice the failure too."""
+        loyalty = self.settings.election_timeout_min * (1 + self.settings.clock_drift_max)
+        return self.leader_heard_at + (loyalty / 2 if is_released else loyalty)
 
     # ---- events -----------------------------------------------------------------------------------------------------
 
@@ -206,6 +217,8 @@ class Raft:
                 self.reset_election_deadline(now)
             else:
                 candidate.become_pre_candidate(self, now)
+                if now < (usual := self.loyal_until(is_released=False)) and self.role is Role.PRE_CANDIDATE:
+                    follower.campaign_early(self, self.last_leader.name, usual)  # Again, should the others not be released.
 
     @property
     def may_campaign(self) -> bool:
@@ -234,10 +247,10 @@ class Raft:
             self.step_down(now)
 
     def on_node_failed(self, node: NodeName, now: Seconds) -> None:
-        """The failure detector says FAILED. It only moves the campaign forward; voters decide as ever."""
+        """The failure detector says FAILED. It moves the campaign forward, and may shorten loyalty: `is_released`."""
         if node == self.leader and self.role is Role.FOLLOWER:
             self.leader_node_failed = True
-            follower.campaign_early(self, now)
+            follower.campaign_early(self, node, max(now, self.loyal_until(is_released=self.is_released)))
         leadership.on_node_failed(self, node)
 
     def on_request_vote(self, request: election_pb2.RequestVoteRequest, token: object, now: Seconds) -> None:
@@ -279,6 +292,7 @@ class Raft:
         if lead.term < self.term:
             return False
         self._follow(sender, lead.term, now)
+        self.term_without_lease = lead.term if lead.without_lease else None
         follower.on_commit(self, min(lead.commit, lead.match))
         return self.term_durable
 
@@ -329,14 +343,8 @@ class Raft:
         self.voters = self.configuration.electorate
 
     def _follow(self, sender: NodeName, term: Term, now: Seconds) -> None:
-        invariant(
-            not (self.role is Role.LEADER and term == self.term),
-            f"shard {self.shard}: {sender} and {self.me} both lead in term {term}",
-        )
-        invariant(
-            not (term == self.term and self.leader not in ("", sender)),
-            f"shard {self.shard}: {sender} and {self.leader} both lead in term {term}",
-        )
+        if term == self.term and (self.role is Role.LEADER or self.leader not in ("", sender)):
+            raise InvariantViolated(f"shard {self.shard}: {sender} and {self.leader} both lead in term {term}")
         if term > self.term or self.role is not Role.FOLLOWER or self.leader != sender:
             self.become_follower(term, sender, now)
             leadership.on_followed(self, now)

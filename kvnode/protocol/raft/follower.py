@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from kvapi.v1 import replication_pb2
 from kvnode.protocol.ready import Answer
-from kvnode.types import Entry, Index, Seconds
+from kvnode.types import Entry, Index, NodeName, Seconds
 
 if TYPE_CHECKING:
     from kvnode.protocol.raft.core import Raft
@@ -16,7 +16,8 @@ def on_append(r: Raft, append: replication_pb2.ShardAppend, token: object) -> No
     """AppendEntries, receiver's rules 2 to 5 (figure 3.1). The answer waits until the entries are durable."""
     previous = append.previous_index
     log = r.log
-    result = replication_pb2.ShardAppendResult(shard=r.shard, term=r.term)
+    result = replication_pb2.ShardAppendResult()
+    result.shard, result.term = r.shard, r.term
     # Entries up to the offset are applied and flushed: they match any leader's log (Leader Completeness, section 3.6.3).
     skip = max(0, log.offset - previous)
     matches = skip > 0 or log.term(previous) == append.previous_term
@@ -44,7 +45,8 @@ def _adopt(r: Raft, previous: Index, append: replication_pb2.ShardAppend, skip: 
             if log.term(index) == incoming[position].term:
                 continue
             r.truncate(index)
-        r.append([Entry(previous + 1 + i, e.term, e.kind, e.data) for i, e in enumerate(incoming) if i >= position])
+        rest: list[replication_pb2.LogEntry] = incoming[position:]
+        r.append([Entry(index + i, e.term, e.kind, e.data) for i, e in enumerate(rest)])
         return
 
 
@@ -54,14 +56,13 @@ def on_commit(r: Raft, index: Index) -> None:
         r.commit = min(index, r.log.last_index)
 
 
-def campaign_early(r: Raft, now: Seconds) -> None:
+def campaign_early(r: Raft, failed: NodeName, earliest: Seconds) -> None:
     """The leader's node is FAILED: campaign as soon as voters may grant it, one replica after the other.
 
-    Voters refuse until they have not heard the leader for the least election time-out (section 4.2.3); asking earlier is
-    pointless. The steps keep two replicas from splitting the vote.
+    Voters refuse while they are loyal (section 4.2.3), so asking before `earliest` is pointless.
+    The steps keep two replicas from splitting the vote.
     """
-    earliest = r.leader_heard_at + r.settings.election_timeout_min * (1 + r.settings.clock_drift_max)
-    others = [voter for voter in r.voters if voter != r.leader]
+    others = [voter for voter in r.voters if voter != failed]
     rank = others.index(r.me) if r.me in others else len(others)
     jitter = r.rng.random() * r.settings.campaign_step / 2
-    r.deadline = min(r.deadline, max(now, earliest) + rank * r.settings.campaign_step + jitter)
+    r.deadline = min(r.deadline, earliest + rank * r.settings.campaign_step + jitter)

@@ -8,33 +8,40 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvapi.v1 import election_pb2, replication_pb2
 from kvnode.invariant import invariant
 from kvnode.protocol.raft import leadership
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
+from kvnode.protocol.raft.messages import shard_append
 from kvnode.protocol.raft.progress import Mode, Progress
 from kvnode.protocol.raft.quorum import reached_by_majority
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role
 from kvnode.protocol.ready import Send
-from kvnode.types import Entry, Index, NodeName, Seconds, Term
+from kvnode.types import Entry, Index, NodeName, Seconds, Term, Value
 
 if TYPE_CHECKING:
     from kvnode.protocol.raft.core import Raft
 
 T = TypeVar("T", int, float)
 
-CLOSE_ENTRIES_MAX = 1_000
-COMMIT_NEWS_DELAY: Seconds = 0.01
+CLOSE_ENTRIES_MAX: Final = 1_000
+COMMIT_NEWS_DELAY: Final[Seconds] = 0.01
 """How long a new commit index waits for an append to travel with, before followers hear of it by an empty one."""
 
 
-class ReadReady(NamedTuple):
+class ReadReady(Value):
     """A read that may be served once `index` is applied; index None: leadership was lost first."""
 
-    token: Any
-    index: Index | None  # type: ignore[assignment]
+    __slots__ = ("index", "token")
+
+    def __init__(self, token: Any, index: Index | None) -> None:
+        self.token = token
+        self.index = index
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.token, self.index
 
 
 @dataclass(slots=True)
@@ -145,16 +152,16 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardA
         return None
     entries: list[Entry] = []
     if progress.next <= r.log.last_index and progress.next - progress.match <= r.settings.append_ahead_entries_max:
-        entries = r.log.slice(progress.next, r.settings.append_size_bytes_max)
+        # A peer that is gone is asked again and again, and lacks more each time: one entry tells as much as all of them.
+        is_repeated = progress.mode is Mode.PROBE and progress.waiting
+        entries = r.log.slice(progress.next, 0 if is_repeated else r.settings.append_size_bytes_max)
     if progress.mode is Mode.REPLICATE and not entries and progress.commit_sent >= min(r.commit, progress.match):
         return None
     previous = progress.next - 1
-    append = replication_pb2.ShardAppend(
-        shard=r.shard, term=r.term, previous_index=previous, previous_term=r.log.term(previous) or 0, commit=r.commit
-    )
-    for entry in entries:
-        append.entries.add(term=entry.term, kind=entry.kind, data=entry.data)
+    append = shard_append(r, previous, entries)
     progress.commit_sent = r.commit
+    if r.commit_news_at is not None and all(one.commit_sent == r.commit for one in r.progress.values()):
+        r.commit_news_at = None
     if progress.mode is Mode.PROBE:
         progress.waiting, progress.retry_at = True, now + r.settings.probe_retry
         r.deadline = min(r.deadline, progress.retry_at)
@@ -247,7 +254,7 @@ def maybe_commit(r: Raft, now: Seconds) -> None:
 
     Only an entry of the own term is counted: figure 3.7 shows how an older one, even on a majority, can still be replaced.
     """
-    if r.holds_commit:
+    if r.holds_commit or r.commit == r.log.last_index:
         return
     held = reached(r, r.log.stable, lambda progress: progress.match)
     if held > r.commit and r.log.term(held) == r.term:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvnode.invariant import invariant
+from kvnode.invariant import InvariantViolated, invariant
 from kvnode.types import Entry, Index, Term
 
 
@@ -50,12 +50,13 @@ class RaftLog:
 
     def entry(self, index: Index) -> Entry:
         """The entry at `index`, which must be here."""
-        invariant(self.offset < index <= self.last_index, f"entry {index} is not in the log ({self.offset}, {self.last_index}]")
+        if not self.offset < index <= self.last_index:
+            raise InvariantViolated(f"entry {index} is not in the log ({self.offset}, {self.last_index}]")
         return self._entries[index - self.offset - 1]
 
     def slice(self, first: Index, size_bytes_max: int) -> list[Entry]:
         """Entries from `first` on, at least one where there is one, until their data exceed `size_bytes_max`."""
-        invariant(first > self.offset, f"entry {first} is cut, the log begins behind {self.offset}")
+        invariant(first > self.offset, "entry %s is cut, the log begins behind %s", first, self.offset)
         chosen: list[Entry] = []
         size = 0
         for position in range(first - self.offset - 1, len(self._entries)):
@@ -69,7 +70,7 @@ class RaftLog:
     def append(self, entries: Sequence[Entry]) -> None:
         """Adds entries at the end; they are not stable yet."""
         if entries:
-            invariant(entries[0].index == self.last_index + 1, f"append at {entries[0].index} behind {self.last_index}")
+            invariant(entries[0].index == self.last_index + 1, "append at %s behind %s", entries[0].index, self.last_index)
             self._entries.extend(entries)
 
     def truncate(self, first_removed: Index) -> None:

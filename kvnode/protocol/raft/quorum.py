@@ -15,5 +15,5 @@ def majority(voters: int) -> int:
 
 def reached_by_majority(values: Iterable[T]) -> T:
     """The largest value that a majority has reached: of (5, 3, 9) it is 5. `values` has one value a voter."""
-    ordered = sorted(values, reverse=True)
-    return ordered[majority(len(ordered)) - 1]
+    ordered = sorted(values)
+    return ordered[-majority(len(ordered))]

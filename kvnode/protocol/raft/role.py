@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import enum
+from typing import Final
 
 from kvapi.v1 import replication_pb2
 
-ENTRY_COMMAND = int(replication_pb2.ENTRY_KIND_COMMAND)
+ENTRY_COMMAND: Final = int(replication_pb2.ENTRY_KIND_COMMAND)
 """Kind of an entry that carries a `Command`."""
 
 

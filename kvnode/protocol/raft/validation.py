@@ -6,17 +6,20 @@ and is no concern of this module (docs/fuzzing.md says where the line is).
 
 from __future__ import annotations
 
+from typing import Final
+
 from google.protobuf.message import DecodeError
 
 from kvapi.v1 import replication_pb2
+from kvnode import plain
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
 from kvnode.protocol.raft.core import Raft
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role
 from kvnode.types import Index, NodeName, Term
 
-NUMBER_MAX = 1 << 62
+NUMBER_MAX: Final = 1 << 62
 """Of terms, indexes and sequences: they fit their 64 bits, however often they are counted up from there."""
-TERMS_AHEAD_MAX = 1 << 32
+TERMS_AHEAD_MAX: Final = 1 << 32
 """A term so far above this replica's has not come about by elections; adopting it could use up all terms there are."""
 
 
@@ -42,12 +45,13 @@ def why_not_leader(r: Raft, sender: NodeName, term: Term) -> str | None:
 def why_not_append(r: Raft, append: replication_pb2.ShardAppend) -> str | None:
     """Why no leader sends such entries; None: one may."""
     # Each field is read once: this is done for every entry on every follower.
-    term, before, previous, entries = append.term, append.previous_term, append.previous_index, append.entries
+    term, before, previous = append.term, append.previous_term, append.previous_index
+    entries: list[replication_pb2.LogEntry] = append.entries[:]  # (Its own iteration ends by an exception, which is slow.)
     if max(previous + len(entries), append.commit) > NUMBER_MAX or before > term or (previous and not before):
         return f"no log has entry {previous} of term {before}, and {append.commit} committed, in term {term}"
     terms: list[Term] = []
     for entry in entries:
-        of = entry.term
+        of: Term = entry.term
         if not before <= of <= term or not of:
             at = previous + len(terms) + 1
             return f"entry {at} of term {of} is behind one of term {before}, in an append of term {term}"
@@ -62,6 +66,8 @@ def why_not_append(r: Raft, append: replication_pb2.ShardAppend) -> str | None:
 
 def _is_command(kind: int, data: bytes) -> bool:
     """Whether it is one, of the kind that it says: who votes is known from there on, before it is applied."""
+    if plain.command(data) is not None:
+        return kind == ENTRY_COMMAND
     try:
         command = _parse(data)
     except DecodeError:

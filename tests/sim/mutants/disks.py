@@ -82,10 +82,9 @@ MUTANTS = (
         (
             Change(
                 FLUSHER,
-                "            try:\n                await self._store_worker.submit(self._store.commit, rows)\n",
-                "            try:\n"
-                "                await self._log_worker.submit(self._log.cut, flushed, segment + 1)\n"
-                "                await self._store_worker.submit(self._store.commit, rows)\n",
+                "            for part in _parts(",
+                "            await self._log_worker.submit(self._log.cut, flushed, segment + 1)\n"
+                "            for part in _parts(",
             ),
         ),
     ),
@@ -128,9 +127,8 @@ MUTANTS = (
         (
             Change(
                 FLUSHER,
-                "            except BaseException as error:\n                self._driver.fatal(error)\n"
-                "                raise\n",
-                "            except Exception:\n                pass\n",
+                "except BaseException as error:\n                    self._driver.fatal(error)\n                    raise\n",
+                "except Exception:\n                    pass\n",
             ),
         ),
     ),
@@ -260,9 +258,8 @@ MUTANTS = (
             ),
             Change(
                 "kvnode.protocol.clock",
-                "        invariant(stamp < self._bound, f\"the clock's bound {self._bound} is used up: a new bound must be "
-                'durable first")\n',
-                "",
+                "invariant(stamp < self._bound,",
+                "invariant(True,",
             ),
         ),
     ),

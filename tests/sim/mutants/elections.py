@@ -118,7 +118,7 @@ MUTANTS = (
         (
             Change(
                 CORE,
-                "        if (self.term, self.vote) == self._hard_state_saved[:2]:\n",
+                "        if self.term == self._hard_state_saved.term and self.vote == self._hard_state_saved.vote:\n",
                 "        if self.vote == self._hard_state_saved[1]:\n",
             ),
         ),
@@ -130,7 +130,7 @@ MUTANTS = (
         (
             Change(
                 CORE,
-                "        if (self.term, self.vote) == self._hard_state_saved[:2]:\n",
+                "        if self.term == self._hard_state_saved.term and self.vote == self._hard_state_saved.vote:\n",
                 "        if self.term == self._hard_state_saved[0]:\n",
             ),
         ),

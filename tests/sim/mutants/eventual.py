@@ -27,8 +27,8 @@ MUTANTS = (
         (
             Change(
                 MACHINE,
-                "        elif isinstance(result, WriteResult | bytes):\n",
-                '        elif isinstance(result, WriteResult) or command.HasField("prepare"):\n',
+                "        elif isinstance(result, (WriteResult, bytes)):\n",
+                "        elif isinstance(result, WriteResult):\n",
             ),
         ),
     ),
@@ -112,8 +112,7 @@ MUTANTS = (
         (
             Change(
                 MACHINE,
-                "            self._remember_superseded(SupersededRecord(origin, write.sequence, write.key, index, lost, "
-                "hlc))\n",
+                "            self._remember_superseded(SupersededRecord(origin, sequence, key, index, lost, hlc))\n",
                 "            pass\n",
             ),
         ),
@@ -145,13 +144,13 @@ MUTANTS = (
         "stamps-compared-by-milliseconds",
         "Stamps lose their precision on the way, and of two in one millisecond the later arrival wins (gocql issue 800).",
         ("calm", "mixed", "clocks"),
-        (Change(VERDICT, "    if stamp < current.stamp:\n", "    if stamp.hlc >> 16 < current.stamp.hlc >> 16:\n"),),
+        (Change(VERDICT, "    if stamp.is_before(current.stamp):\n", "    if stamp.hlc >> 16 < current.stamp.hlc >> 16:\n"),),
     ),
     Mutant(
         "earlier-write-wins",
         "Of two eventual writes the last one in the log wins, whatever their clocks say: no last writer wins.",
         ("calm", "mixed"),
-        (Change(VERDICT, "    if stamp < current.stamp:\n", "    if False:\n"),),
+        (Change(VERDICT, "    if stamp.is_before(current.stamp):\n", "    if False:\n"),),
     ),
     Mutant(
         "eventual-write-applied-twice",
@@ -161,14 +160,13 @@ MUTANTS = (
         (
             Change(
                 MACHINE,
-                "        if write.sequence < expected:\n            return origin, write.sequence\n",
+                "        if sequence < expected:\n            return sequence\n",
                 "",
             ),
+            Change(MACHINE, "sequence == expected,", "True,"),
             Change(
                 MACHINE,
-                '        invariant(write.sequence == expected, f"eventual write {origin} {write.sequence} where {expected} '
-                'was due")\n'
-                "        self.sequenced[origin] = write.sequence\n",
+                "        self.sequenced[origin] = sequence\n",
                 "        self.sequenced[origin] = max(expected - 1, write.sequence)\n",
             ),
             Change(
@@ -186,7 +184,7 @@ MUTANTS = (
         (
             Change(
                 MACHINE,
-                "        if self.transactions.locks.is_locked(write.key):\n",
+                "        if self.transactions.locks and self.transactions.locks.is_locked(write.key):\n",
                 "        if False:\n",
             ),
         ),
@@ -198,7 +196,7 @@ MUTANTS = (
         (
             Change(
                 MACHINE,
-                "        if self.transactions.locks.is_locked(write.key):\n",
+                "        if self.transactions.locks and self.transactions.locks.is_locked(write.key):\n",
                 "        if self.transactions.locks.writer(write.key) is not None:\n",
             ),
         ),

@@ -53,7 +53,7 @@ MUTANTS = (
     _mutant(
         "put-without-age",
         "A key's time counts from the last entry that had an age.",
-        "kvnode.routing.local",
+        "kvnode.routing.intake",
         "command.age_ms = age_ms",
         "pass",
     ),

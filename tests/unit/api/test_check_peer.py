@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -11,6 +10,10 @@ from kvapi.v1 import failure_detection_pb2, kv_pb2, message_pb2, replication_pb2
 from kvnode.api.check_peer import PeerChecks
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import make_shard_map
+from kvnode.shard.replica import Replica
+from kvnode.storage.memory_store import MemoryStore
+from kvnode.storage.table import Table
+from kvnode.types import HardState, Origin
 from tests.unit.protocol.raft.test_validation import append, follower
 
 MEMBERS = {"n1": "a:1", "n2": "a:2", "n3": "a:3"}
@@ -21,7 +24,11 @@ U64 = 2**64 - 1
 
 def checks() -> PeerChecks:
     """Of n1, which holds shard 0 alone."""
-    replica: Any = SimpleNamespace(raft=follower(leader="n3"))
+    raft, table = follower(leader="n3"), Table(0, MemoryStore())
+    replica = Replica(
+        0, Origin("n1", 1), raft.voters, table, raft.log, HardState(), raft.settings, 1.0, 0.0, raft.rng, int, 0.0
+    )
+    replica.raft = raft
     return PeerChecks("n1", MAP, {0: replica})
 
 

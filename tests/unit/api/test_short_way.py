@@ -41,6 +41,9 @@ class Call:
     def finish(self, code: int, details: str = "", metadata: Any = ()) -> None:
         self.ended.set_result((code, b"", details))
 
+    def shed_alike(self, ending: bytes, is_wanted: Any) -> None:
+        self.sheds = is_wanted
+
     def serve(self) -> None:
         self.handed_over = True
 
@@ -103,13 +106,15 @@ async def test_whatever_is_unusual_is_left_to_the_ordinary_way(nodes: WholeNodes
         (follower, put, {}),
         (follower, get, {}),
         (leader, kv_pb2.PutRequest(), {}),
+        (leader, kv_pb2.PutRequest(key=b"k", request={}), {}),
+        (leader, kv_pb2.PutRequest(key=b"k", consistency=EVENTUAL, request={"session": bytes(16), "sequence": 1}), {}),
         (leader, kv_pb2.PutRequest(key=b"k", session=b"nonsense"), {}),
         (leader, kv_pb2.PutRequest(key=b"k", consistency=EVENTUAL, acks=2), {}),
         (leader, kv_pb2.GetRequest(key=b"k", text=True), {}),
         (leader, kv_pb2.GetRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_SESSION), {}),
         (leader, put, {"metadata": (("kvnode-hops", "1"),)}),
         (leader, put, {"metadata": (("x-kvnode-timing", "1"),)}),
-        (leader, put, {"timeout": 0.5}),
+        (leader, put, {"timeout": 0.1}),
     ):
         call = Call(node.loop, **options)
         assert not getattr(ShortWay(node.kv), method_of(request))(call, request.SerializeToString()), request
@@ -144,8 +149,8 @@ async def test_write_that_nobody_confirms_is_unknown_when_its_time_is_over(nodes
     leader = leader_of(nodes, b"k")
     nodes.cut_off |= set(nodes.nodes)
     began = leader.loop.time()
-    call = await shortly(leader, kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=1.2)
-    assert leader.loop.time() - began == pytest.approx(1.1, abs=0.06)
+    call = await shortly(leader, kv_pb2.PutRequest(key=b"k", value=b"v"), timeout=0.23)
+    assert leader.loop.time() - began == pytest.approx(0.207, abs=0.006)
     code, _, details = call.ended.result()
     assert (code, "may or may not take effect" in details) == (14, True)
     outcomes = leader.observer.recorder.outcomes
@@ -190,14 +195,14 @@ async def test_caller_that_has_gone_is_counted_and_not_answered(nodes: WholeNode
 async def test_answer_that_cannot_be_made_fails_its_caller_alone(nodes: WholeNodes) -> None:
     """A damaged row, or a bug: the node goes on, and so do the requests behind it."""
     node = leader_of(nodes, b"k")
-    shown = node.router.shown
+    store: Any = node.store
 
-    def damaged(replica: Any, request: Any) -> Any:
-        if request.key == b"k":
+    def damaged(shard: int, key: bytes) -> Any:
+        if key.endswith(b"k"):
             raise Corrupt("a row")
         raise ValueError("a bug")
 
-    node.router.shown = damaged
+    store.get = damaged
     for consistency in (STRONG, EVENTUAL):
         call = Call(node.loop)
         taken = ShortWay(node.kv).get(call, kv_pb2.GetRequest(key=b"k", consistency=consistency).SerializeToString())  # type: ignore[arg-type]
@@ -209,7 +214,7 @@ async def test_answer_that_cannot_be_made_fails_its_caller_alone(nodes: WholeNod
             assert way.get(call, kv_pb2.GetRequest(key=b"other", consistency=EVENTUAL).SerializeToString())  # type: ignore[arg-type]
         assert {(await call.ended)[0] for call in calls} == {13}
     assert len(logs) == len(calls)
-    node.router.shown = shown
+    del store.get
     assert (await shortly(node, kv_pb2.GetRequest(key=b"k"))).ended.result()[0] == 0
 
 
@@ -223,6 +228,20 @@ async def test_batch_counts_as_one_request_under_way(nodes: WholeNodes) -> None:
     assert node.kv.in_flight == 1
     await call.ended
     assert node.kv.in_flight == 0
+
+
+@on_whole_nodes
+async def test_connection_that_was_refused_leaves_room_for_others(nodes: WholeNodes) -> None:
+    """Its calls are shed, and counted, until half of the room is free; the others' are served as soon as there is any."""
+    node, get = leader_of(nodes, b"k"), kv_pb2.GetRequest(key=b"k")
+    node.kv.overload.under_way = UNDER_WAY_MIN
+    refused = await shortly(node, get)
+    node.kv.overload.under_way = UNDER_WAY_MIN // 2
+    assert refused.sheds(node.loop.time())
+    assert (await shortly(node, get)).ended.result()[0] == 0
+    node.kv.overload.under_way = 0
+    assert not refused.sheds(node.loop.time())
+    assert node.observer.recorder.series["get", 0].outcomes == {"OVERLOADED": 2}
 
 
 def test_overloaded_node_refuses_what_it_could_not_answer_in_time() -> None:
@@ -239,4 +258,5 @@ def test_overloaded_node_refuses_what_it_could_not_answer_in_time() -> None:
         overload.refuses(now)
     assert not overload.refuses(now)
     assert not overload.refuses(now, waiting=int(WAIT_S_MAX * 9_000) - UNDER_WAY_MIN)
+    assert overload.refuses(now, waiting=int(WAIT_S_MAX * 6_000) - UNDER_WAY_MIN, is_flood=True)
     assert overload.refuses(now, waiting=int(WAIT_S_MAX * 11_000) - UNDER_WAY_MIN)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import pytest
@@ -41,15 +41,21 @@ class Peers:
         """A client's request."""
         return await self.call(to, request, timeout)
 
-    async def install_snapshot(self, to: str, requests: Iterable[Any], timeout: float) -> Any:
+    async def install_snapshot(self, to: str, requests: AsyncIterable[Any], timeout: float) -> Any:
         """A snapshot, a part a second."""
-        for request in requests:
+        async for request in requests:
             await self.call(to, request, timeout)
             await asyncio.sleep(1)
         return f"{to} answers"
 
     async def close(self) -> None:
         """Nothing is open."""
+
+
+async def parts(count: int) -> AsyncIterator[Any]:
+    """Of a snapshot."""
+    for number in range(count):
+        yield replication_pb2.InstallSnapshotRequest(offset=number)
 
 
 def world(loop: SimulatedLoop, *faults: fault_pb2.LinkFault) -> tuple[FaultyTransport, Peers, Links]:
@@ -68,9 +74,7 @@ CALLS: list[Any] = [
     pytest.param(lambda transport: transport.call("n2", beat(), 2.0), id="stream"),
     pytest.param(lambda transport: transport.call("n2", election_pb2.RequestVoteRequest(), 2.0), id="unary"),
     pytest.param(lambda transport: transport.forward("n2", kv_pb2.PutRequest(), 2.0, 1), id="forward"),
-    pytest.param(
-        lambda transport: transport.install_snapshot("n2", [replication_pb2.InstallSnapshotRequest()], 2.0), id="snapshot"
-    ),
+    pytest.param(lambda transport: transport.install_snapshot("n2", parts(1), 2.0), id="snapshot"),
 ]
 
 
@@ -235,7 +239,7 @@ def test_lost_snapshot_is_given_up_with_its_connection() -> None:
     async def main(loop: SimulatedLoop) -> None:
         transport, _, _ = world(loop, fault_pb2.LinkFault(loss=1))
         with pytest.raises(PeerUnreachable):
-            await transport.install_snapshot("n2", [replication_pb2.InstallSnapshotRequest()], 600.0)
+            await transport.install_snapshot("n2", parts(1), 600.0)
         assert loop.time() == GIVEN_UP_AFTER
 
     run(main, 1)
@@ -246,8 +250,7 @@ def test_snapshot_on_its_way_when_the_link_is_cut_arrives_in_part_only() -> None
 
     async def main(loop: SimulatedLoop) -> None:
         transport, peers, links = world(loop)
-        parts = [replication_pb2.InstallSnapshotRequest(offset=number) for number in range(10)]
-        task = loop.create_task(transport.install_snapshot("n2", parts, 600.0))
+        task = loop.create_task(transport.install_snapshot("n2", parts(10), 600.0))
         await asyncio.sleep(3.5)
         links.set({"1": fault_pb2.LinkFault(peer="n2", loss=1, direction=OUT)})
         with pytest.raises(PeerUnreachable):

@@ -149,6 +149,15 @@ def test_load_member_that_is_down_is_avoided(router: Router) -> None:
     assert not router.health.is_usable("h:3", 0.0)
 
 
+def test_load_successor_at_the_address_of_a_failed_member_is_used(router: Router) -> None:
+    """Both are members while a disk is replaced."""
+    replacing = topology(epoch=2)
+    replacing.members[2].state = message_pb2.NODE_STATE_FAILED
+    replacing.members.add(name="n3~2", address="h:3", state=message_pb2.NODE_STATE_ACTIVE)
+    router.load(replacing, 0.0)
+    assert router.health.is_usable("h:3", 0.0)
+
+
 def test_load_unknown_key_hash_leaves_routing_to_the_nodes(router: Router) -> None:
     """A client that cannot compute shards still works: any node takes any request."""
     router.load(topology(epoch=2, key_hash="crc-99"), 0.0)

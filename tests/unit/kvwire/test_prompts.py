@@ -11,13 +11,14 @@ import grpc
 import pytest
 
 import kvwire
+from kvwire.server.responses import Shedding
 
 Prompt = Callable[[kvwire.ServerCall, bytes], bool]
 WAIT_S = 10
 
 
 @asynccontextmanager
-async def served(prompt: Prompt, handler: Any = None) -> AsyncIterator[Any]:
+async def served(prompt: Prompt, handler: Any = None, client: Any = kvwire) -> AsyncIterator[Any]:
     """A channel to a server whose methods One and Many have the prompt, and maybe a handler behind it."""
 
     async def never(request: Any, context: Any) -> bytes:
@@ -33,7 +34,7 @@ async def served(prompt: Prompt, handler: Any = None) -> AsyncIterator[Any]:
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
-        async with kvwire.insecure_channel(f"127.0.0.1:{port}") as channel:
+        async with client.insecure_channel(f"127.0.0.1:{port}") as channel:
             yield channel
     finally:
         await server.stop(None)
@@ -147,3 +148,38 @@ async def test_stream_that_is_open_ends_with_its_channel() -> None:
         await call.write(b"")
         await soon(came.wait())
     assert call.cancelled()
+
+
+@pytest.mark.parametrize("client", [kvwire, grpc.aio], ids=["kvwire", "grpcio"])
+async def test_flood_is_shed_by_its_headers_for_as_long_as_that_is_wanted(client: Any) -> None:
+    """What is refused reaches nobody, however large; other methods are served meanwhile, and the connection lives on."""
+    ending, seen, wanted = kvwire.trailers(8, "too much", (("why", "load"),)), [], [True]
+
+    def prompt(call: kvwire.ServerCall, message: bytes) -> bool:
+        seen.append((message, call.connection))
+        if message == b"first":
+            call.connection.received_at += 10 * WAIT_S  # (A busy machine may take more than a second for the next.)
+            call.shed_alike(ending, lambda now: wanted[0])
+        call.respond(message)
+        return True
+
+    async with served(prompt, client=client) as channel:
+        one = channel.unary_unary("/a.B/One")
+        for size in (0, 100, 1_000_000):
+            wanted[0] = False
+            await soon(one(b"first"))
+            wanted[0] = True
+            assert await soon(channel.stream_unary("/a.B/Many")(iter([b"other"]))) == b"other"
+            with pytest.raises(grpc.aio.AioRpcError) as shed:
+                await soon(one(bytes(size)))
+            assert (shed.value.code(), shed.value.details()) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "too much")
+            assert shed.value.trailing_metadata()["why"] == "load"
+        wanted[0] = False
+        assert await soon(one(b"last")) == b"last"
+    assert seen == [(message, seen[0][1]) for message in [b"first", b"other"] * 3 + [b"last"]]
+
+
+def test_shedding_ends_a_second_after_its_last_refusal() -> None:
+    """Who has asked for too much once is not second for ever."""
+    shedding = Shedding(b"", lambda now: True, 0.0)
+    assert [shedding.refuses(now) for now in (0.9, 1.8, 2.9, 3.0)] == [True, True, False, False]

@@ -15,6 +15,7 @@ from kvnode.observe.episodes import Episodes
 from kvnode.observe.observer import Observer
 from kvnode.observe.tracing import Tracing
 from kvnode.protocol.eventual.verdict import Superseded
+from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.raft.leadership import Leadership
 from kvnode.shard.superseded import Settled
 
@@ -85,7 +86,7 @@ async def test_disk_stall_and_snapshots_say_how_long_and_why() -> None:
 async def test_eventual_write_of_a_sampled_request_is_linked_when_it_gets_its_place() -> None:
     """On every node its apply, from its acceptance on; on the leader how it came into the log, too."""
     world = World()
-    settled = [Settled(write("n2", SAMPLED), 40, None)]
+    settled = [Settled(write_of(write("n2", SAMPLED)), 40, None)]
     world.episodes.on_settled(3, settled)
     (span,) = world.spans()
     assert (span["name"], span["ms"], span["links"]) == ("kvnode.eventual.apply", 250, [SPAN])
@@ -94,7 +95,7 @@ async def test_eventual_write_of_a_sampled_request_is_linked_when_it_gets_its_pl
     world.driver.replicas[3].is_leader = True
     world.observer.times.on_submit(1, [(3, 41, 0)])
     world.now += 0.02
-    world.episodes.on_settled(3, [Settled(write("n2", SAMPLED), 41, None)])
+    world.episodes.on_settled(3, [Settled(write_of(write("n2", SAMPLED)), 41, None)])
     assert [(span["name"], span["ms"]) for span in world.spans()[1:]] == [
         ("kvnode.eventual.sequence", 20),
         ("kvnode.eventual.apply", 250),
@@ -106,7 +107,7 @@ async def test_superseded_write_always_leaves_a_trace_on_the_node_that_accepted_
     """Sampled or not: its caller was told that it was taken. Other nodes need not say it again."""
     world = World()
     superseded = Superseded(kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 39)
-    world.episodes.on_settled(3, [Settled(write(origin), 40, superseded)])
+    world.episodes.on_settled(3, [Settled(write_of(write(origin)), 40, superseded)])
     spans = world.spans()
     assert len(spans) == traces
     for span in spans:
@@ -118,9 +119,11 @@ async def test_writes_that_a_restart_applies_again_leave_no_second_trace() -> No
     """Their age would be the time that the node was down."""
     world = World()
     superseded = Superseded(kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 1)
-    world.episodes.on_settled(3, [Settled(write("n2", SAMPLED), RECOVERED - 1, None), Settled(write(), RECOVERED, superseded)])
+    world.episodes.on_settled(
+        3, [Settled(write_of(write("n2", SAMPLED)), RECOVERED - 1, None), Settled(write_of(write()), RECOVERED, superseded)]
+    )
     assert world.spans() == []
-    world.episodes.on_settled(3, [Settled(write("n2", SAMPLED), RECOVERED + 1, None)])
+    world.episodes.on_settled(3, [Settled(write_of(write("n2", SAMPLED)), RECOVERED + 1, None)])
     assert len(world.spans()) == 1
 
 
@@ -128,7 +131,7 @@ async def test_superseded_writes_in_a_flood_leave_a_bounded_number_of_traces() -
     """As do requests that nobody sampled."""
     world = World(kept_per_second_max=5)
     superseded = Superseded(kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 39)
-    world.episodes.on_settled(3, [Settled(write(), 40, superseded)] * 100)
+    world.episodes.on_settled(3, [Settled(write_of(write()), 40, superseded)] * 100)
     assert len(world.spans()) == 5
 
 

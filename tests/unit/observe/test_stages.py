@@ -73,10 +73,10 @@ def test_proposal_that_waits_for_followers_has_every_stage(watch: Watch) -> None
     assert stages[QUORUM].attributes == {"kvnode.quorum.node": "n2"}
 
 
-def test_proposal_whose_followers_are_faster_waits_for_its_own_disk_only_until_then(watch: Watch) -> None:
-    """Two followers are a majority: the leader's own sync, still going on, is not what was waited for."""
-    timeline = proposal(watch, submitted=2, done=11, committed=4, applied=5)
-    assert told(timeline) == {"admission": 1, LOG_QUEUE: 1, LOG_WRITE: 2, APPLY: 1, REPLY: 8}
+def test_proposal_whose_followers_are_faster_waits_for_its_own_disk(watch: Watch) -> None:
+    """Two followers commit it, even before the leader's write begins; but it is applied only when durable here."""
+    timeline = proposal(watch, submitted=4, done=10, committed=3, applied=11)
+    assert told(timeline) == {"admission": 1, LOG_QUEUE: 3, LOG_WRITE: 6, APPLY: 1, REPLY: 2}
 
 
 def test_proposal_whose_own_disk_is_last_has_no_quorum_stage(watch: Watch) -> None:

@@ -7,6 +7,7 @@ import json
 import threading
 from collections.abc import Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -100,6 +101,18 @@ def test_traces_that_begin_here_are_sampled_as_often_as_told() -> None:
         begun = [tracing.begin() for _ in range(200)]
         assert least <= sum(span.trace_flags.sampled for span in begun) <= most
         assert len({span.trace_id for span in begun}) == 200
+
+
+def test_traces_do_not_become_more_with_the_load(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ten seconds of ten thousand requests each; only who asks for all gets all."""
+    clock = SimpleNamespace()
+    monkeypatch.setattr("kvnode.observe.tracing.time", clock)
+    for ratio, least, most in ((0.01, 100, 110), (1.0, 100_000, 100_000)):
+        tracing, sampled = Tracing(Settings(sample_ratio=ratio)), 0
+        for number in range(100_000):
+            clock.monotonic = lambda now=number / 10_000: now
+            sampled += tracing.begin_sampled() is not None
+        assert least <= sampled <= most
 
 
 def test_spans_emitted_are_kept_in_memory_the_latest_of_them() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from kvapi.v1 import kv_pb2
@@ -40,11 +40,11 @@ class Wires(PostsByCall):
         self._node(to)
         return copied(answer)
 
-    async def install_snapshot(self, to: str, requests: Iterable[Any], timeout: float) -> Any:
+    async def install_snapshot(self, to: str, requests: AsyncIterable[Any], timeout: float) -> Any:
         """See `Transport`."""
 
         async def parts() -> AsyncIterator[Any]:
-            for request in requests:
+            async for request in requests:
                 yield copied(request)
 
         return await self._node(to).endpoint.install_snapshot(parts())

@@ -142,7 +142,7 @@ class Stand:
     def pump(self) -> None:
         """Everything wanted has been answered already."""
 
-    def want_eventual(self) -> None:
+    def want_eventual(self, at_once: bool) -> None:
         """Nothing spreads."""
 
     def want_round(self) -> None:

@@ -112,6 +112,20 @@ async def test_eventual_write_with_more_acks_than_replicas_is_refused(stand: Sta
     assert (error.value.field, stand.replica.holder.size) == ("acks", 0)
 
 
+async def test_copies_of_a_write_are_counted_by_a_replica_that_serves_nobody(stand: Stand) -> None:
+    """Its shard has left while the caller waited, and has come back to a learner."""
+    stand.follow("2")
+    local, holder = stand.router.local, stand.replica.holder
+    writing = asyncio.ensure_future(stand.router.put(put(level=EVENTUAL, acks=2), context(stand, 10.0)))
+    while not holder.ack_wanted and not writing.done():
+        await asyncio.sleep(0)
+    local.replicas = {}
+    holder.on_peer_holds("2", holder.me, 1)
+    local.on_held(0)
+    holder.on_peer_holds("2", holder.me, 0)  # What was promised is not taken back in the answer.
+    assert (await writing).acks == 2
+
+
 async def test_eventual_write_is_shown_to_its_session_as_tentative(stand: Stand) -> None:
     """And to eventual reads; not to strong ones."""
     stand.follow("2")
@@ -363,7 +377,7 @@ def test_operation_of_each_state_is_told(stand: Stand) -> None:
     """Applied, superseded, settled, pending, unknown."""
     machine = stand.replica.machine
     machine.sequenced[Origin("2", 1)] = 3
-    machine.placed[Origin("2", 1), 3] = (8, b"k")
+    machine.placed.append((Origin("2", 1), 3, 8, b"k"))
     states = [stand.router._operation(stand.replica, Origin("2", 1), sequence).state for sequence in (3, 2, 4)]
     assert states == [kv_pb2.OPERATION_STATE_APPLIED, kv_pb2.OPERATION_STATE_SETTLED, kv_pb2.OPERATION_STATE_UNKNOWN]
 

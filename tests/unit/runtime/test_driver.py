@@ -84,11 +84,13 @@ class ScriptedReplica:
 def ready(index: int = 0, **fields: Any) -> Ready:
     """A `Ready` with an entry to write, if `index` is given."""
     options: dict[str, Any] = {
-        "deadline": 1e12,
         "entries": (Entry(index, 1, 1, b""),) if index else (),
         "durable": DurableMark(index, 1, 0, ()) if index else None,
     }
-    return Ready(**(options | fields))
+    made = Ready(1e12)
+    for name, value in (options | fields).items():
+        setattr(made, name, value)
+    return made
 
 
 class Stage:
@@ -114,7 +116,7 @@ class Stage:
     def want_snapshot(self, shard: int, to: str) -> None:
         """Noted."""
 
-    def want_eventual(self) -> None:
+    def want_eventual(self, at_once: bool) -> None:
         """Noted."""
         self.sent.append("eventual")
 

@@ -12,7 +12,8 @@ from structlog.testing import capture_logs
 from kvapi.v1 import failure_detection_pb2, message_pb2, replication_pb2
 from kvnode.errors import InvalidRequest
 from kvnode.observe.log_times import LogTimes
-from kvnode.runtime.endpoint import REFUSAL_LOGGED_EVERY, Endpoint
+from kvnode.runtime.endpoint import Endpoint
+from kvnode.runtime.inbound import REFUSAL_LOGGED_EVERY
 
 
 def _refuse(_: Any) -> None:
@@ -55,7 +56,7 @@ async def timing_of_append(write_began: float, write_ended: float, arrived: floa
 
     driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), wake=lambda shard: None)
     parts: Any = SimpleNamespace(check=lambda _: None, seal=lambda _, it: it, on_heartbeat=None, on_probe=None)
-    replicas: Any = {0: SimpleNamespace(on_append=on_append)}
+    replicas: Any = {0: SimpleNamespace(on_append=on_append, shard=0)}
     endpoint = Endpoint(driver, replicas, parts, parts, parts, parts, times, {}, lambda request: None)
     append = replication_pb2.ShardAppend(shard=0, previous_index=4, entries=[replication_pb2.LogEntry()])
     response = await endpoint.handle(replication_pb2.AppendRequest(appends=[append]))

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
+from kvnode.runtime.background import Background
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
 from kvnode.storage.disk import OutOfSpace
 
@@ -41,7 +42,7 @@ async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_
     node: Any = SimpleNamespace(rows=list)
     disk: Any = SimpleNamespace(release_ballast=lambda: None)
     log, worker = SimpleNamespace(active_segment=1), Inline()
-    rest: Any = (log, store, disk, worker, worker, 1 << 20, 1.0, 10, node, 1)
+    rest: Any = (log, store, disk, worker, worker, 1 << 20, 1.0, 10, node, 1, Background(float, int, 1))
     flusher = Flusher(driver, {0: replica}, {0: table}, *rest)
 
     async def ask_for_space(times: int) -> int:

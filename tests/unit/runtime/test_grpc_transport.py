@@ -15,11 +15,12 @@ import pytest
 import kvwire
 from kvapi.v1 import failure_detection_pb2 as fd
 from kvapi.v1 import failure_detection_pb2_grpc as fd_grpc
-from kvapi.v1 import kv_pb2, kv_pb2_grpc, replication_pb2, replication_pb2_grpc
+from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, replication_pb2, replication_pb2_grpc
 from kvclient.transport import TRANSPORTS
 from kvnode.error_status import abort
 from kvnode.errors import NotLeader
 from kvnode.observe.calls import HOPS
+from kvnode.runtime.background import Background
 from kvnode.runtime.grpc_transport import GrpcTransport
 from kvnode.runtime.transport import PeerUnreachable
 
@@ -107,7 +108,7 @@ async def test_peer_that_answers_is_heard_in_every_kind_of_call(pair: tuple[str,
         assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 5)).incarnation == 7
         rounds = await asyncio.gather(*(transport.call("n2", fd.HeartbeatRequest(round=n), 5) for n in range(50)))
         assert [answer.round for answer in rounds] == list(range(50))
-        parts = (replication_pb2.InstallSnapshotRequest(shard=n) for n in range(3))
+        parts = Background(float, int, 1).on_loop(replication_pb2.InstallSnapshotRequest(shard=n) for n in range(3))
         assert (await transport.install_snapshot("n2", parts, 5)).success
         assert (await transport.forward("n2", kv_pb2.GetRequest(key=b"k"), 5, hops=1)).value == b"k"
         assert it.peer.metadata[HOPS] == "1"
@@ -222,3 +223,14 @@ async def test_member_that_is_not_configured_is_unreachable(pair: tuple[str, str
     async with world(pair) as (_, transport):
         with pytest.raises(PeerUnreachable, match="n9"):
             await transport.call("n9", fd.ProbeRequest(), 1)
+
+
+async def test_peer_that_is_just_back_is_reached_by_an_introduction(pair: tuple[str, str]) -> None:
+    """Its outcome is told to an operator, so it does not repeat why the last attempt to connect failed."""
+    async with world(pair) as (it, transport):
+        await it.server.stop(None)
+        with pytest.raises(PeerUnreachable, match="UNAVAILABLE"):
+            await transport.call("n2", members_pb2.IntroduceRequest(), 5)
+        await it.start()
+        with pytest.raises(PeerUnreachable, match="UNIMPLEMENTED"):  # (This peer's own word.)
+            await transport.call("n2", members_pb2.IntroduceRequest(), 5)

@@ -131,7 +131,7 @@ async def test_greeting_is_waited_for_until_all_who_can_be_reached_have_heard_it
     peers.refusing["n3"] = WrongCluster("n3")
     peers.answers["n3"].set()
     await asyncio.wait_for(greeted, 5)
-    await peers.heartbeats.stop()
+    peers.heartbeats.stop()
 
 
 async def test_goodbye_is_recorded_and_told_to_all_at_once_and_waited_for() -> None:
@@ -150,7 +150,7 @@ async def test_goodbye_is_recorded_and_told_to_all_at_once_and_waited_for() -> N
     assert not told.done()
     peers.answers["n3"].set()
     await told
-    await peers.heartbeats.stop()
+    peers.heartbeats.stop()
 
 
 async def test_goodbye_does_not_wait_for_who_cannot_be_reached_or_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -168,7 +168,7 @@ async def test_goodbye_does_not_wait_for_who_cannot_be_reached_or_has_failed(mon
     monkeypatch.setattr(heartbeats, "HEARD_WAIT_MAX", 0.0)
     peers.answers["n2"].clear()
     await peers.say_goodbye()
-    await peers.heartbeats.stop()
+    peers.heartbeats.stop()
 
 
 async def test_answer_confirms_the_round_it_was_asked_in_from_when_that_was_asked() -> None:
@@ -183,7 +183,7 @@ async def test_answer_confirms_the_round_it_was_asked_in_from_when_that_was_aske
     sent_at = asyncio.get_running_loop().time() - 1.0
     peers.heartbeats._on_answer("n2", NODE_STATE_ACTIVE, sent_at, answer)
     assert confirmed == [(4, sent_at)]
-    await peers.heartbeats.stop()
+    peers.heartbeats.stop()
 
 
 def test_peer_with_an_empty_disk_does_not_refuse_this_node() -> None:
@@ -195,11 +195,11 @@ def test_peer_with_an_empty_disk_does_not_refuse_this_node() -> None:
         peers.refusing["n2"] = NotAMember("this node serves nothing yet")
         peers.heartbeats.start()
         await asyncio.sleep(1.5)
-        assert not peers.heartbeats.is_rejected
+        assert not peers.heartbeats.is_rejected()
         peers.refusing["n2"] = WrongCluster("who are you?")
         await asyncio.sleep(1.5)
-        assert peers.heartbeats.is_rejected
-        await peers.heartbeats.stop()
+        assert peers.heartbeats.is_rejected()
+        peers.heartbeats.stop()
 
     run(main, seed=1)
 
@@ -227,7 +227,7 @@ def test_start_of_a_node_is_introduced_to_each_peer_until_it_has_answered() -> N
         peers.marks.clear()
         await asyncio.sleep(1.0)
         assert peers.marks == [("n2", MARKS)]
-        await peers.heartbeats.stop()
+        peers.heartbeats.stop()
 
     run(main, 1)
 
@@ -253,7 +253,7 @@ def test_refusal_of_a_heartbeat_is_logged_once_it_has_lasted() -> None:
             peers.refusing["n2"] = WrongCluster("another cluster")
             await asyncio.sleep(5.0)
             assert len(logs) == 2
-        await peers.heartbeats.stop()
+        peers.heartbeats.stop()
 
     run(main, 1)
 
@@ -286,6 +286,6 @@ def test_members_that_come_and_go_are_greeted_and_forgotten() -> None:
         peers.heard.clear()
         await asyncio.sleep(2.0)
         assert sorted(dict.fromkeys(peer for peer, _ in peers.heard)) == ["n2", "n4"]
-        await peers.heartbeats.stop()
+        peers.heartbeats.stop()
 
     run(main, 1)

@@ -6,6 +6,7 @@ import pytest
 
 from kvapi.v1 import replication_pb2
 from kvnode.errors import Corrupt, WrongCluster
+from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.placement.cluster_map import Founder, found
 from kvnode.runtime.lives import Life, Lives
 from kvnode.runtime.recovery import (
@@ -114,7 +115,7 @@ def test_records_replayed_are_sorted_by_what_they_are_about() -> None:
     assert sorted_.shard(1).hard_state == HardState(6, "b", 3)
     assert sorted_.shard(1).entries == [Entry(1, 5, 1, b"x")]
     assert sorted_.journals == {NODE_EVENT_RECORD: [b"event", b"event"], LEADERSHIP_RECORD: [b"leadership"]}
-    assert (sorted_.shard(2).eventual, sorted_.alive_ms, sorted_.records) == ([write], 1_700_000_002_000, 18)
+    assert (sorted_.shard(2).eventual, sorted_.alive_ms, sorted_.records) == ([write_of(write)], 1_700_000_002_000, 18)
     assert sorted_.shard(9).entries == []
 
 

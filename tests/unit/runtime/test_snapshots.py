@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import AsyncIterable
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from kvapi.v1 import replication_pb2
+from kvnode import limits
 from kvnode.runtime import snapshots
+from kvnode.runtime.background import Background
 from kvnode.runtime.snapshots import Snapshots
 from kvnode.runtime.transport import PeerUnreachable
 
@@ -25,14 +27,20 @@ class Peer:
         self.parts, self.pause_s = parts, pause_s
         self.ended = False
 
-    async def install_snapshot(self, to: str, requests: Iterable[Request], timeout: float) -> Any:
+    async def install_snapshot(self, to: str, requests: AsyncIterable[Request], timeout: float) -> Any:
         """As `Transport.install_snapshot`."""
         try:
-            for number, _ in enumerate(requests, 1):
-                await asyncio.sleep(self.pause_s if number < self.parts or self.parts == len(PARTS) else 60)
+            async for request in requests:
+                await asyncio.sleep(self.pause_s if request.offset < self.parts or self.parts == len(PARTS) else 60)
             return replication_pb2.InstallSnapshotResponse(success=True)
         finally:
             self.ended = True
+
+
+@pytest.fixture(autouse=True)
+def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tests do not wait for long."""
+    monkeypatch.setattr(snapshots, "LOOK_INTERVAL", 0.01)
 
 
 def sender_to(peer: Peer) -> Snapshots:
@@ -40,7 +48,9 @@ def sender_to(peer: Peer) -> Snapshots:
     nothing: Any = None
     driver: Any = SimpleNamespace(loop=asyncio.get_running_loop())
     transport: Any = peer
-    return Snapshots(driver, {}, {}, nothing, nothing, nothing, nothing, transport)
+    return Snapshots(
+        driver, {}, {}, nothing, nothing, nothing, nothing, transport, Background(float, int, 1), lambda to: to == "dead"
+    )
 
 
 def deliver(peer: Peer) -> Any:
@@ -57,8 +67,8 @@ async def test_snapshot_of_a_shard_that_was_given_up_while_it_waited_for_its_tur
 
 async def test_snapshot_that_takes_longer_than_a_stall_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
     """A large shard takes hours; each part says that it goes on."""
-    monkeypatch.setattr(snapshots, "STALLED_AFTER", 0.2)
-    response = await deliver(Peer(3, 0.15))
+    monkeypatch.setattr(snapshots, "STALLED_AFTER", 1.0)
+    response = await deliver(Peer(3, 0.4))
     assert response.success
 
 
@@ -70,3 +80,23 @@ async def test_peer_that_takes_no_more_of_a_snapshot_is_given_up(monkeypatch: py
         await deliver(peer)
     await asyncio.sleep(0)
     assert peer.ended
+
+
+async def test_snapshots_for_a_failed_peer_give_way_to_one_that_waits() -> None:
+    """A dead host says nothing, so each attempt at it lasts; the follower behind them may be what the majority lacks."""
+    sender: Any = sender_to(Peer(0, 0.0))
+    turn_has_come = asyncio.Event()
+
+    async def send(to: str, _: object) -> None:
+        if to == "dead":
+            await sender._deliver(to, iter(PARTS))
+        turn_has_come.set()
+
+    sender._send, sender._replicas = send, {0: "a replica"}
+    in_vain = asyncio.gather(*(sender.send("dead", 0) for _ in range(limits.SNAPSHOTS_SENT_AT_ONCE_MAX)))
+    done, _ = await asyncio.wait((in_vain,), timeout=0.1)
+    assert not done  # While nobody waits they go on.
+    await asyncio.wait_for(sender.send("n2", 0), 5)
+    assert turn_has_come.is_set()
+    with pytest.raises(PeerUnreachable, match="dead has failed"):
+        await in_vain

@@ -13,6 +13,7 @@ import pytest
 
 from kvapi.v1 import gossip_pb2, replication_pb2
 from kvnode.protocol.eventual.holder import Holder
+from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.gossip.gossip import Gossip
 from kvnode.protocol.gossip.settings import GossipSettings
 from kvnode.shard.waiting_writes import WaitingWrites
@@ -52,7 +53,7 @@ def waiting_writes() -> Callable[[int], None]:
         entry = replication_pb2.Command()
         entry.sequence.writes.add(key=b"locked")
         entry.sequence.writes.add(key=b"free", value=bytes(SIZE_BYTES))
-        waiting.add(replication_pb2.Command.FromString(entry.SerializeToString()).sequence.writes[0])
+        waiting.add(write_of(replication_pb2.Command.FromString(entry.SerializeToString()).sequence.writes[0]))
         assert len(waiting) == number
 
     return take

@@ -5,8 +5,11 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from kvnode import limits
+import pytest
+
+from kvapi.v1.replication_pb2 import EventualWrite
 from kvnode.protocol.eventual.watermarks import Watermarks
+from kvnode.protocol.eventual.write import write_of
 from kvnode.shard.sequencer import Sequencer
 from tests.interpreted import INTERPRETED_ONLY
 
@@ -20,17 +23,21 @@ class Nothing(list[Any]):
 
 
 @INTERPRETED_ONLY
-def test_only_a_few_entries_are_under_way_at_once() -> None:
+@pytest.mark.parametrize(("writes", "size", "entries"), [(256, 1, 4), (1, 1 << 20, 4), (1, 1, 3 * 256 + 1)])
+def test_only_a_few_entries_worth_are_under_way_at_once(writes: int, size: int, entries: int) -> None:
     """The next one follows when one of them has taken effect."""
     holder: Any = SimpleNamespace(
-        size=1, wants_places=True, on_become_leader=lambda: None, next_to_sequence=lambda *bounds: ["a write"]
+        size=1,
+        wants_places=True,
+        on_become_leader=lambda: None,
+        next_to_sequence=lambda *bounds: [write_of(EventualWrite(value=bytes(size)))] * writes,
     )
     machine: Any = SimpleNamespace(waiting=Nothing(), sequenced=Watermarks())
     sequencer = Sequencer(holder, machine, GATHER_FOR)
     assert not sequencer.next(0.0)
     sequencer.start()
     assert (sequencer.next(0.0), sequencer.due) == ([], GATHER_FOR)
-    for _ in range(limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX):
+    for _ in range(entries):
         assert sequencer.next(GATHER_FOR)
     assert not sequencer.next(GATHER_FOR)
     sequencer.on_applied()

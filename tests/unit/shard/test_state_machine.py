@@ -108,7 +108,7 @@ def test_eventual_write_sequenced_takes_effect_once() -> None:
     version = machine.version(b"k")
     assert version is not None
     assert (version.value, version.revision, version.node, version.strong_index) == (b"e", 1, "b", 0)
-    assert machine.placed[B, 1] == (1, b"k")
+    assert machine.place_of(B, 1) == (1, b"k")
 
 
 def test_eventual_write_out_of_its_origins_order_halts() -> None:
@@ -239,7 +239,7 @@ def test_placed_ring_over_its_bound_forgets_the_oldest(monkeypatch: pytest.Monke
     machine = Machine()
     for sequence in range(1, 5):
         machine.sequence(eventual(sequence))
-    assert [sequence for _, sequence in machine.placed] == [3, 4]
+    assert [sequence for _, sequence, *_ in machine.placed] == [3, 4]
 
 
 COMMANDS = st.lists(

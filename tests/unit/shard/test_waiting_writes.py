@@ -29,9 +29,9 @@ def test_write_of_a_locked_key_has_its_place_and_waits() -> None:
     machine = locked()
     assert machine.sequence(eventual(1)) == [(B, 1)]
     assert (machine.sequenced[B], machine.value(), len(machine.waiting)) == (1, None, 1)
-    assert (machine.waiting.has(B, 1), machine.waiting.has(B, 2), machine.placed) == (True, False, {})
+    assert (machine.waiting.has(B, 1), machine.waiting.has(B, 2), len(machine.placed)) == (True, False, 0)
     machine.decide(ONE, commit=False)
-    assert (machine.value(), len(machine.waiting), machine.placed[B, 1]) == (b"e", 0, (3, b"k"))
+    assert (machine.value(), len(machine.waiting), machine.place_of(B, 1)) == (b"e", 0, (3, b"k"))
     assert not any(key[:1] == b"w" for key, _ in machine.rows())
 
 

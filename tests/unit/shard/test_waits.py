@@ -49,7 +49,7 @@ def test_waiters_for_anything_are_told_that_the_node_stops() -> None:
     waits.for_change("b")
     waits.for_end("c")
     waits.for_leader("d")
-    assert [tuple(reply) for reply in waits.released_by_stop(why)] == [(token, why) for token in "abcd"]
+    assert [(reply.token, reply.result) for reply in waits.released_by_stop(why)] == [(token, why) for token in "abcd"]
     assert waits.released_by_stop(why) == []
     assert waits.released_by_state(9, True) == []
 

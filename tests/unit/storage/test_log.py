@@ -106,7 +106,7 @@ def test_log_cut_deletes_from_the_oldest_on_what_every_shard_has_flushed(machine
     size_bytes = log.size_bytes
     again, found = machine.recovered()
     assert (again.active_segment, again.size_bytes) == (active, size_bytes)
-    assert found[0] == EntryRecord(1, last_in_segment[3] + 1, 2, 1, found[0][4])
+    assert found[0] == EntryRecord(1, last_in_segment[3] + 1, 2, 1, [*found[0]][4])
     assert again.cut(everything, active + 1) == active - 4
     assert again.cut(everything, active + 1) == 0
     assert again.active_segment == active

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from kvapi.v1 import replication_pb2
 from kvnode.protocol.eventual.holder import Holder
 from kvnode.protocol.eventual.watermarks import Watermarks
+from kvnode.protocol.eventual.write import Write, write_of
 from kvnode.types import Origin
 
 ME, OTHER = Origin("a", 7), Origin("b", 3)
@@ -54,8 +55,8 @@ def test_accepted_writes_numbered_have_no_gaps() -> None:
     """From 1, for this shard and life; base, clock and deletion are the write's own."""
     made = holder()
     first, second = made.accept(b"k", b"v", 5, 9, 0.0), made.accept(b"k", None, 6, 9, 0.0)
-    assert (first.node, first.incarnation, first.sequence, first.base, first.deletion) == ("a", 7, 1, 9, False)
-    assert (second.sequence, second.hlc, second.deletion) == (2, 6, True)
+    assert (*first.origin, first.sequence, first.base, first.change is None) == ("a", 7, 1, 9, False)
+    assert (second.sequence, second.hlc, second.change is None) == (2, 6, True)
     assert [w.sequence for w in made.held_at_key(b"k")] == [1, 2]
     assert list(made.keys_held()) == [b"k"]
 
@@ -155,7 +156,7 @@ def test_restored_writes_are_held_and_numbering_goes_on(sequenced: int) -> None:
     """What has its place in the log is not held again."""
     made = holder()
     for sequence in range(1, 6):
-        made.restore(write(sequence), sequenced, 0.0)
+        made.restore(write_of(write(sequence)), sequenced, 0.0)
     assert [w.sequence for w in made.writes()] == list(range(sequenced + 1, 6))
     assert made.held(OTHER) == 5
     assert [w.sequence for w in made.on_batch(batch(5, 6), sequenced, 0.0)] == [6]
@@ -168,7 +169,7 @@ def test_own_floor_is_the_oldest_waiting_base_of_any_life() -> None:
     made.on_batch(batch(1), 0, 0.0)
     assert made.own_floor(40) == 40
     made.accept(b"k", b"v", 1, 30, 0.0)
-    made.restore(write(1, origin=Origin("a", 6), base=20), 0, 0.0)
+    made.restore(write_of(write(1, origin=Origin("a", 6), base=20)), 0, 0.0)
     assert made.own_floor(40) == 20
     made.on_sequenced(Origin("a", 6), 1)
     assert made.own_floor(40) == 30
@@ -259,8 +260,8 @@ def test_next_to_sequence_takes_each_key_once_an_entry() -> None:
         made.accept(key, b"v", 1, 0, 0.0)
     made.on_batch(batch(1), 0, 0.0)
     first = made.next_to_sequence(Watermarks(), 10, 1000)
-    assert [(w.node, w.sequence) for w in first] == [("a", 1), ("a", 2), ("b", 1)]
-    assert [(w.node, w.sequence) for w in made.next_to_sequence(Watermarks(), 10, 1000)] == [("a", 3), ("a", 4)]
+    assert [(w.origin.node, w.sequence) for w in first] == [("a", 1), ("a", 2), ("b", 1)]
+    assert [(w.origin.node, w.sequence) for w in made.next_to_sequence(Watermarks(), 10, 1000)] == [("a", 3), ("a", 4)]
     assert made.next_to_sequence(Watermarks(), 10, 1000) == []
 
 
@@ -275,7 +276,14 @@ def test_next_to_sequence_lets_every_origin_come_first_in_turn() -> None:
     """An origin that always fills the entry does not starve the others."""
     made = accepted(6)
     made.on_batch(batch(1), 0, 0.0)
-    assert [w.node for _ in range(3) for w in made.next_to_sequence(Watermarks(), 2, 10_000)] == ["a", "a", "b", "a", "a", "a"]
+    assert [w.origin.node for _ in range(3) for w in made.next_to_sequence(Watermarks(), 2, 10_000)] == [
+        "a",
+        "a",
+        "b",
+        "a",
+        "a",
+        "a",
+    ]
 
 
 def test_next_to_sequence_waits_at_a_gap() -> None:
@@ -299,7 +307,7 @@ def test_new_leader_begins_with_what_the_log_holds() -> None:
 def test_sequencing_at_random_gives_every_write_one_place_in_order(seed: int) -> None:
     """Accepts, batches, applies and changes of leadership in any order: one place each, no gap, no duplicate."""
     dice, made = random.Random(seed), holder(held_max=30)
-    log: list[list[replication_pb2.EventualWrite]] = []
+    log: list[list[Write]] = []
     applied, sent, watermark = 0, 0, Watermarks()
     for _ in range(120):
         what = dice.randrange(5)
@@ -316,7 +324,7 @@ def test_sequencing_at_random_gives_every_write_one_place_in_order(seed: int) ->
                 log.append(chosen)
         elif what == 3 and applied < len(log):
             for one in log[applied]:
-                origin = Origin(one.node, one.incarnation)
+                origin = one.origin
                 assert one.sequence == watermark[origin] + 1
                 watermark[origin] = one.sequence
                 made.on_sequenced(origin, one.sequence)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import election_pb2
+from kvapi.v1.failure_detection_pb2 import ShardLead
 from kvnode.protocol.raft.role import Role
 from tests.unit.protocol.raft.driven import DrivenRaft, led
 
@@ -265,6 +266,32 @@ def test_failed_leaders_node_moves_the_campaign_forward_and_no_further() -> None
         deadlines.append(raft.deadline)
     assert 100.808 <= deadlines[0] < 100.87
     assert 100.928 <= deadlines[1] < 101.0
+
+
+@pytest.mark.parametrize("but", ["", "a lease", "alive", "heard again", "an earlier term"])
+def test_voter_is_released_early_only_by_a_failed_leader_without_a_lease(but: str) -> None:
+    """The detector may be wrong, and a leader with a lease still be serving reads."""
+    raft = DrivenRaft(term=1)
+    raft.on_lead("b", ShardLead(term=1, without_lease=but != "a lease"), 100.0)
+    if but == "an earlier term":
+        raft.append("b", 2, (0, 0), now=100.0)
+    if but != "alive":
+        raft.on_node_failed("b", 100.0)
+    if but == "heard again":
+        raft.append("b", 1, (0, 0), now=100.0)
+    assert (raft.deadline < 100.808) == (not but)
+    assert not raft.ask_vote("c", 3, now=100.4).granted
+    assert raft.ask_vote("c", 3, now=100.41).granted == (not but)
+
+
+def test_released_replica_that_is_refused_asks_again_at_the_usual_time() -> None:
+    """The other voter may be of an older release, or not have noticed yet."""
+    raft = DrivenRaft(term=1)
+    raft.on_lead("b", ShardLead(term=1, without_lease=True), 100.0)
+    raft.on_node_failed("b", 100.1)
+    raft.on_time(raft.deadline)
+    raft.voted("c", 1, granted=False, pre=True, now=100.5)
+    assert 100.808 <= raft.deadline < 100.87
 
 
 def test_word_to_campaign_in_another_term_is_void() -> None:

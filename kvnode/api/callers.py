@@ -1,0 +1,109 @@
+"""Who gets an answer of the short way: a call, or the batch that an operation is a part of."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from librt.strings import BytesWriter
+
+import kvwire
+from kvapi.v1 import kv_pb2
+from kvnode import limits, wire
+from kvnode.api.kv_service import KvService
+from kvnode.error_status import finish, to_operation_error
+from kvnode.errors import KvnodeError
+from kvnode.observe.stages import REPLY, Timeline
+from kvnode.routing.context import RequestContext
+from kvnode.types import Seconds
+
+PUT: Final = 1
+GET: Final = 2
+"""Fields of `BatchOperation`, and of `BatchResult`."""
+
+
+class Caller:
+    """A call."""
+
+    def __init__(self, call: kvwire.ServerCall, until: Seconds, arrived: float = 0.0) -> None:
+        self.call, self.until, self.arrived = call, until, arrived
+        """`arrived`: of a request that had to wait for its turn, by the clock of its stages."""
+
+    def answer(self, response: bytes) -> None:
+        """With an encoded response."""
+        self.call.respond(response)
+
+    def fail(self, error: KvnodeError) -> None:
+        """With an error."""
+        finish(self.call, error)
+
+    def serve(self) -> None:
+        """By the ordinary way."""
+        self.call.serve()
+
+
+class Part(Caller):
+    """The same for one operation of a batch."""
+
+    def __init__(self, batch: Batch, operation: kv_pb2.BatchOperation, number: int) -> None:
+        super().__init__(batch.caller.call, batch.caller.until)
+        self.batch, self.operation, self.number = batch, operation, number
+        reader = wire.Reader(operation.SerializeToString())
+        self.put, self.get = reader.nested(PUT), reader.nested(GET)
+        """The encoded request, if it is of that kind."""
+
+    def answer(self, response: bytes) -> None:
+        """See `Caller`."""
+        result = BytesWriter()
+        wire.nested(result, GET if self.put is None else PUT, response)
+        self.batch.take(self.number, result.getvalue())
+
+    def fail(self, error: KvnodeError) -> None:
+        """See `Caller`."""
+        self._take(kv_pb2.BatchResult(error=to_operation_error(error)))
+
+    def serve(self) -> None:
+        """See `Caller`."""
+        context = RequestContext(self.until, 0, self.batch.timeline)
+        self.batch.service.start(self.operation, context, self.number, self.call, self._take)
+
+    def _take(self, result: kv_pb2.BatchResult) -> None:
+        self.batch.take(self.number, result.SerializeToString())
+
+
+class Batch:
+    """The results of a batch's operations, until they are complete. It counts as one request under way."""
+
+    def __init__(self, service: KvService, caller: Caller, timeline: Timeline, count: int) -> None:
+        self.service, self.caller, self.timeline = service, caller, timeline
+        self._results = [b""] * count
+        self._missing = count
+        service.overload.begin()
+        caller.call.add_done_callback(self._on_call_over)
+        if not count:
+            self._answer()
+
+    def take(self, number: int, result: bytes) -> None:
+        """The encoded result of one."""
+        self._results[number] = result
+        self._missing -= 1
+        if not self._missing:
+            self._answer()
+
+    def _answer(self) -> None:
+        self.service.overload.end()
+        self.timeline.enter(REPLY)
+        out = BytesWriter()
+        if sum(len(result) for result in self._results) > limits.BATCH_RESPONSE_SIZE_BYTES_MAX:
+            out.write(self.service.whole(map(kv_pb2.BatchResult.FromString, self._results)).SerializeToString())
+        else:
+            for result in self._results:
+                wire.nested(out, 1, result)
+        self.caller.answer(out.getvalue())
+        self.service.calls.end(self.timeline)
+
+    def _on_call_over(self, _: object) -> None:
+        if self._missing:
+            self.service.overload.end()
+            self._missing = -1  # Whatever still comes is of no use.
+            self.service.calls.end(self.timeline, self.service.cause(asyncio.CancelledError(), self.caller.until))

@@ -1,0 +1,114 @@
+"""Whether a call of one method is let in: the part of `door` that waits for nothing, and that every request passes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+import kvwire
+from kvapi.v1 import kv_pb2, members_pb2
+from kvnode import limits, plain
+from kvnode.api import permissions
+from kvnode.api.decoding import Unreadable
+from kvnode.api.permissions import NOBODY, TABLE
+from kvnode.error_status import finish
+from kvnode.errors import KvnodeError, PermissionDenied, Unauthenticated
+from kvnode.security.audit import CHANGE, REFUSED, WRITE
+from kvnode.security.caller import ANYBODY, Caller
+from kvnode.security.guard import Guard
+
+Prompt = Callable[[kvwire.ServerCall, Any], bool]
+"""Takes a message's bytes; that of a stream also the request, where that is parsed already."""
+PUT: Final = "/kvapi.v1.KV/Put"
+GET: Final = "/kvapi.v1.KV/Get"
+STRANGER_SIZE_BYTES_MAX: Final = 1_024
+"""Of a message that anybody may send."""
+
+
+class Judge:
+    """Of one method; `handler` is its `grpc.RpcMethodHandler`."""
+
+    def __init__(self, guard: Guard, path: str, handler: Any) -> None:
+        self._guard, self.path, self.row = guard, path, TABLE.get(path, NOBODY)
+        self._parse = handler.request_deserializer
+        self._is_stream: bool = handler.request_streaming
+        self._last: tuple[object, object, float, object, Caller] = (None, None, 0.0, None, ANYBODY)
+
+    def admit(self, connection: Any, metadata: Any, peer: str) -> Caller:
+        """Who calls. Raises as `Guard.identify`, and for who lacks the method's right."""
+        caller, right = self._guard.identify(connection, metadata, peer), self.row.right
+        if right and not getattr(caller.rights, right, False):
+            raise permissions.denied(caller, f"call {self.path[1:]}: {permissions.LACKS[right]}")
+        return caller
+
+    def caller_of(self, call: kvwire.ServerCall) -> Caller:
+        """As `admit`. What one read of a connection brings with equal metadata is judged once, unless the rules change."""
+        link, metadata, read_at, rules = call.link, call.head.metadata, call.connection.received_at, self._guard.map
+        last = self._last
+        if link is last[0] and metadata == last[1] and read_at == last[2] and rules is last[3]:
+            return last[4]
+        caller = self.admit(link.auth_context, metadata, link.peer)
+        if caller is not ANYBODY:  # (Those are counted.)
+            self._last = link, metadata, read_at, rules, caller
+        return caller
+
+    def check(self, caller: Caller, request: Any) -> None:
+        """Raises for a request that the caller may not make."""
+        if caller is ANYBODY or self.row.rule is None or type(request) is Unreadable:
+            return
+        self.row.rule(caller, request)
+        if type(request) is members_pb2.IntroduceRequest and caller.name in self._guard.former:
+            if request.map.epoch > self._guard.map.epoch or request.prepare_level:
+                raise PermissionDenied(f"{caller} was removed, and may not say who is a member")
+
+    def refused(self, error: KvnodeError, peer: str) -> KvnodeError:
+        """The same error, once the audit log has it."""
+        if isinstance(error, Unauthenticated | PermissionDenied):
+            self._guard.audit.note(REFUSED, method=self.path, peer=peer, why=error.message, **error.metadata)
+        return error
+
+    def is_audited(self, caller: Caller) -> bool:
+        """Whether its calls get a line."""
+        if self.row.audited == WRITE:
+            return self._guard.settings.audit_writes and caller.kind != "node"
+        return self.row.audited == CHANGE and (caller is not ANYBODY or self._guard.tls is not None)
+
+    def _is_plainly_allowed(self, caller: Caller, message: bytes) -> bool:
+        """Whether it is a plain put or get of a key of the caller's: their rules ask nothing else."""
+        if self.path == PUT:
+            return (put := plain.put(message)) is not None and put.key.startswith(caller.rights.write)
+        return self.path == GET and (get := plain.get(message)) is not None and get.key.startswith(caller.rights.read)
+
+    def prompt(self, inner: Prompt, call: kvwire.ServerCall, message: bytes) -> bool:
+        """Has `inner` serve what is allowed, and needs no line."""
+        passed: Any = message
+        try:
+            caller = self.caller_of(call)
+            if caller is not ANYBODY and not caller.rights.admin and not self._is_plainly_allowed(caller, message):
+                request = self._parse(message)
+                self.check(caller, request)
+                if type(request) is kv_pb2.BatchRequest:  # (Its parts are served as the rules have left them.)
+                    passed = request.SerializeToString()
+                elif self._is_stream and type(request) is not Unreadable:
+                    passed = request
+        except KvnodeError as error:
+            if self._is_stream:
+                finish(call, self.refused(error, call.link.peer))
+            return call.is_over  # Else the handler refuses it.
+        return not self.is_audited(caller) and inner(call, passed)
+
+
+def gate(judges: dict[str, Judge], call: kvwire.ServerCall) -> bool:
+    """For `kvwire.Server.gate`: a caller is judged by the headers first, so that nothing is kept for strangers."""
+    link = call.link
+    judge = judges.get(call.path)
+    if judge is None or judge.path == permissions.OPEN:
+        call.message_size_max = STRANGER_SIZE_BYTES_MAX
+        return True
+    try:
+        if not judge.caller_of(call).rights.peer:
+            call.message_size_max = limits.REQUEST_SIZE_BYTES_MAX
+        call.server.strangers.pop(link, None)
+    except KvnodeError as error:
+        finish(call, judge.refused(error, link.peer))
+    return not call.is_over

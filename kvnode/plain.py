@@ -1,0 +1,90 @@
+"""Plain puts and gets, as requests and in the log: a key, a value, who asks, and nothing else. Most are such ones.
+
+Invariant: what is read here is what the protobuf library reads from the same bytes, and that finds no other field in them.
+For anything else the answer is None: ask the library.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from librt.strings import BytesWriter
+
+from kvapi.v1 import kv_pb2
+from kvnode import wire
+from kvnode.types import Hlc
+
+STRONG: Final[int] = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL: Final[int] = kv_pb2.CONSISTENCY_EVENTUAL
+
+
+class RequestId:
+    """As `kv_pb2.RequestId`."""
+
+    def __init__(self, encoded: bytes) -> None:
+        self.encoded, reader = encoded, wire.Reader(encoded)
+        self.session, self.sequence, self.acknowledged = reader.blob(1), reader.number(2), reader.number(3)
+        self.started, self.is_plain = reader.fixed(4), reader.is_done
+
+
+class Request:
+    """A `PutRequest`, or a `GetRequest`, whose value is empty."""
+
+    def __init__(self, key: bytes, value: bytes, consistency: int, session: bytes, request: RequestId | None = None) -> None:
+        self.key, self.value, self.session, self.request = key, value, session, request
+        self.consistency = consistency or STRONG
+
+
+class Command:
+    """A `Command` with a `put`."""
+
+    def __init__(self, hlc: Hlc, key: bytes, value: bytes, request: RequestId | None, age_ms: int) -> None:
+        self.hlc, self.key, self.value, self.request, self.age_ms = hlc, key, value, request, age_ms
+
+
+def put(message: bytes) -> Request | None:
+    """A strong or an eventual one."""
+    reader = wire.Reader(message)
+    read = Request(reader.blob(1), reader.blob(2), reader.number(3), reader.blob(9), _request_id(reader.nested(10)))
+    return read if reader.is_done and read.consistency in (STRONG, EVENTUAL) and _is_plain(read.request) else None
+
+
+def get(message: bytes) -> Request | None:
+    """A strong or an eventual one."""
+    reader = wire.Reader(message)
+    read = Request(reader.blob(1), b"", reader.number(2), reader.blob(5))
+    return read if reader.is_done and read.consistency in (STRONG, EVENTUAL) else None
+
+
+def command(data: bytes) -> Command | None:
+    """Of an entry."""
+    reader = wire.Reader(data)
+    hlc, operation = reader.fixed(1), reader.nested(3)
+    if operation is None:
+        return None
+    inner = wire.Reader(operation)
+    read = Command(hlc, inner.blob(1), inner.blob(2), _request_id(reader.nested(15)), reader.number(21))
+    return read if reader.is_done and inner.is_done and _is_plain(read.request) else None
+
+
+def encode_command(request: Request, hlc: Hlc, traceparent: str, age_ms: int) -> bytes:
+    """The entry of a strong put."""
+    out, operation = BytesWriter(), BytesWriter()
+    wire.blob(operation, 1, request.key)
+    wire.blob(operation, 2, request.value)
+    wire.fixed(out, 1, hlc)
+    wire.nested(out, 3, operation.getvalue())
+    if request.request is not None:
+        wire.nested(out, 15, request.request.encoded)
+    if traceparent:
+        wire.blob(out, 17, traceparent.encode())
+    wire.number(out, 21, age_ms)
+    return out.getvalue()
+
+
+def _request_id(encoded: bytes | None) -> RequestId | None:
+    return None if encoded is None else RequestId(encoded)
+
+
+def _is_plain(request: RequestId | None) -> bool:
+    return request is None or request.is_plain

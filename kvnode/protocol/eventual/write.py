@@ -1,0 +1,118 @@
+"""An eventual write in memory, and the entry that gives some their places.
+
+Each replica asks each write for each field, which is slow of the library's messages (ADR 20). Invariant, as in `plain`: bytes
+mean here what they mean to the library, which reads and makes all that are unusual.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from typing import Final
+
+from librt.strings import BytesWriter
+
+from kvapi.v1 import replication_pb2
+from kvnode import wire
+from kvnode.types import Change, Hlc, Index, Origin, Value
+
+_origin: Final = lru_cache(maxsize=256)(Origin)
+
+
+class Write(Value):
+    """As `replication_pb2.EventualWrite`."""
+
+    def __init__(
+        self,
+        origin: Origin,
+        sequence: int,
+        hlc: Hlc,
+        base: Index,
+        key: bytes,
+        change: Change,
+        traceparent: str = "",
+        ttl_ms: int = 0,
+    ) -> None:
+        self.origin, self.sequence, self.hlc, self.base = origin, sequence, hlc, base
+        self.key, self.change, self.traceparent, self.ttl_ms = key, change, traceparent, ttl_ms
+
+    def _fields(self) -> tuple[object, ...]:
+        return self.origin, self.sequence, self.hlc, self.base, self.key, self.change, self.traceparent, self.ttl_ms
+
+    @property
+    def adds(self) -> bool:
+        """Whether it is an increment."""
+        return isinstance(self.change, int)
+
+    @property
+    def value(self) -> bytes:
+        """Empty unless it is a put."""
+        return self.change if isinstance(self.change, bytes) else b""
+
+    @property
+    def size_bytes(self) -> int:
+        """About what it adds to a message."""
+        return len(self.key) + len(self.value) + 64
+
+    def encode(self) -> bytes:
+        """For the disk and for peers."""
+        out, change = BytesWriter(), self.change
+        wire.blob(out, 1, self.origin.node.encode())
+        wire.number(out, 2, self.origin.incarnation)
+        wire.number(out, 3, self.sequence)
+        wire.fixed(out, 4, self.hlc)
+        wire.number(out, 5, self.base)
+        wire.blob(out, 6, self.key)
+        wire.blob(out, 7, self.value)
+        if not isinstance(change, bytes) or self.traceparent:
+            by = change if isinstance(change, int) else None
+            rest = replication_pb2.EventualWrite(deletion=change is None, traceparent=self.traceparent, increment=by)
+            out.write(rest.SerializeToString())
+        wire.number(out, 11, self.ttl_ms)
+        return out.getvalue()
+
+
+def write_of(message: replication_pb2.EventualWrite) -> Write:
+    """The same, holding on to nothing of the message."""
+    change = message.increment if message.HasField("increment") else None if message.deletion else message.value
+    origin = _origin(message.node, message.incarnation)
+    return Write(origin, message.sequence, message.hlc, message.base, message.key, change, message.traceparent, message.ttl_ms)
+
+
+def decode_write(data: bytes) -> Write:
+    """Raises `DecodeError`."""
+    reader = wire.Reader(data)
+    node, incarnation, sequence, hlc = reader.blob(1), reader.number(2), reader.number(3), reader.fixed(4)
+    base, key, value, ttl_ms = reader.number(5), reader.blob(6), reader.blob(7), reader.number(11)
+    if reader.is_done and node.isascii():
+        return Write(_origin(node.decode(), incarnation), sequence, hlc, base, key, value, "", ttl_ms)
+    return write_of(replication_pb2.EventualWrite.FromString(data))
+
+
+class Sequencing:
+    """A `Command` with a `sequence`."""
+
+    def __init__(self, hlc: Hlc, writes: list[Write], age_ms: int) -> None:
+        self.hlc, self.writes, self.age_ms = hlc, writes, age_ms
+
+    def encode(self) -> bytes:
+        """The entry."""
+        out, operation = BytesWriter(), BytesWriter()
+        for write in self.writes:
+            wire.nested(operation, 1, write.encode())
+        wire.fixed(out, 1, self.hlc)
+        wire.nested(out, 5, operation.getvalue())
+        wire.number(out, 21, self.age_ms)
+        return out.getvalue()
+
+
+def decode_sequencing(data: bytes) -> Sequencing | None:
+    """Of an entry; None: ask the library. Raises `DecodeError`."""
+    reader = wire.Reader(data)
+    hlc, operation, age_ms = reader.fixed(1), reader.nested(5), reader.number(21)
+    if operation is None or not reader.is_done:
+        return None
+    inner = wire.Reader(operation)
+    parts: list[bytes] = []
+    while (part := inner.nested(1)) is not None:
+        parts.append(part)
+    return Sequencing(hlc, [decode_write(each) for each in parts], age_ms) if inner.is_done else None

@@ -1,0 +1,151 @@
+"""Where writes enter this node's replicas, or are refused while nothing has changed yet. Waits for nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from kvapi.v1 import replication_pb2
+from kvnode import limits, plain
+from kvnode.errors import (
+    InvalidRequest,
+    NoSpace,
+    Overloaded,
+    Unavailable,
+)
+from kvnode.observe.stages import LOG_QUEUE, Timeline
+from kvnode.routing import session
+from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.driver import Driver
+from kvnode.shard.evaluate import locks_of
+from kvnode.shard.replica import Replica
+from kvnode.types import Change, Hlc, Index, NodeName, Shard
+
+RESTORING: Final = (
+    "the cluster was restored, and takes strong writes when all copies are there: start the other nodes with empty data "
+    "directories, or remove those that will not come; see kvctl node list"
+)
+
+
+class Intake:
+    """Of one node."""
+
+    def __init__(self, me: NodeName, driver: Driver, clock: Callable[[], Hlc], shard_map: ShardMap) -> None:
+        self._me, self.driver, self._clock, self._map = me, driver, clock, shard_map
+        self.proposed_size_bytes = 0
+        """Of the proposals of all shards whose fate is not known yet."""
+        self.serving = True
+        self.is_rejected: Callable[[], bool] = lambda: False
+        self.damaged: dict[Shard, str] = {}
+        """See `Store.damaged`."""
+
+    def watch(self, replica: Replica) -> None:
+        """This node serves from another replica."""
+        replica.waiting.on_size = self._count_proposed
+
+    def _count_proposed(self, change_bytes: int) -> None:
+        self.proposed_size_bytes += change_bytes
+
+    def check_serving(self) -> None:
+        """Raises `Unavailable` where it would be in vain to wait here."""
+        if not self.serving:
+            raise self.stopping()
+
+    def stopping(self) -> Unavailable:
+        """What callers hear once it does not serve any more."""
+        return Unavailable(f"{self._me} is stopping; use another node")
+
+    def check_writable(self) -> None:
+        """Raises why nothing can be written here now."""
+        self.check_serving()
+        if self.is_rejected():
+            raise Unavailable(
+                f"{self._me} is refused by its peers, so it cannot take writes; use another node, and see the log of this one"
+            )
+        if self.driver.out_of_space:
+            raise NoSpace(f"{self._me} has no disk space left: writes are refused until there is; reads go on")
+
+    def start(self, replica: Replica, command: replication_pb2.Command, token: Any, timeline: Timeline) -> Index:
+        """Proposes a command, whose outcome goes to `token`; answers its place in the log. Raises why it cannot be written
+        now."""
+        self._admit(replica, is_map=command.HasField("cluster"))
+        if self._may_be_alone(replica):
+            _look_at_keys(replica, command)
+        command.hlc = self._clock()
+        if age_ms := replica.age_ms():
+            command.age_ms = age_ms
+        if traceparent := timeline.traceparent:
+            command.traceparent = traceparent
+        return self._propose(replica, command.SerializeToString(), token, timeline)
+
+    def start_plain(self, replica: Replica, put: plain.Request, token: Any, timeline: Timeline) -> Index:
+        """The same for a plain put."""
+        self._admit(replica, is_map=False)
+        if self._may_be_alone(replica):
+            replica.machine.version(put.key)
+        data = plain.encode_command(put, self._clock(), timeline.traceparent, replica.age_ms())
+        return self._propose(replica, data, token, timeline)
+
+    def _admit(self, replica: Replica, is_map: bool) -> None:
+        self.check_writable()
+        if self._map.is_restoring and not is_map:
+            raise Unavailable(RESTORING)
+        limits.admit(len(replica.waiting) + 1, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
+
+    def _may_be_alone(self, replica: Replica) -> bool:
+        """With a damaged row: then it must not propose what it could not apply."""
+        return replica.shard in self.damaged or len(replica.raft.voters) == 1
+
+    def _propose(self, replica: Replica, data: bytes, token: Any, timeline: Timeline) -> Index:
+        size = self.proposed_size_bytes + len(data)
+        limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
+        timeline.enter(LOG_QUEUE)
+        index = replica.raft.log.last_index + 1
+        replica.propose([(token, data)], self.driver.time())
+        self.driver.wake(replica.shard)
+        return index
+
+    def start_eventual(
+        self,
+        replica: Replica,
+        key: bytes,
+        change: Change,
+        acks: int,
+        session_token: bytes,
+        token: Any,
+        timeline: Timeline,
+        ttl_ms: int = 0,
+    ) -> None:
+        """Accepts an eventual write, which goes to `token` once it is durable here. Raises why it cannot be accepted."""
+        self.check_writable()
+        replicas = len(replica.raft.configuration.replicas)
+        if acks > replicas:
+            raise InvalidRequest("acks", f"{acks}, shard {replica.shard} has {replicas} replicas")
+        if replica.holder.held(replica.me) < replica.holder.numbered:
+            raise Unavailable(
+                f"shard {replica.shard} has come back to {self._me}, which has not caught up with its own earlier writes; "
+                "use another node",
+                shard=replica.shard,
+            )
+        if replica.holder.is_full:
+            raise Overloaded(
+                f"shard {replica.shard}: {limits.PENDING_EVENTUAL_PER_SHARD_MAX} eventual writes wait for a place in the log; "
+                "is a majority of its replicas reachable?",
+                shard=replica.shard,
+            )
+        seen = session.position(session.decode(session_token), replica.shard) if session_token else None
+        # (A token is a client's word: no stamp of the future comes in by it.)
+        above = min(seen.hlc, self._clock() + (limits.CLOCK_SKEW_MS_MAX << 16)) if seen else 0
+        timeline.enter(LOG_QUEUE)
+        replica.accept(key, change, above, token, self.driver.time(), timeline.traceparent, ttl_ms)
+        self.driver.wake(replica.shard)
+
+
+def _look_at_keys(replica: Replica, command: replication_pb2.Command) -> None:
+    """Raises `DamagedRow` for a write that this replica could not apply: it may be the only one."""
+    if key := command.put.key or command.delete.key:
+        replica.machine.version(key)
+        return
+    locks = locks_of(command.transact.part if command.HasField("transact") else command.prepare.part)
+    for key in (*locks.writes, *locks.reads):
+        replica.machine.version(key)

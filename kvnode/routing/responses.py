@@ -1,0 +1,106 @@
+"""What a replica answers to puts and gets, and what every answer says about itself; encoded, as in kv.proto."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Final
+
+from librt.strings import BytesWriter
+
+from kvapi.v1 import kv_pb2
+from kvnode import wire
+from kvnode.errors import InvalidRequest
+from kvnode.plain import EVENTUAL, STRONG
+from kvnode.protocol.eventual.write import Write
+from kvnode.protocol.raft.role import Role
+from kvnode.routing import session
+from kvnode.routing.seen import look
+from kvnode.routing.shard_map import ShardMap
+from kvnode.shard.client_sessions import WriteResult
+from kvnode.shard.replica import Replica
+from kvnode.shard.superseded import operation_id
+from kvnode.types import Hlc, Index, NodeName, Origin, Seconds
+
+SESSION: Final[int] = kv_pb2.CONSISTENCY_SESSION
+LEADER: Final[int] = kv_pb2.ROLE_LEADER
+ROLES: Final[Mapping[Role, kv_pb2.Role]] = {
+    Role.FOLLOWER: kv_pb2.ROLE_FOLLOWER,
+    Role.PRE_CANDIDATE: kv_pb2.ROLE_CANDIDATE,
+    Role.CANDIDATE: kv_pb2.ROLE_CANDIDATE,
+    Role.LEADER: kv_pb2.ROLE_LEADER,
+}
+
+
+class Responses:
+    """Of one node. `token` is always that of the request's session."""
+
+    def __init__(self, me: NodeName, shard_map: ShardMap, clock: Callable[[], Hlc], time: Callable[[], Seconds]) -> None:
+        self._me, self._map, self._clock, self._time = me.encode(), shard_map, clock, time
+
+    def served(
+        self,
+        replica: Replica,
+        consistency: int,
+        token: bytes,
+        revision: Index | None = None,
+        writes: dict[Origin, int] | None = None,
+        hlc: Hlc = 0,
+    ) -> bytes:
+        """A `Served`. `revision`: what the operation saw, or the applied index; `writes` and `hlc`: see `session.advance`."""
+        out, applied = BytesWriter(), replica.applied
+        wire.blob(out, 1, self._me)
+        wire.number(out, 2, LEADER if replica.is_leader else ROLES[replica.raft.role])
+        wire.number(out, 3, consistency)
+        wire.number(out, 4, replica.shard)
+        wire.number(out, 5, applied)
+        wire.fixed(out, 6, self._clock())
+        if consistency == STRONG:
+            wire.number(out, 7, 0, optional=True)
+        elif (staleness := replica.staleness(self._time())) is not None:
+            wire.number(out, 7, int(staleness * 1000) + 1)
+        wire.blob(out, 8, session.advance(token, replica, applied if revision is None else revision, writes, hlc))
+        wire.number(out, 9, self._map.epoch)
+        return out.getvalue()
+
+    def written(self, replica: Replica, token: bytes, revision: Index, sequential_key: bytes = b"") -> bytes:
+        """The `PutResponse` to a strong put."""
+        out = BytesWriter()
+        wire.number(out, 1, revision)
+        wire.blob(out, 4, sequential_key)
+        wire.nested(out, 15, self.served(replica, STRONG, token, revision))
+        return out.getvalue()
+
+    def accepted(self, replica: Replica, token: bytes, write: Write, acks: int) -> bytes:
+        """The `PutResponse` to an eventual put."""
+        out, sequence = BytesWriter(), write.sequence
+        wire.blob(out, 2, operation_id(replica.shard, replica.me, sequence).encode())
+        wire.number(out, 3, acks)
+        wire.nested(out, 15, self.served(replica, EVENTUAL, token, None, {replica.me: sequence}, write.hlc))
+        return out.getvalue()
+
+    def shown(self, replica: Replica, token: bytes, key: bytes, level: int) -> bytes:
+        """The `GetResponse` to a get that the replica may serve."""
+        out, seen = BytesWriter(), look(replica, key, tentative=level in (EVENTUAL, SESSION))
+        if seen is not None and (value := seen.version.value) is not None:
+            version = seen.version
+            wire.number(out, 1, 1)
+            wire.blob(out, 2, value)
+            wire.number(out, 3, version.revision)
+            wire.number(out, 4, version.create_revision)
+            wire.number(out, 5, version.version)
+            wire.fixed(out, 6, version.hlc)
+            wire.number(out, 7, int(seen.tentative is not None))
+            if seen.ttl_ms is not None:
+                wire.number(out, 10, seen.ttl_ms, optional=True)
+            wire.number(out, 11, version.lease)
+        # (A tentative deletion is something that the session has seen, too.)
+        writes = {seen.tentative.origin: seen.tentative.sequence} if seen and seen.tentative else None
+        wire.nested(out, 15, self.served(replica, level, token, writes=writes, hlc=seen.version.hlc if seen else 0))
+        return out.getvalue()
+
+
+def write_result(applied: object) -> WriteResult:
+    """Of a strong write. Raises `InvalidRequest` if its id is that of a transaction."""
+    if not isinstance(applied, WriteResult):
+        raise InvalidRequest("request", "this id belongs to another request, which was a transaction")
+    return applied

@@ -1,0 +1,123 @@
+"""What we read and write of protobuf's encoding ourselves, held against the library."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from google.protobuf.message import DecodeError
+from hypothesis import given
+from hypothesis import strategies as st
+from librt.strings import BytesWriter
+
+from kvapi.v1.kv_pb2 import GetRequest, PutRequest, RequestId, Served
+from kvapi.v1.replication_pb2 import Command, EventualWrite
+from kvnode import plain, wire
+from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing, decode_write, write_of
+from kvnode.shard.version import Version, decode_version, row_of
+from kvnode.storage import records
+from kvnode.types import Origin
+from tests.fuzz.profile import fuzz
+
+NAME = RequestId(session=bytes(16), sequence=300, acknowledged=2, started=(1 << 64) - 2)
+EDGES = [0, *((1 << bits) + off for bits in range(1, 64) for off in (-1, 0)), (1 << 64) - 1]
+SAMPLES: list[tuple[Callable[[bytes], Any], Any]] = [
+    (plain.put, PutRequest(key=b"k", value=b"value", consistency="CONSISTENCY_EVENTUAL", session=b"s", request=NAME)),
+    (plain.get, GetRequest(key=b"key", consistency="CONSISTENCY_STRONG", session=b"s")),
+    (plain.command, Command(hlc=1 << 63, put={"key": b"k", "value": b"v"}, request=NAME, age_ms=70_000)),
+]
+
+
+def agree(read: Callable[[bytes], Any], kind: Any, data: bytes) -> bool:
+    """Whether the bytes are plain; then the library must find the same, and nothing more."""
+    if (ours := read(data)) is None:
+        return False
+    name = ours.request and {field.name: getattr(ours.request, field.name) for field in RequestId.DESCRIPTOR.fields}
+    theirs = kind.FromString(data)
+    if kind is Command:
+        assert theirs == Command(hlc=ours.hlc, put={"key": ours.key, "value": ours.value}, request=name, age_ms=ours.age_ms)
+    else:
+        theirs.consistency = theirs.consistency or plain.STRONG
+        more = {"value": ours.value, "request": name} if kind is PutRequest else {}
+        assert theirs == kind(key=ours.key, consistency=ours.consistency, session=ours.session, **more)
+    return True
+
+
+def neighbours(data: bytes) -> Iterator[bytes]:
+    """Cut anywhere, with any byte changed or put in, with any of its ends once more, with any number stretched."""
+    for at in range(len(data) + 1):
+        yield from (data[:at], data[at:], data + data[:at], data + data[at:], data[:at] + data[at + 1 :])
+        for byte in range(256):
+            yield from (data[:at] + bytes([byte]) + data[at + gone :] for gone in (0, 1))
+    for at, byte in enumerate(data):
+        for last in (0, 1, 127):
+            yield from (data[:at] + bytes([byte | 128, *[128] * more, last]) + data[at + 1 :] for more in range(11))
+
+
+@pytest.mark.parametrize(("read", "sample"), SAMPLES, ids=["put", "get", "command"])
+def test_whatever_is_read_as_plain_is_the_same_to_the_library(read: Callable[[bytes], Any], sample: Any) -> None:
+    """Else the door would judge another key than is served, or replicas apply different things."""
+    data = sample.SerializeToString()
+    assert agree(read, type(sample), data)
+    assert {agree(read, type(sample), other) for other in neighbours(data)} == {True, False}
+
+
+@fuzz(100)
+@given(st.binary(max_size=200), st.binary(max_size=200), st.sampled_from(EDGES), st.text(max_size=3), st.booleans())
+def test_entries_that_we_encode_are_the_librarys(key: bytes, value: bytes, number: int, text: str, is_named: bool) -> None:
+    """Byte for byte."""
+    name = NAME if is_named else None
+    request = plain.put(PutRequest(key=key, value=value, request=name).SerializeToString())
+    assert request is not None
+    command = Command(hlc=number, put={"key": key, "value": value}, request=name, traceparent=text, age_ms=number // 2)
+    assert plain.encode_command(request, number, text, number // 2) == command.SerializeToString()
+    assert agree(plain.command, Command, command.SerializeToString()) == (not text)
+    for change, field in (
+        (value, {"value": value}),
+        (None, {"deletion": True}),
+        (-(number // 2), {"increment": -(number // 2)}),
+    ):
+        for parent in ("", text):
+            ours = Write(Origin(text, 1), 2, number, 3, key, change, parent, number)
+            theirs = EventualWrite(
+                node=text, incarnation=1, sequence=2, hlc=number, base=3, key=key, traceparent=parent, ttl_ms=number, **field
+            )
+            entry = Command(hlc=number, sequence={"writes": [theirs, theirs]}, age_ms=7)
+            assert Sequencing(number, [ours, ours], 7).encode() == entry.SerializeToString()
+            assert decode_write(ours.encode()) == write_of(theirs) == ours
+
+
+def test_eventual_writes_of_an_entry_are_those_that_the_library_finds() -> None:
+    """Whatever is done to its bytes."""
+    assert len(EventualWrite.DESCRIPTOR.fields) == 11, "`Write` would lose the new field"
+    write, read = Write(Origin("n1", 1), 2, 1 << 56, 300, b"k", b"v", "", 9), 0
+    for data in neighbours(Sequencing(5, [write, write], 7).encode()):
+        try:
+            ours = decode_sequencing(data)
+        except DecodeError:
+            with pytest.raises(DecodeError):
+                Command.FromString(data)
+            continue
+        if ours is not None:
+            theirs, read = Command.FromString(data), read + 1
+            assert theirs == Command(hlc=ours.hlc, sequence=theirs.sequence, age_ms=ours.age_ms)
+            assert ours.writes == [write_of(each) for each in theirs.sequence.writes]
+    assert read > 1_000
+
+
+def test_numbers_of_any_size_keep_their_bytes_on_wire_and_disk() -> None:
+    """Compiled, those beyond a machine word go another way."""
+    for number in EDGES:
+        out = BytesWriter()
+        wire.number(out, 5, number)
+        wire.fixed(out, 6, number)
+        wire.number(out, 7, number, optional=True)
+        assert out.getvalue() == Served(revision=number, hlc=number, staleness_ms=number).SerializeToString()
+        version = Version(number, 2, 3, number ^ 1, 5, "n", 6, b"v", 0, number | 1)
+        assert row_of(version) == struct.pack(">B6QBcQc", 4, number, 2, 3, number ^ 1, 5, 6, 1, b"n", number | 1, b"v")
+        assert decode_version(row_of(version)) == version
+        parts: list[bytes] = []
+        records.encode_into(parts, [records.EntryRecord(515, number, number ^ 1, 2, b"d")])
+        assert b"".join(parts) == struct.pack("<IBHQQBc", 21, 1, 515, number, number ^ 1, 2, b"d")

@@ -1,0 +1,90 @@
+"""What is done beside the callers' requests, and must not be felt by them."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from itertools import count
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from kvapi.v1.members_pb2 import ClusterMap
+from kvclient import AsyncClient
+from kvnode.protocol.placement.cluster_map import receivers
+from kvnode.protocol.raft import leader
+from kvnode.runtime.background import COUNTED_MAX, IDLE_AFTER, Background
+from kvnode.storage.disk import OutOfSpace
+from kvnode.storage.store import YIELD_S
+from tests.sim.stand import Stand, on_a_stand
+
+
+def test_work_has_one_share_while_callers_are_served_and_else_all_the_time() -> None:
+    """Slices of a millisecond, a share of a tenth."""
+    now, served = 1.0, 0
+    background = Background(lambda: now, lambda: served, 0.1)
+    assert background.pause(now - 0.001) == 0
+    served += 1
+    assert [background.pause(now - 0.001) for _ in range(2)] == pytest.approx([0.009, 0.019])
+    assert background.pause(now - 60) == pytest.approx(0.019 + COUNTED_MAX * 10)
+    now += IDLE_AFTER
+    assert background.pause(now - 0.001) == 0
+
+
+@pytest.mark.parametrize("is_urgent", [False, True])
+def test_thread_rests_between_slices_unless_it_is_urgent(is_urgent: bool) -> None:
+    """As when memory is full: then it only lets the event loop have the interpreter."""
+    background = Background(count(1, 0.001).__next__, count().__next__, 0.1)
+    with patch("time.sleep") as sleep:
+        assert list(background.on_thread(range(100), lambda: is_urgent)) == list(range(100))
+    assert (max(call.args[0] for call in sleep.call_args_list) == YIELD_S) == is_urgent
+
+
+@on_a_stand(shards=1)
+async def test_peer_that_is_gone_is_not_sent_all_that_it_lacks_again_and_again(stand: Stand, kv: AsyncClient) -> None:
+    """That took the leader more time with each write."""
+    stand.cut_off("n3")
+    await kv.put_many({f"key/{number}": "1" for number in range(50)})
+    await asyncio.sleep(10)
+    transport = stand.node("n1").transport
+    with patch.object(transport, "post", wraps=transport.post) as post:
+        await asyncio.sleep(10)
+    requests = [call.args[1] for call in post.call_args_list if call.args[0] == "n3"]
+    assert {len(append.entries) for request in requests for append in getattr(request, "appends", ())} == {1}
+
+
+@on_a_stand(shards=2)
+async def test_flush_that_finds_space_for_one_shard_keeps_the_other_in_memory_and_log(stand: Stand, kv: AsyncClient) -> None:
+    """Each has a transaction of its own."""
+    written = {b"key/%d" % number: bytes(2_000) for number in range(50)}
+    await kv.put_many(written)
+    node = stand.node("n1")
+    node.flusher.memtable_size_bytes, commit = 256 * 1024, node.store.commit
+
+    def only_the_first(rows: Any) -> None:
+        if 1 in rows:
+            raise OutOfSpace("full")
+        commit(rows)
+
+    with patch.object(node.store, "commit", only_the_first):
+        assert not await node.flusher.flush()
+    assert [replica.flushed for replica in node.replicas.values()] == [node.replicas[0].applied, 0]
+    assert await node.flusher.flush()
+    assert {key: (await kv.get(key)).value for key in written} == written
+
+
+@on_a_stand(shards=1)
+async def test_node_that_receives_a_shard_is_given_no_leadership_meanwhile(stand: Stand, kv: AsyncClient) -> None:
+    """Callers would wait for it."""
+    moving = ClusterMap(shards=[{"now": {"voters": ["n2"]}, "next": {"voters": ["n1", "n2"]}}, {"now": {"voters": ["n3"]}}])
+    assert receivers(moving) == ["n1"]
+    preferred, other, _ = stand.node("n1").replicas[0].raft.voters
+    second = stand.node(other).replicas[0]
+    second.raft.settings = replace(second.raft.settings, rebalance_after=1.0)
+    with patch("kvnode.node.receivers", return_value=[preferred]):
+        leader.start_transfer(stand.node("n1").replicas[0].raft, other, stand.loop.now)
+        stand.node("n1").driver.wake(0)
+        await asyncio.sleep(10)
+        assert second.is_leader
+    await stand.until(lambda: not second.is_leader)
