@@ -233,7 +233,7 @@ class Node:
         self.handover = Handover(self.driver, self.replicas, detector, self.heartbeats)
         self.flusher = Flusher(
             self.driver,
-            self.replicas,
+            self.holdings.stored,
             self.tables,
             self.log,
             self.store,

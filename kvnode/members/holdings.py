@@ -66,13 +66,13 @@ class Holdings:
         self._me, self._config, self._store, self._clock = me, config, store, clock
         self._rng, self._loop, self._map, self._level = rng, loop, shard_map, cluster_level
         self.replicas: dict[Shard, Replica] = {}
+        self.stored: dict[Shard, Replica] = {}
+        """Those whose rows are on this disk, and are flushed: also one that was given up, and still has something to do."""
         self.tables: dict[Shard, Table] = {}
         self.serving: dict[Shard, Replica] = {}
         """Those that clients' requests may use: a new one gets its data first."""
         self._floors: dict[Shard, tuple[Term, Index]] = dict(recovered.floors)
         self._hard_states = {shard: found.hard_state for shard, found in recovered.shards.items()}
-        self._given_up: dict[Shard, None] = {}
-        """Shards whose former replica still has something to do."""
         self._numbered: dict[Shard, int] = {}
         self._tasks: BackgroundTasks | None = None
 
@@ -103,7 +103,7 @@ class Holdings:
             leader_lease=election.leader_lease,
             clock_drift_max=election.clock_drift_max,
         )
-        replica = self.replicas[shard] = Replica(
+        replica = self.replicas[shard] = self.stored[shard] = Replica(
             shard=shard,
             me=self._me,
             voters=voters,
@@ -154,7 +154,7 @@ class Holdings:
     @property
     def is_empty(self) -> bool:
         """Whether nothing is held here any more, nor to be handed on."""
-        return not self.replicas and not self._given_up
+        return not self.stored
 
     async def stop(self) -> None:
         """Ends all tasks."""
@@ -163,7 +163,7 @@ class Holdings:
 
     def take(self, shard: Shard, voters: Sequence[NodeName]) -> bool:
         """Makes an empty replica, which the shard's leader fills. False: its former one is not gone yet."""
-        if shard in self._given_up:
+        if shard in self.stored:
             return False
         promised = self._hard_states.get(shard, HardState())
         self.open(shard, voters, ShardRecovery(hard_state=promised._replace(commit=0)))
@@ -181,7 +181,6 @@ class Holdings:
         replica.waits.close(why)
         self._driver.forget(shard)
         del self.replicas[shard]
-        self._given_up[shard] = None
         self._numbered[shard] = replica.holder.numbered
         assert self._tasks is not None
         self._tasks.start(self._delete(replica), f"give up shard {shard}")
@@ -189,16 +188,18 @@ class Holdings:
     async def _delete(self, replica: Replica) -> None:
         await self._hand_on(replica)
         shard, raft = replica.shard, replica.raft
-        async with self._flusher.lock:
+        async with self._flusher.lock:  # (A snapshot that is being installed leaves its mark first.)
             self._hard_states[shard] = HardState(raft.term, raft.vote)
             self._floors[shard] = max(raft.floor, (raft.log.last_term, raft.log.last_index))
-            # In one batch, and before the rows go: what is left of the log must not be taken for the shard's past.
             self._driver.write_hard_state(shard, raft.term, raft.vote)
-            self._driver.write_snapshot_mark(shard, 0, 0)
-            await self._driver.write_node_record(NodeRecord(FORMER_RECORD, encode_floors(self._floors)))
+            self._driver.write_node_record(NodeRecord(FORMER_RECORD, encode_floors(self._floors)))
+            log_is_void = self._driver.write_snapshot_mark(shard, 0, 0)
+        # Before the rows go: what is left of the log must not be taken for the shard's past. On a full disk the mark waits for
+        # room, which a flush makes: so not under the lock.
+        await log_is_void
+        async with self._flusher.lock:
             await self._store_worker.submit(self._store.replace, shard, NOTHING, ())
-            del self.tables[shard]
-        self._given_up.pop(shard)
+            del self.tables[shard], self.stored[shard]
         logger.info("has given a shard away", shard=shard)
 
     async def _hand_on(self, replica: Replica) -> None:

@@ -227,6 +227,8 @@ class Snapshots:
         shard, began = replica.shard, self._driver.loop.time()
         try:
             async with self._flusher.lock:
+                if self._replicas.get(shard) is not replica:
+                    raise ValueError("the shard has moved away meanwhile")
                 if self._needs(replica, request.last_index):
                     # (Refused rows are found before the transaction ends: the old state stays.)
                     rows = checked(staging.finish(), Position(request.last_index, request.last_term))

@@ -222,8 +222,9 @@ class Raft:
 
     @property
     def may_campaign(self) -> bool:
-        """Whether this replica could lead: it votes, its disk takes entries, and it is here to stay."""
-        return self.me in self.voters and not (self.disk_stalled or self.disk_full or self.leaving)
+        """Whether this replica could lead: it has its own vote, its disk takes entries, and it is here to stay."""
+        has_own_vote = self.me in self.voters and (self.log.last_term, self.log.last_index) >= self.floor
+        return has_own_vote and not (self.disk_stalled or self.disk_full or self.leaving)
 
     def on_leaving(self, now: Seconds) -> None:
         """Its node stops: it may lead until somebody else does, and follows and votes to the end, but campaigns no more.

@@ -150,6 +150,17 @@ def test_voter_that_gave_the_shard_away_once_votes_as_if_it_had_that_log(
     assert raft.ask_vote("b", 3, last, pre=pre).granted is granted
 
 
+@pytest.mark.parametrize(("terms", "campaigns"), [((1, 2), False), ((1, 2, 2), True), ((1, 3), True)])
+def test_replica_that_gave_the_shard_away_once_does_not_vote_for_its_own_shorter_log(
+    terms: tuple[int, ...], campaigns: bool
+) -> None:
+    """A snapshot from before it left makes it a voter again. With one that was cut off since then it would be a majority."""
+    raft = DrivenRaft(terms, term=3)
+    raft.floor = (2, 3)
+    raft.on_time(raft.deadline)
+    assert bool(raft.sent()) is campaigns
+
+
 @pytest.mark.parametrize(
     ("last", "granted"), [((2, 2), True), ((3, 2), True), ((1, 3), True), ((1, 2), False), ((9, 1), False)]
 )
