@@ -198,8 +198,10 @@ class Holdings:
         # room, which a flush makes: so not under the lock.
         await log_is_void
         async with self._flusher.lock:
-            await self._store_worker.submit(self._store.replace, shard, NOTHING, ())
-            del self.tables[shard], self.stored[shard]
+            try:
+                await self._store_worker.submit(self._store.replace, shard, NOTHING, ())
+            finally:  # They go also if the node stops meanwhile: its last flush must not write a position without rows.
+                del self.tables[shard], self.stored[shard]
         logger.info("has given a shard away", shard=shard)
 
     async def _hand_on(self, replica: Replica) -> None:

@@ -45,11 +45,11 @@ class Background:
         self._free_at = max(self._free_at, began) + min(now - began, COUNTED_MAX) / self._share
         return max(0.0, self._free_at - now)
 
-    async def on_loop(self, slices: Iterable[T]) -> AsyncIterator[T]:
+    async def on_loop(self, slices: Iterable[T], *, is_urgent: bool = False) -> AsyncIterator[T]:
         """The same, with a pause after the making of each."""
         began = self._clock()
         for one in slices:
-            await asyncio.sleep(self.pause(began))
+            await asyncio.sleep(0 if is_urgent else self.pause(began))
             yield one
             began = self._clock()
 

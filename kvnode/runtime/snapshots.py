@@ -4,6 +4,9 @@ The sender reads one consistent view of the store; the receiver gathers the part
 shard's rows in one synced transaction, keeping its own held eventual writes. A crash leaves the old state or the new one.
 
 Only a few are sent at once. Invariant: a FAILED peer keeps no other waiting, which may be the one that a majority lacks.
+
+They give way to callers, but for one that follows another without an entry between: the log has outrun the first, and would
+outrun each of the same pace.
 """
 
 from __future__ import annotations
@@ -74,6 +77,9 @@ class Snapshots:
         """Those that are being sent, or wait for their turn."""
         self._told: dict[tuple[NodeName, Shard], str] = {}
         """Why the last snapshot for a peer was not delivered."""
+        self._brought: dict[tuple[NodeName, Shard], Index] = {}
+        self._taken: dict[Shard, Index] = {}
+        """Where the last ones ended."""
         self._installs = BackgroundTasks(driver.loop, self._on_install_failed)
         self.on_sent: Callable[[Shard, NodeName, Index, bool, Seconds], None] = lambda *sent: None
         self.on_installed: Callable[[Shard, NodeName, Index, Seconds], None] = lambda *installed: None
@@ -98,6 +104,8 @@ class Snapshots:
             return
         shard, term = replica.shard, replica.raft.term
         index, success, began = 0, False, self._driver.loop.time()
+        progress = replica.raft.progress.get(to)
+        is_urgent = progress is not None and progress.match == self._brought.get((to, shard))
         try:
             self._give_way(to)
             with ExitStack() as stack:
@@ -108,8 +116,9 @@ class Snapshots:
                 index = header.index
                 leader.on_snapshot_started(replica.raft, to, index)
                 requests = self._requests(replica, term, header, rows)
-                response = await self._deliver(to, requests)
-            success = response.success
+                response = await self._deliver(to, requests, is_urgent=is_urgent)
+            if success := response.success:
+                self._brought[to, shard] = index
             self.sent += success
             self.not_sent += not success
             self._told.pop((to, shard), None)
@@ -126,7 +135,7 @@ class Snapshots:
                 self._driver.wake(shard)
 
     async def _deliver(
-        self, to: NodeName, requests: Iterator[replication_pb2.InstallSnapshotRequest]
+        self, to: NodeName, requests: Iterator[replication_pb2.InstallSnapshotRequest], *, is_urgent: bool = False
     ) -> replication_pb2.InstallSnapshotResponse:
         """Raises `PeerUnreachable` once the peer takes nothing any more."""
         now = self._driver.loop.time
@@ -135,7 +144,7 @@ class Snapshots:
         async def counted() -> AsyncIterator[replication_pb2.InstallSnapshotRequest]:
             nonlocal taken_at, patience
             with suppress(DamagedRow):  # It ends before its last part, and changes nothing.
-                async for request in self._background.on_loop(requests):
+                async for request in self._background.on_loop(requests, is_urgent=is_urgent):
                     taken_at, patience = now(), INSTALL_TIMEOUT if request.done else STALLED_AFTER
                     yield request
 
@@ -232,13 +241,15 @@ class Snapshots:
                 if self._needs(replica, request.last_index):
                     # (Refused rows are found before the transaction ends: the old state stays.)
                     rows = checked(staging.finish(), Position(request.last_index, request.last_term))
-                    rows = self._background.on_thread(rows, lambda: self._flusher.is_full)
+                    is_urgent = replica.applied == self._taken.get(shard)
+                    rows = self._background.on_thread(rows, lambda: is_urgent or self._flusher.is_full)
                     await self._store_worker.submit(lambda: self._store.replace(shard, LOCAL, rows))
                     await self._store_worker.submit(staging.discard)
                     if not replica.log_continues(request.last_index, request.last_term):
                         # Before any entry behind the snapshot: a restart must not take the log's older entries for its past.
                         await self._driver.write_snapshot_mark(shard, request.last_index, request.last_term)
                     self.installed += 1
+                    self._taken[shard] = request.last_index
                     self._tables[shard].reset()
                     replica.on_snapshot_installed(request.last_index, request.last_term)
                     sender, seconds = request.message.from_node, self._driver.loop.time() - began

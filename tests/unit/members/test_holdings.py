@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -11,6 +12,7 @@ from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvnode.errors import NoLeader, Unavailable
 from kvnode.routing.context import RequestContext
+from kvnode.shard.state import META
 from tests.sim.stand import Stand, on_a_stand
 
 
@@ -103,3 +105,22 @@ async def test_snapshot_for_a_shard_that_has_left_meanwhile_is_not_installed(
     machine.lose_power()
     machine.start()
     await stand.until(lambda: stand.node("n3").replicas[0].applied == stand.node("n1").replicas[0].applied)
+
+
+@on_a_stand()
+async def test_stop_while_the_rows_of_a_shard_go_leaves_no_position_without_them(stand: Stand, kv: AsyncClient) -> None:
+    """Should the shard come back, that would be a replica that seems to have everything, and has nothing."""
+    node = stand.node("n3")
+    await kv.put("k", "v")
+    await stand.until(lambda: node.replicas[0].machine.version(b"k"))
+    replace, stopping = node.store.replace, []
+
+    def replace_and_stop(*arguments: Any) -> None:
+        replace(*arguments)
+        stopping.extend(task.cancel() for task in asyncio.all_tasks() if task.get_name() == "give up shard 0")
+
+    with patch.object(node.store, "replace", replace_and_stop):
+        node.holdings.give_up(0)
+        await stand.until(lambda: stopping)
+    await node.flusher.flush()
+    assert node.store.get(0, META) is None

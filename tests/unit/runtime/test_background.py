@@ -88,3 +88,39 @@ async def test_node_that_receives_a_shard_is_given_no_leadership_meanwhile(stand
         await asyncio.sleep(10)
         assert second.is_leader
     await stand.until(lambda: not second.is_leader)
+
+
+@on_a_stand()
+async def test_snapshot_that_the_log_has_outrun_is_followed_by_one_at_full_speed(stand: Stand, kv: AsyncClient) -> None:
+    """At the same pace the shard would lack a copy for as long as its writers go on."""
+    sender, receiver = stand.node("n1"), stand.node("n3").snapshots
+    install, sent, installed = receiver._install, [], []
+
+    async def outrun() -> None:
+        await kv.put_many({"a": "1", "b": "2"})
+        await sender.flusher.flush()
+        sender.replicas[0].raft.log.compact(sender.replicas[0].flushed)
+
+    async def install_late(*arguments: Any) -> None:
+        if not receiver.installed:
+            await outrun()
+        await install(*arguments)
+
+    def on_loop(slices: Any, *, is_urgent: bool) -> Any:
+        sent.append(is_urgent)
+        return Background(float, int, 1).on_loop(slices)
+
+    def on_thread(rows: Any, is_urgent: Any) -> Any:
+        installed.append(is_urgent())
+        return rows
+
+    stand.cut_off("n3")
+    await outrun()
+    with (
+        patch.object(receiver, "_install", install_late),
+        patch.object(sender.snapshots._background, "on_loop", on_loop),
+        patch.object(receiver._background, "on_thread", on_thread),
+    ):
+        stand.network.heal()
+        await stand.until(lambda: receiver.installed == 2)
+    assert (sent[0], sent[-1]) == tuple(installed) == (False, True)
