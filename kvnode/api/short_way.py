@@ -86,7 +86,8 @@ class ShortWay:
         if self._overload.refuses(now, len(self._queue)):
             error = self._overload.error
             call.finish(error.code, error.message, self._overload.trailers)
-            call.shed_alike(self._overload.trailers, partial(self._sheds, name))
+            if self._calls.is_plain(call.head.metadata):  # (A peer forwards for all its callers on one connection.)
+                call.shed_alike(self._overload.trailers, partial(self._sheds, name))
             self._calls.refuse(name, error)
             return True
         until = self._until(call, now)

@@ -40,6 +40,7 @@ CHANNEL_OPTIONS: Sequence[tuple[str, Any]] = (
     # A peer that is back must be heard and fed soon: until it has caught up, no other may go. An attempt on a dead one costs
     # next to nothing.
     ("grpc.max_reconnect_backoff_ms", 300),
+    ("kvwire.handshake_patience_ms", 0),
     ("grpc.max_receive_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
     ("grpc.max_send_message_length", limits.PEER_MESSAGE_SIZE_BYTES_MAX),
     ("grpc.use_local_subchannel_pool", 1),

@@ -122,9 +122,10 @@ class Load:
         name: str = "gaps",
     ) -> None:
         """All keys begin with `name`. `callers`: how many of each kind: "put", "eventual", "batch", "txn" (over three shards),
-        "get", "increment" (of one counter, by transactions over two shards)."""
+        "get", "session" (reads its eventual put), "increment" (of one counter, by transactions over two shards)."""
         self.record = Record()
         self._client, self._tags, self._callers, self._pause_s, self._name = client, tags(shards), callers, pause_s, name
+        self._in_session = client.session()
         self._over = False
         self._tasks: list[asyncio.Task[None]] = []
 
@@ -163,6 +164,11 @@ class Load:
 
     async def _eventual(self, shard: int, name: bytes) -> list[bytes]:
         await self._client.put(self._key(name, shard), VALUE, consistency="eventual")
+        return []
+
+    async def _session(self, shard: int, name: bytes) -> list[bytes]:
+        await self._in_session.put(key := self._key(name, shard), VALUE, consistency="eventual")
+        assert await self._in_session.exists(key), "a session does not read its own write"
         return []
 
     async def _batch(self, shard: int, name: bytes) -> list[bytes]:

@@ -15,7 +15,7 @@ from tests.integration.test_members import await_rest, kvctl
 
 SIZES = [int(size) for size in os.environ.get("KVNODE_TEST_SIZES", "3,5,1").split(",")]
 """Numbers of nodes, one after the other. `3,5,9,3,1` takes more than a minute on two cores."""
-CALLERS = {"put": 8, "eventual": 2, "batch": 1, "txn": 1, "get": 1, "increment": 1}
+CALLERS = {"put": 8, "eventual": 2, "batch": 1, "txn": 1, "get": 1, "session": 1, "increment": 1}
 """A put for each shard. One counter, which one caller increments, shows whether a transaction was executed twice."""
 
 

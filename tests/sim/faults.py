@@ -45,6 +45,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "watches": (*MEMBERS[:3], *PROCESS, *NETWORK),
     "expiry": (*PROCESS, *NETWORK, *CLOCK),
     "backup": (*PROCESS, *NETWORK),
+    "levels": (*PROCESS, *NETWORK),
     "founding": ("disk wiped", "old copy", *PROCESS, *NETWORK),
 }
 

@@ -49,7 +49,7 @@ class Operators:
             "copies change": self._change_copies,
         }
 
-    async def _ask(self, request: cluster_pb2.ChangeMembersRequest) -> bool:
+    async def ask(self, request: cluster_pb2.ChangeMembersRequest) -> bool:
         """Whether the cluster has decided it; no answer, or a refusal, is an answer, too."""
         world = self.world
         asked = [sim for sim in world.live() if sim.node is not None and sim.group is not None and not sim.group.paused]
@@ -87,7 +87,7 @@ class Operators:
         address = self.world.config.cluster.members[sim.name]
         if self._rng.random() < 0.5:
             sim.start()  # (Before it is invited, or afterwards.)
-        if await self._ask(cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name=sim.name, address=address))):
+        if await self.ask(cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name=sim.name, address=address))):
             sim.start()
 
     def _members(self) -> list[members_pb2.MapMember]:
@@ -108,7 +108,7 @@ class Operators:
         if not self._may_go(sim):
             return
         request = cluster_pb2.ChangeMembersRequest(remove=cluster_pb2.RemoveNode(name=sim.name))
-        if await self._ask(request) and self._rng.random() < 0.5:
+        if await self.ask(request) and self._rng.random() < 0.5:
             sim.kill("down while it is removed")
             self.world.loop.create_task(self._start_once_forgotten(sim), name=f"{sim.name} comes back")
 
@@ -122,16 +122,16 @@ class Operators:
         """Who was drained before takes shards again first, also some that it had."""
         drained = [member.name for member in self._members() if member.plan == DRAIN]
         if drained:
-            await self._ask(cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name=drained[0])))
+            await self.ask(cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name=drained[0])))
         elif self._may_go(sim):
-            await self._ask(cluster_pb2.ChangeMembersRequest(drain=cluster_pb2.DrainNode(name=sim.name)))
+            await self.ask(cluster_pb2.ChangeMembersRequest(drain=cluster_pb2.DrainNode(name=sim.name)))
 
     async def _change_copies(self, sim: SimNode) -> None:
         """Two more than there were at first, or no more: two replicas learn at once. (Fewer could not bear what breaks.)"""
         await self._join(sim)
         await self._join(sim)
         copies = self.world.config.cluster.replication_factor + self._rng.choice((0, 2, 2))
-        await self._ask(cluster_pb2.ChangeMembersRequest(copies=copies))
+        await self.ask(cluster_pb2.ChangeMembersRequest(copies=copies))
 
     async def _replace(self, sim: SimNode) -> None:
         """Its disk is lost, and a spare machine comes for it."""
@@ -143,7 +143,7 @@ class Operators:
         spare.start()
         for _ in range(20):
             request = cluster_pb2.ReplaceNode(name=sim.name, by=spare.name)
-            if await self._ask(cluster_pb2.ChangeMembersRequest(replace=request)) or self.world.violations:
+            if await self.ask(cluster_pb2.ChangeMembersRequest(replace=request)) or self.world.violations:
                 return
             await self.world.sleep(0.2)
 

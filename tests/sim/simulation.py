@@ -43,6 +43,7 @@ from .network import KEEPALIVE_S
 from .operators import unsettled
 from .outcomes import check_fates, check_outcomes
 from .places import unlisted
+from .releases import Releases
 from .sdk_client import simulated_sdk
 from .sdk_workload import SdkWorkload
 from .session_guarantees import check_read_your_writes, check_writes_follow_reads
@@ -117,6 +118,7 @@ class Simulation:
         self.watchers = Watchers(self.world, clients=5 * (scenario == "watches"))
         self.holders = Holders(self.world, clients=4 * (scenario == "expiry"))
         self.backups = Backups(self.world, self.transactions)
+        self.releases = Releases(self.world, self.faults.operators)
         self.fault_time = rng.uniform(5.0, 20.0) + 10.0 * (scenario == "expiry")
         election_s = self.world.config.election.timeout_ms_max / 1000
         detection_s = self.world.config.failure_detection.silence_ms_max / 1000
@@ -126,6 +128,10 @@ class Simulation:
 
     async def run(self) -> None:
         """All phases."""
+        with self.releases.installed() if self.scenario == "levels" else nullcontext():
+            await self._run()
+
+    async def _run(self) -> None:
         world = self.world
         log_to(world)
         for name in world.founders:
@@ -139,12 +145,15 @@ class Simulation:
         self.holders.start()
         if self.scenario == "backup":
             self.backups.start()
+        elif self.scenario == "levels":
+            self.releases.start()
         faults = self.loop.create_task(self.faults.run(), name="faults")
         await world.sleep_unless_broken(self.fault_time)
         self.faults.running = False
         await faults
         if world.violations:
             return
+        await self.releases.stop()
         dead = await self._break_off() or self._dead()
         world.note("", f"a majority is healed; dead: {dead}")
         self.faults.heal(dead)
@@ -153,6 +162,8 @@ class Simulation:
             await world.sleep(self.rng.choice((0.0, 8.0)))  # (Who comes back may not know anybody who leads by then.)
         world.note("", "all are healed")
         self.faults.heal()
+        if self.scenario == "levels":
+            await self.releases.finish(self.progress_bound)
         await self._demand_progress("with all healed", [])
         await self.backups.stop()
         await self.workload.stop()

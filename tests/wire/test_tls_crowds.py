@@ -36,6 +36,21 @@ async def test_handshakes_go_host_by_host_and_the_newest_first() -> None:
         assert [name for one, name in names.items() if one.fileno() < 0] == ["gone"]
 
 
+async def test_connections_that_wait_for_a_handshake_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each has a file descriptor. A host that brings many loses its own."""
+    monkeypatch.setattr(limits, "HANDSHAKES_WAITING_MAX", 3)
+    names, credentials = {}, kvwire.ssl_server_credentials([authority().server])
+    handshakes = Handshakes(asyncio.get_running_loop(), credentials, lambda one, is_secure: None)
+    with ExitStack() as stack, closing(handshakes):
+        for name in ("first", "other host", "old", "silent", "silent too", "last"):
+            client, accepted = map(stack.enter_context, socket.socketpair())
+            accepted.setblocking(False)
+            names[accepted] = name
+            client.sendall(b"" if name.startswith("silent") else TLS_RECORD)
+            handshakes.add(accepted, "b" if name == "other host" else "a")
+        assert [name for one, name in names.items() if one.fileno() < 0] == ["old", "silent"]
+
+
 async def test_handshake_that_takes_long_holds_up_nobody_and_is_waited_for_the_second_time() -> None:
     """The event loop runs while it is computed. The client's first attempt ends in time; the next one stays in the queue."""
     credentials, may_go_on, begun = kvwire.ssl_server_credentials([authority().server]), threading.Event(), []

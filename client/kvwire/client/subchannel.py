@@ -22,7 +22,6 @@ import grpc
 
 from kvwire.client.connection import ClientConnection
 from kvwire.client.happy_eyeballs import first_success
-from kvwire.core import limits
 from kvwire.core.addresses import Address, resolve
 from kvwire.core.credentials import ALPN, ChannelCredentials
 from kvwire.core.link import Link
@@ -208,7 +207,7 @@ class Subchannel:
         if secure is not None:
             if self.state is TRANSIENT_FAILURE:
                 # No call is kept waiting by this attempt. It may be one of a crowd, which only grows if each begins anew.
-                crowded = limits.HANDSHAKE_SECONDS_MAX * random.uniform(1 - BACKOFF_JITTER, 1)
+                crowded = self._options.handshake_patience * random.uniform(1 - BACKOFF_JITTER, 1)
                 limit.reschedule(max(limit.when() or 0.0, self._loop.time() + crowded))
             await secure.shake_hands()
             secure.carry(link)

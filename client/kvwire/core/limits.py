@@ -103,6 +103,8 @@ ACCEPTED_PER_TURN_MAX: Final = 64
 """Connections that a server takes in one turn of the event loop."""
 CONNECTIONS_MAX: Final = 8_192
 """Of one server. A connection beyond is closed at once."""
+HANDSHAKES_WAITING_MAX: Final = 4_096
+"""Besides those, of one listener."""
 HANDSHAKE_PAUSE_SECONDS_MIN: Final = 0.002
 HANDSHAKE_PAUSE_SECONDS_MAX: Final = 0.03
 """Between the beginnings of two TLS handshakes."""

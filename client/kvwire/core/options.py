@@ -33,6 +33,8 @@ class Options:
         self.backoff_initial = seconds("grpc.initial_reconnect_backoff_ms", 1_000)
         self.backoff_max = seconds("grpc.max_reconnect_backoff_ms", 120_000)
         self.connect_timeout = seconds("grpc.min_reconnect_backoff_ms", 20_000)
+        self.handshake_patience = seconds("kvwire.handshake_patience_ms", limits.HANDSHAKE_SECONDS_MAX * 1000)
+        """How long an attempt that follows a failed one waits for its turn at a TLS handshake."""
         self.next_address_delay = seconds("grpc.happy_eyeballs_connection_attempt_delay_ms", 250)
         self.user_agent = str(given.get("grpc.primary_user_agent", ""))
         self.authority = str(given.get("grpc.default_authority", ""))

@@ -38,10 +38,13 @@ class Handshakes:
         self._is_pausing = False
 
     def add(self, connection: socket.socket, host: str) -> None:
-        """One that was just accepted; non-blocking."""
+        """One that was just accepted; non-blocking. If too many wait, an old one makes room: a silent one where most are, else its host's."""
         if self._credentials.context is None:
             self._begin(connection, False)
             return
+        if len(self._silent) + len(self._waiting) >= limits.HANDSHAKES_WAITING_MAX:
+            crowd = self._silent if len(self._silent) > len(self._waiting) else self._by_host.get(host) or self._waiting
+            self._drop(next(iter(crowd)))
         try:
             first = connection.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
@@ -79,7 +82,7 @@ class Handshakes:
         host = next(iter(self._by_host))
         self._by_host.move_to_end(host)
         connection = next(reversed(self._by_host[host]))
-        if _has_hung_up(connection):
+        if self._is_in_vain(connection):
             self._drop(connection)
             self._loop.call_soon(self._next, computed_before)
             return
@@ -93,11 +96,14 @@ class Handshakes:
 
     def _sweep(self) -> None:
         for _ in range(min(SWEPT, len(self._waiting))):
-            connection, (_, until) = next(iter(self._waiting.items()))
-            if self._loop.time() >= until or _has_hung_up(connection):
+            connection = next(iter(self._waiting))
+            if self._is_in_vain(connection):
                 self._drop(connection)
             else:
                 self._waiting.move_to_end(connection)
+
+    def _is_in_vain(self, connection: socket.socket) -> bool:
+        return self._loop.time() >= self._waiting[connection][1] or _has_hung_up(connection)
 
     def _drop(self, connection: socket.socket) -> None:
         self._forget(connection)

@@ -8,6 +8,7 @@ from .mutant import Change, Mutant
 LEADER, CANDIDATE = "kvnode.protocol.raft.leader", "kvnode.protocol.raft.candidate"
 CONFIGURATION, MOVES = "kvnode.protocol.raft.configuration", "kvnode.members.moves"
 HOLDINGS, NEWCOMER, ENVELOPE = "kvnode.members.holdings", "kvnode.members.newcomer", "kvnode.runtime.envelope"
+KEEPER = "kvnode.members.map_keeper"
 
 MUTANTS = (
     # ---- changes of a shard's replicas ------------------------------------------------------------------------------
@@ -144,11 +145,32 @@ MUTANTS = (
             ),
             # (Else it is refused at the next change, as a start that has not been introduced.)
             Change(
-                "kvnode.members.map_keeper",
+                KEEPER,
                 "        self._envelopes.lives.forget_others([member.uid for member in cluster_map.members])\n",
                 "",
             ),
         ),
+    ),
+    Mutant(
+        "upgrade-finished-without-the-silent",
+        "A member that does not answer is taken to have the next release: it comes back to entries that it does not know "
+        "(Consul issue 2889).",
+        ("levels",),
+        (
+            Change(
+                KEEPER,
+                "                raise ChangeRefused(\n"
+                '                    f"{name} does not answer ({error}): start it, or remove it, before the upgrade ends"\n'
+                "                ) from error\n",
+                "                continue\n",
+            ),
+        ),
+    ),
+    Mutant(
+        "level-raised-before-the-directories",
+        "A member says that it is ready for the next level, and its data directory does not: the release before takes it.",
+        ("levels",),
+        (Change(KEEPER, "if request.prepare_level and not self.prepare_level(request.prepare_level):", "if False:"),),
     ),
     Mutant(
         "founded-by-a-majority",

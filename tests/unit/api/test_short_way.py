@@ -244,6 +244,15 @@ async def test_connection_that_was_refused_leaves_room_for_others(nodes: WholeNo
     assert node.observer.recorder.series["get", 0].outcomes == {"OVERLOADED": 2}
 
 
+@on_whole_nodes
+async def test_peer_that_was_refused_is_not_taken_for_a_flood(nodes: WholeNodes) -> None:
+    """It forwards for all its callers, also for those who ask for little."""
+    node = leader_of(nodes, b"k")
+    node.kv.overload.under_way = UNDER_WAY_MIN
+    refused = await shortly(node, kv_pb2.GetRequest(key=b"k"), metadata=(("kvnode-hops", "1"),))
+    assert not hasattr(refused, "sheds")
+
+
 def test_overloaded_node_refuses_what_it_could_not_answer_in_time() -> None:
     """As many as it gets done in a while may wait, and some in any case."""
     overload = Overload("n1")
