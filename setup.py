@@ -7,6 +7,6 @@ from pathlib import Path
 from setuptools import setup
 
 sys.path.insert(0, str(Path(__file__).resolve().parent / "tools"))
-from compiled import extensions
+from compiled import commands, extensions
 
-setup(ext_modules=extensions("."), options={"build_ext": {"parallel": os.cpu_count()}})
+setup(ext_modules=extensions("."), cmdclass=commands(), options={"build_ext": {"parallel": os.cpu_count()}})

@@ -15,6 +15,7 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -111,6 +112,24 @@ def extensions(package: str) -> list[Any]:
         extension.include_dirs = [*extension.include_dirs, f"{BUILD}/{extension.name.split('.')[0]}"]
         extension.extra_compile_args = [*extension.extra_compile_args, "-fvisibility=hidden", "-fno-plt"]
     return made
+
+
+def commands() -> dict[str, Any]:
+    """For setuptools, which would leave all files of one library to one core."""
+    from setuptools.command.build_ext import build_ext
+
+    class OnAllCores(build_ext):
+        def build_extensions(self) -> None:
+            compile_in_turn = self.compiler.compile
+            with ThreadPoolExecutor(os.cpu_count()) as pool:
+
+                def compile_at_once(sources: list[str], **options: Any) -> list[str]:
+                    return list(pool.map(lambda source: compile_in_turn([source], **options)[0], sources))
+
+                self.compiler.compile = compile_at_once
+                super().build_extensions()
+
+    return {"build_ext": OnAllCores}
 
 
 def _can_compile() -> bool:

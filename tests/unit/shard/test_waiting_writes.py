@@ -6,6 +6,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
+from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.waiting_writes import WaitingWrites
 from kvnode.types import Origin
@@ -131,7 +132,7 @@ def test_writes_of_several_keys_leave_as_their_keys_are_free() -> None:
     assert sorted(machine.waiting.keys()) == [b"b", b"both"]
     machine.decide(TWO)
     assert [machine.value(key) for key in (b"a", b"both", b"b")] == [b"e"] * 3
-    assert machine.waiting.add(eventual(9)) == 1
+    assert machine.waiting.add(write_of(eventual(9))) == 1
 
 
 def test_write_from_a_clock_far_ahead_counts_by_the_time_of_the_end() -> None:
@@ -174,22 +175,22 @@ def test_deletions_of_one_key_that_waited_together_leave_one_tombstone() -> None
 def test_queue_gives_out_free_keys_in_the_order_of_their_numbers() -> None:
     """Of all keys that were released and are free; the rest stays in its order, and its numbers stay."""
     waiting = WaitingWrites()
-    numbers = [waiting.add(eventual(sequence, key)) for sequence, key in enumerate((b"x", b"y", b"x", b"z"), 1)]
+    numbers = [waiting.add(write_of(eventual(sequence, key))) for sequence, key in enumerate((b"x", b"y", b"x", b"z"), 1)]
     assert numbers == [1, 2, 3, 4]
     released = Locks(writes=(b"x",), reads=(b"y",), ranges=(Interval(b"z", None),))
     assert waiting.take_unlocked(Locks(writes=(b"other",)), lambda key: False) == []
     taken = waiting.take_unlocked(released, lambda key: key == b"y")
     assert [(number, write.key) for number, write in taken] == [(1, b"x"), (3, b"x"), (4, b"z")]
     assert (len(waiting), waiting.at_key(b"x"), [write.sequence for write in waiting.at_key(b"y")]) == (1, [], [2])
-    assert waiting.add(eventual(5, b"y")) == 3
+    assert waiting.add(write_of(eventual(5, b"y"))) == 3
     assert waiting.take_unlocked(released, lambda key: True) == []
 
 
 def test_size_of_the_queue_is_that_of_its_keys_and_values() -> None:
     """Whoever bounds it counts what is held in memory; all is given back."""
     waiting = WaitingWrites()
-    waiting.add(eventual(1, b"x", b"123"))
-    waiting.add(eventual(2, b"yy", None))
+    waiting.add(write_of(eventual(1, b"x", b"123")))
+    waiting.add(write_of(eventual(2, b"yy", None)))
     assert waiting.size_bytes == 6
     waiting.take_unlocked(Locks(writes=(b"x", b"yy")), lambda key: key == b"x")
     assert waiting.size_bytes == 4
@@ -201,6 +202,6 @@ def test_floor_of_the_queue_is_the_lowest_base() -> None:
     """Tombstones above it stay: what waits has not seen them."""
     waiting = WaitingWrites()
     assert waiting.floor(8) == 8
-    waiting.add(eventual(1, b"x", base=5))
-    waiting.add(eventual(2, b"y", base=3))
+    waiting.add(write_of(eventual(1, b"x", base=5)))
+    waiting.add(write_of(eventual(2, b"y", base=3)))
     assert waiting.floor(8) == 3
