@@ -37,7 +37,7 @@ from kvclient.transport import async_channel
 from kvctl.authority import Authority
 from kvctl.playground.cluster import Playground, free_base_port
 
-CALLERS, BURST_S, STORM, STORM_S = 32, 0.7, 2_000, 120.0
+CALLERS, BURST_S, STORM, STORM_S = 32, 0.7, 2_000, 300.0
 RATE = 300
 
 

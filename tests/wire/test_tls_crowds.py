@@ -7,6 +7,8 @@ import socket
 import ssl
 import threading
 from contextlib import ExitStack, closing, suppress
+from itertools import count
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -49,6 +51,19 @@ async def test_connections_that_wait_for_a_handshake_are_bounded(monkeypatch: py
             client.sendall(b"" if name.startswith("silent") else TLS_RECORD)
             handshakes.add(accepted, "b" if name == "other host" else "a")
         assert [name for one, name in names.items() if one.fileno() < 0] == ["old", "silent"]
+
+
+@pytest.mark.parametrize(("computed_s", "pause_s"), [(0.001, 0.03), (0.006, 0.05), (1.0, 0.1)])
+async def test_busy_process_pauses_longer_between_dear_handshakes(computed_s: float, pause_s: float) -> None:
+    """They get a share of its time, whichever curve the host prefers; but some begin in any case."""
+    loop = Mock(time=float)
+    handshakes = Handshakes(loop, kvwire.ssl_server_credentials([authority().server]), lambda one, is_secure: None)
+    handshakes.on_computed(computed_s)
+    with ExitStack() as stack, patch("time.process_time", count().__next__):
+        client, accepted = map(stack.enter_context, socket.socketpair())
+        client.sendall(TLS_RECORD)
+        handshakes.add(accepted, "a")
+    assert loop.call_later.call_args.args[0] == pytest.approx(pause_s)
 
 
 async def test_handshake_that_takes_long_holds_up_nobody_and_is_waited_for_the_second_time() -> None:

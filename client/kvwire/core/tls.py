@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import ssl
+import time
 from concurrent.futures import Executor
 from contextlib import suppress
 from typing import Any, cast
@@ -30,6 +31,8 @@ class Tls(asyncio.Protocol, asyncio.Transport):
         """What comes during the handshake, whose thread may be at the other buffers."""
         self._has_ended = False
         self._error: Exception | None = None
+        self.handshake_s = 0.0
+        """Processor time."""
 
     async def shake_hands(self, executor: Executor | None = None) -> None:
         """Computed there, if one is given. Raises OSError, such as `ssl.SSLError`; the socket is closed then."""
@@ -49,10 +52,13 @@ class Tls(asyncio.Protocol, asyncio.Transport):
             raise
 
     def _step(self) -> bool:
+        began = time.thread_time()
         try:
             self._tls.do_handshake()
         except ssl.SSLWantReadError:
             return False
+        finally:
+            self.handshake_s += time.thread_time() - began
         return True
 
     async def _receive(self) -> None:

@@ -19,6 +19,8 @@ from kvwire.core.credentials import ServerCredentials
 
 TLS_RECORD = b"\x16"
 """What a handshake begins with (RFC 8446, section 5.1)."""
+SHARE, COUNTED_S_MAX = 0.12, 0.012
+"""Of a core, for the handshakes of a busy process; and the most that one of them counts, so that ten begin in each second."""
 SWEPT = 2
 """Waiting connections that are looked at for each that comes, and each turn: most of those who wait are still there then."""
 
@@ -36,6 +38,7 @@ class Handshakes:
         """Its host, and until when; in the order in which they are swept."""
         self._by_host: OrderedDict[str, OrderedDict[socket.socket, None]] = OrderedDict()
         self._is_pausing = False
+        self._pause_s_max = limits.HANDSHAKE_PAUSE_SECONDS_MAX
 
     def add(self, connection: socket.socket, host: str) -> None:
         """One that was just accepted; non-blocking. If too many wait, an old one makes room: a silent one where most are, else its host's."""
@@ -64,6 +67,10 @@ class Handshakes:
             if not self._is_pausing:
                 self._next(time.process_time())
 
+    def on_computed(self, seconds: float) -> None:
+        """A handshake took so much processor time. The host's OpenSSL chooses the curve: P-384 costs thrice what X25519 does."""
+        self._pause_s_max = max(limits.HANDSHAKE_PAUSE_SECONDS_MAX, min(seconds, COUNTED_S_MAX) / SHARE)
+
     def close(self) -> None:
         """Hangs up on all."""
         for connection in [*self._silent, *self._waiting]:
@@ -88,9 +95,7 @@ class Handshakes:
             return
         self._forget(connection)
         computed = time.process_time()
-        pause = min(
-            max(3 * (computed - computed_before), limits.HANDSHAKE_PAUSE_SECONDS_MIN), limits.HANDSHAKE_PAUSE_SECONDS_MAX
-        )
+        pause = min(max(3 * (computed - computed_before), limits.HANDSHAKE_PAUSE_SECONDS_MIN), self._pause_s_max)
         self._loop.call_later(pause, self._next, computed)
         self._begin(connection, True)
 

@@ -111,6 +111,7 @@ class Listener:
             _, tls = await self._loop.connect_accepted_socket(lambda: Tls(context), connection)
             async with asyncio.timeout(limits.HANDSHAKE_SECONDS_MAX):
                 await tls.shake_hands(self._handshaker)
+            self._handshakes.on_computed(tls.handshake_s)
             tls.carry(self._factory())
         except ssl.SSLCertVerificationError as error:
             self._refusals.warning(self._loop.time(), "a caller's certificate is refused: %s", error.verify_message)
