@@ -59,6 +59,7 @@ async def test_flush_while_a_shard_leaves_keeps_what_is_not_handed_on(stand: Sta
     for key in (b"a", b"b", b"c"):
         await node.kv.put(kv_pb2.PutRequest(key=key, value=bytes(600_000), consistency=kv_pb2.CONSISTENCY_EVENTUAL), context)
     node.holdings.give_up(0)
+    await asyncio.sleep(1)
     assert await node.flusher.flush()
     stand.nodes["n3"].lose_power()
     stand.nodes["n3"].start()
