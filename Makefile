@@ -14,8 +14,8 @@ MINUTES ?= 2
 SEEDS ?= 50
 SCENARIO ?= all
 JOBS ?= 2
-# What mostly computes, long ones first, so that none is left alone at the end: one process more than there are cores, as some wait.
-COMPUTING := $(wildcard tests/sim tests/fuzz tests/wire tests/scripts tests/unit tests/tidy)
+# What mostly computes, quick ones first: one process more than there are cores, as some wait for time-outs or for each other.
+COMPUTING := $(wildcard tests/tidy tests/unit tests/scripts tests/fuzz tests/wire tests/sim)
 # What measures how long others must wait: one after the other, so that nothing else bends it.
 ALONE := $(wildcard tests/wire/test_attacks_*.py $(addprefix tests/integration/test_,availability.py stalls.py rolling_restart.py resizing.py rotation.py stopping.py nemesis.py))
 # What waits for time-outs and computes next to nothing: many at once, but beside nothing that computes.
@@ -90,7 +90,7 @@ durations: setup ## Record how long the tests take that `make quick` chooses fro
 
 test: setup ## Lint, type-check and run all tests.
 	$(MAKE) --no-print-directory --jobs 2 --output-sync=target lint type prepare
-	$(PYTEST) -n 3 --dist load --maxschedchunk 2 $(COMPUTING) $(call WITHOUT,$(ALONE) $(WAITING))
+	$(PYTEST) -n 3 --dist worksteal $(COMPUTING) $(call WITHOUT,$(ALONE) $(WAITING))
 	$(PYTEST) $(ALONE)
 	$(PYTEST) -n 4 --dist worksteal $(WAITING)
 	$(PYTEST) $(COMPILED)

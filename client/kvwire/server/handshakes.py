@@ -41,7 +41,10 @@ class Handshakes:
         self._pause_s_max = limits.HANDSHAKE_PAUSE_SECONDS_MAX
 
     def add(self, connection: socket.socket, host: str) -> None:
-        """One that was just accepted; non-blocking. If too many wait, an old one makes room: a silent one where most are, else its host's."""
+        """One that was just accepted; non-blocking.
+
+        If too many wait, an old one makes room: a silent one where most are, else one of the same host.
+        """
         if self._credentials.context is None:
             self._begin(connection, False)
             return
@@ -68,7 +71,7 @@ class Handshakes:
                 self._next(time.process_time())
 
     def on_computed(self, seconds: float) -> None:
-        """A handshake took so much processor time. The host's OpenSSL chooses the curve: P-384 costs thrice what X25519 does."""
+        """A handshake took so much processor time; that depends on the curve, which the hosts' OpenSSL chooses."""
         self._pause_s_max = max(limits.HANDSHAKE_PAUSE_SECONDS_MAX, min(seconds, COUNTED_S_MAX) / SHARE)
 
     def close(self) -> None:
