@@ -4,8 +4,9 @@ Owns the bound, who is under way, and who waits. Never waits itself: `admission`
 
 What waits costs the cluster nothing, and the client's time-out does not run yet, so any number may be started at once. By
 Little's law the bound also limits how long those under way take. It follows what the cluster can do, like the congestion window
-of a TCP connection (Jacobson: "Congestion Avoidance and Control", SIGCOMM 1988): a node that has too much to do halves it,
-operations that go well raise it again.
+of a TCP connection (Jacobson: "Congestion Avoidance and Control", SIGCOMM 1988): it begins small, quick answers raise it while
+it is in use, and a node that has too much to do halves it. So does a slow answer (Brakmo, Peterson: "TCP Vegas", JSAC 1995):
+once attempts run out of time it is too late, since their repetitions are more load still.
 
 What failed and is tried again has no part in the load while it pauses. It steps aside, so that a shard without a leader does
 not hold up the others; but not without bound, or all that waits would begin to fail there.
@@ -24,10 +25,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from kvclient._requests import Call
+from kvclient._routing import STALLED_S_MIN
 
 UNDER_WAY_MAX = 1_024
 """Batches of some hundred to each node: larger ones are hardly cheaper, and a slow cluster would answer them too late."""
+UNDER_WAY_AT_FIRST = 256
 UNDER_WAY_MIN = 64
+SLOW_SHARE = 1 / 8
+"""Of the time-out: an answer that takes longer is slow. A first attempt has a third (`_retry.attempt_share`)."""
 ASIDE_MAX = 4_096
 """Operations that are tried again beside those under way: once a leader is there, it does so many within a second or two."""
 RECLAIM_S = 1.0
@@ -63,11 +68,12 @@ class Window:
     """Of one client, whose operations may take `timeout` seconds from their turn on."""
 
     def __init__(self, timeout: float) -> None:
-        self.limit = UNDER_WAY_MAX
+        self.limit = UNDER_WAY_AT_FIRST
         """Operations that may be under way now."""
         self.under_way = 0
         self.aside = 0
         self._timeout = timeout
+        self._slow_s = max(STALLED_S_MIN, timeout * SLOW_SHARE)
         self._admissions: dict[Admission, None] = {}
         """Those under way, and aside."""
         self._waiting: deque[Admission] = deque()
@@ -121,9 +127,12 @@ class Window:
             admission.is_aside = True
             self.under_way, self.aside = self.under_way - size, self.aside + size
 
-    def on_answer(self) -> None:
-        """An operation went well."""
-        if self.limit < UNDER_WAY_MAX:
+    def on_answer(self, sent: float, now: float) -> None:
+        """What was sent at `sent` went well. A round of answers doubles the bound, if twice their time would not be slow."""
+        took_s = now - sent
+        if took_s > self._slow_s:
+            self.on_overload(sent, now)
+        elif 2 * took_s <= self._slow_s and self.limit < min(UNDER_WAY_MAX, 2 * self.under_way):
             self.limit += 1
 
     def on_overload(self, sent: float, now: float) -> None:

@@ -48,9 +48,9 @@ class Admissions:
             self._window.step_aside(admission)
         self._admit()
 
-    def on_answer(self) -> None:
-        """An operation went well."""
-        self._window.on_answer()
+    def on_answer(self, sent: float) -> None:
+        """What was sent at `sent` went well."""
+        self._window.on_answer(sent, time.monotonic())
 
     def on_overload(self, sent: float, now: float) -> None:
         """A node had too much to do for what was sent at `sent`."""

@@ -237,7 +237,7 @@ class AsyncClient(AsyncOperations, Coordination):
                     last = error
                     attempt, not_this = attempt + 1, None if error.reason in _retry.SAME_NODE else node
                 else:
-                    self._on_answer(call, response)
+                    self._on_answer(call, response, now)
                     return response
         finally:
             self._request_ids.end(call)
@@ -255,8 +255,9 @@ class AsyncClient(AsyncOperations, Coordination):
 
     # Learning from what comes back.
 
-    def _on_answer(self, call: Call, response: Any) -> None:
-        self._admissions.on_answer()
+    def _on_answer(self, call: Call, response: Any, started: float) -> None:
+        if not call.continues:  # (What keeps those waiting is a key that many want, not the node.)
+            self._admissions.on_answer(started)
         method = call.method
         if method is RANGE or method is OPERATION or method is LOCATE or method is LEASES:
             return
@@ -280,7 +281,7 @@ class AsyncClient(AsyncOperations, Coordination):
         if self._router.on_error(call, node, error, now, now - started):
             self._refresh_soon()
         if call.continues:
-            pass  # (What keeps it waiting is a key that many want, not the node.)
+            pass  # (As in `_on_answer`.)
         elif _retry.is_overload(error, now - started):
             self._admissions.on_overload(started, now)
         elif admission is not None:

@@ -91,7 +91,7 @@ class Group:
             for index in pending:
                 call, answer = self._calls[index], answers[index]
                 if not isinstance(answer, KvError):
-                    client._on_answer(call, answer)
+                    client._on_answer(call, answer, now)
                     client._counters.count(call, None)
                     self._results[index] = answer
                     continue

@@ -96,10 +96,10 @@ async def test_large_values_do_not_share_a_batch_beyond_its_bound() -> None:
 
 
 async def test_batch_of_more_than_the_limit_leaves_in_several_calls() -> None:
-    """The builder takes any number; the protocol's 1,024 a call is kept."""
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
+    """The builder takes any number; calls grow with the window, up to the protocol's 1,024."""
+    async with FakeCluster(nodes=1) as cluster, kvclient.connect(f"{cluster.uri}?timeout=600") as kv:
         batch = kv.batch()
         for number in range(2_500):
             batch.put(f"k{number}", b"")
         assert len(await batch.run(timeout=60)) == 2_500
-        assert sorted(cluster.nodes["n1"].batch_sizes) == [452, 1_024, 1_024]
+        assert cluster.nodes["n1"].batch_sizes == [256, 512, 1_024, 708]

@@ -11,7 +11,7 @@ import pytest
 import kvclient
 from kvclient import errors
 from kvclient._backend import sync
-from kvclient._window import UNDER_WAY_MAX
+from kvclient._window import UNDER_WAY_AT_FIRST, UNDER_WAY_MAX
 from tests.unit.kvclient.fake_cluster import OVERLOADED, FakeCluster, Fault, running_cluster
 
 
@@ -75,8 +75,8 @@ async def test_overloaded_node_has_fewer_at_once_and_callers_do_not_notice(clust
     async with kvclient.connect(f"{cluster.uri}?timeout=60") as kv:
         for node in cluster.nodes.values():
             node.faults.extend(Fault(before=OVERLOADED) for _ in range(3))
-        assert len(await asyncio.gather(*(kv.put(f"k{number}", "x") for number in range(200)))) == 200
-        assert kv._admissions.size_max < UNDER_WAY_MAX
+        assert len(await asyncio.gather(*(kv.put(f"k{number}", "x") for number in range(100)))) == 100
+        assert kv._admissions.size_max < UNDER_WAY_AT_FIRST
 
 
 async def test_client_closed_all_that_wait_are_told(cluster: FakeCluster) -> None:

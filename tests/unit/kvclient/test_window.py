@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvapi.v1 import kv_pb2
 from kvclient._requests import get_in_turn_call, put_call, txn_call
-from kvclient._window import ASIDE_MAX, RECLAIM_S, UNDER_WAY_MAX, UNDER_WAY_MIN, Admission, Window
+from kvclient._retry import attempt_share
+from kvclient._window import ASIDE_MAX, RECLAIM_S, UNDER_WAY_AT_FIRST, UNDER_WAY_MAX, UNDER_WAY_MIN, Admission, Window
 from kvclient.expressions import Put
 from kvclient.types import Consistency
 
@@ -89,17 +92,42 @@ def test_window_who_gave_up_while_waiting_is_passed_over() -> None:
 
 
 def test_window_overloaded_node_halves_it_once_for_all_that_was_sent_before() -> None:
-    """A thousand refusals of one moment are one piece of news; what was sent later is another. Answers raise it again."""
+    """A thousand refusals of one moment are one piece of news; what was sent later is another."""
     window = Window(5.0)
     for _ in range(1_000):
         window.on_overload(1.0, 2.0)
-    assert window.limit == UNDER_WAY_MAX // 2
+    assert window.limit == UNDER_WAY_AT_FIRST // 2
     for sent in range(3, 20):
         window.on_overload(sent, sent + 0.5)
     assert window.limit == UNDER_WAY_MIN
-    for _ in range(2 * UNDER_WAY_MAX):
-        window.on_answer()
-    assert window.limit == UNDER_WAY_MAX
+
+
+def test_window_quick_answers_raise_it_only_while_it_is_used() -> None:
+    """That one operation at a time goes well says nothing about a thousand."""
+    window = Window(5.0)
+    for size, limit in ((1, UNDER_WAY_AT_FIRST), (UNDER_WAY_MAX, UNDER_WAY_MAX)):
+        enter(window, one := turn(size), 0.0)
+        for _ in range(2 * UNDER_WAY_MAX):
+            window.on_answer(0.0, 0.01)
+        leave(window, one, 0.01)
+        assert window.limit == limit
+
+
+@pytest.mark.parametrize("rate", [200, 550, 2_000, 50_000])
+def test_window_cluster_of_any_speed_answers_ten_thousand_at_once_in_their_first_attempts(rate: int) -> None:
+    """It does `rate` a second, in order. Attempts that ran out of time would be more load for it, until none is answered."""
+    window, now, longest_s = Window(5.0), 0.0, 0.0
+    for _ in range(10_000):
+        window.enter(turn(), now)
+    under_way = deque((one, now) for one in window.admit(now))
+    while under_way:
+        one, sent = under_way.popleft()
+        now += 1 / rate
+        longest_s = max(longest_s, now - sent)
+        window.on_answer(sent, now)
+        under_way.extend((following, now) for following in leave(window, one, now))
+    assert longest_s < 5.0 * attempt_share(1, is_repeatable=True)
+    assert (window.limit == UNDER_WAY_MAX) == (rate >= 2_000)
 
 
 def test_window_what_is_tried_again_steps_aside_for_others_up_to_a_bound() -> None:
