@@ -31,6 +31,10 @@ ON_BOTH := $(addprefix tests/integration/,test_serve.py test_bad_input.py test_w
 QUICK := tests/unit tests/scripts $(wildcard tests/wire/test_tls_*.py tests/wire/test_interop_*.py) tests/integration/test_serve.py
 # Whole machines, with systemd: they need root and namespaces, and are skipped elsewhere.
 MACHINES := $(wildcard tests/systemd)
+# What takes more than a second, and is part of `make test` all the same; of that, the clusters.
+ESSENTIAL := $(shell grep -s '^tests/' tests/essential.txt)
+ESSENTIAL_REAL := $(filter tests/integration/%,$(ESSENTIAL))
+SHORT := -p tests.durations --within 1
 # Where `make install` puts things, each below DESTDIR, and the interpreter that installed nodes run with.
 DESTDIR ?=
 appdir ?= /opt/kvnode
@@ -49,7 +53,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup upgrade newest run demo test check fmt lint type proto proto-check tidy unit unit-lowest packaging wheels install uninstall scripts fuzz fuzz-wire sim sim-replay sim-soak mutants nemesis integration systemd-test bench bench-wire curves prepare clean compiled interpreted quick durations oracle
+.PHONY: help setup upgrade newest run demo test test-all stage check fmt lint type proto proto-check tidy unit unit-lowest packaging wheels install uninstall scripts fuzz fuzz-wire sim sim-replay sim-soak mutants nemesis integration systemd-test bench bench-wire curves prepare clean compiled interpreted quick durations oracle
 
 help: ## Print this list.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -68,7 +72,7 @@ $(STAMP): constraints.txt pyproject.toml client/pyproject.toml
 
 upgrade: setup ## Move constraints.txt to the newest versions that pyproject.toml allows, show what moved, and run all tests.
 	$(BIN)/python tools/upgrade.py
-	$(MAKE) --no-print-directory test
+	$(MAKE) --no-print-directory test-all
 
 newest: ## Run the quick tests with the newest version of everything, whatever constraints.txt says, in .venv-newest.
 	"$(PYTHON)" -m venv --clear .venv-newest
@@ -83,13 +87,24 @@ demo: setup ## Start three nodes, break things, and show what the cluster does a
 
 quick: setup ## Check types, and run what answers within a minute: house rules, unit tests and dialogues, but for the slow ones.
 	$(BIN)/mypy
-	$(PYTEST) -q -p tests.durations --quick -n $(JOBS) --dist worksteal tests/tidy tests/unit tests/scripts
+	$(PYTEST) -q -p tests.durations --within 0.5 -n $(JOBS) --dist worksteal tests/tidy tests/unit tests/scripts
 
-durations: setup ## Record how long the tests take that `make quick` chooses from.
-	$(PYTEST) -q -p tests.durations --record -n $(JOBS) --dist worksteal tests/tidy tests/unit tests/scripts
+durations: setup ## Record how long the tests take that `make quick` and `make test` choose from.
+	$(PYTEST) -q -p tests.durations --record -n $(JOBS) --dist worksteal $(COMPUTING)
 
-test: setup ## Lint, type-check and run all tests.
-	$(MAKE) --no-print-directory --jobs 2 --output-sync=target lint type prepare
+test: export KVNODE_OPT_LEVEL = 0
+test: ## Within ten minutes: `make check`, the tests that take under a second, and those of tests/essential.txt.
+	$(MAKE) --no-print-directory --jobs 2 --output-sync=target stage check
+	$(PYTEST) $(SHORT) -n 3 --dist worksteal $(filter-out tests/tidy,$(COMPUTING)) tests/nemesis $(call WITHOUT,$(ALONE) $(WAITING))
+	$(PYTEST) $(SHORT) $(filter tests/wire/%,$(ALONE))
+	$(PYTEST) $(SHORT) -n 4 --dist worksteal $(WAITING)
+	$(PYTEST) -n 2 --dist worksteal $(filter-out tests/packaging/% $(ESSENTIAL_REAL),$(ESSENTIAL))
+	PYTEST_ADDOPTS="$(SHORT)" $(PYTEST) $(filter tests/packaging/%,$(ESSENTIAL))
+	KVNODE_TRANSPORT=other $(PYTEST) tests/integration/test_serve.py
+	$(PYTEST) -n 3 --dist loadfile $(ESSENTIAL_REAL)
+
+test-all: ## Check, and run all tests: twenty to forty minutes on two cores.
+	$(MAKE) --no-print-directory --jobs 2 --output-sync=target prepare lint type proto-check
 	$(PYTEST) -n 3 --dist worksteal $(COMPUTING) $(call WITHOUT,$(ALONE) $(WAITING))
 	$(PYTEST) $(ALONE)
 	$(PYTEST) -n 4 --dist worksteal $(WAITING)
@@ -99,8 +114,10 @@ test: setup ## Lint, type-check and run all tests.
 	$(BIN)/python tools/lowest.py --quick
 	$(PYTEST) -n 2 --dist loadfile $(MACHINES)
 
-prepare: setup ## Make the two environments that tests need beside .venv: an installation, and the lowest versions of all dependencies.
-	$(BIN)/python -m tests.packaging.stage
+stage: ## Make the installation that tests need, in build/.
+	"$(PYTHON)" -m tests.packaging.stage
+
+prepare: stage setup ## Make that, and an environment with the lowest versions of all dependencies.
 	$(BIN)/python tools/lowest.py --prepare
 
 check: lint type proto-check tidy ## Everything that needs no running code: style, types, protos, house rules.
@@ -164,8 +181,7 @@ mutants: setup ## Put about a hundred known bugs into the product, or ONLY one, 
 integration: setup ## Run the tests with real processes and real disks; TRANSPORT=kvwire or grpcio carries gRPC in them.
 	KVNODE_TRANSPORT=$(TRANSPORT) $(PYTEST) -q tests/integration
 
-systemd-test: setup ## Run the tests of units on machines with a real systemd, made of namespaces; they need root.
-	$(BIN)/python -m tests.packaging.stage
+systemd-test: stage setup ## Run the tests of units on machines with a real systemd, made of namespaces; they need root.
 	$(PYTEST) -q $(MACHINES)
 
 oracle: setup ## Ask grpcio all that kvwire is asked, after a change of the tests or of grpcio; until then `make test` does it each time.

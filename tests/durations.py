@@ -1,4 +1,4 @@
-"""How long tests take: recorded by `make durations`, so that `make quick` can leave out the slow ones.
+"""How long tests take: recorded by `make durations`, so that `make quick` and `make test` can leave out the slow ones.
 
 A pytest plugin (`-p tests.durations`). A test's time is that of all its cases, with their set-up.
 """
@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 FILE = Path(__file__).with_name("durations.txt")
-SLOW_S = 0.5
+RECORDED_S_MIN = 0.5
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     """What is done with the record."""
     group = parser.getgroup("durations")
-    group.addoption("--quick", action="store_true", help=f"leave out tests that took more than {SLOW_S} s")
-    group.addoption("--record", action="store_true", help=f"write what takes longer to {FILE.name}")
+    group.addoption("--within", type=float, metavar="SECONDS", help="leave out tests that took so long")
+    group.addoption("--record", action="store_true", help=f"write what takes more than {RECORDED_S_MIN} s to {FILE.name}")
 
 
 def name_of(nodeid: str) -> str:
@@ -28,8 +28,8 @@ def name_of(nodeid: str) -> str:
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Leave the slow ones out."""
-    if config.getoption("--quick"):
-        slow = {line.split()[1] for line in FILE.read_text().splitlines()}
+    if within := config.getoption("--within"):
+        slow = {name for seconds, name in map(str.split, FILE.read_text().splitlines()) if float(seconds) >= within}
         config.hook.pytest_deselected(items=[item for item in items if name_of(item.nodeid) in slow])
         items[:] = [item for item in items if name_of(item.nodeid) not in slow]
 
@@ -46,7 +46,7 @@ class Recorder:
 
     def pytest_sessionfinish(self) -> None:
         """All have run."""
-        slow = [f"{seconds:6.1f} {name}\n" for name, seconds in self.seconds.most_common() if seconds > SLOW_S]
+        slow = [f"{seconds:6.1f} {name}\n" for name, seconds in self.seconds.most_common() if seconds > RECORDED_S_MIN]
         FILE.write_text("".join(slow))
 
 

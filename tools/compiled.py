@@ -24,6 +24,8 @@ BUILD = "build/compiled"
 """Below each package: the C sources, and what comes of them."""
 OFF = "KVNODE_COMPILED"
 """Environment variable: 0 makes plain wheels, as for a machine without a compiler."""
+OPT_LEVEL = "KVNODE_OPT_LEVEL"
+"""Environment variable: the C compiler's -O, 2 by default. `make test` says 0: what mypyc writes is the same."""
 
 CLIENT = (
     "kvclient/hashing.py",
@@ -106,7 +108,8 @@ def extensions(package: str) -> list[Any]:
     groups: list[tuple[list[str], str | None]] = [
         ([module for module in PACKAGES[package] if module.startswith(f"{top}/")], f"{top}.compiled") for top in tops
     ]
-    made: list[Any] = mypycify(files, opt_level="2", debug_level="0", separate=groups, multi_file=True, target_dir=BUILD)
+    level = os.environ.get(OPT_LEVEL, "2")
+    made: list[Any] = mypycify(files, opt_level=level, debug_level="0", separate=groups, multi_file=True, target_dir=BUILD)
     for extension in made:
         # (The directory: findings/mypyc_group_in_a_package.sh.)
         extension.include_dirs = [*extension.include_dirs, f"{BUILD}/{extension.name.split('.')[0]}"]

@@ -1,7 +1,7 @@
 """Runs tests with the lowest version of every dependency that the two pyproject.toml allow.
 
     python tools/lowest.py            # all unit tests, and a served cluster
-    python tools/lowest.py --quick    # of those, the tests of what touches dependencies: `make test` runs them
+    python tools/lowest.py --quick    # of those, the tests of what touches dependencies: `make test-all` runs them
     python tools/lowest.py --prepare  # only install
 
 Owns `.venv-lowest`. A lower bound that nobody tries is a guess: this is what makes it a promise. Needs the network once.

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from tools import wheels
+from tools.compiled import OPT_LEVEL
 from tools.lowest import lowest
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -93,7 +94,7 @@ def _made_once(kind: str, make_in: Callable[[Path], object]) -> Path:
 
 @functools.cache
 def _fingerprint() -> str:
-    content = hashlib.sha256(os.path.realpath(SYSTEM_PYTHON).encode())
+    content = hashlib.sha256(f"{os.path.realpath(SYSTEM_PYTHON)} {os.environ.get(OPT_LEVEL)}".encode())
     for file in _files():
         content.update(f"{file.relative_to(ROOT)}\0".encode() + hashlib.sha256(file.read_bytes()).digest())
     return content.hexdigest()[:16]
