@@ -1,6 +1,6 @@
 """A million keys of 100 bytes: restored, backed up, copied to a new disk, and what writers feel of that; beside etcd.
 
-python benchmarks/backup.py [--keys 1000000] [--rate 16]
+python benchmarks/backup.py [--keys 1000000] [--rate 16] [--turns 5]
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ from kvclient.transport import async_channel
 from kvctl.playground.cluster import Playground, free_base_port
 
 CUTS = 200
-QUIET_S = 35
-"""More than from one flush to the next."""
+QUIET_S = 65
+"""Two times from one flush to the next: flushes make the tail, and the quiet time shall have its share of them."""
 
 
 @contextmanager
@@ -75,19 +75,20 @@ async def cuts(address: str) -> list[float]:
     return held
 
 
-async def beside_writers(playground: Playground, file: Path, rate: float, keys: int) -> dict[str, bool]:
-    """Backups and quiet times in turns; then cuts alone."""
+async def beside_writers(playground: Playground, file: Path, rate: float, keys: int, turns: int) -> dict[str, bool]:
+    """Backups and quiet times in turns; then cuts alone. On a shared machine the quiet p99 alone doubles and halves from one
+    minute to the next: it takes several turns."""
     quiet, busy = [], []
     async with kvclient.connect(playground.uri) as kv:
-        for _ in range(2):
-            quiet += await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(QUIET_S)), keys=keys)
+        for _ in range(turns):
+            before = await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(QUIET_S)), keys=keys)
             with timed("kvctl backup beside 300 puts a second"):
-                busy += await steady_puts(
-                    kv,
-                    saving := asyncio.ensure_future(asyncio.to_thread(kvctl, playground, "backup", file, "--rate", rate)),
-                    keys=keys,
-                )
+                saving = asyncio.ensure_future(asyncio.to_thread(kvctl, playground, "backup", file, "--rate", rate))
+                during = await steady_puts(kv, saving, keys=keys)
                 await saving
+            print(f"p99 {p99_ms(during):.1f} ms after {p99_ms(before):.1f}", flush=True)
+            quiet += before
+            busy += during
         await steady_puts(kv, held := asyncio.ensure_future(cuts(playground.endpoints[0])), 1_000)
     held_ms = p99_ms(held.result())
     return {
@@ -109,7 +110,7 @@ async def has_left(address: str, name: str) -> None:
 async def replaced_disk(playground: Playground, keys: int) -> dict[str, bool]:
     """n3 gets all its shards again, beside 500 puts a second."""
     async with kvclient.connect(playground.uri) as kv:
-        quiet = await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(2 * QUIET_S)), 500, keys)
+        quiet = await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(QUIET_S)), 500, keys)
         playground.stop("n3")
         shutil.rmtree(playground.node("n3").data_path)
         began = time.monotonic()
@@ -143,6 +144,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--rate", type=float, default=16, help="MiB a second, beside writers")
+    parser.add_argument("--turns", type=int, default=5, help="backups beside writers, each after a quiet time")
     options = parser.parse_args()
     end_cleanly()
     print(machine())
@@ -156,7 +158,7 @@ def main() -> int:
             with timed("kvctl backup --rate 1000"):
                 saved = kvctl(playground, "backup", file, "--rate", 1_000)
             print(f"{saved['keys']:,} keys, {saved['size_bytes'] / 2**20:.0f} MiB")
-            claims = uvloop.run(beside_writers(playground, file, options.rate, options.keys))
+            claims = uvloop.run(beside_writers(playground, file, options.rate, options.keys, options.turns))
             claims |= uvloop.run(replaced_disk(playground, options.keys))
         with timed("kvctl backup verify"):
             kvctl(playground, "backup", "verify", file)
