@@ -85,7 +85,7 @@ run: setup ## Run a one-node cluster in the foreground on 127.0.0.1:7401, for tr
 demo: setup ## Start three nodes, break things, and show what the cluster does about it; TRANSPORT=kvwire or grpcio.
 	$(BIN)/kvctl demo $(if $(TRANSPORT),--transport $(TRANSPORT))
 
-quick: setup ## Check types, and run what answers within a minute: house rules, unit tests and dialogues, but for the slow ones.
+quick: setup ## Check types, and run what answers in two minutes: house rules, unit tests and dialogues, but for the slow ones.
 	$(BIN)/mypy
 	$(PYTEST) -q -p tests.durations --within 0.5 -n $(JOBS) --dist worksteal tests/tidy tests/unit tests/scripts
 
@@ -103,7 +103,7 @@ test: ## Within ten minutes: `make check`, the tests that take under a second, a
 	KVNODE_TRANSPORT=other $(PYTEST) tests/integration/test_serve.py
 	$(PYTEST) -n 3 --dist loadfile $(ESSENTIAL_REAL)
 
-test-all: ## Check, and run all tests: twenty to forty minutes on two cores.
+test-all: ## Check, and run all tests: 35 minutes on two cores.
 	$(MAKE) --no-print-directory --jobs 2 --output-sync=target prepare lint type proto-check
 	$(PYTEST) -n 3 --dist worksteal $(COMPUTING) $(call WITHOUT,$(ALONE) $(WAITING))
 	$(PYTEST) $(ALONE)
