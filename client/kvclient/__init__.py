@@ -138,7 +138,5 @@ def connect(uri: str, *, credentials: Credentials | None = None, tracer_provider
 
 
 def connect_sync(uri: str, *, credentials: Credentials | None = None, tracer_provider: TracerProvider | None = None) -> Client:
-    """A client for threads, which may share it; `uri` as for `connect`, but its calls are always carried by grpcio. Use it
-    with `with`, or `client.close()` in the end.
-    """
+    """A client for threads, which may share it; `uri` as for `connect`. Use it with `with`, or call `client.close()`."""
     return Client(parse_uri(uri, credentials), tracer_provider)

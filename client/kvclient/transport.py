@@ -6,6 +6,7 @@ has grpc.aio's interface, so that nobody else can tell which one it has.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, cast
@@ -15,6 +16,7 @@ import grpc.aio
 
 from kvclient.addresses import as_target
 from kvclient.credentials import ANY_NODE, PLAIN, Credentials
+from kvclient.errors import InvalidArgument
 
 TRANSPORTS = ("kvwire", "grpcio")
 TRANSPORT_DEFAULT = "kvwire"
@@ -36,14 +38,29 @@ def async_channel(
     show the certificate of `node`, or of any node. Tokens are `kvclient.authenticated`'s affair."""
     if transport == "grpcio":
         return cast(grpc.aio.Channel, _open(grpc.aio, grpc, target, options, credentials, node))
-    import kvwire  # Nothing that uses threads, and no command that ends at once, has to load it.
+    import kvwire  # A command that makes no call does not have to load it.
 
     return cast(grpc.aio.Channel, _open(kvwire, kvwire, target, options, credentials, node))
 
 
-def blocking_channel(target: str, options: Sequence[tuple[str, Any]] = (), credentials: Credentials = PLAIN) -> grpc.Channel:
-    """The same for threads, where it is grpcio that carries all calls."""
-    return cast(grpc.Channel, _open(grpc, grpc, target, options, credentials, ""))
+def blocking_channel(
+    target: str, options: Sequence[tuple[str, Any]] = (), credentials: Credentials = PLAIN, transport: str = TRANSPORT_DEFAULT
+) -> grpc.Channel:
+    """Return a channel for threads to "host:port". The arguments are those of `async_channel`.
+
+    Raises:
+        InvalidArgument: The process uses green threads that `transport` cannot work with.
+    """
+    import kvwire
+    from kvwire.client.loop_thread import is_gevent_active
+
+    if (eventlet := sys.modules.get("eventlet.patcher")) is not None and eventlet.is_monkey_patched("thread"):
+        raise InvalidArgument("client: eventlet has patched this process and is not supported; use gevent, threads or asyncio")
+    if transport == "grpcio" and is_gevent_active():
+        raise InvalidArgument("transport: grpcio would block all greenlets of this gevent process; use transport=kvwire")
+    if transport == "grpcio":
+        return cast(grpc.Channel, _open(grpc, grpc, target, options, credentials, ""))
+    return cast(grpc.Channel, kvwire.BlockingChannel(_open(kvwire, kvwire, target, options, credentials, "")))
 
 
 def _open(channels: Any, tls: Any, target: str, options: Sequence[tuple[str, Any]], credentials: Credentials, node: str) -> Any:

@@ -30,7 +30,7 @@ class ClusterUri(NamedTuple):
     """Calls in flight to one node; beyond, operations wait and leave together. More: lower latency for few callers on a fast
     node, more CPU a call."""
     transport: str = TRANSPORT_DEFAULT
-    """What carries an asyncio client's calls: "kvwire" or "grpcio". A client for threads has grpcio, whatever this says."""
+    """The gRPC implementation: "kvwire" or "grpcio"."""
     credentials: Credentials = PLAIN
     """In an address: their directory."""
 

@@ -4,6 +4,7 @@ A package of its own: it knows nothing of kvnode. Messages, metadata, deadlines,
 grpcio; see docs/protocols/wire.md for what is not there.
 """
 
+from kvwire.client.blocking import BlockingChannel
 from kvwire.client.calls import StreamStreamCall
 from kvwire.client.channel import insecure_channel, secure_channel
 from kvwire.core.credentials import ServerCredentials, ssl_channel_credentials, ssl_server_credentials
@@ -12,6 +13,7 @@ from kvwire.server.responses import trailers
 from kvwire.server.server import Server, server
 
 __all__ = [
+    "BlockingChannel",
     "Server",
     "ServerCall",
     "ServerCredentials",

@@ -111,7 +111,7 @@ class House:
         method, credentials = METHODS[name], self.who[who]
         if (who, node) not in self.channels:
             self.channels[who, node] = blocking_channel(
-                self.addresses[node], [("grpc.use_local_subchannel_pool", 1)], credentials
+                self.addresses[node], [("grpc.use_local_subchannel_pool", 1)], credentials, "grpcio"
             )
         data = request if isinstance(request, bytes) else GetMessageClass(method.input_type)(**request).SerializeToString()
         shown = [("authorization", f"Bearer {credentials.token}")] if credentials.token else []

@@ -164,8 +164,8 @@ class Background:
 
 
 def open_channel(target: str, transport: str, credentials: Credentials) -> Channel:
-    """A channel to "host:port"; it connects with its first call. On threads it is grpcio that carries it, always."""
-    channel: Channel = authenticated(partial(blocking_channel, target, OPTIONS), target, credentials)
+    """Return a channel to "host:port" that uses `transport`. It connects with its first call."""
+    channel: Channel = authenticated(partial(blocking_channel, target, OPTIONS, transport=transport), target, credentials)
     return channel
 
 

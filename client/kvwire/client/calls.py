@@ -248,6 +248,11 @@ class _OneResponse(Call):
         if not self._future.done():
             self._future.set_result(None)
 
+    @property
+    def response(self) -> Any:
+        """The response of a call that has succeeded; otherwise None."""
+        return self._response
+
     def __await__(self) -> Generator[Any, None, Any]:
         """The response. Raises AioRpcError; CancelledError when the call was cancelled here."""
         status = self._status

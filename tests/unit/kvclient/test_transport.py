@@ -30,16 +30,17 @@ async def test_connect_transport_in_the_address_carries_all_calls(cluster: FakeC
     assert carriers(cluster) == {transport}
 
 
-async def test_connect_sync_whatever_the_address_says_is_carried_by_grpcio() -> None:
+@pytest.mark.parametrize("transport", TRANSPORTS)
+async def test_connect_sync_transport_in_the_address_carries_all_calls(cluster: FakeCluster, transport: str) -> None:
     """One address serves both kinds of clients."""
 
-    def put(uri: str) -> None:
-        with kvclient.connect_sync(f"{uri}?transport=kvwire") as kv:
+    def put() -> None:
+        with kvclient.connect_sync(f"{cluster.uri}?transport={transport}") as kv:
             kv.put("k", "v")
+            assert not [one for one in kv.batch().get("k").get("j").run() if isinstance(one, errors.KvError)]
 
-    async with FakeCluster() as cluster:
-        await asyncio.to_thread(put, cluster.uri)
-        assert carriers(cluster) == {"grpcio"}
+    await asyncio.to_thread(put)
+    assert carriers(cluster) == {transport}
 
 
 @pytest.fixture

@@ -1,0 +1,131 @@
+"""An event loop on a background thread that is safe in servers that fork or use gevent."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import contextlib
+import os
+import selectors
+import socket
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any
+
+_running: set[LoopThread] = set()
+"""Keeps the loops that a forked child inherits from being finalized there: their descriptors may have been reused."""
+
+
+def is_gevent_active() -> bool:
+    """Return True if gevent has replaced this process's threads by greenlets."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
+def _start_native_thread(run: Callable[[], None]) -> None:
+    """Run a function on a daemon thread of the operating system, also under gevent.
+
+    asyncio keeps its running loop per native thread. On a greenlet, the application would see that loop as its own.
+    """
+    if not is_gevent_active():
+        threading.Thread(target=run, name="kvwire channel", daemon=True).start()
+        return
+
+    def run_and_free_hub() -> None:
+        try:
+            run()
+        finally:
+            sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
+
+    sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(run_and_free_hub, ())
+
+
+class _Loop(asyncio.SelectorEventLoop):
+    def __init__(self) -> None:
+        # A forked child would share an epoll or kqueue descriptor with its parent. poll keeps no state in the kernel.
+        super().__init__(getattr(selectors, "PollSelector", selectors.SelectSelector)())
+
+    async def getaddrinfo(self, host: Any, port: Any, **hints: Any) -> Any:
+        """Resolve a name on a daemon thread. The default executor refuses work in `atexit` handlers, and delays the exit."""
+        found: concurrent.futures.Future[Any] = concurrent.futures.Future()
+        found.set_running_or_notify_cancel()
+
+        def resolve() -> None:
+            try:
+                found.set_result(socket.getaddrinfo(host, port, **hints))
+            except Exception as error:
+                found.set_exception(error)
+
+        _start_native_thread(resolve)
+        return await asyncio.wrap_future(found)
+
+
+class LoopThread:
+    """Runs an event loop until `stop` is called. Any thread may call any method.
+
+    Args:
+        on_stop: Awaited on the loop before it ends. It must end all work that was submitted.
+    """
+
+    def __init__(self, on_stop: Callable[[], Awaitable[None]]) -> None:
+        self._on_stop = on_stop
+        self._pid = os.getpid()
+        self._loop = _Loop()
+        self._stop_requested = self._loop.create_future()
+        self._is_stopped = False
+        # The lock is reentrant because a finalizer or a signal handler may call in while its own thread holds it.
+        self._mutex = threading.RLock()
+        self._ended = threading.Event()
+        _running.add(self)
+        _start_native_thread(self._run)
+
+    def call_soon(self, callback: Callable[..., None], *arguments: Any) -> None:
+        """Schedule a callback on the loop. Raises `ValueError` after `stop`, and in a forked child."""
+        if self._pid == os.getpid():
+            with self._mutex:
+                if not self._is_stopped:
+                    self._loop.call_soon_threadsafe(callback, *arguments)
+                    return
+        raise ValueError("Cannot invoke RPC on closed channel!")
+
+    def submit(self, coroutine: Coroutine[Any, Any, Any]) -> concurrent.futures.Future[Any]:
+        """Run a coroutine on the loop and return its future. Raises `ValueError` after `stop`, and in a forked child."""
+        if self._pid == os.getpid():
+            with self._mutex:
+                if not self._is_stopped:
+                    return asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+        coroutine.close()
+        raise ValueError("Cannot invoke RPC on closed channel!")
+
+    def stop(self) -> None:
+        """Refuse new work, and let the loop end after the work that it has. Does not wait."""
+        with contextlib.suppress(ValueError):
+            if self._pid == os.getpid():
+                with self._mutex:
+                    self.call_soon(self._request_stop)
+                    self._is_stopped = True
+
+    def join(self, timeout: float) -> None:
+        """Wait up to `timeout` seconds for the loop to end. Returns at once on the loop's own thread and in a forked child."""
+        if self._pid == os.getpid() and asyncio._get_running_loop() is not self._loop:
+            self._ended.wait(timeout)
+
+    def _request_stop(self) -> None:
+        if not self._stop_requested.done():
+            self._stop_requested.set_result(None)
+
+    def _run(self) -> None:
+        try:
+            self._loop.run_until_complete(self._serve())
+        finally:
+            self._loop.close()
+            _running.discard(self)
+            self._ended.set()
+
+    async def _serve(self) -> None:
+        await self._stop_requested
+        await self._on_stop()
+        await asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}), return_exceptions=True)
+        # A transport closes its socket in the loop iteration after its `close`.
+        await asyncio.sleep(0)
