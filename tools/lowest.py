@@ -37,7 +37,9 @@ QUICK = (
     "tests/unit/api",  # grpcio, protobuf
     "tests/unit/security/test_certificates.py",  # cryptography
     *(f"tests/unit/kvclient/test_{name}.py" for name in ("client", "failures", "hashing", "package", "tracing", "transport")),
-    *(f"tests/unit/kvctl/test_{name}.py" for name in ("stats", "usage_errors")),  # typer, rich, prometheus-client
+    *(
+        f"tests/unit/kvctl/test_{name}.py" for name in ("process", "stats", "usage_errors")
+    ),  # psutil, typer, rich, prometheus-client
     *(
         f"tests/unit/kvctl/bench/test_{name}.py" for name in ("results", "runner", "worker")
     ),  # hdrhistogram, OpenTelemetry's SDK

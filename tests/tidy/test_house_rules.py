@@ -32,6 +32,7 @@ CLIENT_MAY_IMPORT = {
         "cryptography",
         "duckdb",
         "prometheus_client",
+        "psutil",
         "opentelemetry",
     ),
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 import time
@@ -9,6 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
+import psutil
 import pytest
 
 from kvctl.playground import process
@@ -36,8 +38,7 @@ def test_process_started_runs_detached_in_its_own_session(spawn: Spawn) -> None:
     """A daemon gets a session of its own, so that the terminal's signals do not reach it."""
     started = spawn("exec sleep 60")
     assert process.state_of(started) is ProcessState.RUNNING
-    session = Path(f"/proc/{started.pid}/stat").read_text().rpartition(")")[2].split()[3]
-    assert int(session) == started.pid
+    assert os.getsid(started.pid) == started.pid
 
 
 def test_process_output_is_appended_to_the_log(spawn: Spawn, tmp_path: Path) -> None:
@@ -52,7 +53,7 @@ def test_process_killed_is_gone_and_leaves_no_zombie(spawn: Spawn) -> None:
     started = spawn("exec sleep 60")
     assert process.send_signal(started, signal.SIGKILL)
     assert process.wait_gone(started, 5.0)
-    assert not Path(f"/proc/{started.pid}").exists()
+    assert not psutil.pid_exists(started.pid)
     assert not process.send_signal(started, signal.SIGKILL)
 
 
@@ -86,7 +87,7 @@ def test_process_whose_first_thread_is_dead_is_not_gone(spawn: Spawn, tmp_path: 
     """It looks like a zombie, but its other threads still hold its files and ports: a restart would find them taken."""
     started = spawn(f"exec {sys.executable} -S {Path(__file__).with_name('headless.py')}")
     deadline = time.monotonic() + 5.0
-    while process._stat(started.pid)[:1] != ["Z"]:  # type: ignore[index]
+    while psutil.Process(started.pid).status() != psutil.STATUS_ZOMBIE:
         assert time.monotonic() < deadline
         time.sleep(0.001)
     assert process.state_of(started) is ProcessState.RUNNING
@@ -100,3 +101,23 @@ def test_wait_gone_returns_false_when_the_time_is_up(spawn: Spawn) -> None:
     began = time.monotonic()
     assert not process.wait_gone(spawn("exec sleep 60"), 0.02)
     assert time.monotonic() - began < 1.0
+
+
+def test_process_is_signalled_by_a_python_without_pidfds(spawn: Spawn, monkeypatch: pytest.MonkeyPatch) -> None:
+    """conda-forge's Python 3.15 has neither function, and no Python has them outside Linux."""
+    monkeypatch.delattr(os, "pidfd_open", raising=False)
+    monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
+    started = spawn("exec sleep 60")
+    assert process.send_signal(started, signal.SIGKILL)
+    assert process.wait_gone(started, 5.0)
+
+
+@pytest.mark.skipif(not psutil.LINUX, reason="only Linux counts start times from the boot")
+def test_process_is_still_recognized_after_the_system_clock_was_set(spawn: Spawn, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Setting the clock moves the boot time that Linux reports, and with it psutil's `create_time` of every process."""
+    started = spawn("exec sleep 60")
+    created_at = psutil.Process(started.pid).create_time()
+    booted_at = psutil.boot_time()
+    monkeypatch.setattr("psutil._pslinux.boot_time", lambda: booted_at + 3600)
+    assert psutil.Process(started.pid).create_time() == pytest.approx(created_at + 3600, abs=1)
+    assert process.state_of(started) is ProcessState.RUNNING
