@@ -1,6 +1,8 @@
 # kvnode: `make help` lists the targets.
 
-PYTHON ?= $(shell command -v python3.11 || command -v python3)
+# The first interpreter that is new enough and really runs: a version manager has shims for versions that are not active.
+PYTHON ?= $(shell for name in python3.11 python3 python3.12 python3.13 python3.14 python3.15; do \
+	$$name -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && command -v $$name && break; done)
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.set-up
@@ -60,14 +62,17 @@ help: ## Print this list.
 
 setup: $(STAMP) ## Make .venv with the server, the client, kvctl and the development tools; quick when nothing changed.
 
+# A dependency without a wheel for this Python needs its own build requirements, so only our packages skip build isolation.
 $(STAMP): constraints.txt pyproject.toml client/pyproject.toml
 	@test -n "$(PYTHON)" || { echo "kvnode needs Python 3.11 or newer; none was found. Say PYTHON=/path/to/python3." >&2; exit 1; }
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 		|| { echo "kvnode needs Python 3.11 or newer; $(PYTHON) is older. Say PYTHON=/path/to/python3.11." >&2; exit 1; }
 	@test -x $(BIN)/pip || { $(VENV_OF_PYTHON); } \
 		|| { rm -rf $(VENV); echo "An environment needs Python's venv module: on Debian, apt-get install python3-venv." >&2; exit 1; }
-	$(INSTALL) setuptools
-	$(INSTALL) --no-build-isolation -e "./client[cli]" -e ".[dev]"
+	$(BIN)/python -B -c 'from tools import wheels; print(*wheels.requirements("kvnode[dev]", "kvnode-client[cli]"), sep="\n")' \
+		> $(VENV)/requirements.txt
+	$(INSTALL) setuptools --requirement $(VENV)/requirements.txt
+	$(INSTALL) --no-build-isolation --no-deps -e ./client -e .
 	@touch $@
 
 upgrade: setup ## Move constraints.txt to the newest versions that pyproject.toml allows, show what moved, and run all tests.
@@ -158,7 +163,7 @@ fuzz: setup ## Feed arbitrary and damaged bytes to all that reads from outside, 
 	$(BIN)/python -m tests.fuzz.run --seconds $(or $(SECONDS),60) --factor $(or $(EXAMPLES),10)
 
 fuzz-wire: setup ## Fuzz the transport guided by coverage (atheris, which is installed for it), each role for SECONDS (60).
-	$(INSTALL) --no-build-isolation -e ".[fuzz]"
+	$(INSTALL) -e ".[fuzz]"
 	$(BIN)/python -m tests.fuzz.atheris_wire server -max_total_time=$(or $(SECONDS),60)
 	$(BIN)/python -m tests.fuzz.atheris_wire client -max_total_time=$(or $(SECONDS),60)
 

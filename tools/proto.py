@@ -26,6 +26,9 @@ GENERATORS = (
     *("grpcio-tools==1.76.0", "protobuf==6.33.6", "mypy-protobuf==5.1.0", "setuptools==80.9.0"),
     *("grpcio==1.86.1", "types-protobuf==7.35.1.20261215", "typing-extensions==4.16.0"),  # which come along
 )
+GENERATOR_PYTHONS = ("3.11", "3.12", "3.13", "3.14")
+"""The versions for which that grpcio-tools has wheels. For any other version pip would compile protoc from its C++ sources."""
+NO_PYTHON = f"the generators need Python {GENERATOR_PYTHONS[0]} to {GENERATOR_PYTHONS[-1]}; put one on PATH, as python3.N"
 BUF = "@bufbuild/buf@1.74.0"
 OUTPUTS = ("python_out", "pyi_out", "grpc_python_out", "mypy_grpc_out")
 
@@ -59,6 +62,9 @@ def generate(target: Path) -> None:
 
 def check_generated() -> int:
     """Compare client/kvapi with what the protos generate."""
+    if _base_python() is None:
+        print(f"proto: skipped the comparison of client/kvapi with protos/: {NO_PYTHON}")
+        return 0
     with tempfile.TemporaryDirectory() as scratch:
         generate(Path(scratch))
         ours, fresh = _generated(GENERATED), _generated(Path(scratch))
@@ -137,11 +143,23 @@ def _buf() -> tuple[Path, str]:
     return buf, "" if usable else f"{BUF} could not be installed from npm: {installed.stderr.strip()[-500:]}"
 
 
+def _base_python() -> str | None:
+    """Return an interpreter that the generators have wheels for: this one, one on PATH, or None."""
+    if f"{sys.version_info.major}.{sys.version_info.minor}" in GENERATOR_PYTHONS:
+        return sys.executable
+    for version in GENERATOR_PYTHONS:
+        python = shutil.which(f"python{version}")
+        if python and not subprocess.run([python, "-c", "import venv"], capture_output=True).returncode:
+            return python
+    return None
+
+
 def _environment() -> Path:
     """The interpreter of `.venv-proto`, made anew when the generators' versions changed."""
     python, stamp, wanted = ENVIRONMENT / "bin" / "python", ENVIRONMENT / ".generators", "\n".join(GENERATORS)
     if not (python.exists() and stamp.exists() and stamp.read_text() == wanted):
-        subprocess.run([sys.executable, "-m", "venv", "--clear", "--without-pip", ENVIRONMENT], check=True)
+        base = _base_python() or sys.exit(f"proto: {NO_PYTHON}")
+        subprocess.run([base, "-m", "venv", "--clear", "--without-pip", ENVIRONMENT], check=True)
         pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--python", python]
         subprocess.run([*pip, "install", *GENERATORS], check=True)
         stamp.write_text(wanted)

@@ -149,7 +149,8 @@ def run_many(tasks: Iterable[tuple[str, str]], jobs: int, until: float, *, keep_
     """Runs until all are done, the time is over, or one has failed."""
     total, told = Total(), time.perf_counter()
     live = sys.stderr.isatty()
-    with multiprocessing.Pool(jobs, maxtasksperchild=20) as pool:
+    # Workers must inherit the modules as they are in this process. Since Python 3.14 the default start method is not fork.
+    with multiprocessing.get_context("fork").Pool(jobs, maxtasksperchild=20) as pool:
         under_way: list[multiprocessing.pool.AsyncResult[Result]] = []
         waiting = iter(tasks)
         over = False

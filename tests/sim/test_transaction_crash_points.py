@@ -90,7 +90,7 @@ def test_transaction_whoever_dies_at_any_point_ends_everywhere_alike_once_and_in
     """The coordinator, another participant's leader, or both die at every message and sync, before and after it."""
     points = _wanted()
     if JOBS > 1:
-        with multiprocessing.Pool(JOBS) as pool:
+        with multiprocessing.get_context("fork").Pool(JOBS) as pool:
             outcomes = pool.map(run_point, points, chunksize=8)
     else:
         outcomes = list(map(run_point, points))
