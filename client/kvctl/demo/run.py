@@ -166,8 +166,10 @@ class Demo:
         groups = {
             "busy": [ack.at for ack in ledger.acks if ack.busy],
             "others_of_victim": [ack.at for ack in ledger.acks if not ack.busy and ack.shard in self.victim_shards],
-            "led_by_survivors": [ack.at for ack in ledger.acks if ack.shard not in self.victim_shards],
         }
+        survivors_led = len(self.victim_shards) < self.playground.shards
+        if survivors_led:
+            groups["led_by_survivors"] = [ack.at for ack in ledger.acks if ack.shard not in self.victim_shards]
         gaps = {name: longest_gap_s(times, since, min(until, since + DOWN_S)) for name, times in groups.items()}
         figures.values |= {f"crash_gap_{name}_s": round(gap, 4) for name, gap in gaps.items()}
         figures.values["failures"] = dict(ledger.failures)
@@ -176,7 +178,8 @@ class Demo:
             f"busy shard: no strong write was acknowledged for [bold]{span(gaps['busy'])}[/] (the longest gap between two "
             f"acknowledgements; before the crash it was {span(figures.values['steady_gap_s'])})"
         )
-        self.story.fact(f"shards that the survivors led all along: longest gap [bold]{span(gaps['led_by_survivors'])}[/]")
+        if survivors_led:
+            self.story.fact(f"shards that the survivors led all along: longest gap [bold]{span(gaps['led_by_survivors'])}[/]")
         failed = ", ".join(f"{count} {reason}" for reason, count in ledger.failures.most_common()) or "none"
         self.story.fact(f"of {load.issued:,} operations in the whole run failed: [bold]{failed}[/]")
 

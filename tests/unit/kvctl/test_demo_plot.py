@@ -113,6 +113,7 @@ def test_demo_on_a_cluster_that_keeps_its_promises_tells_the_whole_story(playgro
     assert figures["strong_lost"] == figures["eventual_lost"] == figures["stale_strong_reads"] == 0
     assert (figures["island_state"], figures["contested_state"]) == ("APPLIED", "SUPERSEDED")
     assert figures["crash_gap_busy_s"] > 0
+    assert figures["crash_gap_led_by_survivors_s"] > 0
     assert figures["transfers"] > 1
     assert figures["audits"] > 1
     assert figures["transfers_struck_s"]
@@ -121,6 +122,16 @@ def test_demo_on_a_cluster_that_keeps_its_promises_tells_the_whole_story(playgro
         *(("put", "strong"), ("get", "strong")),
         *(("put", "eventual"), ("get", "eventual")),
     }
+
+
+def test_demo_reports_no_gap_for_the_survivors_if_the_killed_node_led_every_shard(playground: FakePlayground) -> None:
+    """An empty group of shards acknowledges nothing, which must not be reported as an outage."""
+    for shard in playground.cluster.shards:
+        playground.cluster.elect(shard.number, playground.names[0])
+    demo, text = play(playground)
+    assert len(demo.figures.values["shards_led"]) == playground.shards
+    assert "crash_gap_led_by_survivors_s" not in demo.figures.values
+    assert "survivors led" not in text
 
 
 def test_demo_on_a_cluster_that_loses_a_write_fails(playground: FakePlayground, monkeypatch: pytest.MonkeyPatch) -> None:
