@@ -197,7 +197,10 @@ class Process:
         try:
             return Node(self._config, ports)
         except NoCluster as new:
-            return Node(self._config, ports, await self._join(ports, new.uid))
+            node = Node(self._config, ports, await self._join(ports, new.uid))
+        for replica in node.replicas.values():
+            replica.raft.defer_first_campaign()
+        return node
 
     async def _join(self, ports: Ports, uid: str) -> ClusterMap:
         """Founds the cluster with the others, or waits until it takes this node in."""

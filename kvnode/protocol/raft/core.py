@@ -190,6 +190,15 @@ class Raft:
         # Not before its own promise to the leader ends (`hears_leader`): a candidate votes for itself.
         self.deadline = now + settings.election_timeout_min * (1 + settings.clock_drift_max) + self.rng.random() * spread
 
+    def defer_first_campaign(self) -> None:
+        """Give the preferred leader of a new shard time to win the first election. Call this once, before the replica runs.
+
+        The founding node starts its timers up to a second before the other nodes, and would otherwise win most shards. Two
+        election timeouts cover that delay and one failed attempt. Safety does not depend on it: a timer may always be late.
+        """
+        if self.term == 0 and self.voters and self.voters[0] != self.me:
+            self.deadline += 2 * self.settings.election_timeout_max
+
     def hears_leader(self, now: Seconds) -> bool:
         """Whether this voter is bound to a leader: it leads, or it heard its leader within the least time-out."""
         if self.role is Role.LEADER:

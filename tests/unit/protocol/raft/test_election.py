@@ -26,6 +26,25 @@ def test_election_deadline_before_it_passes_asks_nobody() -> None:
     assert (raft.role, raft.sent()) == (Role.FOLLOWER, [])
 
 
+def test_deferred_first_campaign_waits_for_a_late_preferred_leader_but_not_forever() -> None:
+    """The replica stays silent through the longest election timeout, and still campaigns if the preferred leader is dead."""
+    raft = DrivenRaft(voters="bac", now=100.0)
+    raft.defer_first_campaign()
+    raft.on_time(100.0 + 2 * raft.settings.election_timeout_max)
+    assert raft.role is Role.FOLLOWER
+    raft.on_time(100.1 + 3 * raft.settings.election_timeout_max)
+    assert raft.role is Role.PRE_CANDIDATE
+
+
+@pytest.mark.parametrize(("voters", "term"), [("abc", 0), ("bac", 1)], ids=["preferred leader", "later term"])
+def test_first_campaign_is_not_deferred_for_the_preferred_leader_or_in_a_later_term(voters: str, term: int) -> None:
+    """Neither the normal first election nor any failover becomes slower."""
+    raft = DrivenRaft(voters=voters, term=term)
+    deadline = raft.deadline
+    raft.defer_first_campaign()
+    assert raft.deadline == deadline
+
+
 def test_promise_of_a_majority_starts_a_new_term() -> None:
     """The candidate votes for itself, and asks with its last entry."""
     raft = DrivenRaft((1, 1), term=1)
