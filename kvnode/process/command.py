@@ -53,6 +53,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if getattr(options, "without_credentials", False):
             environ.pop(CREDENTIALS_DIRECTORY, None)
         config, origins = Config.load_with_origins(options.config, flags, environ, options.preset)
+        if options.command == "config" and options.action == "check" and not options.settings_only:
+            from kvnode.doctor.preflight import check_host
+
+            check_host(config, with_certificates=not options.without_credentials)
     except ConfigError as error:
         for problem in error.problems:
             print(f"{priority('error') if is_journal(sys.stderr) else ''}kvnode: {problem}", file=sys.stderr)
@@ -138,7 +142,8 @@ def _parser() -> argparse.ArgumentParser:
     salvage.add_argument("--yes", default="", metavar="CLUSTER_ID", help="do it; without this it only says what may be lost")
     config = commands.add_parser("config", help="check or print the settings")
     actions = config.add_subparsers(dest="action", required=True, metavar="ACTION")
-    check = actions.add_parser("check", parents=[source], epilog=_EPILOG, help="say whether the settings can be used")
+    check = actions.add_parser("check", parents=[source], epilog=_EPILOG, help="say whether the node can start on this host")
+    check.add_argument("--settings-only", action="store_true", help="do not look at this host's files and addresses")
     check.add_argument("--without-credentials", action="store_true", help="leave out systemd's: only the node may read them")
     dump = actions.add_parser("dump", parents=[source], epilog=_EPILOG, help="print all settings and where each came from")
     dump.add_argument("-o", "--output", choices=["toml", "json"], default="toml", help="format (default: toml)")

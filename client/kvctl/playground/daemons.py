@@ -25,7 +25,7 @@ STOP_TIMEOUT_S = 15.0
 """A graceful stop hands leadership over and flushes; longer than this is a hang."""
 DAEMON = (sys.executable, "-m", "kvnode", "run", "--config", "{config}")
 
-CHECK = (sys.executable, "-m", "kvnode", "config", "check", "--config", "{config}")
+CHECK = (sys.executable, "-m", "kvnode", "config", "check", "--settings-only", "--config", "{config}")
 CHECK_TIMEOUT_S = 30.0
 
 
@@ -51,7 +51,10 @@ def check_config(files: PlaygroundFiles, record: ClusterRecord) -> None:
     if done.returncode == 0:
         return
     if "No module named kvnode" in done.stderr:
-        raise PlaygroundError("kvnode is not installed here, and a playground runs its daemons", hint="pip install kvnode")
+        raise PlaygroundError(
+            "kvnode is not installed here, and a playground runs its daemons",
+            hint='in a clone of the kvnode repository, run: pip install "./client[cli]" .',
+        )
     problems = [line.removeprefix("kvnode: ").replace(f" (from {draft})", "") for line in done.stderr.splitlines()]
     raise PlaygroundError(
         f"kvnode refuses these settings: {'; '.join(problems)}",
