@@ -6,7 +6,9 @@ from pathlib import Path
 
 from setuptools import setup
 
+# tools/ is beside this file in a source distribution, and one level up in a clone.
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tools"))
+sys.path.insert(0, str(Path(__file__).resolve().parent / "tools"))
 from compiled import commands, extensions
 
-setup(ext_modules=extensions("client"), cmdclass=commands(), options={"build_ext": {"parallel": os.cpu_count()}})
+setup(ext_modules=extensions("client"), cmdclass=commands("client"), options={"build_ext": {"parallel": os.cpu_count()}})

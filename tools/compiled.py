@@ -96,7 +96,7 @@ def extensions(package: str) -> list[Any]:
     """The extension modules for setuptools; none where a plain package is wanted, or no compiler is there."""
     if not {"bdist_wheel", "build_ext"} & set(sys.argv) or os.environ.get(OFF) == "0":
         return []
-    if not _can_compile():
+    if not can_compile():
         print("There is no C compiler, or no Python.h: the package will run interpreted, at a third to a half of the speed.")
         print("On Debian: apt-get install gcc python3-dev")
         return []
@@ -117,11 +117,29 @@ def extensions(package: str) -> list[Any]:
     return made
 
 
-def commands() -> dict[str, Any]:
-    """For setuptools, which would leave all files of one library to one core."""
+def commands(package: str) -> dict[str, Any]:
+    """Return the setuptools commands that replace the standard ones for `package`, a key of `PACKAGES`."""
     from setuptools.command.build_ext import build_ext
+    from setuptools.command.sdist import sdist
+
+    class WithBuildInputs(sdist):
+        """Adds the files that the build reads. MANIFEST.in cannot name them: for the client they are outside the project."""
+
+        def make_release_tree(self, base_dir: str, files: list[str]) -> None:
+            super().make_release_tree(base_dir, files)
+            inputs = [ROOT / "tools/compiled.py", ROOT / "tools/mypyc.ini"]
+            if package == ".":  # mypyc compiles the server against the types of the client.
+                inputs += [file for top in ("kvapi", "kvclient", "kvwire") for file in (ROOT / "client" / top).rglob("*.py*")]
+            for file in inputs:
+                if file.suffix != ".pyc":
+                    copy = Path(base_dir, file.relative_to(ROOT))
+                    copy.parent.mkdir(parents=True, exist_ok=True)
+                    copy.unlink(missing_ok=True)  # It may be a hard link to the original.
+                    shutil.copy(file, copy)
 
     class OnAllCores(build_ext):
+        """Compiles the files of one library in parallel, which setuptools leaves to one core."""
+
         def build_extensions(self) -> None:
             compile_in_turn = self.compiler.compile
             with ThreadPoolExecutor(os.cpu_count()) as pool:
@@ -132,10 +150,11 @@ def commands() -> dict[str, Any]:
                 self.compiler.compile = compile_at_once
                 super().build_extensions()
 
-    return {"build_ext": OnAllCores}
+    return {"build_ext": OnAllCores, "sdist": WithBuildInputs}
 
 
-def _can_compile() -> bool:
+def can_compile() -> bool:
+    """Return whether this machine has a C compiler and the headers of this Python."""
     compiler = (sysconfig.get_config_var("CC") or "cc").split()
     include = sysconfig.get_path("include")
     with tempfile.TemporaryDirectory() as scratch:

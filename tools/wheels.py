@@ -55,7 +55,7 @@ def build(python: Path, target: Path, backend_of: Sequence[str] = (), compiled: 
     wanted = backend_of or [*build_requirements(), f"--constraint={CONSTRAINTS}"]
     with tempfile.TemporaryDirectory(prefix="kvnode-wheels-") as scratch:
         sources, made, backend = Path(scratch, "sources"), Path(scratch, "wheels"), Path(scratch, "backend")
-        _copy(sources)
+        copy_sources(sources)
         copies = [sources / place for place in PROJECTS.values()]
         pip: list[str | Path] = [python, "-m", "pip", "--quiet", "--disable-pip-version-check"]
         commands = (
@@ -97,7 +97,8 @@ def _file(name: str) -> dict[str, Any]:
     return tomllib.loads((ROOT / PROJECTS[name] / "pyproject.toml").read_text())
 
 
-def _copy(sources: Path) -> None:
+def copy_sources(sources: Path) -> None:
+    """Copy the files that take part in a build into the directory `sources`."""
     made = shutil.ignore_patterns("__pycache__", "build", "*.egg-info", "*.so")
     for item in COPIED:
         source, copy = ROOT / item, sources / item

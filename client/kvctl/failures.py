@@ -191,7 +191,8 @@ def not_installed(error: ModuleNotFoundError) -> Failure | None:
     package = (error.name or "").partition(".")[0]
     if not package or package.startswith("kv"):
         return None
-    return usage(f'kvctl needs {package}, which is not installed: pip install "kvnode-client[cli]"')
+    advice = 'in a clone of the kvnode repository, run: pip install "./client[cli]"'
+    return usage(f"kvctl needs {package}, which is not installed; {advice}")
 
 
 def by_reason(reason: str, message: str, metadata: Mapping[str, str] | None = None) -> Failure:

@@ -21,6 +21,7 @@ ABSENT = (
     "lmdb",
     "opentelemetry-sdk",
     "prometheus-client",
+    "psutil",
     "pydantic",
     "structlog",
     "uvloop",
@@ -114,7 +115,8 @@ def test_kvctl_without_its_extra_says_what_to_install(python: Path, arguments: t
     """The program comes with the wheel, most of what it needs does not: one sentence, and no traceback."""
     done = subprocess.run([python.with_name("kvctl"), *arguments], env=_environment(), capture_output=True, text=True)
     assert done.returncode == 2
-    assert done.stderr == 'error: kvctl needs typer, which is not installed: pip install "kvnode-client[cli]"\n'
+    advice = 'in a clone of the kvnode repository, run: pip install "./client[cli]"'
+    assert done.stderr == f"error: kvctl needs typer, which is not installed; {advice}\n"
     assert done.stdout == ""
 
 
