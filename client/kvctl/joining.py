@@ -4,20 +4,29 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from pathlib import Path
 
 
-def config_of(name: str, cluster_id: str, shards: int, members: Mapping[str, str], has_tls: bool) -> str:
-    """As TOML, for `kvnode run --config`. `members`: addresses by name, this node's too."""
+def config_of(
+    name: str, cluster_id: str, shards: int, members: Mapping[str, str], has_tls: bool, home: Path | None = None
+) -> str:
+    """Return the configuration as TOML, for `kvnode run --config`.
+
+    `members` maps names to addresses and includes this node. `home` is an absolute directory for the node's credentials and
+    data; without it they are where the systemd unit expects them.
+    """
     from kvclient.addresses import is_loopback
 
-    security = f'credentials = "/etc/kvnode/{name}"' if has_tls else "open_to_everyone = true  # as the other nodes are"
+    credentials = home / name if home else f"/etc/kvnode/{name}"
+    data_dir = home / "data" / name if home else f"/var/lib/kvnode/{name}"
+    security = f"credentials = {_quoted(credentials)}" if has_tls else "open_to_everyone = true  # as the other nodes are"
     lines = [
         f"# {name}, a member of {cluster_id}; written by kvctl.",
         "",
         "[node]",
         f"name = {json.dumps(name)}",
         f"listen = {json.dumps(members[name])}",
-        f'data_dir = "/var/lib/kvnode/{name}"',
+        f"data_dir = {_quoted(data_dir)}",
         "",
         *(("[security]", security, "") if has_tls or not is_loopback(members[name]) else ()),
         "[cluster]",
@@ -28,3 +37,7 @@ def config_of(name: str, cluster_id: str, shards: int, members: Mapping[str, str
         *(f"{json.dumps(member)} = {json.dumps(where)}" for member, where in members.items()),
     ]
     return "\n".join(lines) + "\n"
+
+
+def _quoted(path: Path | str) -> str:
+    return json.dumps(str(path), ensure_ascii=False)  # TOML does not accept the surrogate pairs of JSON's escapes.

@@ -63,6 +63,7 @@ def new(
     shards: Annotated[int, typer.Option("--shards", min=1, max=1024, help="For the nodes' configurations.")] = 8,
 ) -> Answer:
     """Write all that a secure cluster needs: an authority, the user admin, and each node's configuration and certificate."""
+    from kvclient.addresses import is_loopback
     from kvctl.authority import Authority, alternative_names
 
     cluster_id, members = place.resolve().name, dict[str, str]()
@@ -74,14 +75,20 @@ def new(
         members[name] = parse_endpoints(address, name)[0]
         alternative_names("node", name, hosts or ())
     authority = Authority.create(place)
+    # A cluster on loopback addresses runs on this machine only, so its files are used where they are written.
+    home = place.resolve() if all(map(is_loopback, members.values())) else None
     for name, address in members.items():
         authority.issue("node", name, [address.rpartition(":")[0], *(hosts or ())])
-        (place / f"{name}.toml").write_text(config_of(name, cluster_id, shards, members, has_tls=True))
+        (place / f"{name}.toml").write_text(config_of(name, cluster_id, shards, members, has_tls=True, home=home), "utf-8")
     first = next(iter(members))
+    if home:
+        start = f"start each node on this machine, for example: kvnode run --config {place / first}.toml"
+    else:
+        start = f"{first}'s host gets {first}.toml and {first}/ into /etc/kvnode, readable for the group kvnode; and so on"
     return _listed(
         authority,
         None,
-        f"{first}'s host gets {first}.toml and {first}/ into /etc/kvnode, readable for the group kvnode; and so on",
+        start,
         f"then: kvctl status --endpoints {members[first]} --credentials {place / 'admin'}",
         f"keep {place / 'authority'} off the nodes: whoever has it may do everything",
     )

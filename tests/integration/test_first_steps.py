@@ -1,0 +1,53 @@
+"""The first minutes of a new user: the README's commands work as written, and a new cluster starts balanced."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from pathlib import Path
+
+from kvctl.playground.cluster import free_base_port
+from kvctl.probe import ClusterProbe
+from tests.integration import harness
+from tests.integration.test_pages import run
+from tests.tidy.source import ROOT
+
+
+def readme_commands(first_block: str, last_block: str) -> str:
+    """Return the README's shell blocks from the one that contains `first_block` to the one that contains `last_block`.
+
+    The ports 7401 to 7403 are replaced by free ones.
+    """
+    found = re.findall(r"^```(\w*)\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
+    blocks = [text for language, text in found if not language]
+    first, last = (next(i for i, text in enumerate(blocks) if words in text) for words in (first_block, last_block))
+    base_port = free_base_port(3)
+    return re.sub(r"\b740([123])\b", lambda port: str(base_port + int(port[1]) - 1), "".join(blocks[first : last + 1]))
+
+
+def test_readme_playground_commands_work_in_their_order(tmp_path: Path, grpcurl: Path) -> None:
+    """The commands for kvctl and grpcurl succeed one after the other. The test's own environment replaces `make setup`."""
+    commands = readme_commands("kvctl cluster up", "grpcurl -plaintext").partition("source .venv/bin/activate\n")[2]
+    try:
+        exit_code, printed = run(commands, tmp_path)
+    finally:
+        run("kvctl cluster down --dir play", tmp_path)
+    assert exit_code == 0, printed
+    assert "kvapi.v1.KV" in printed
+
+
+def test_readme_cluster_with_certificates_runs_from_the_generated_files(tmp_path: Path) -> None:
+    """The nodes start from the files that `kvctl cert new` wrote, without root and without copying anything."""
+    commands = readme_commands("kvctl cert new", "kvnode run --config orders/n1.toml")
+    stop_nodes = "trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT"
+    exit_code, printed = run(f"{stop_nodes}\n{commands}kvctl cert list orders", tmp_path)
+    assert exit_code == 0, printed
+    assert (tmp_path / "orders/data/n1/FORMAT").exists()
+
+
+def test_new_cluster_starts_with_balanced_leaders() -> None:
+    """The first elections spread the leaders. Rebalancing is postponed, so that it cannot repair the result."""
+    with harness.playground(settings={"election.rebalance_after_ms": 600_000}) as cluster:
+        with ClusterProbe({node.name: node.address for node in cluster.nodes}) as probe:
+            shards = probe.topology(["n1"])["n1"].shards
+        assert sorted(Counter(shard.leader for shard in shards).values()) == [2, 3, 3]
