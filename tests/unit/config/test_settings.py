@@ -331,7 +331,7 @@ def test_split_settings_among_other_arguments_takes_only_settings() -> None:
 
 def test_config_check_command_says_ok_or_why_not(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Exit code 0 and a line, or 1 and every problem on standard error."""
-    assert main(["config", "check", "--config", str(file)]) == 0
+    assert main(["config", "check", "--settings-only", "--config", str(file)]) == 0
     assert capsys.readouterr().out == "ok: node n2 of cluster example, 3 members, 8 shards\n"
     assert main(["config", "check", "--config", str(file), "--log.level", "loud"]) == 1
     assert capsys.readouterr().err.startswith("kvnode: log.level: input should be 'debug'")
@@ -386,7 +386,7 @@ def test_check_without_credentials_does_not_look_at_them(
     monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path / "not to be read"))
     assert main(["config", "check", "--config", str(file)]) == 1
     assert "the credential cannot be read" in capsys.readouterr().err
-    assert main(["config", "check", "--without-credentials", "--config", str(file)]) == 0
+    assert main(["config", "check", "--settings-only", "--without-credentials", "--config", str(file)]) == 0
 
 
 def test_secret_is_never_shown(file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
