@@ -48,7 +48,7 @@ def venv(tmp_path: Path) -> Path:
 
 
 def test_documents_and_messages_name_only_tested_install_commands() -> None:
-    """kvnode is not on PyPI, so `pip install kvnode-client` would install nothing, or a package by a stranger."""
+    """kvnode is not on PyPI, so `pip install kvnode-client` would install nothing, or an unrelated package."""
     pages = [ROOT / "README.md", ROOT / "client/README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "systemd").rglob("*.md")]
     found = {
         command.strip()
