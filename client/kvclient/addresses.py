@@ -31,12 +31,34 @@ _MISTAKES = (
 """Patterns of what people write instead; the first that fits says what is wrong."""
 _LIKELY = (r"(\[[^]]*\])(?::(.*))?", r"([^:]*)(?::([^:]*))?", r"(.*?)(?::([0-9]{4,5}))?")
 """Host and port, as far as there are any: with IPv6 in brackets; with a name or IPv4; with IPv6 without brackets."""
+_SECRET_PARAMETER = r"(?i)((?:^|[?&;,\s])[\w-]*(?:pass(?:word|wd)?|pwd|secret|token|auth|api[_-]?key)=)"
+_SCHEME = r"[A-Za-z][A-Za-z0-9+.-]{0,31}:/+"
+"""Matches a single slash too, because `pathlib` turns "redis://" into "redis:/"."""
+
+
+def redact_address(text: str) -> str:
+    """Replace the user name, the password and secret parameters of an address or URL by "***".
+
+    A password may contain any character, so this hides everything before the last "@" and after "password=".
+    """
+    scheme = re.match(f"(?:{_SCHEME})?", text)
+    assert scheme is not None
+    rest = re.sub(_SECRET_PARAMETER + ".*", r"\1***", text[scheme.end() :], flags=re.DOTALL)
+    return scheme[0] + (f"***@{rest.rpartition('@')[2]}" if "@" in rest else rest)
+
+
+def redact_message(message: str) -> str:
+    """Apply `redact_address` to the words of a message that look like an address with a password."""
+    message = re.sub(rf"({_SCHEME})\S*@", r"\1***@", message)
+    message = re.sub(r"(?<![^\s'\"(=/])[^\s'\"(=/:]*:(?![/\s])\S*@", "***@", message)
+    return re.sub(_SECRET_PARAMETER + r"\S+", r"\1***", message)
 
 
 class WrongAddress(ValueError):
     """Text that is not an address: `why`, and what to write `instead`."""
 
     def __init__(self, text: str, port_min: int) -> None:
+        text = redact_address(text)
         shown = repr(text if len(text) <= 64 else f"{text[:64]}...")
         words = next(words for mistake, words in _MISTAKES if re.fullmatch(mistake, text, re.DOTALL))
         self.why, self.instead = f"{shown} {words.format(port_min=port_min)}", f"write {meant(text)}"
@@ -49,6 +71,12 @@ def host_and_port(text: str, port_min: int = 1) -> str:
     if found is None or not port_min <= int(found["port"]) < 65_536:
         raise WrongAddress(text, port_min)
     return f"{found['host'].replace('%25', '%')}:{int(found['port'])}"
+
+
+def reject_password(text: str) -> None:
+    """Raise `WrongAddress` if a list of addresses contains a password. Call it before splitting: a password may have commas."""
+    if redact_address(text) != text:
+        raise WrongAddress(text, port_min=1)
 
 
 def meant(text: str) -> str:

@@ -11,6 +11,7 @@ import ssl
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from kvclient.addresses import redact_message
 from kvclient.errors import InvalidArgument
 
 FILES = AUTHORITIES, CERTIFICATE, KEY, TOKEN = "ca.crt", "tls.crt", "tls.key", "token"
@@ -87,5 +88,5 @@ def _content(directory: Path, name: str) -> bytes:
 
 
 def _unusable(directory: Path | None, why: str) -> InvalidArgument:
-    where = TOKEN_FORM.sub("(a token)", f" in {directory}") if directory else ""
+    where = TOKEN_FORM.sub("(a token)", f" in {redact_message(str(directory))}") if directory else ""
     return InvalidArgument(f"credentials{where}: {why}", metadata={"field": "credentials"})

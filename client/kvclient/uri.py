@@ -5,13 +5,14 @@ Owns their grammar. Never connects.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
 from kvclient._requests import invalid, quoted, timeout_seconds
-from kvclient.addresses import WrongAddress, host_and_port, meant
-from kvclient.credentials import PLAIN, TOKEN_FORM, TOKEN_VARIABLE, Credentials
+from kvclient.addresses import WrongAddress, host_and_port, meant, redact_address
+from kvclient.credentials import DIRECTORY_VARIABLE, PLAIN, TOKEN_FORM, TOKEN_VARIABLE, Credentials
 from kvclient.transport import TRANSPORT_DEFAULT, TRANSPORTS
 
 SCHEME = "kv://"
@@ -46,6 +47,7 @@ def parse_uri(uri: str, credentials: Credentials | None = None) -> ClusterUri:
         raise invalid(
             "uri", f"has a token in it, and addresses get into logs; give it as {TOKEN_VARIABLE}, or in `credentials`"
         )
+    _reject_password(uri)
     if not isinstance(credentials, Credentials | None):
         raise invalid("credentials", f"is {type(credentials).__name__}; give kvclient.Credentials.read(DIRECTORY)")
     if not uri.isprintable():  # Lone surrogates are not, either.
@@ -64,6 +66,18 @@ def parse_uri(uri: str, credentials: Credentials | None = None) -> ClusterUri:
         settings[name] = _SETTINGS[name](name, text)
     settings["credentials"] = credentials or Credentials.of_environment(settings.get("credentials", ""))
     return ClusterUri(endpoints, **settings)
+
+
+def _reject_password(uri: str) -> None:
+    """Reject a password before any other error can quote a part of it."""
+    uri = re.sub(r"(?<=[?&]credentials=)[^&]*", "DIR", uri)  # A directory's name may contain "@".
+    redacted = redact_address(uri)
+    if redacted != uri:
+        raise invalid(
+            "uri",
+            f"{quoted(redacted)} contains a user name or password, but nodes accept only certificates and tokens; "
+            f"remove it, and give a directory of credentials as ?credentials=DIR or in {DIRECTORY_VARIABLE}",
+        )
 
 
 def _seconds(name: str, text: str) -> float:

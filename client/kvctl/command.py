@@ -158,10 +158,11 @@ class Call:
 
 def parse_endpoints(text: str, source: str) -> list[str]:
     """ "host:port,host:port", also with kv:// in front. Raises a usage failure."""
-    from kvclient.addresses import WrongAddress, host_and_port
+    from kvclient.addresses import WrongAddress, host_and_port, reject_password
 
     endpoints = [part.strip() for part in text.removeprefix("kv://").split(",") if part.strip()]
     try:
+        reject_password(text)
         endpoints = [host_and_port(part) for part in endpoints]
     except WrongAddress as wrong:
         raise usage(f"{source}: {wrong.why}", wrong.instead) from None

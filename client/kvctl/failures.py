@@ -155,6 +155,13 @@ class Failure(Exception):
     metadata: Mapping[str, str] = field(default_factory=dict)
     log_tail: str = ""
 
+    def __post_init__(self) -> None:
+        if self.reason in ("USAGE", "PLAYGROUND"):  # These errors quote arguments, which may be URLs.
+            from kvclient.addresses import redact_message
+
+            self.message = redact_message(self.message)
+            self.hint = redact_message(self.hint)
+
     def print(self, as_json: bool) -> None:
         """Write it to standard error."""
         if as_json:

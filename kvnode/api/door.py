@@ -14,7 +14,8 @@ from typing import Any
 import grpc
 from google.protobuf import text_format
 
-from kvapi.v1 import access_pb2, kv_pb2, members_pb2
+from kvapi.v1 import access_pb2, cluster_pb2, kv_pb2, members_pb2
+from kvclient.addresses import redact_message
 from kvclient.credentials import TOKEN_FORM
 from kvnode import limits
 from kvnode.api import convert, permissions
@@ -182,4 +183,7 @@ def _described(request: Any) -> str | None:
     if isinstance(request, access_pb2.ChangeAccessRequest) and request.HasField("add_token"):
         request = access_pb2.ChangeAccessRequest(add_token=request.add_token)
         request.add_token.ClearField("sha256")
-    return TOKEN_FORM.sub(r"kvt_\1", text_format.MessageToString(request, as_one_line=True))
+    text = TOKEN_FORM.sub(r"kvt_\1", text_format.MessageToString(request, as_one_line=True))
+    if isinstance(request, cluster_pb2.ChangeMembersRequest):
+        return redact_message(text[: permissions.SHOWN_SIZE_BYTES_MAX])
+    return text

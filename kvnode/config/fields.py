@@ -11,7 +11,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BeforeValidator, Field, SecretStr
 
-from kvclient.addresses import host_and_port
+from kvclient.addresses import host_and_port, redact_address
 from kvnode.limits import NODE_NAME
 
 KIB, MIB, GIB = 1024, 1024**2, 1024**3
@@ -50,6 +50,8 @@ def _name(value: str) -> str:
 
 
 def _endpoint(value: str) -> str:
+    if redact_address(value) != value:
+        raise ValueError("must have no user name or password (put those into tracing.otlp_headers)")
     if value and not re.fullmatch(r"https?://[^/\s]+(/\S*)?", value):
         raise ValueError('must be empty, or a URL as "http://host:4317"')
     return value

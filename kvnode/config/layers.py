@@ -18,6 +18,7 @@ from typing import Any
 from pydantic import BaseModel, SecretStr, ValidationError
 from pydantic_core import ErrorDetails
 
+from kvclient.addresses import redact_address, redact_message
 from kvclient.credentials import FILES
 
 ENVIRONMENT_PREFIX = "KVNODE_"
@@ -37,8 +38,8 @@ class ConfigError(Exception):
     """The configuration cannot be used. `problems` are complete sentences for a person, one for each mistake."""
 
     def __init__(self, problems: Sequence[str]) -> None:
-        super().__init__("\n".join(problems))
-        self.problems = tuple(problems)
+        self.problems = tuple(map(redact_message, problems))
+        super().__init__("\n".join(self.problems))
 
 
 class Contradictions(ValueError):
@@ -106,7 +107,9 @@ def _problem(detail: ErrorDetails, model: type[BaseModel], layers: Layers) -> st
         variable = ENVIRONMENT_PREFIX + path.replace(".", ENVIRONMENT_DELIMITER).upper()
         return f"{path}: required; set it in the file, as {variable}, or as --{path}"
     message = detail["msg"].removeprefix("Value error, ")
-    given = "" if _is_secret(location, model) else f", not {detail['input']!r}"
+    value = detail["input"]
+    shown = repr(redact_address(value)) if isinstance(value, str) else redact_address(repr(value))
+    given = "" if _is_secret(location, model) else f", not {shown}"
     return f"{path}: {message[:1].lower()}{message[1:]}{given} (from {layers.origin(path)})"
 
 

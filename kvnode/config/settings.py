@@ -65,7 +65,7 @@ PRESETS: Mapping[str, Tree] = {
 class Section(BaseModel):
     """What all sections share: they are frozen, and an unknown field is an error."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False)
+    model_config = ConfigDict(frozen=True, extra="forbid", allow_inf_nan=False, hide_input_in_errors=True)
 
     @field_validator("*", mode="before")
     @classmethod

@@ -15,7 +15,9 @@ import re
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NoReturn
 
+from kvclient.addresses import redact_message
 from kvnode import __version__
 from kvnode.config.layers import CREDENTIALS_DIRECTORY
 from kvnode.config.settings import PRESETS, Config, ConfigError
@@ -119,11 +121,18 @@ def _uid(user: str) -> int:
         raise argparse.ArgumentTypeError(f"there is no user {user!r} on this host") from None
 
 
+class _Parser(argparse.ArgumentParser):
+    """An argument parser whose errors do not repeat passwords."""
+
+    def error(self, message: str) -> NoReturn:
+        super().error(redact_message(message))
+
+
 def _parser() -> argparse.ArgumentParser:
     source = argparse.ArgumentParser(add_help=False)
     source.add_argument("--config", metavar="FILE", help="TOML file with the settings")
     source.add_argument("--preset", default="", choices=["", *PRESETS], metavar="NAME", help=f"one of: {', '.join(PRESETS)}")
-    parser = argparse.ArgumentParser("kvnode", description="A replicated key-value store, one process a node.", epilog=_EPILOG)
+    parser = _Parser("kvnode", description="A replicated key-value store, one process a node.", epilog=_EPILOG)
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     commands.add_parser("run", parents=[source], epilog=_EPILOG, help="run this node until SIGTERM")
     recover = commands.add_parser(

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.command import CLUSTER, Answers, Call, app, command
+from kvctl.command import CLUSTER, Answers, Call, app, command, parse_endpoints
 from kvctl.completion import complete_node
 from kvctl.failures import ExitCode, Failure, usage
 from kvctl.joining import config_of
@@ -165,6 +165,10 @@ def add(
     name, _, address = node.partition("=")
     if not name:
         raise usage(f"{node!r} names no node", "for example: kvctl node add n4=10.0.0.4:7401")
+    if "@" in name:
+        raise usage(f"{name!r} is not a node's name", "for example: kvctl node add n4=10.0.0.4:7401")
+    if address:
+        parse_endpoints(address, name)
     if config is not None:
         if not address:
             raise usage("the configuration needs the node's address", f"for example: kvctl node add {name}=10.0.0.4:7401")
