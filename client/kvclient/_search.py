@@ -15,7 +15,7 @@ from collections.abc import Sequence
 
 from kvclient import _retry
 from kvclient._status import CONNECT_FAILED
-from kvclient.errors import KvError, Unavailable
+from kvclient.errors import TLS_ADVICE, KvError, Unavailable
 
 STAGGER_S = 0.25
 """Between two addresses, while the first one says nothing."""
@@ -81,4 +81,5 @@ class Search:
         silent = len(failed) < len(self._endpoints)
         said = [f"{node}: {self._failed[node].message}" if node in self._failed else node for node in self._endpoints]
         reason = CONNECT_FAILED if not silent and all(error.reason == CONNECT_FAILED for error in failed) else None
-        return Unavailable(f"no node answers; {'; '.join(said)}", reason=reason, definite=True)
+        metadata = next((error.metadata for error in failed if TLS_ADVICE in error.metadata), None)
+        return Unavailable(f"no node answers; {'; '.join(said)}", reason=reason, definite=True, metadata=metadata)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -23,7 +23,10 @@ from google.rpc import error_details_pb2, status_pb2
 
 from kvapi.v1 import kv_pb2
 from kvclient import errors
-from kvclient.errors import KvError, OutcomeUnknown
+from kvclient.authenticated import credentials_of
+from kvclient.credentials import PLAIN, Credentials
+from kvclient.errors import TLS_ADVICE, KvError, OutcomeUnknown
+from kvclient.tls_errors import explain_tls_failure
 
 DOMAIN = "kvnode"
 DETAILS_KEY = "grpc-status-details-bin"
@@ -70,7 +73,7 @@ _BY_CODE: dict[grpc.StatusCode, type[KvError]] = {
     grpc.StatusCode.UNAVAILABLE: errors.Unavailable,
     grpc.StatusCode.DEADLINE_EXCEEDED: errors.DeadlineExceeded,
     grpc.StatusCode.UNIMPLEMENTED: errors.Unsupported,
-    grpc.StatusCode.UNAUTHENTICATED: errors.PermissionDenied,
+    grpc.StatusCode.UNAUTHENTICATED: errors.Unauthenticated,
     grpc.StatusCode.PERMISSION_DENIED: errors.PermissionDenied,
     grpc.StatusCode.INVALID_ARGUMENT: errors.InvalidArgument,
     grpc.StatusCode.DATA_LOSS: errors.Corrupt,
@@ -101,6 +104,7 @@ _NEVER_CONNECTED = re.compile(
 
 _HUNG_UP = re.compile(r"Failed parsing HTTP/2|Socket closed|[Cc]onnection reset")
 """gRPC's words where a connection was taken and no HTTP/2 began: a web server, TLS, the port of a node's metrics."""
+_MAY_EXPECT_TLS = "check the address; if the node requires TLS, give credentials as ?credentials=DIR or in KVCLIENT_CREDENTIALS"
 
 
 class Failure(NamedTuple):
@@ -115,8 +119,17 @@ class Failure(NamedTuple):
     """Seconds."""
 
 
-def failure_of_call(code: grpc.StatusCode, message: str, trailing: Iterable[tuple[str, str | bytes]], node: str) -> Failure:
-    """What a failed RPC to `node` ("host:port") says. Details that cannot be decoded count as none."""
+def failure_of_call(
+    code: grpc.StatusCode,
+    message: str,
+    trailing: Iterable[tuple[str, str | bytes]],
+    node: str,
+    credentials: Credentials = PLAIN,
+) -> Failure:
+    """Return the failure of an RPC to `node` ("host:port"). Details that cannot be decoded count as none.
+
+    `credentials` are those of the channel. They help to explain a failure of TLS.
+    """
     trailing = list(trailing)
     for name, value in trailing:
         if name == DETAILS_KEY and isinstance(value, bytes):
@@ -124,7 +137,18 @@ def failure_of_call(code: grpc.StatusCode, message: str, trailing: Iterable[tupl
     reason = ""
     if code is grpc.StatusCode.UNAVAILABLE:
         reason = CONNECT_FAILED if not trailing and never_connected(message, node) else CONNECTION_LOST
+    if reason == CONNECT_FAILED:
+        if problem := explain_tls_failure(message, credentials):
+            return Failure(code, problem.cause, reason, {TLS_ADVICE: problem.advice, "grpc_message": message}, None)
+        if not credentials.authorities and _HUNG_UP.search(message):
+            return Failure(code, _in_words(code, reason, message), reason, {TLS_ADVICE: _MAY_EXPECT_TLS}, None)
     return Failure(code, _in_words(code, reason, message), reason, {}, None)
+
+
+def failure_of_rpc_error(caught: Any, node: str, channel: Any) -> Failure:
+    """Return the failure that a `grpc.RpcError` means. `channel` carried the call to `node`."""
+    trailing = caught.trailing_metadata() or ()
+    return failure_of_call(caught.code(), caught.details() or "", trailing, node, credentials_of(channel))
 
 
 def never_connected(message: str, node: str) -> bool:

@@ -7,10 +7,10 @@ one before stays open for the calls that it carries, until the next renewal.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import time
 from collections.abc import Callable
-from functools import partialmethod
+from dataclasses import replace
+from functools import lru_cache, partialmethod
 from typing import Any
 
 import grpc
@@ -18,6 +18,7 @@ import grpc
 from kvclient.addresses import is_loopback
 from kvclient.credentials import PLAIN, Credentials
 from kvclient.errors import InvalidArgument
+from kvclient.x509 import describe_certificates
 
 LOOK_INTERVAL_S = 1.0
 """Between two looks at the files, while calls are made."""
@@ -32,10 +33,17 @@ def authenticated(open_with: Callable[[Credentials], Any], target: str, credenti
     return open_with(PLAIN) if credentials == PLAIN else _Channel(open_with, credentials)
 
 
+def credentials_of(channel: Any) -> Credentials:
+    """Return the credentials that a channel of `authenticated` uses now."""
+    return channel.credentials if isinstance(channel, _Channel) else PLAIN
+
+
 class _Channel:
     def __init__(self, open_with: Callable[[Credentials], Any], credentials: Credentials) -> None:
-        self._open_with, self.credentials = open_with, _latest(credentials)
-        self._inner, self._look_at = open_with(self.credentials), time.monotonic() + LOOK_INTERVAL_S
+        self._open_with = open_with
+        self._follower = _follower_of(credentials)
+        self._inner, self.credentials = self._open_renewed(None) or (open_with(credentials), credentials)
+        self._look_at = time.monotonic() + LOOK_INTERVAL_S
         self._former: list[Any] = []
         self._closing: set[asyncio.Task[None]] = set()
 
@@ -48,13 +56,21 @@ class _Channel:
     def inner(self) -> Any:
         if (now := time.monotonic()) >= self._look_at:
             self._look_at = now + LOOK_INTERVAL_S
-            if (latest := _latest(self.credentials)) is not self.credentials:
+            if renewed := self._open_renewed(self.credentials):
                 done, self._former = self._former, [self._inner]
-                self._inner, self.credentials = self._open_with(latest), latest
+                self._inner, self.credentials = renewed
                 if done and not isinstance(self._inner, grpc.Channel):  # (One for threads ends with its last call.)
                     self._closing.add(closing := asyncio.create_task(done[0].close(CALLS_END_WITHIN_S)))
                     closing.add_done_callback(self._closing.discard)
         return self._inner
+
+    def _open_renewed(self, in_use: Credentials | None) -> tuple[Any, Credentials] | None:
+        """Open a channel with the newest credentials. Return None if they are in use, or if the transport rejects their key."""
+        latest = self._follower.latest()
+        try:
+            return None if latest == in_use else (self._open_with(latest), latest)
+        except InvalidArgument:
+            return None
 
     def close(self) -> Any:
         self._look_at = float("inf")
@@ -83,8 +99,31 @@ class _Method:
         return (("authorization", f"Bearer {token}"), *(metadata or ())) if token else metadata
 
 
-def _latest(credentials: Credentials) -> Credentials:
-    """Files that do not fit together are just being replaced."""
-    with contextlib.suppress(InvalidArgument):
-        return credentials.renewed()
-    return credentials
+class _Follower:
+    """The newest usable credentials of a directory."""
+
+    def __init__(self, credentials: Credentials) -> None:
+        self._current = credentials
+
+    def latest(self) -> Credentials:
+        """Read the directory again. Return the same object as before if it has nothing new that can be used."""
+        current = self._current
+        try:
+            found = current.renewed()
+        except InvalidArgument:  # Files that do not fit together are being replaced.
+            return current
+        if not _is_valid_now(found) and _is_valid_now(current):
+            # An issuer whose clock is ahead writes a certificate that is not valid yet. A later call takes it.
+            found = current if found.token == current.token else replace(current, token=found.token)
+        self._current = found
+        return found
+
+
+@lru_cache(maxsize=64)
+def _follower_of(credentials: Credentials) -> _Follower:
+    """Share a follower among a client's channels: a new channel needs the last valid certificate, not the client's first."""
+    return _Follower(credentials)
+
+
+def _is_valid_now(credentials: Credentials) -> bool:
+    return not any(certificate.validity_problem() for certificate in describe_certificates(credentials.certificate))

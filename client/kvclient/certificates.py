@@ -11,6 +11,8 @@ from typing import Any
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
+from kvwire.core.pem import certificates_der
+
 URI = re.compile(r"kvnode:(node|user):([A-Za-z0-9][A-Za-z0-9_.@-]{0,62})")
 
 
@@ -38,6 +40,6 @@ class Certificate:
 def read_certificates(pem: bytes) -> list[Certificate]:
     """At least one. Raises ValueError."""
     try:
-        return [Certificate(one) for one in x509.load_pem_x509_certificates(pem)]
+        return [Certificate(x509.load_der_x509_certificate(der)) for der in certificates_der(pem)]
     except (x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType) as error:
         raise ValueError(str(error)) from None

@@ -8,11 +8,13 @@ from __future__ import annotations
 import os
 import re
 import ssl
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kvclient.addresses import redact_message
 from kvclient.errors import InvalidArgument
+from kvclient.x509 import GRPCIO_KEY_TYPES, KEY_TYPES, RSA_BITS_MIN, describe_certificates
 
 FILES = AUTHORITIES, CERTIFICATE, KEY, TOKEN = "ca.crt", "tls.crt", "tls.key", "token"
 DIRECTORY_VARIABLE, TOKEN_VARIABLE = "KVCLIENT_CREDENTIALS", "KVCLIENT_TOKEN"
@@ -37,18 +39,36 @@ class Credentials:
     def __post_init__(self) -> None:
         if self.token and not TOKEN_FORM.fullmatch(self.token):
             raise _unusable(self.directory, "the token is not one as `kvctl token new` prints it")
-        if (self.certificate or self.key) and not (self.authorities and self.certificate and self.key):
-            raise _unusable(self.directory, f"a certificate takes all of {AUTHORITIES}, {CERTIFICATE} and {KEY}")
+        texts = _normalize(self.directory, self.authorities, self.certificate, self.key)
+        for name, text in zip(("authorities", "certificate", "key"), texts, strict=True):
+            object.__setattr__(self, name, text)
+        if self.certificate and (key_type := describe_certificates(self.certificate)[0].key_type) not in KEY_TYPES:
+            supported = f"{', '.join(KEY_TYPES)}; RSA with at least {RSA_BITS_MIN} bits"
+            raise _unusable(self.directory, f"{CERTIFICATE} has a key of type {key_type}; the supported types are {supported}")
         if self.authorities:
-            import kvwire
+            self._check_loadable()
 
-            try:
-                kvwire.ssl_channel_credentials(self.authorities, self.key or None, self.certificate or None)
-            except (ssl.SSLError, ValueError) as error:
-                why = f"one of {AUTHORITIES}, {CERTIFICATE} and {KEY} is not PEM, or the key has a password"
-                if "MISMATCH" in str(error):
-                    why = f"{KEY} is not the key of {CERTIFICATE}"
-                raise _unusable(self.directory, why) from None
+    def _check_loadable(self) -> None:
+        import kvwire
+
+        try:
+            kvwire.ssl_channel_credentials(self.authorities, self.key or None, self.certificate or None)
+        except ssl.SSLError as error:
+            why = f"OpenSSL cannot use {AUTHORITIES}, {CERTIFICATE} or {KEY}: {error}"
+            if "MISMATCH" in str(error) or "NO_CERTIFICATE_ASSIGNED" in str(error):
+                why = f"{KEY} is not the key of {CERTIFICATE}, whose first certificate must be the holder's own"
+            raise _unusable(self.directory, why) from None
+
+    def check_transport(self, transport: str) -> None:
+        """Raise `InvalidArgument` if the transport, "kvwire" or "grpcio", does not support the type of the key."""
+        if transport == "grpcio" and self.certificate:
+            key_type = describe_certificates(self.certificate)[0].key_type
+            if key_type not in GRPCIO_KEY_TYPES:
+                raise _unusable(
+                    self.directory,
+                    f"{CERTIFICATE} has a key of type {key_type}, which the transport grpcio does not support; "
+                    f"use the transport kvwire, or one of {', '.join(GRPCIO_KEY_TYPES)}",
+                )
 
     @classmethod
     def read(cls, directory: str | os.PathLike[str]) -> Credentials:
@@ -69,13 +89,36 @@ class Credentials:
         authorities, certificate, key, token = (_content(self.directory, name) for name in FILES)
         if not authorities or (self.certificate and not certificate):
             raise _unusable(self.directory, f"{CERTIFICATE if authorities else AUTHORITIES} is missing; `kvctl cert` writes it")
-        found = authorities, certificate, key, token.decode(errors="replace").strip() or self.token
+        texts = _normalize(self.directory, authorities, certificate, key)
+        found = *texts, token.decode("utf-8-sig", "replace").strip() or self.token
         is_same = found == (self.authorities, self.certificate, self.key, self.token)
         return self if is_same else Credentials(*found, self.directory)
 
 
-PLAIN = Credentials()
-"""None at all."""
+def _normalize(directory: Path | None, authorities: bytes, certificate: bytes, key: bytes) -> tuple[bytes, bytes, bytes]:
+    """Reduce the texts to their PEM blocks. Without a `key`, the key may be in `certificate`. Raises `InvalidArgument`."""
+    if not (authorities or certificate or key):
+        return b"", b"", b""
+    from kvwire.core.pem import certificates_pem, private_key_pem
+
+    def read(name: str, extract: Callable[[bytes], bytes], text: bytes) -> bytes:
+        try:
+            blocks = extract(text) if text else b""
+            if extract is certificates_pem:
+                describe_certificates(blocks)
+        except ValueError as error:
+            raise _unusable(directory, f"{name} {error}") from None
+        return blocks
+
+    if not key and b"PRIVATE KEY-----" in certificate:
+        key = certificate
+    if (certificate or key) and not (authorities and certificate and key):
+        raise _unusable(directory, f"a certificate takes all of {AUTHORITIES}, {CERTIFICATE} and {KEY}")
+    return (
+        read(AUTHORITIES, certificates_pem, authorities),
+        read(CERTIFICATE, certificates_pem, certificate),
+        read(KEY, private_key_pem, key),
+    )
 
 
 def _content(directory: Path, name: str) -> bytes:
@@ -90,3 +133,7 @@ def _content(directory: Path, name: str) -> bytes:
 def _unusable(directory: Path | None, why: str) -> InvalidArgument:
     where = TOKEN_FORM.sub("(a token)", f" in {redact_message(str(directory))}") if directory else ""
     return InvalidArgument(f"credentials{where}: {why}", metadata={"field": "credentials"})
+
+
+PLAIN = Credentials()
+"""No credentials: connections have no TLS, and calls no token."""

@@ -13,6 +13,9 @@ from typing import ClassVar
 
 import grpc
 
+TLS_ADVICE = "tls_advice"
+"""The key under which an error's metadata says what to do about a failure of TLS."""
+
 
 class KvError(Exception):
     """The root. Read `reason` in programs, `str()` for people.
@@ -66,6 +69,8 @@ class KvError(Exception):
             where += f" at node {self.node}" if where else f"node {self.node}"
         tried = f", {self.attempts} attempts" if self.attempts > 1 else ""
         advice = f" {self.advice}" if self.advice else ""
+        if tls_advice := self.metadata.get(TLS_ADVICE):
+            advice = f" {tls_advice[0].upper()}{tls_advice[1:]}."
         return f"{where}{where and ': '}{message} ({self.reason}{tried}).{advice}"
 
 

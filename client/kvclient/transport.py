@@ -74,4 +74,5 @@ def _open(channels: Any, tls: Any, target: str, options: Sequence[tuple[str, Any
 @lru_cache(maxsize=8)
 def _loaded(tls: Any, credentials: Credentials) -> Any:
     """Once: that takes a millisecond and a file descriptor, and a node must be able to connect again without either."""
+    credentials.check_transport("grpcio" if tls is grpc else "kvwire")
     return tls.ssl_channel_credentials(credentials.authorities, credentials.key or None, credentials.certificate or None)

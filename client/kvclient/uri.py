@@ -65,7 +65,9 @@ def parse_uri(uri: str, credentials: Credentials | None = None) -> ClusterUri:
             raise invalid(name, f"unknown setting in {uri!r}; known are {', '.join(sorted(_SETTINGS))}")
         settings[name] = _SETTINGS[name](name, text)
     settings["credentials"] = credentials or Credentials.of_environment(settings.get("credentials", ""))
-    return ClusterUri(endpoints, **settings)
+    parsed = ClusterUri(endpoints, **settings)
+    parsed.credentials.check_transport(parsed.transport)
+    return parsed
 
 
 def _reject_password(uri: str) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
-from kvclient._status import error_from, failure_of_call
+from kvclient._status import error_from, failure_of_rpc_error
 from kvclient.errors import KvError, Unavailable
 from kvclient.feeds import OnEnd, OnResponse
 
@@ -52,7 +52,7 @@ class AsyncWatchStream:
             failure = error
         finally:
             writer.cancel()
-            on_end(_error_of(failure, address))
+            on_end(_error_of(failure, address, channel))
             await channel.close()
 
 
@@ -88,11 +88,11 @@ class BlockingWatchStream:
         finally:
             self._requests.put(None)
             channel.close()
-            on_end(_error_of(failure, address))
+            on_end(_error_of(failure, address, channel))
 
 
-def _error_of(caught: Any, address: str) -> KvError:
+def _error_of(caught: Any, address: str, channel: Any) -> KvError:
     if caught is None:
         return Unavailable("the stream of watches has ended", node=address)
-    failure = failure_of_call(caught.code(), caught.details() or "", caught.trailing_metadata() or (), address)
+    failure = failure_of_rpc_error(caught, address, channel)
     return error_from(failure, is_write=False, key=None, node=address)

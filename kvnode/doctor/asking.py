@@ -16,9 +16,10 @@ import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
 from kvclient.credentials import PLAIN, Credentials
+from kvclient.tls_errors import explain_tls_failure
 from kvclient.transport import async_channel
 from kvnode.error_status import from_rpc_error
-from kvnode.errors import NotAMember
+from kvnode.errors import NotAMember, PermissionDenied, Unauthenticated
 from kvnode.protocol.placement.cluster_map import REMOVE, node_of
 from kvnode.types import Seconds
 
@@ -56,12 +57,13 @@ class Answer(NamedTuple):
 
 class Silence(NamedTuple):
     """Why there is no answer. `is_refused`: the host is there, and nothing listens; `is_other`: something else does;
-    `is_new`: a kvnode does, and belongs to no cluster yet."""
+    `is_new`: a kvnode does, and belongs to no cluster yet. `advice` is set if TLS or the node rejected the credentials."""
 
     reason: str
     is_refused: bool = False
     is_other: bool = False
     is_new: bool = False
+    advice: str = ""
 
 
 async def ask(
@@ -86,8 +88,14 @@ async def ask(
     except ConnectionRefusedError:
         return Silence("refuses connections: nothing listens there", is_refused=True)
     except grpc.RpcError as error:
-        if isinstance(refusal := from_rpc_error(error), NotAMember):
+        refusal = from_rpc_error(error)
+        if isinstance(refusal, NotAMember):
             return Silence(refusal.message[:WORDS_MAX], is_new=True)
+        if isinstance(refusal, PermissionDenied | Unauthenticated):
+            advice = "Check security.credentials, and run the doctor as a user who can read that directory"
+            return Silence(f"a kvnode answers, but denies access: {refusal.message[:WORDS_MAX]}", advice=advice)
+        if refusal is None and (problem := explain_tls_failure(error.details() or "", credentials)):
+            return Silence(f"TLS fails: {problem.cause}", advice=problem.advice[0].upper() + problem.advice[1:])
         return Silence(f"{step} ({_in_words(error)})", is_other=True)
     except OSError as error:
         return Silence(f"{step}: {error.strerror or error}")

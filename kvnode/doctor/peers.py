@@ -49,6 +49,8 @@ def judge_peer(config: Config, name: str, answer: Answer | Silence) -> Finding:
     if isinstance(answer, Silence):
         if answer.is_new:
             return ok(title, where + answer.reason)
+        if answer.advice:
+            return problem(title, where + answer.reason, answer.advice)
         if answer.is_refused:
             return warning(title, where + answer.reason, f"Start {name}, or correct its address here if it runs")
         if answer.is_other:

@@ -61,6 +61,8 @@ def judge_holder(config: Config, answer: Answer | Silence, process: str) -> Find
     """Who has the node's port, from what is said there; `process` may name who listens."""
     listen, by = config.node.listen, f" by {process}" if process else ""
     advice = "Stop it, or give this node another port, if no cluster knows it yet (node.listen, cluster.members)"
+    if isinstance(answer, Silence) and answer.advice:
+        return problem(PORT, f"{listen} is taken{by}, and {answer.reason}", answer.advice)
     if isinstance(answer, Silence):
         return problem(PORT, f"{listen} is taken{by}, and no kvnode answers there: {answer.reason}", advice)
     if not is_member(config, config.node.name, answer):

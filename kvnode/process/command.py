@@ -129,7 +129,7 @@ class _Parser(argparse.ArgumentParser):
 
 
 def _parser() -> argparse.ArgumentParser:
-    source = argparse.ArgumentParser(add_help=False)
+    source = _Parser(add_help=False)
     source.add_argument("--config", metavar="FILE", help="TOML file with the settings")
     source.add_argument("--preset", default="", choices=["", *PRESETS], metavar="NAME", help=f"one of: {', '.join(PRESETS)}")
     parser = _Parser("kvnode", description="A replicated key-value store, one process a node.", epilog=_EPILOG)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import ssl
 from collections.abc import Mapping, Sequence
 
@@ -10,6 +11,7 @@ import kvwire
 from kvclient.certificates import Certificate, read_certificates
 from kvclient.credentials import ANY_NODE, CERTIFICATE, Credentials
 from kvclient.errors import InvalidArgument
+from kvclient.x509 import GRPCIO_ISSUER_KEY_TYPES, RSA_BITS_MIN, issuer_key_types
 from kvnode.config.settings import Config, ConfigError
 
 
@@ -23,6 +25,8 @@ class Tls:
             own = self.credentials = Credentials.read(directory)
             if not own.certificate:
                 raise ValueError("is missing")
+            own.check_transport(config.node.transport)
+            _check_issuer_keys(own, config.node.transport)
             self._chain, self.authorities = read_certificates(own.certificate), read_certificates(own.authorities)
             _check_names(self._chain[0], name)
             context = kvwire.ssl_server_credentials([(own.key, own.certificate)], own.authorities).context
@@ -66,6 +70,14 @@ class Tls:
                     self._doubted[pem] = not any(map(read_certificates(pem)[0].is_issued_by, self.authorities))
             return self._doubted[pem]
         return False
+
+
+def _check_issuer_keys(own: Credentials, transport: str) -> None:
+    for key_type in issuer_key_types(own.certificate, own.authorities):
+        if re.fullmatch(r"RSA.*-\d+", key_type):
+            raise ValueError(f"is from an authority with a key of type {key_type}, but RSA needs {RSA_BITS_MIN} bits or more")
+        if transport == "grpcio" and key_type not in GRPCIO_ISSUER_KEY_TYPES:
+            raise ValueError(f"is from an authority with a key of type {key_type}, which the transport grpcio does not support")
 
 
 def _check_names(certificate: Certificate, name: str) -> None:

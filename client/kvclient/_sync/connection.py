@@ -24,7 +24,7 @@ from kvclient._backend.channels import ChannelClosed
 from kvclient._health import NodeHealth
 from kvclient._lane import DONE, Lane, Ticket
 from kvclient._requests import BATCH, GET, Call, topology_call
-from kvclient._status import error_from, failure_of_call, failure_of_operation, unknown
+from kvclient._status import error_from, failure_of_operation, failure_of_rpc_error, unknown
 from kvclient._tracing import Departure, Place
 from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvError, NotSentInTime
 from kvclient.lease_rules import boot_time
@@ -262,7 +262,7 @@ class Connection:
         return unknown(internal) if call.method.is_write else internal
 
     def _error_of(self, call: Call, caught: Any) -> KvError:
-        failure = failure_of_call(caught.code(), caught.details() or "", caught.trailing_metadata() or (), self.address)
+        failure = failure_of_rpc_error(caught, self.address, self.channel)
         return error_from(failure, is_write=call.method.is_write, key=call.key, node=self.address)
 
     def _closed_error(self, call: Call, sent: bool) -> KvError:

@@ -38,6 +38,7 @@ USEFUL_AFTER_SECONDS = 1.0
 USELESS_MAX = 3
 """Connections in a row that may be of no use before the next one has to wait."""
 NO_GRPC = "this is not a gRPC server, or it expects TLS"
+CLOSED_AFTER_HANDSHAKE = "the server closed the connection after the TLS handshake"
 BACKOFF_FACTOR, BACKOFF_JITTER = 1.6, 0.2
 
 
@@ -53,6 +54,22 @@ class ClientLink(Link):
         self.was_told = False
         """Whether the server's complaint was heard."""
         self._watch: asyncio.TimerHandle | None = None
+
+    def connection_lost(self, error: Exception | None) -> None:
+        """Fail the attempt to connect if the server has not sent its SETTINGS yet."""
+        super().connection_lost(error)
+        if not self.settled.done():
+            self.settled.set_exception(self._why_unsettled(error))
+            self.settled.exception()  # Mark it as retrieved: the attempt may have been cancelled.
+
+    def _why_unsettled(self, error: Exception | None) -> OSError:
+        if isinstance(error, ssl.SSLError):  # In TLS 1.3, the alert about a client's certificate follows the handshake.
+            return error
+        if self.connection.received_at > 0:
+            return OSError(NO_GRPC)
+        if isinstance(self.transport, Tls):
+            return OSError(CLOSED_AFTER_HANDSHAKE)
+        return ConnectionResetError(errno.ECONNRESET, "closed")
 
     def watch(self, look: Callable[[ClientLink], None], after: float) -> None:
         """Has somebody look at the link, in so many seconds."""
@@ -256,10 +273,6 @@ class Subchannel:
     def _on_lost(self, link: ClientLink) -> None:
         self._links.pop(link, None)
         link.unwatch()
-        if not link.settled.done():
-            has_spoken = link.connection.received_at > 0  # But not said SETTINGS.
-            link.settled.set_exception(OSError(NO_GRPC) if has_spoken else ConnectionResetError(errno.ECONNRESET, "closed"))
-            link.settled.exception()  # (Somebody may wait for it, or not.)
         if self._link is link:
             self._part_with(link.connection)
             self._on_ready()

@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from kvwire.core.pem import certificates_pem, private_key_pem
+
 ALPN = ["h2"]
 _ALTERNATIVES = {"DNS": "peer_dns", "IP Address": "peer_ip", "URI": "peer_uri", "email": "peer_email"}
 
@@ -44,7 +46,7 @@ def ssl_server_credentials(
     for key, chain in private_key_certificate_chain_pairs:
         _load(context, key, chain)
     if root_certificates is not None:
-        context.load_verify_locations(cadata=root_certificates.decode("ascii"))
+        context.load_verify_locations(cadata=certificates_pem(root_certificates).decode())
         context.verify_mode = (
             ssl.CERT_REQUIRED if require_client_auth else ssl.CERT_NONE
         )  # (As grpcio: nobody is asked in vain.)
@@ -60,7 +62,7 @@ def ssl_channel_credentials(
     if root_certificates is None:
         context.load_default_certs()
     else:
-        context.load_verify_locations(cadata=root_certificates.decode("ascii"))
+        context.load_verify_locations(cadata=certificates_pem(root_certificates).decode())
     if private_key is not None and certificate_chain is not None:
         _load(context, private_key, certificate_chain)
     return ChannelCredentials(context)
@@ -93,13 +95,14 @@ def _harden(context: ssl.SSLContext) -> None:
 
 def _load(context: ssl.SSLContext, key: bytes, chain: bytes) -> None:
     """The ssl module reads keys from files only: one that nobody else can read, for as long as that takes."""
+    pair = private_key_pem(key) + certificates_pem(chain)
     if hasattr(os, "memfd_create") and os.path.isdir("/proc/self/fd"):
         with open(os.memfd_create("pair.pem"), "wb", buffering=0) as file:
-            file.write(key.rstrip() + b"\n" + chain)
-            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}", password="")  # (Else it asks the terminal.)
+            file.write(pair)
+            context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
         return
     with tempfile.TemporaryDirectory(prefix="kvwire-") as directory:
         path = Path(directory) / "pair.pem"
         path.touch(mode=0o600)
-        path.write_bytes(key.rstrip() + b"\n" + chain)
-        context.load_cert_chain(path, password="")
+        path.write_bytes(pair)
+        context.load_cert_chain(path)

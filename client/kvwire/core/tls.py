@@ -17,6 +17,8 @@ from typing import Any, cast
 
 RECORD_SIZE_BYTES_MAX = 16_384
 """RFC 8446, section 5.1. A read of so many leaves nothing of a record behind."""
+ALERT_SECONDS_MAX = 1.0
+"""The time that a server waits for a rejected client to read the alert and close the connection."""
 
 
 class Tls(asyncio.Protocol, asyncio.Transport):
@@ -45,11 +47,31 @@ class Tls(asyncio.Protocol, asyncio.Transport):
                 await self._receive()
             self._send()
             self._check_open()
-        except BaseException as error:
-            if isinstance(error, ssl.SSLError):
-                self._send()  # The alert that says why.
+        except ssl.SSLError:
+            await self._close_with_alert()
+            raise
+        except BaseException:
             self._socket.close()
             raise
+
+    async def _close_with_alert(self) -> None:
+        """Send the alert that says why the handshake failed, and close the socket.
+
+        In TLS 1.3 a client sends data before the server has checked its certificate. Closing a socket with unread data resets
+        the connection, and the client may lose the alert. So a server discards what arrives until the client closes.
+        """
+        try:
+            self._send()
+            if self._tls.server_side and not self._socket.is_closing():
+                self._has_ended = True
+                self._has_news.clear()
+                self._socket.resume_reading()
+                with suppress(OSError):  # This includes the TimeoutError.
+                    self._socket.write_eof()
+                    async with asyncio.timeout(ALERT_SECONDS_MAX):
+                        await self._has_news.wait()
+        finally:
+            self._socket.close()
 
     def _step(self) -> bool:
         began = time.thread_time()
@@ -95,12 +117,12 @@ class Tls(asyncio.Protocol, asyncio.Transport):
     def data_received(self, data: bytes) -> None:
         """The link gets what whole records say. One that is not authentic ends the connection."""
         link, incoming = self._link, self._incoming
+        if self._has_ended:
+            return
         if link is None:
             self._early += data
             self._socket.pause_reading()
             self._has_news.set()
-            return
-        if self._has_ended:
             return
         incoming.write(data)
         parts, is_open = [], True

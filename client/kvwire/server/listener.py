@@ -14,6 +14,7 @@ import logging
 import os
 import socket
 import ssl
+from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -45,6 +46,8 @@ class Listener:
         self._handshaker = ThreadPoolExecutor(1, "kvwire-handshakes")
         self._beginning: set[asyncio.Task[None]] = set()
         self._refusals = ThrottledLog()
+        self._handshake_failures: defaultdict[str, ThrottledLog] = defaultdict(ThrottledLog)
+        """One log for each of OpenSSL's reasons, so that a frequent reason does not hide the others."""
         self._pause: asyncio.TimerHandle | None = None
         self._reserve: int | None = None
         sock.listen(BACKLOG)
@@ -104,19 +107,37 @@ class Listener:
         task.add_done_callback(self._beginning.discard)
 
     async def _connect(self, connection: socket.socket, context: ssl.SSLContext | None) -> None:
+        peer = None
         try:
             if context is None:
                 await self._loop.connect_accepted_socket(self._factory, connection)
                 return
             _, tls = await self._loop.connect_accepted_socket(lambda: Tls(context), connection)
+            peer = tls.get_extra_info("peername")
             async with asyncio.timeout(limits.HANDSHAKE_SECONDS_MAX):
                 await tls.shake_hands(self._handshaker)
             self._handshakes.on_computed(tls.handshake_s)
             tls.carry(self._factory())
-        except ssl.SSLCertVerificationError as error:
-            self._refusals.warning(self._loop.time(), "a caller's certificate is refused: %s", error.verify_message)
+        except ssl.SSLError as error:
+            why = _describe_failure(error)
+            host = peer[0] if isinstance(peer, tuple) else "a client"
+            self._handshake_failures[why].warning(self._loop.time(), "the TLS handshake with %s failed: %s", host, why)
         except OSError as error:
             logger.debug("a connection ended before it had begun: %s", error)
+
+
+def _describe_failure(error: ssl.SSLError) -> str:
+    """Return the reason of a failed handshake. It contains nothing that the client chose, so there are few different ones."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"the client's certificate is refused: {error.verify_message}"
+    reason = getattr(error, "reason", None) or type(error).__name__
+    if "_ALERT_" in reason:
+        return f"the client ended it, probably because it does not accept this server's certificate ({reason})"
+    if "SIGNATURE_ALGORITHM" in reason:
+        return f"the client does not support the type of this server's key ({reason})"
+    if reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST"):
+        return f"the client does not speak TLS ({reason})"
+    return reason
 
 
 def _open_reserve() -> int | None:

@@ -46,7 +46,7 @@ TABLE = [
     (C.INTERNAL, "", errors.InternalError, errors.OutcomeUnknown, False),
     (C.RESOURCE_EXHAUSTED, "", errors.Overloaded, errors.OutcomeUnknown, False),
     (C.UNIMPLEMENTED, "", errors.Unsupported, errors.Unsupported, True),
-    (C.UNAUTHENTICATED, "", errors.PermissionDenied, errors.PermissionDenied, True),
+    (C.UNAUTHENTICATED, "", errors.Unauthenticated, errors.Unauthenticated, True),
     (C.PERMISSION_DENIED, "", errors.PermissionDenied, errors.PermissionDenied, True),
 ]
 

@@ -1,0 +1,120 @@
+"""Explains why a TLS connection to a node failed, for the SDK, kvctl and the doctor.
+
+The transport's message is often not enough: a grpcio server closes the connection without a TLS alert, and a grpcio client
+reports every alert after the handshake as TSI_DATA_CORRUPTED. So the client also examines its own certificate.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from kvclient.credentials import ANY_NODE, AUTHORITIES, CERTIFICATE, DIRECTORY_VARIABLE, Credentials
+from kvclient.x509 import GRPCIO_KEY_TYPES, describe_certificates
+
+
+class TlsProblem(NamedTuple):
+    """The cause of a failed connection, and what to do about it."""
+
+    cause: str
+    advice: str
+
+
+NO_TLS = TlsProblem(
+    "the server does not speak TLS, but the client has credentials",
+    f"check the address; for a cluster without TLS, give no credentials and unset {DIRECTORY_VARIABLE}",
+)
+_BY_MESSAGE = {
+    r"WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE|PACKET_LENGTH_TOO_LONG": NO_TLS,
+    r"CERTIFICATE_VERIFY_FAILED.*has expired": TlsProblem(
+        "the node's certificate, or that of its authority, has expired",
+        "renew it with `kvctl cert renew`, and check this host's clock",
+    ),
+    r"CERTIFICATE_VERIFY_FAILED.*not yet valid": TlsProblem(
+        "the node's certificate, or that of its authority, is not yet valid", "check the clocks of this host and of the node"
+    ),
+    r"Hostname mismatch|Hostname Verification Check failed": TlsProblem(
+        f"the server's certificate is not that of the expected node: it lacks the name {ANY_NODE} or NODE.{ANY_NODE}",
+        "check the address, and run `kvnode doctor` on the node",
+    ),
+    r"key too weak": TlsProblem(
+        "the node's certificate, or that of its authority, has a key that is too small", "issue it with an ECDSA P-256 key"
+    ),
+    r"PUBLIC_KEY_DECODE_ERROR": TlsProblem(
+        "grpcio does not support the key type of the node's certificate authority", "use transport=kvwire"
+    ),
+    r"CERTIFICATE_VERIFY_FAILED": TlsProblem(
+        f"the node's certificate is not trusted: no authority in the client's {AUTHORITIES} has issued it",
+        f"use the {AUTHORITIES} of this cluster, and check that the address belongs to it",
+    ),
+    r"OPENSSL_internal:\w+_ALERT_HANDSHAKE_FAILURE": TlsProblem(
+        "the TLS handshake failed, probably because the node's certificate has an Ed25519, ECDSA P-521 or RSA-PSS key, "
+        "which grpcio does not support",
+        "use transport=kvwire, or give the node an ECDSA P-256 key",
+    ),
+}
+"""Failures that the transport's message identifies, in the words of OpenSSL or BoringSSL. The first match counts."""
+
+CLOSED_AFTER_HANDSHAKE = "the server closed the connection after the TLS handshake"
+"""kvwire's message for a server that sends no alert."""
+_REJECTED = re.compile(r"_ALERT_|TSI_DATA_CORRUPTED")
+_CLOSED = re.compile(rf"{CLOSED_AFTER_HANDSHAKE}|: Socket closed|(?<!connect: )Connection reset|Broken pipe")
+_IN_HANDSHAKE = re.compile(r"during the TLS handshake|Handshake (read|write) failed")
+_SEE_LOG = "the node's log has the reason if its transport is kvwire"
+
+
+def explain_tls_failure(message: str, credentials: Credentials) -> TlsProblem | None:
+    """Find the cause of a failed attempt to connect.
+
+    Args:
+        message: What kvwire, grpcio or the `ssl` module reported.
+        credentials: The credentials with which the client connected.
+
+    Returns:
+        The problem, or None if nothing indicates that TLS is the cause.
+    """
+    if not credentials.authorities:
+        return None
+    for pattern, problem in _BY_MESSAGE.items():
+        if re.search(pattern, message):
+            return problem
+    is_rejected = bool(_REJECTED.search(message))
+    if not is_rejected and (not _CLOSED.search(message) or _IN_HANDSHAKE.search(message)):
+        return None
+    return _explain_rejection(message, credentials, is_rejected)
+
+
+def _explain_rejection(message: str, credentials: Credentials, is_rejected: bool) -> TlsProblem:
+    """Explain why a node ended the connection. `is_rejected` is True if it sent an alert, and False if it only closed it."""
+    chain = describe_certificates(credentials.certificate)
+    if not chain:
+        return TlsProblem(
+            "the node closed the TLS connection, probably because it requires a client certificate",
+            f"a node with node.transport=grpcio requires {CERTIFICATE} even from a client that has a token",
+        )
+    own = f"the client's certificate {(credentials.directory / CERTIFICATE) if credentials.directory else ''}".rstrip()
+    for index, certificate in enumerate(chain):
+        if problem := certificate.validity_problem():
+            whose = f"an authority in {own}" if index else own
+            return TlsProblem(f"{whose} {problem}", "get a valid one, as with `kvctl cert renew`, and check this host's clock")
+    if re.search(r"ALERT_(CERTIFICATE_EXPIRED|BAD_CERTIFICATE)\b", message):
+        return TlsProblem(
+            f"the node rejected {own}, probably as expired or not yet valid, although it is valid by this host's clock",
+            f"compare the clocks of this host and of the node; {_SEE_LOG}",
+        )
+    if "ALERT_UNSUPPORTED_CERTIFICATE" in message:
+        return TlsProblem(f"the node rejected the key usage of {own}", "issue it with the extended key usage clientAuth")
+    trusted = {authority.subject for authority in describe_certificates(credentials.authorities)}
+    is_foreign = not any(certificate.issuer in trusted for certificate in chain)
+    if "ALERT_UNKNOWN_CA" in message or is_foreign:
+        return TlsProblem(
+            f"the node does not trust the authority that issued {own}",
+            f"use a certificate of this cluster's authority, with any intermediate certificates after it in {CERTIFICATE}",
+        )
+    if not is_rejected and chain[0].key_type not in GRPCIO_KEY_TYPES:
+        return TlsProblem(
+            f"the node closed the TLS connection, probably because {own} has a key of type {chain[0].key_type}",
+            "a node with node.transport=grpcio does not support it; use an ECDSA P-256 key",
+        )
+    what = f"the node rejected {own}" if is_rejected else f"the node closed the TLS connection, and may have rejected {own}"
+    return TlsProblem(what, f"check that the node's {AUTHORITIES} contains the authority that issued it; {_SEE_LOG}")

@@ -1,0 +1,70 @@
+"""Certificates as authorities other than `kvctl cert` issue them: with any type of key and any period of validity."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+from cryptography import x509
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+from kvclient import Credentials
+from kvctl.authority import alternative_names
+
+DAY = timedelta(days=1)
+KEYS: dict[str, Callable[[], Any]] = {
+    "ECDSA P-256": lambda: ec.generate_private_key(ec.SECP256R1()),
+    "ECDSA P-384": lambda: ec.generate_private_key(ec.SECP384R1()),
+    "ECDSA P-521": lambda: ec.generate_private_key(ec.SECP521R1()),
+    "ECDSA secp256k1": lambda: ec.generate_private_key(ec.SECP256K1()),
+    "Ed25519": ed25519.Ed25519PrivateKey.generate,
+    "Ed448": ed448.Ed448PrivateKey.generate,
+    "RSA-1024": lambda: rsa.generate_private_key(65537, 1024),
+    "RSA-2048": lambda: rsa.generate_private_key(65537, 2048),
+}
+
+
+class Issued:
+    """A key and its certificate. Without an issuer, it is a certificate authority."""
+
+    def __init__(
+        self,
+        name: str,
+        issuer: Issued | None = None,
+        key_type: str = "ECDSA P-256",
+        begins: timedelta = -DAY,
+        ends: timedelta = 365 * DAY,
+    ) -> None:
+        """Issue the certificate of the node "n1" or of a user. `begins` and `ends` are relative to now."""
+        self.key = KEYS[key_type]()
+        self.issuer = issuer or self
+        self.subject = x509.Name.from_rfc4514_string(f"CN={name}")
+        now = datetime.now(UTC)
+        draft = x509.CertificateBuilder(
+            self.issuer.subject, self.subject, self.key.public_key(), x509.random_serial_number(), now + begins, now + ends
+        )
+        draft = draft.add_extension(x509.BasicConstraints(ca=issuer is None, path_length=None), critical=True)
+        if issuer is not None:
+            names = alternative_names("node" if name == "n1" else "user", name, ())
+            draft = draft.add_extension(x509.SubjectAlternativeName(names), critical=False)
+        is_edwards = isinstance(self.issuer.key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey)
+        self.certificate = draft.sign(self.issuer.key, None if is_edwards else hashes.SHA256())
+        self.pem = self.certificate.public_bytes(Encoding.PEM)
+        self.key_pem: bytes = self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+
+    def credentials(self, trusted: Issued | None = None) -> Credentials:
+        """Return credentials that trust the authority `trusted`, by default the issuer."""
+        return Credentials((trusted or self.issuer).pem, self.pem, self.key_pem)
+
+    def write(self, directory: Path, trusted: Issued | None = None) -> Path:
+        """Write the same credentials into `directory`, and return it."""
+        directory.mkdir(exist_ok=True)
+        (directory / "ca.crt").write_bytes((trusted or self.issuer).pem)
+        (directory / "tls.crt").write_bytes(self.pem)
+        (directory / "tls.key").write_bytes(self.key_pem)
+        (directory / "tls.key").chmod(0o600)
+        return directory
