@@ -12,8 +12,9 @@ from typing import Any, NamedTuple, TypeVar
 import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
+from kvclient.errors import TLS_ADVICE
 from kvctl.channels import Channels
-from kvctl.failures import SILENT, Failure, from_rpc_error
+from kvctl.failures import SILENT, Failure
 from kvctl.unreachable import nobody_answers
 
 Answer = TypeVar("Answer")
@@ -57,13 +58,13 @@ class Admin(Channels):
             try:
                 return address, call(stub(self.channel(address)), self._attempt_timeout_s(left))
             except grpc.RpcError as error:
-                failure = from_rpc_error(error, address)
+                failure = self.failure_of(error, address)
                 if failure.reason not in MOVES_ON:
                     raise failure from None
         assert failure is not None
         _, _, why = failure.message.partition(SILENT)
         if why:
-            raise nobody_answers(self.endpoints, why)
+            raise nobody_answers(self.endpoints, why, tls_advice=failure.metadata.get(TLS_ADVICE, ""))
         if len(self.endpoints) > 1:
             failure.message = f"none of {', '.join(self.endpoints)} answers; the last error: {failure.message}"
         raise failure
@@ -89,10 +90,18 @@ class Admin(Channels):
         call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any],
         members: Iterable[cluster_pb2.Member] | None = None,
     ) -> dict[Member, Any]:
-        """The same for all `members`; by default those that the first node which answers knows. Raises Failure if none does."""
+        """The same for all `members`; by default those that the first node which answers knows.
+
+        Raises Failure if no node lists the members, or if access is denied and no node gives an answer. A denial by only some
+        nodes is returned like other failures, because a node that is cut off may have outdated rules.
+        """
         known = [Member(one.name, one.address) for one in members or self.members()[1].members]
         # (A lost node and its successor have one address.)
         answers = self.each(list(dict.fromkeys(member.address for member in known)), call)
+        failures = [answer for answer in answers.values() if isinstance(answer, Failure)]
+        denials = [failure for failure in failures if failure.is_denial]
+        if denials and len(failures) == len(answers):
+            raise denials[0]
         return {member: answers[member.address] for member in known}
 
     def _each(self, ways: Mapping[str, str], call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any]) -> dict[str, Any]:
@@ -104,7 +113,7 @@ class Admin(Channels):
             try:
                 answers[address] = future.result()
             except grpc.RpcError as error:
-                answers[address] = from_rpc_error(error, address)
+                answers[address] = self.failure_of(error, address)
         return answers
 
     def members(self) -> tuple[str, cluster_pb2.MembersResponse]:

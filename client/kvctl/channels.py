@@ -12,7 +12,7 @@ from kvclient.authenticated import authenticated
 from kvclient.credentials import Credentials
 from kvclient.errors import InvalidArgument
 from kvclient.transport import blocking_channel
-from kvctl.failures import usage
+from kvctl.failures import Failure, from_rpc_error, usage
 
 OPTIONS: list[tuple[str, Any]] = [
     ("grpc.initial_reconnect_backoff_ms", 50),
@@ -41,6 +41,10 @@ class Channels:
         for channel in self._channels.values():
             channel.close()
         self._channels.clear()
+
+    def failure_of(self, error: grpc.RpcError, address: str) -> Failure:
+        """Return the failure that a failed call to the node at `address` means."""
+        return from_rpc_error(error, address, self._channels.get(address))
 
     def channel(self, address: str) -> grpc.Channel:
         """To the node at "host:port"."""

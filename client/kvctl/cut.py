@@ -13,7 +13,7 @@ import grpc
 from kvapi.v1 import backup_pb2, backup_pb2_grpc
 from kvctl.channels import Channels
 from kvctl.command import Call
-from kvctl.failures import ExitCode, Failure, from_rpc_error
+from kvctl.failures import ExitCode, Failure
 
 PATIENCE_S = 30.0
 """For each step, unless --timeout says otherwise: an election, or a busy moment, fails no backup."""
@@ -75,7 +75,7 @@ class Cut(Channels):
             try:
                 return method(request, timeout=self._patience_s)
             except grpc.RpcError as error:
-                failure = from_rpc_error(error, self._address)
+                failure = self.failure_of(error, self._address)
             if failure.metadata.get("field") == "backup":  # A node has lost it: no fault of the arguments.
                 raise Failure(ExitCode.UNAVAILABLE, "UNAVAILABLE", failure.message)
             if failure.code is not ExitCode.UNAVAILABLE or time.monotonic() + PAUSE_S >= until:

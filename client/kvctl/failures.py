@@ -95,6 +95,7 @@ REASONS_BY_STATUS = {
     "DATA_LOSS": "CORRUPT",
     "UNIMPLEMENTED": "UNIMPLEMENTED",
     "PERMISSION_DENIED": "PERMISSION_DENIED",
+    "UNAUTHENTICATED": "UNAUTHENTICATED",
 }
 """gRPC status name -> reason, for errors that carry no ErrorInfo (they come from gRPC itself, not from a node)."""
 
@@ -125,6 +126,7 @@ _GRPC_PREFIX = re.compile(r"failed to connect to all addresses; last error: \w+:
 """It says again what was called."""
 SILENT = " does not answer: "
 """Between an address and gRPC's word that nobody there took the call."""
+NO_ANSWER = "no answer"
 
 _CONTROL = re.compile("[\\x00-\\x1f\\x7f-\\x9f\\u2028\\u2029\\u202a-\\u202e\\u2066-\\u2069]")
 """C0, DEL and C1; separators of lines and the directions of text, which make a line look like another one."""
@@ -161,6 +163,20 @@ class Failure(Exception):
 
             self.message = redact_message(self.message)
             self.hint = redact_message(self.hint)
+
+    @property
+    def is_denial(self) -> bool:
+        """Whether a node answered, and denied access to this caller."""
+        return self.reason in ("PERMISSION_DENIED", "UNAUTHENTICATED")
+
+    @property
+    def label(self) -> str:
+        """The text that a table shows in place of the node's answer."""
+        from kvclient.errors import TLS_ADVICE
+
+        if self.is_denial:
+            return "access denied"
+        return "TLS failed" if TLS_ADVICE in self.metadata else NO_ANSWER
 
     def print(self, as_json: bool) -> None:
         """Write it to standard error."""
@@ -204,14 +220,21 @@ def not_installed(error: ModuleNotFoundError) -> Failure | None:
 
 def by_reason(reason: str, message: str, metadata: Mapping[str, str] | None = None) -> Failure:
     """A failure that a node reported."""
+    from kvclient.errors import TLS_ADVICE
+
+    metadata = metadata or {}
     code = CODES_BY_REASON.get(reason, ExitCode.INTERNAL)
     hint = HINTS.get(reason) or (HINTS["UNAVAILABLE"] if code is ExitCode.UNAVAILABLE else "")
-    return Failure(code, reason, message, hint, metadata or {})
+    return Failure(code, reason, message, metadata.get(TLS_ADVICE, hint), metadata)
 
 
-def from_rpc_error(error: grpc.RpcError, address: str) -> Failure:
-    """The failure that a failed call means; `address` is the node that was called."""
+def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -> Failure:
+    """Return the failure that a failed call means. `channel` carried the call to the node at `address`."""
     from google.rpc import error_details_pb2, status_pb2
+
+    from kvclient.authenticated import credentials_of
+    from kvclient.errors import TLS_ADVICE
+    from kvclient.tls_errors import explain_tls_failure
 
     call: Any = error  # grpcio raises objects that are both the error and its call
     reason = REASONS_BY_STATUS.get(call.code().name, "INTERNAL")
@@ -222,7 +245,10 @@ def from_rpc_error(error: grpc.RpcError, address: str) -> Failure:
                 info = error_details_pb2.ErrorInfo()
                 if detail.Unpack(info) and info.domain == "kvnode":
                     return by_reason(info.reason, message, dict(info.metadata) | metadata)
-    if reason == "UNAVAILABLE":
+    if _GRPC_PREFIX.match(message) and (problem := explain_tls_failure(message, credentials_of(channel))):
+        message = f"{address}{SILENT}{problem.cause}"
+        metadata[TLS_ADVICE] = problem.advice
+    elif reason == "UNAVAILABLE":
         refused = "connection refused" in message.lower()
         message = f"{address}{SILENT}{'connection refused' if refused else _GRPC_PREFIX.sub('', message)}"
     elif reason == "DEADLINE_EXCEEDED":

@@ -14,7 +14,7 @@ import grpc
 
 from kvapi.v1 import fault_pb2, fault_pb2_grpc
 from kvctl.channels import Channels
-from kvctl.failures import ExitCode, Failure, from_rpc_error
+from kvctl.failures import ExitCode, Failure
 
 Answer = TypeVar("Answer")
 Direction = Literal["both", "out", "in"]
@@ -89,7 +89,7 @@ class FaultClient(Channels):
         try:
             return call(fault_pb2_grpc.FaultStub(self.channel(address)))
         except grpc.RpcError as error:
-            failure = from_rpc_error(error, address)
+            failure = self.failure_of(error, address)
             if failure.reason == "UNIMPLEMENTED":
                 raise disabled(address) from None
             raise failure from None

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from kvctl.failures import Failure
+from kvctl.failures import NO_ANSWER, Failure
+from kvctl.output import Note
 from kvctl.text import as_plain, enum_name
 
 if TYPE_CHECKING:
@@ -21,6 +23,15 @@ def status_json(
     for shard in plain["shards"]:
         shard["state_hash"] = f"{shard['state_hash']:016x}"
     return {"name": name, "address": address, "answers": True, **plain}
+
+
+def failure_notes(answers: Mapping[str, object]) -> list[Note]:
+    """Explain, by node name, the failures that a table can only label: denied access and failures of TLS."""
+    return [
+        Note(f"{name}: {answer.message}; {answer.hint}")
+        for name, answer in answers.items()
+        if isinstance(answer, Failure) and answer.label != NO_ANSWER
+    ]
 
 
 def state_text(answer: cluster_pb2.StatusResponse) -> str:

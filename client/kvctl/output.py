@@ -204,7 +204,7 @@ def _paint(text: str, word: str) -> str:
 _STYLES = {
     HEADER: "bold",
     **dict.fromkeys(("ACTIVE", "running", "leader", "APPLIED", "COMMITTED"), "green"),
-    **dict.fromkeys(("FAILED", "died", "no answer", "none"), "red"),
+    **dict.fromkeys(("FAILED", "died", "no answer", "access denied", "TLS failed", "none"), "red"),
     **dict.fromkeys(
         ("INACTIVE", "RECOVERING", "paused", "PENDING", "SUPERSEDED", "PREPARED", "COMMITTING", "candidate"), "yellow"
     ),

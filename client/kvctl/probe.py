@@ -12,7 +12,7 @@ import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
 from kvctl.channels import Channels
-from kvctl.failures import from_rpc_error
+from kvctl.failures import Failure
 
 
 class ClusterProbe(Channels):
@@ -22,6 +22,8 @@ class ClusterProbe(Channels):
         """`addresses`: node name -> "host:port"."""
         super().__init__()
         self.addresses = dict(addresses)
+        self.failures: dict[str, Failure] = {}
+        """By node name, why the last call to the node failed."""
 
     def status(self, names: Iterable[str], timeout_s: float = 1.0) -> dict[str, cluster_pb2.StatusResponse]:
         """`Cluster.Status` of each node that answers within `timeout_s` seconds; all are asked at once."""
@@ -39,7 +41,7 @@ class ClusterProbe(Channels):
             try:
                 stub.Status(cluster_pb2.StatusRequest(), timeout=timeout_s)
             except grpc.RpcError as error:
-                failure = from_rpc_error(error, self.addresses[name])
+                failure = self.failure_of(error, self.addresses[name])
                 if failure.reason == "NOT_A_MEMBER":
                     found[name] = failure.message
         return found
@@ -50,8 +52,9 @@ class ClusterProbe(Channels):
         for name, future in futures.items():
             try:
                 answers[name] = future.result()
-            except grpc.RpcError:
-                pass
+                self.failures.pop(name, None)
+            except grpc.RpcError as error:
+                self.failures[name] = self.failure_of(error, self.addresses[name])
         return answers
 
 

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING
 
 from kvctl.command import Call
 from kvctl.failures import Failure, by_reason
-from kvctl.unreachable import NOT_THERE, nobody_answers
 
 if TYPE_CHECKING:
     from kvclient import Client, KvError
@@ -25,6 +24,8 @@ _KEY_IN_PYTHON = re.compile(r"\bkey b(['\"])")
 def open_client(call: Call) -> Iterator[Client]:
     """A client of the SDK; its errors become failures."""
     import kvclient
+    from kvclient.errors import TLS_ADVICE
+    from kvctl.unreachable import NOT_THERE, nobody_answers
 
     endpoints = call.endpoints
     try:
@@ -36,7 +37,9 @@ def open_client(call: Call) -> Iterator[Client]:
     except kvclient.KvError as error:
         client.close()
         if error.reason in NOT_THERE:
-            raise nobody_answers(endpoints, error.message.rstrip("."), error.reason) from None
+            raise nobody_answers(
+                endpoints, error.message.rstrip("."), error.reason, error.metadata.get(TLS_ADVICE, "")
+            ) from None
         raise failure_of(error, call) from None
     try:
         with client:

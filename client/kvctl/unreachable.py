@@ -7,12 +7,13 @@ nothing but greetings: HTTP/2's, HTTP/1's, TLS's.
 from __future__ import annotations
 
 import contextlib
-import os
 import socket
 import ssl
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
+from kvclient.credentials import ANY_NODE, Credentials
+from kvclient.tls_errors import CLOSED_AFTER_HANDSHAKE, NO_TLS, TlsProblem, explain_tls_failure
 from kvctl.failures import ExitCode, Failure
 
 NOT_THERE = ("CONNECT_FAILED", "CONNECTION_LOST", "UNAVAILABLE", "DEADLINE_EXCEEDED")
@@ -32,43 +33,44 @@ SILENT = "it accepts connections but does not answer"
 METRICS = "it serves a node's metrics, not its gRPC"
 HTTP = "it speaks HTTP/1, not gRPC"
 TLS = "it speaks only TLS"
-PLAIN = "it does not speak TLS, and credentials were given"
-UNTRUSTED = "its certificate is not trusted"
-NOT_LET_IN = "it does not take the certificate of these credentials"
 STRANGER = "it speaks another protocol, not gRPC"
 
 ADVICE = {
     UNKNOWN_HOST: "check its spelling, or give an IP address: --endpoints 10.0.0.1:7401",
     SILENT: "does the node hang, or is this another service? See the node's log",
     TLS: "if it is a node: --credentials DIR",
-    PLAIN: "leave out --credentials, and unset KVCLIENT_CREDENTIALS",
-    UNTRUSTED: "is ca.crt that of this cluster, and has the node's certificate expired? See kvnode doctor there",
-    NOT_LET_IN: "has it expired, or is it of another authority? See kvctl cert list",
 } | dict.fromkeys((METRICS, HTTP, STRANGER), "give the address that a node has as node.listen: --endpoints HOST:PORT")
 STARTED = "start a playground: kvctl cluster up; see what runs: kvctl cluster status; name other nodes: --endpoints"
 
 
-def nobody_answers(endpoints: Sequence[str], why: str, reason: str = "UNAVAILABLE") -> Failure:
-    """Not one of the nodes that the command knows can be reached. `why`: what is said where a look finds nothing wrong."""
+def nobody_answers(endpoints: Sequence[str], why: str, reason: str = "UNAVAILABLE", tls_advice: str = "") -> Failure:
+    """Return the failure for a command that could reach none of its nodes.
+
+    `why` is the transport's explanation, which is shown for an address where nothing else is found. `tls_advice` is set if
+    that explanation is a failure of TLS.
+    """
     with ThreadPoolExecutor(len(endpoints)) as looking:
-        found = {endpoint: said or why for endpoint, said in zip(endpoints, looking.map(look_at, endpoints), strict=True)}
-    reasons = dict.fromkeys(found.values())
-    if len(reasons) == 1:
-        message = f"no node answers at {', '.join(endpoints)}: {next(iter(reasons))}"
+        findings = list(looking.map(look_at, endpoints))
+    # A busy node may delay a handshake beyond LOOK_S_MAX, so silence says less than a failure of TLS that the command saw.
+    findings = [TlsProblem(why, tls_advice) if tls_advice and found in ("", SILENT) else found or why for found in findings]
+    causes = [found.cause if isinstance(found, TlsProblem) else found for found in findings]
+    if len(set(causes)) == 1:
+        message = f"no node answers at {', '.join(endpoints)}: {causes[0]}"
     else:
-        message = f"no node answers: {'; '.join(f'at {endpoint} {said}' for endpoint, said in found.items())}"
-    hint = next((ADVICE[said] for said in reasons if said in ADVICE), STARTED)
-    return Failure(ExitCode.UNAVAILABLE, reason, message, hint)
+        each = (f"at {endpoint} {cause}" for endpoint, cause in zip(endpoints, causes, strict=True))
+        message = f"no node answers: {'; '.join(each)}"
+    hints = (found.advice if isinstance(found, TlsProblem) else ADVICE.get(found) for found in findings)
+    return Failure(ExitCode.UNAVAILABLE, reason, message, next(filter(None, hints), STARTED))
 
 
-def look_at(endpoint: str) -> str:
-    """What is wrong with an address; empty: nothing, gRPC is spoken there."""
-    has_tls = bool(os.environ.get("KVCLIENT_CREDENTIALS"))
+def look_at(endpoint: str) -> str | TlsProblem:
+    """Return what is wrong with an address, or "" if a gRPC server accepts the connection."""
+    credentials = Credentials.of_environment()
     try:
-        if has_tls and (found := _look_with_credentials(endpoint)) is not None:
+        if credentials.authorities and (found := _look_with_credentials(endpoint, credentials)) is not None:
             return found
         if _is_settings(_answer(endpoint, HTTP_2) or b""):
-            return PLAIN if has_tls else ""
+            return NO_TLS if credentials.authorities else ""
         answer = _answer(endpoint, HTTP_1)
     except ConnectionRefusedError:
         return REFUSED
@@ -83,24 +85,27 @@ def look_at(endpoint: str) -> str:
     return TLS if _speaks_tls(endpoint) else STRANGER
 
 
-def _look_with_credentials(endpoint: str) -> str | None:
-    """The same with TLS; None: that is not spoken there. Raises OSError without a connection."""
+def _look_with_credentials(endpoint: str, own: Credentials) -> str | TlsProblem | None:
+    """Do the same over TLS. Return None if the server does not speak TLS. Raises OSError without a connection."""
     import kvwire
-    from kvclient.credentials import ANY_NODE, Credentials
 
-    own = Credentials.of_environment()
     context = kvwire.ssl_channel_credentials(own.authorities, own.key or None, own.certificate or None).context
     with _connect(endpoint) as connection:
         try:
             secure = context.wrap_socket(connection, server_hostname=ANY_NODE)
+        except TimeoutError:
+            return SILENT
         except OSError as error:
-            return UNTRUSTED if isinstance(error, ssl.SSLCertVerificationError) else None
+            problem = explain_tls_failure(str(error), own) if isinstance(error, ssl.SSLError) else None
+            return None if problem is NO_TLS else problem
     with secure:
-        try:  # (In TLS 1.3 the handshake is over for a client before its certificate is looked at.)
+        try:  # In TLS 1.3, the server checks the client's certificate after the client has finished its handshake.
             secure.sendall(HTTP_2)
-            return "" if secure.recv(1) else NOT_LET_IN
+            return "" if secure.recv(1) else explain_tls_failure(CLOSED_AFTER_HANDSHAKE, own)
+        except TimeoutError:
+            return SILENT
         except OSError as error:
-            return SILENT if isinstance(error, TimeoutError) else NOT_LET_IN
+            return explain_tls_failure(f"{CLOSED_AFTER_HANDSHAKE}: {error}", own)
 
 
 def _connect(endpoint: str) -> socket.socket:

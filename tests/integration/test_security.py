@@ -344,7 +344,7 @@ def test_kvctl_says_what_is_wrong_with_credentials_that_tls_refuses(house: House
         house.authority.issue("user", "old", days=-0.01),
     )
     assert "not trusted" in kvctl(house.cluster, "whoami", "--credentials", foreign, exit_code=4)["error"]["message"]
-    assert "has it expired" in kvctl(house.cluster, "get", "k", "--credentials", expired, exit_code=4)["error"]["hint"]
+    assert "has expired at" in kvctl(house.cluster, "get", "k", "--credentials", expired, exit_code=4)["error"]["message"]
 
 
 def test_user_who_may_take_no_backup_exports_its_own_prefix(house: House, tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ import typer
 
 from kvctl.command import CLUSTER, Call, app, command
 from kvctl.completion import complete_node
-from kvctl.failures import Failure, usage
+from kvctl.failures import NO_ANSWER, Failure, usage
 from kvctl.fault_words import ends_in, fault_text
 from kvctl.output import Answer, Note
 from kvctl.table import Table
@@ -314,6 +314,7 @@ def not_asked(nodes: Nodes, without: Iterable[str] = ()) -> dict[str, str]:
         name: "did not answer in time" if failure.reason == "DEADLINE_EXCEEDED" else "does not answer"
         for name, failure in nodes.silent.items()
     }
+    silent |= {name: failure.message for name, failure in nodes.silent.items() if failure.label != NO_ANSWER}
     return silent | dict.fromkeys(without, "serves no faults (faults.enabled = false)")
 
 

@@ -32,7 +32,8 @@ class Health(NamedTuple):
     """What the nodes' words amount to."""
 
     nodes: list[dict[str, Any]]
-    """name, address, state ("" without an answer), leads, shards, behind: entries of its worst replica, as leaders say."""
+    """name, address, state ("" without an answer), leads, shards, behind: entries of its worst replica, as leaders say.
+    A node without an answer also has failure, which says why."""
     problems: list[str]
     """Sentences; none: healthy."""
     can_spare_a_node: bool = False
@@ -103,6 +104,7 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
         nodes.append(row | {"behind": max(lags.values(), default=0)})
         if isinstance(answer, Failure):
             problems.append(f"{name}: {answer.message}")
+            nodes[-1]["failure"] = answer.label
             continue
         state = enum_name(message_pb2.NodeState, answer.node.state)
         leads = sum(shard.role == kv_pb2.ROLE_LEADER for shard in answer.shards)
@@ -138,7 +140,7 @@ def parts_of(found: Health) -> list[Part]:
         rows: list[list[object]] = []
         for node in found.nodes:
             leads = f"{node['leads']}/{node['shards']}" if node["state"] else ""
-            rows.append([node["name"], node["address"], node["state"] or "no answer", leads, f"{node['behind']:,}"])
+            rows.append([node["name"], node["address"], node["state"] or node["failure"], leads, f"{node['behind']:,}"])
         parts.append(Table(["node", "address", "state", "leads", "behind"], rows, right="leads behind"))
     if not found.problems:
         spare = ": one node may be stopped without an outage"

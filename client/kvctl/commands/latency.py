@@ -111,6 +111,8 @@ def _intervals(call: Call, every_s: float) -> Iterator[Snapshot]:
         try:
             now = _ask(call)
         except Failure as failure:
+            if failure.is_denial:
+                raise
             yield Snapshot(silent=dict.fromkeys(earlier.nodes, failure.message))
             continue
         yield now.since(earlier)

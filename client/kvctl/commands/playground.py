@@ -15,6 +15,8 @@ import typer
 
 from kvctl.command import PLAYGROUND, Answers, Call, Transport, app, command
 from kvctl.completion import complete_daemon
+from kvctl.failures import ExitCode
+from kvctl.node_status import failure_notes
 from kvctl.output import Answer, Note, note, spinner
 from kvctl.playground.logs import LogFile, in_order
 from kvctl.playground.remembered import directory_of, forget_playground, remember_playground
@@ -298,7 +300,9 @@ def status(call: Call) -> Answer:
         "all_answer": all(one.answer is not None for one in statuses),
         "nodes": [_status_json(one) for one in statuses],
     }
-    return Answer(data, [processes_table(playground, statuses)])
+    notes = failure_notes({one.node.name: one.failure for one in statuses})
+    is_denied = any(one.failure and one.failure.is_denial for one in statuses)
+    return Answer(data, [processes_table(playground, statuses), *notes], ExitCode.REFUSED if is_denied else ExitCode.OK)
 
 
 def _status_json(one: NodeStatus) -> dict[str, Any]:
@@ -306,7 +310,8 @@ def _status_json(one: NodeStatus) -> dict[str, Any]:
     from kvctl.node_status import state_text, status_json
 
     if one.answer is None:
-        return {**node_json(one.node), "answers": False, "serves": None, "status": None}
+        error = {"error": one.failure.message} if one.failure else {}
+        return {**node_json(one.node), "answers": False, "serves": None, "status": None, **error}
     told = status_json(one.node.name, one.node.address, one.answer, wire_names=True)
     return {**node_json(one.node), "answers": True, "serves": state_text(one.answer), "status": told}
 
@@ -319,7 +324,7 @@ def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table
     for one in statuses:
         node, answer = one.node, one.answer
         uptime = "" if node.uptime_s is None else duration_text(node.uptime_s)
-        silent = "no answer" if node.state == "running" else ""
+        silent = one.failure.label if one.failure else ""
         serves, leads = (silent, "") if answer is None else (state_text(answer), leads_text(answer))
         rows.append([node.name, node.address, node.state, node.pid or "", uptime, serves, leads, shown(node.log_path)])
     title = f"{shown(playground.directory)}: cluster {playground.cluster_id}, {playground.shards} shards"

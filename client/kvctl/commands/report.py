@@ -80,12 +80,13 @@ def _collect(call: Call, files: list[Path], limit: int) -> Report:
             try:
                 live = ask(sources.asked, call.timeout_given_s or TIMEOUT_S, store)
                 sources.silent = live.silent
+                sources.denied = live.denied
             except Failure as failure:
                 if not files:
                     raise
-                sources.silent = {"the cluster": failure.message}
+                (sources.denied if failure.is_denial else sources.silent)["the cluster"] = failure.message
         sources.damaged_lines = reading.damaged_lines
-        missing = (f"without {node}: {why}" for node, why in sorted(sources.silent.items()))
+        missing = (f"without {node}: {why}" for node, why in sorted((sources.silent | sources.denied).items()))
         for text in (*notes(reading), *missing):
             note(text)
         return make(store, live, sources, limit)

@@ -137,7 +137,7 @@ def stats_table(nodes: Mapping[str, NodeStats | Failure], over: float = 0.0) -> 
 
 def _cell(show: Show, answer: NodeStats | Failure, over: float, *, first: bool) -> str:
     if isinstance(answer, Failure):
-        return "no answer" if first else ""
+        return answer.label if first else ""
     return show(answer, over)
 
 

@@ -12,8 +12,8 @@ import typer
 
 from kvctl.command import CLUSTER, Answers, Call, app, command
 from kvctl.failures import Failure
-from kvctl.node_status import leads_text, state_text, status_json
-from kvctl.output import Answer
+from kvctl.node_status import failure_notes, leads_text, state_text, status_json
+from kvctl.output import Answer, Part
 from kvctl.table import Table
 from kvctl.text import duration_text, enum_name, size_text
 from kvctl.watching import EveryOption, watched
@@ -38,7 +38,7 @@ def status(
     def look() -> Answer:
         nodes = ask(call)
         data = {"nodes": [status_json(*where, answer) for where, answer in nodes.items()]}
-        parts: list[Table | str] = [nodes_table(nodes)]
+        parts: list[Part] = [nodes_table(nodes), *failure_notes({member.name: answer for member, answer in nodes.items()})]
         return Answer(data, [*parts, "", shards_table(nodes)] if shards else parts)
 
     return watched(look, every) if watch or every else look()
@@ -57,7 +57,7 @@ def nodes_table(nodes: Nodes) -> Table:
     rows: list[list[object]] = []
     for (name, address), answer in nodes.items():
         if isinstance(answer, Failure):
-            rows.append([name, address, "no answer", *[""] * 9])
+            rows.append([name, address, answer.label, *[""] * 9])
             continue
         sizes = (answer.memory_bytes, answer.free_bytes, answer.log_size_bytes, answer.store_size_bytes)
         pending = sum(shard.pending_eventual for shard in answer.shards)

@@ -18,7 +18,8 @@ from kvctl.command import KEYS, Call, LimitOption, app, command
 from kvctl.completion import complete_shard
 from kvctl.failures import ExitCode, Failure
 from kvctl.items import item_json, items_json, served_json, served_text
-from kvctl.output import Answer, Note, Part
+from kvctl.node_status import failure_notes
+from kvctl.output import Answer, Note, Part, note
 from kvctl.store import open_client
 from kvctl.streams import read_input
 from kvctl.table import Table
@@ -192,6 +193,8 @@ def _ask_all(admin: Admin, request: cluster_pb2.TransactionsRequest) -> Known:
     failures = {member.name: answer for member, answer in answers.items() if isinstance(answer, Failure)}
     if len(failures) == len(answers):
         raise next(iter(failures.values()))
+    for explained in failure_notes(failures):
+        note(explained.text)
     sightings = [
         Sighting(member.name, info)
         for member, answer in answers.items()

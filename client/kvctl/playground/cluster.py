@@ -20,6 +20,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
+from kvctl.failures import NO_ANSWER, Failure
 from kvctl.playground import process
 from kvctl.playground.daemons import STOP_TIMEOUT_S, Daemons, check_config, free_base_port
 from kvctl.playground.files import (
@@ -71,6 +72,8 @@ class NodeStatus:
 
     node: Node
     answer: cluster_pb2.StatusResponse | None
+    failure: Failure | None = None
+    """The reason why a running node gave no answer."""
 
 
 class Playground:
@@ -180,7 +183,7 @@ class Playground:
         nodes = self.nodes
         with self._probe() as probe:
             answers = probe.status([node.name for node in nodes if node.state == "running"], timeout_s)
-        return [NodeStatus(node, answers.get(node.name)) for node in nodes]
+        return [NodeStatus(node, answers.get(node.name), probe.failures.get(node.name)) for node in nodes]
 
     # The whole cluster.
 
@@ -384,7 +387,13 @@ class Playground:
         began = time.monotonic()
         with self._probe() as probe:
             while missing := check(probe):
+                for name, failure in probe.failures.items():
+                    if failure.is_denial:
+                        raise PlaygroundError(
+                            f"{name} runs, but denies access: {failure.message}", hint=failure.hint, goes_on=True
+                        )
                 if time.monotonic() - began > timeout_s:
+                    missing += [failure.message for failure in probe.failures.values() if failure.label != NO_ANSWER]
                     raise PlaygroundError(
                         f"{what} after {timeout_s:.0f} s: {'; '.join(missing)}",
                         hint=f"kvctl cluster status --dir {self.directory}; the nodes' logs: {self.directory}/*/log.jsonl",

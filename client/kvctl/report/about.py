@@ -29,7 +29,7 @@ def _facts(report: Report) -> Iterator[tuple[str, str]]:
         yield "asked", f"{', '.join(answered) or 'nobody'} at {', '.join(sources.asked)}"
     else:
         yield "asked", "no cluster: files of traces only, so without availability, outcomes and the counts of all requests"
-    for node, why in sorted(sources.silent.items()):
+    for node, why in sorted((sources.silent | sources.denied).items()):
         yield f"missing: {node}", why
     if sources.files:
         more = f" and {len(sources.files) - FILES_NAMED_MAX} more" if len(sources.files) > FILES_NAMED_MAX else ""

@@ -6,7 +6,8 @@ traces come last, because to answer that question takes a node the longest.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from kvapi.v1 import cluster_pb2, message_pb2
@@ -33,25 +34,42 @@ class Live:
     availability: Availability | None = None
     silent: dict[str, str] = field(default_factory=dict)
     """Who did not answer, or not to everything, and why."""
+    denied: dict[str, str] = field(default_factory=dict)
+    """The parts of the report that the user may not see, with the node's message."""
 
 
 def ask(endpoints: Sequence[str], timeout_s: float, store: TraceStore) -> Live:
-    """Ask all nodes; their spans go to `store`. Raises Failure when no node answers."""
+    """Ask all nodes; their spans go to `store`. Raises Failure when no node answers, or the user may see nothing."""
     each_s = timeout_s / QUESTIONS
     live = Live()
     with Admin(endpoints, each_s) as admin:
         shape = admin.topology()
     live.cluster_id, live.members = shape.cluster_id, _members(shape)
     addresses = [member.address for member in shape.members]
-    with Admin(endpoints, each_s) as admin:
+    denials: dict[str, Failure] = {}
+    with Admin(endpoints, each_s) as admin, _record_denial(denials, "availability"):
         live.availability = _availability(admin, live.silent)
-    with Admin(addresses, each_s) as admin:
+    with Admin(addresses, each_s) as admin, _record_denial(denials, "latency"):
         live.latency = read_latency(admin)
     reading = Reading()
-    with Admin(addresses, each_s) as admin:
+    with Admin(addresses, each_s) as admin, _record_denial(denials, "traces"):
         store.add(read_live(admin, reading))
+    if "latency" in denials and "traces" in denials:
+        raise denials["latency"]
     live.silent = reading.silent | live.latency.silent | live.silent
+    live.denied = {part: failure.message for part, failure in denials.items()}
     return live
+
+
+@contextmanager
+def _record_denial(denials: dict[str, Failure], part: str) -> Iterator[None]:
+    """Continue without a part of the report that the user may not see: the parts need different permissions."""
+    try:
+        yield
+    except Failure as failure:
+        if not failure.is_denial:
+            raise
+        denials[part] = failure
 
 
 def _members(shape: cluster_pb2.TopologyResponse) -> list[Member]:
@@ -72,7 +90,9 @@ def _availability(admin: Admin, silent: dict[str, str]) -> Availability | None:
     """None: nobody told a record."""
     try:
         told = collect(admin)
-    except Failure:
+    except Failure as failure:
+        if failure.is_denial:
+            raise
         return None  # whoever answers nothing is named by the other questions
     silent |= told.missing
     return availability(told.answers, told.missing, told.replicas)

@@ -33,6 +33,8 @@ def _silent(report: Report) -> Iterator[str]:
     if report.sources.silent:
         names = sorted(report.sources.silent)
         yield f"{listed(names)} did not answer: what only {'it knows' if len(names) == 1 else 'they know'} is missing here."
+    if report.sources.denied:
+        yield f"Access was denied, so this report lacks {listed(sorted(report.sources.denied))}."
 
 
 def _outages(found: Availability | None) -> Iterator[str]:

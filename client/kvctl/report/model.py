@@ -122,6 +122,8 @@ class Sources:
     """Addresses of the cluster; empty: it was not asked."""
     silent: dict[str, str] = field(default_factory=dict)
     """Nodes that did not answer, or not to everything, and why."""
+    denied: dict[str, str] = field(default_factory=dict)
+    """The parts of the report that the user may not see, with the node's message."""
     spans: int = 0
     requests: int = 0
     """Of them, those that left spans."""

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import grpc
 import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvctl.commands.health import LAG_ENTRIES_MAX, judge, parts_of
 from kvctl.failures import ExitCode, Failure
+from tests.unit.kvclient.fake_cluster import Fault
+from tests.unit.kvclient.refusals import Refusal
 from tests.unit.kvctl.admin_cluster import AdminCluster
 from tests.unit.kvctl.conftest import Run
 
@@ -138,3 +141,14 @@ def test_health_of_a_cluster_that_is_not_there_is_a_finding(run: Run) -> None:
     assert silent.code == 4
     assert silent.json["nodes"] == []
     assert "127.0.0.1:9" in silent.json["problems"][0]
+
+
+@pytest.mark.parametrize("command", ["status", "health"])
+def test_node_that_alone_denies_access_is_shown_as_such(run: Run, cluster: AdminCluster, command: str) -> None:
+    """A node with outdated rules does not hide the answers of the others."""
+    denial = Refusal(grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED", message="user ann may not do this")
+    cluster.nodes["n3"].faults.append(Fault(before=denial))
+    result = run(command)
+    assert result.out.count("ACTIVE") == 2
+    assert "access denied" in result.out
+    assert "n3: user ann may not do this" in result.out + result.err
