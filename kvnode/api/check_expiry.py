@@ -17,6 +17,8 @@ from kvnode.shard.evaluate import sequential_key
 
 def check_put(request: kv_pb2.PutRequest, shard_map: ShardMap) -> None:
     """For a put that `convert` has checked. Raises `InvalidRequest`, `Unsupported`."""
+    # `keep_ttl` alone needs no level. Below `level.EXPIRY` no key has an expiry time or a lease, so a replica that ignores the
+    # field applies the entry in the same way.
     if not (request.ttl_ms or request.lease or request.sequential):
         return
     _check_level(shard_map)

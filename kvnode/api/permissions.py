@@ -69,6 +69,7 @@ def _get(caller: Caller, request: kv_pb2.GetRequest) -> None:
 
 def _put(caller: Caller, request: kv_pb2.PutRequest) -> None:
     _write(caller, request)
+    # `keep_ttl` may keep another user's lease on the key: it neither extends that lease nor attaches another key to it.
     if request.lease:
         _own(caller, [request.lease])
 

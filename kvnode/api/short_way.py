@@ -28,6 +28,7 @@ from kvnode.errors import KvnodeError, NoLeader
 from kvnode.invariant import InvariantViolated
 from kvnode.observe.stages import OPERATIONS, READ_INDEX, REPLY, Timeline
 from kvnode.plain import EVENTUAL, STRONG
+from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing.context import time_to_serve
 from kvnode.routing.responses import write_result
@@ -145,8 +146,8 @@ class ShortWay:
             return False
         if request.consistency == EVENTUAL:
             write = _EventualPut(self, caller, request, replica, self._timeline("put", EVENTUAL, caller))
-            ttl_ms = 0 if full is None else full.ttl_ms
-            self._intake.start_eventual(replica, request.key, request.value, 1, request.session, write, write.timeline, ttl_ms)
+            ttl = NO_TTL if full is None else Ttl(full.ttl_ms, full.keep_ttl)
+            self._intake.start_eventual(replica, request.key, request.value, 1, request.session, write, write.timeline, ttl)
             self._wait(write)
             return True
         may_be_locked = bool(replica.machine.transactions.locks) or replica.shard in self._lock_lines

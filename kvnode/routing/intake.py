@@ -14,6 +14,7 @@ from kvnode.errors import (
     Unavailable,
 )
 from kvnode.observe.stages import LOG_QUEUE, Timeline
+from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
@@ -114,7 +115,7 @@ class Intake:
         session_token: bytes,
         token: Any,
         timeline: Timeline,
-        ttl_ms: int = 0,
+        ttl: Ttl = NO_TTL,
     ) -> None:
         """Accepts an eventual write, which goes to `token` once it is durable here. Raises why it cannot be accepted."""
         self.check_writable()
@@ -137,7 +138,7 @@ class Intake:
         # (A token is a client's word: no stamp of the future comes in by it.)
         above = min(seen.hlc, self._clock() + (limits.CLOCK_SKEW_MS_MAX << 16)) if seen else 0
         timeline.enter(LOG_QUEUE)
-        replica.accept(key, change, above, token, self.driver.time(), timeline.traceparent, ttl_ms)
+        replica.accept(key, change, above, token, self.driver.time(), timeline.traceparent, ttl)
         self.driver.wake(replica.shard)
 
 

@@ -19,7 +19,7 @@ from kvnode.errors import (
     Unavailable,
 )
 from kvnode.observe.stages import ACKS, READ_INDEX, REPLY, SESSION_WAIT, UNTIMED, Timeline
-from kvnode.protocol.eventual.write import Write
+from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
@@ -183,7 +183,7 @@ class LocalShards:
     # ---- eventual ---------------------------------------------------------------------------------------------------
 
     async def accept(
-        self, replica: Replica, key: bytes, change: Change, acks: int, token: bytes, context: RequestContext, ttl_ms: int = 0
+        self, replica: Replica, key: bytes, change: Change, acks: int, token: bytes, context: RequestContext, ttl: Ttl = NO_TTL
     ) -> tuple[Write, int]:
         """Accepts an eventual write here; answers it, and how many replicas hold it durably.
 
@@ -192,7 +192,7 @@ class LocalShards:
         self._check_deadline(context)
         future = self._loop.create_future()
         timeline = context.timeline
-        self.intake.start_eventual(replica, key, change, acks, token, future, timeline, ttl_ms)
+        self.intake.start_eventual(replica, key, change, acks, token, future, timeline, ttl)
         write = await wait_for_outcome(future, context.deadline, lambda: self.late_write(replica))
         timeline.accepted(self._times, replica.shard, write.sequence)
         if acks <= 1:

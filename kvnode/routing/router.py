@@ -23,7 +23,7 @@ from kvnode.errors import (
 )
 from kvnode.observe.part import Part
 from kvnode.observe.stages import ADMISSION, FORWARD, LEADER_WAIT, REPLY
-from kvnode.protocol.eventual.write import Write
+from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
@@ -34,7 +34,7 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.transport import PeerUnreachable, Transport
 from kvnode.runtime.waiting import wait_for_news
 from kvnode.shard.client_sessions import WriteResult
-from kvnode.shard.evaluate import sequential_key
+from kvnode.shard.evaluate import keeps_ttl, sequential_key
 from kvnode.shard.numbers import number_of
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import parse_operation_id
@@ -174,8 +174,8 @@ class Router:
             return await self.forward(to, request, context, is_write=True)
         replica = self.local.replica(shard)
         if request.consistency == EVENTUAL:
-            ttl_ms = 0 if value is None else request.ttl_ms
-            write, acks = await self.local.accept(replica, request.key, value, request.acks, request.session, context, ttl_ms)
+            ttl = NO_TTL if value is None else Ttl(request.ttl_ms, request.keep_ttl)
+            write, acks = await self.local.accept(replica, request.key, value, request.acks, request.session, context, ttl)
             return response(**self.accepted(replica, request, write, acks))
         wanted = Locks(writes=(request.key,))
         result = await self.local.execute(replica, self.command(request, value), wanted, context)
@@ -198,13 +198,13 @@ class Router:
         if request.consistency == EVENTUAL:
             number_of(request.key, replica.machine.version(request.key))
             write, acks = await self.local.accept(
-                replica, request.key, by, request.acks, request.session, context, request.ttl_ms
+                replica, request.key, by, request.acks, request.session, context, Ttl(request.ttl_ms, keeps_ttl(request))
             )
             return kv_pb2.IncrementResponse(**self.accepted(replica, request, write, acks))
         bare = kv_pb2.IncrementRequest(key=request.key, by=by, ttl_ms=request.ttl_ms)
-        for bound in ("min", "max"):
-            if request.HasField(bound):
-                setattr(bare, bound, getattr(request, bound))
+        for option in ("min", "max", "keep_ttl"):
+            if request.HasField(option):
+                setattr(bare, option, getattr(request, option))
         # (Out of bounds it answers what is there: the same operation in the other branch.)
         add = kv_pb2.BatchOperation(increment=bare)
         command = replication_pb2.Command()
@@ -234,6 +234,7 @@ class Router:
         if value is not None:
             write.value = value
             write.ttl_ms, write.lease, write.sequential = request.ttl_ms, request.lease, request.sequential
+            write.keep_ttl = request.keep_ttl
         if request.HasField("if_revision"):
             write.if_revision = request.if_revision
         if request.HasField("request"):

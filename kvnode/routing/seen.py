@@ -67,7 +67,7 @@ def _overlay(replica: Replica, key: bytes, version: Version | None) -> Seen | No
             strong_index = current.strong_index if current else replica.machine.horizon
             current = Current(current.stamp if current and stamp.is_before(current.stamp) else stamp, 0, strong_index)
             as_version = Version(0, 0, 0, write.hlc, strong_index, write.origin.node, write.origin.incarnation, value)
-            before = (shown or (version and _stored(replica, version))) if adds else None
+            before = (shown or (version and _stored(replica, version))) if write.keep_ttl else None
             ttl_ms = before.ttl_ms if before and before.ttl_ms is not None else write.ttl_ms or None
             shown = Seen(as_version, EventualOrigin(write.origin, write.sequence), ttl_ms)
     return shown

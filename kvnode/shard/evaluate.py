@@ -68,7 +68,8 @@ def effects_of(operations: Operations, state: State) -> Iterator[Effect]:
         which = operation.WhichOneof("operation")
         if which == "put":
             put = operation.put
-            yield Effect(put.key, put.value, state.version(put.key), state.expiry.lifetime(put.ttl_ms, put.lease, None))
+            old = state.version(put.key)
+            yield Effect(put.key, put.value, old, state.expiry.lifetime(put.ttl_ms, put.lease, old if put.keep_ttl else None))
         elif which == "delete":
             yield Effect(operation.delete.key, None, state.version(operation.delete.key))
         elif which == "increment":
@@ -76,7 +77,13 @@ def effects_of(operations: Operations, state: State) -> Iterator[Effect]:
             old = state.version(increment.key)
             total = added(increment, number_of(increment.key, old))
             if total is not None:
-                yield Effect(increment.key, b"%d" % total, old, state.expiry.lifetime(increment.ttl_ms, 0, old))
+                kept = old if keeps_ttl(increment) else None
+                yield Effect(increment.key, b"%d" % total, old, state.expiry.lifetime(increment.ttl_ms, 0, kept))
+
+
+def keeps_ttl(increment: kv_pb2.IncrementRequest) -> bool:
+    """Return whether the increment keeps the key's expiry time or lease, which is the default."""
+    return increment.keep_ttl or not increment.HasField("keep_ttl")
 
 
 def sequential_key(key: bytes, revision: Index) -> bytes:

@@ -16,7 +16,7 @@ from kvnode.errors import DamagedRow, KvnodeError, NoLeader, OutcomeUnknown
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.holder import Holder
 from kvnode.protocol.eventual.watermarks import EVERYTHING
-from kvnode.protocol.eventual.write import Sequencing, Write
+from kvnode.protocol.eventual.write import NO_TTL, Sequencing, Ttl, Write
 from kvnode.protocol.lease_clock import LeaseClock
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
@@ -182,7 +182,7 @@ class Replica:
             self._give_up_waiting(lambda index, waiting: True)
 
     def accept(
-        self, key: bytes, change: Change, above: Hlc, token: object, now: Seconds, traceparent: str = "", ttl_ms: int = 0
+        self, key: bytes, change: Change, above: Hlc, token: object, now: Seconds, traceparent: str = "", ttl: Ttl = NO_TTL
     ) -> None:
         """An eventual write of a local client, stamped above `above`: replied with the write once it is durable here."""
         hlc = max(self.clock(), above + 1)
@@ -192,7 +192,7 @@ class Replica:
             hlc = max(hlc, (version.hlc if version else 0) + 1)
             for pending in self._pending_at(key):
                 hlc = max(hlc, pending.hlc + 1)
-        write = self.holder.accept(key, change, hlc, self.applied, now, traceparent, ttl_ms)
+        write = self.holder.accept(key, change, hlc, self.applied, now, traceparent, ttl)
         self._eventual_due.append(write)
         self._accepted.append(Reply(token, write))
 

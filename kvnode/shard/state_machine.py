@@ -93,7 +93,7 @@ class StateMachine(State):
             put = command.put
             expected = put.if_revision if put.HasField("if_revision") else None
             key = sequential_key(put.key, index) if put.sequential else put.key
-            return self._strong(index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease)
+            return self._strong(index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease, put.keep_ttl)
         if operation == "delete":
             delete = command.delete
             expected = delete.if_revision if delete.HasField("if_revision") else None
@@ -133,7 +133,15 @@ class StateMachine(State):
         return None
 
     def _strong(
-        self, index: Index, hlc: Hlc, key: bytes, value: bytes | None, expected: Index | None, ttl_ms: int = 0, lease: int = 0
+        self,
+        index: Index,
+        hlc: Hlc,
+        key: bytes,
+        value: bytes | None,
+        expected: Index | None,
+        ttl_ms: int = 0,
+        lease: int = 0,
+        keep_ttl: bool = False,
     ) -> WriteResult | KvnodeError | Locked:
         if self.transactions.locks and (locked := self._locked(Locks(writes=(key,)))) is not None:
             return locked
@@ -147,7 +155,7 @@ class StateMachine(State):
             self.expiry.check_lease(key, lease)
         except LeaseEnded as ended:
             return ended
-        self._strong_write(index, index, hlc, key, value, old, self.expiry.lifetime(ttl_ms, lease, None))
+        self._strong_write(index, index, hlc, key, value, old, self.expiry.lifetime(ttl_ms, lease, old if keep_ttl else None))
         return WriteResult(index, existed)
 
     def _locked(self, wanted: Locks) -> Locked | None:
@@ -343,7 +351,7 @@ class StateMachine(State):
             self._remember_superseded(SupersededRecord(origin, sequence, key, index, lost, hlc))
         else:
             strong_index = old.strong_index if old else self.horizon
-            expires, lease = self.expiry.lifetime(0 if value is None else write.ttl_ms, 0, old if adds else None)
+            expires, lease = self.expiry.lifetime(0 if value is None else write.ttl_ms, 0, old if write.keep_ttl else None)
             self._write(index, key, value, old, hlc, strong_index, origin.node, origin.incarnation, expires, lease)
             self.placed.append((origin, sequence, index, key))
             if len(self.placed) > limits.PLACED_KEPT_PER_SHARD:

@@ -242,6 +242,18 @@ def test_lease_is_for_its_owner_alone_through_whichever_node(house: House) -> No
             assert {house.outcome(who, name, request, node) for name, request in uses.items()} == {outcome}
 
 
+def test_writer_of_a_key_may_keep_the_lease_of_another_user_on_it(house: House) -> None:
+    """The lease still belongs to its owner."""
+    key = {"key": b"shop/{kept}"}
+    lease = house.call("admin", "KV.Grant", key).lease
+    house.call("admin", "KV.Put", key | {"lease": lease})
+    house.call("writer", "KV.Put", key | {"keep_ttl": True})
+    assert house.call("writer", "KV.Get", key).lease == lease
+    assert house.outcome("writer", "KV.Put", {"key": b"shop/{kept}2", "lease": lease, "keep_ttl": True}) == DENIED
+    house.call("admin", "KV.Revoke", {"lease": lease})
+    assert not house.call("writer", "KV.Get", key).found
+
+
 @pytest.mark.parametrize("transport", TRANSPORTS)
 async def test_sdk_with_a_token_has_all_features_within_its_prefixes(house: House, transport: str) -> None:
     """A refused operation fails alone in its batch, a refused watch alone in its stream."""

@@ -188,7 +188,7 @@ class RequestId(_message.Message):
     def __init__(self, session: _Optional[bytes] = ..., sequence: _Optional[int] = ..., acknowledged: _Optional[int] = ..., started: _Optional[int] = ...) -> None: ...
 
 class PutRequest(_message.Message):
-    __slots__ = ("key", "value", "consistency", "key_text", "value_text", "text", "if_revision", "acks", "session", "request", "lease", "ttl_ms", "sequential")
+    __slots__ = ("key", "value", "consistency", "key_text", "value_text", "text", "if_revision", "acks", "session", "request", "lease", "ttl_ms", "sequential", "keep_ttl")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     CONSISTENCY_FIELD_NUMBER: _ClassVar[int]
@@ -202,6 +202,7 @@ class PutRequest(_message.Message):
     LEASE_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     SEQUENTIAL_FIELD_NUMBER: _ClassVar[int]
+    KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     consistency: Consistency
@@ -215,7 +216,8 @@ class PutRequest(_message.Message):
     lease: int
     ttl_ms: int
     sequential: bool
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ...) -> None: ...
+    keep_ttl: bool
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., key_text: _Optional[str] = ..., value_text: _Optional[str] = ..., text: bool = ..., if_revision: _Optional[int] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ..., keep_ttl: bool = ...) -> None: ...
 
 class PutResponse(_message.Message):
     __slots__ = ("revision", "operation_id", "acks", "key", "served")
@@ -326,7 +328,7 @@ class DeleteResponse(_message.Message):
     def __init__(self, found: bool = ..., revision: _Optional[int] = ..., operation_id: _Optional[str] = ..., acks: _Optional[int] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class IncrementRequest(_message.Message):
-    __slots__ = ("key", "key_text", "by", "min", "max", "consistency", "acks", "session", "request", "ttl_ms")
+    __slots__ = ("key", "key_text", "by", "min", "max", "consistency", "acks", "session", "request", "ttl_ms", "keep_ttl")
     KEY_FIELD_NUMBER: _ClassVar[int]
     KEY_TEXT_FIELD_NUMBER: _ClassVar[int]
     BY_FIELD_NUMBER: _ClassVar[int]
@@ -337,6 +339,7 @@ class IncrementRequest(_message.Message):
     SESSION_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     key_text: str
     by: int
@@ -347,7 +350,8 @@ class IncrementRequest(_message.Message):
     session: bytes
     request: RequestId
     ttl_ms: int
-    def __init__(self, key: _Optional[bytes] = ..., key_text: _Optional[str] = ..., by: _Optional[int] = ..., min: _Optional[int] = ..., max: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+    keep_ttl: bool
+    def __init__(self, key: _Optional[bytes] = ..., key_text: _Optional[str] = ..., by: _Optional[int] = ..., min: _Optional[int] = ..., max: _Optional[int] = ..., consistency: _Optional[_Union[Consistency, str]] = ..., acks: _Optional[int] = ..., session: _Optional[bytes] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
 
 class IncrementResponse(_message.Message):
     __slots__ = ("value", "out_of_bounds", "revision", "operation_id", "acks", "served")

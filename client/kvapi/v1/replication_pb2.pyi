@@ -157,20 +157,22 @@ class ReadIndexResponse(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., index: _Optional[int] = ..., term: _Optional[int] = ...) -> None: ...
 
 class PutCommand(_message.Message):
-    __slots__ = ("key", "value", "if_revision", "lease", "ttl_ms", "sequential")
+    __slots__ = ("key", "value", "if_revision", "lease", "ttl_ms", "sequential", "keep_ttl")
     KEY_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
     IF_REVISION_FIELD_NUMBER: _ClassVar[int]
     LEASE_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
     SEQUENTIAL_FIELD_NUMBER: _ClassVar[int]
+    KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
     key: bytes
     value: bytes
     if_revision: int
     lease: int
     ttl_ms: int
     sequential: bool
-    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., if_revision: _Optional[int] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ...) -> None: ...
+    keep_ttl: bool
+    def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., if_revision: _Optional[int] = ..., lease: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., sequential: bool = ..., keep_ttl: bool = ...) -> None: ...
 
 class DeleteCommand(_message.Message):
     __slots__ = ("key", "if_revision")
@@ -181,7 +183,7 @@ class DeleteCommand(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., if_revision: _Optional[int] = ...) -> None: ...
 
 class EventualWrite(_message.Message):
-    __slots__ = ("node", "incarnation", "sequence", "hlc", "base", "key", "value", "deletion", "traceparent", "increment", "ttl_ms")
+    __slots__ = ("node", "incarnation", "sequence", "hlc", "base", "key", "value", "deletion", "traceparent", "increment", "ttl_ms", "keep_ttl")
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
@@ -193,6 +195,7 @@ class EventualWrite(_message.Message):
     TRACEPARENT_FIELD_NUMBER: _ClassVar[int]
     INCREMENT_FIELD_NUMBER: _ClassVar[int]
     TTL_MS_FIELD_NUMBER: _ClassVar[int]
+    KEEP_TTL_FIELD_NUMBER: _ClassVar[int]
     node: str
     incarnation: int
     sequence: int
@@ -204,7 +207,8 @@ class EventualWrite(_message.Message):
     traceparent: str
     increment: int
     ttl_ms: int
-    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ..., hlc: _Optional[int] = ..., base: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., traceparent: _Optional[str] = ..., increment: _Optional[int] = ..., ttl_ms: _Optional[int] = ...) -> None: ...
+    keep_ttl: bool
+    def __init__(self, node: _Optional[str] = ..., incarnation: _Optional[int] = ..., sequence: _Optional[int] = ..., hlc: _Optional[int] = ..., base: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., deletion: bool = ..., traceparent: _Optional[str] = ..., increment: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., keep_ttl: bool = ...) -> None: ...
 
 class SequenceCommand(_message.Message):
     __slots__ = ("writes",)

@@ -17,7 +17,7 @@ from typing import Final
 
 from kvapi.v1 import replication_pb2
 from kvnode.protocol.eventual.watermarks import EVERYTHING, Watermarks
-from kvnode.protocol.eventual.write import Write, write_of
+from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write, write_of
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
 
 _SEQUENCE: Final = attrgetter("sequence")
@@ -71,12 +71,12 @@ class Holder:
         return self.size >= self.held_max
 
     def accept(
-        self, key: bytes, change: Change, hlc: Hlc, base: Index, now: Seconds, traceparent: str = "", ttl_ms: int = 0
+        self, key: bytes, change: Change, hlc: Hlc, base: Index, now: Seconds, traceparent: str = "", ttl: Ttl = NO_TTL
     ) -> Write:
         """Numbers a write of this replica's own clients and holds it."""
         queue = self._queue(self.me)
         self.numbered = queue.held + 1
-        write = Write(self.me, self.numbered, hlc, base, key, change, traceparent, ttl_ms)
+        write = Write(self.me, self.numbered, hlc, base, key, change, traceparent, ttl.ttl_ms, ttl.keep)
         self._hold(queue, write, now)
         return write
 

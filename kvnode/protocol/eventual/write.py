@@ -7,7 +7,7 @@ mean here what they mean to the library, which reads and makes all that are unus
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
 from librt.strings import BytesWriter
 
@@ -16,6 +16,17 @@ from kvnode import wire
 from kvnode.types import Change, Hlc, Index, Origin, Value
 
 _origin: Final = lru_cache(maxsize=256)(Origin)
+
+
+class Ttl(NamedTuple):
+    """The expiry options of an eventual write, from its request to its `Write`."""
+
+    ttl_ms: int = 0
+    keep: bool | None = None
+    """None is the default: an increment keeps the key's expiry time or lease, and other writes remove it."""
+
+
+NO_TTL: Final = Ttl()
 
 
 class Write(Value):
@@ -31,12 +42,24 @@ class Write(Value):
         change: Change,
         traceparent: str = "",
         ttl_ms: int = 0,
+        keep_ttl: bool | None = None,
     ) -> None:
         self.origin, self.sequence, self.hlc, self.base = origin, sequence, hlc, base
         self.key, self.change, self.traceparent, self.ttl_ms = key, change, traceparent, ttl_ms
+        self.keep_ttl = self.adds if keep_ttl is None else keep_ttl
 
     def _fields(self) -> tuple[object, ...]:
-        return self.origin, self.sequence, self.hlc, self.base, self.key, self.change, self.traceparent, self.ttl_ms
+        return (
+            self.origin,
+            self.sequence,
+            self.hlc,
+            self.base,
+            self.key,
+            self.change,
+            self.traceparent,
+            self.ttl_ms,
+            self.keep_ttl,
+        )
 
     @property
     def adds(self) -> bool:
@@ -68,6 +91,8 @@ class Write(Value):
             rest = replication_pb2.EventualWrite(deletion=change is None, traceparent=self.traceparent, increment=by)
             out.write(rest.SerializeToString())
         wire.number(out, 11, self.ttl_ms)
+        if self.keep_ttl != self.adds:
+            wire.number(out, 12, int(self.keep_ttl), optional=True)
         return out.getvalue()
 
 
@@ -75,7 +100,10 @@ def write_of(message: replication_pb2.EventualWrite) -> Write:
     """The same, holding on to nothing of the message."""
     change = message.increment if message.HasField("increment") else None if message.deletion else message.value
     origin = _origin(message.node, message.incarnation)
-    return Write(origin, message.sequence, message.hlc, message.base, message.key, change, message.traceparent, message.ttl_ms)
+    keep_ttl = message.keep_ttl if message.HasField("keep_ttl") else None
+    return Write(
+        origin, message.sequence, message.hlc, message.base, message.key, change, message.traceparent, message.ttl_ms, keep_ttl
+    )
 
 
 def decode_write(data: bytes) -> Write:

@@ -89,9 +89,20 @@ def test_entries_that_we_encode_are_the_librarys(key: bytes, value: bytes, numbe
             assert decode_write(ours.encode()) == write_of(theirs) == ours
 
 
+@pytest.mark.parametrize(("change", "field", "keep_ttl"), [(b"v", {"value": b"v"}, True), (1, {"increment": 1}, False)])
+def test_eventual_write_encodes_keep_ttl_as_the_library_does(change: Any, field: Any, keep_ttl: bool) -> None:
+    """The field is present only where it differs from the default of a put or an increment."""
+    ours = Write(Origin("n1", 1), 2, 3, 4, b"k", change, "", 500, keep_ttl)
+    theirs = EventualWrite(
+        node="n1", incarnation=1, sequence=2, hlc=3, base=4, key=b"k", ttl_ms=500, keep_ttl=keep_ttl, **field
+    )
+    assert ours.encode() == theirs.SerializeToString()
+    assert decode_write(ours.encode()).keep_ttl is keep_ttl
+
+
 def test_eventual_writes_of_an_entry_are_those_that_the_library_finds() -> None:
     """Whatever is done to its bytes."""
-    assert len(EventualWrite.DESCRIPTOR.fields) == 11, "`Write` would lose the new field"
+    assert len(EventualWrite.DESCRIPTOR.fields) == 12, "`Write` would lose the new field"
     write, read = Write(Origin("n1", 1), 2, 1 << 56, 300, b"k", b"v", "", 9), 0
     for data in neighbours(Sequencing(5, [write, write], 7).encode()):
         try:

@@ -7,8 +7,10 @@ from typing import Any
 
 import pytest
 
+from kvapi.v1.cuts_pb2 import CutCommit
 from kvapi.v1.replication_pb2 import Command
 from kvnode import limits
+from kvnode.backup.view import View
 from kvnode.errors import InvalidRequest, LeaseEnded
 from kvnode.shard.evaluate import sequential_key
 from kvnode.shard.rows import checked
@@ -87,6 +89,42 @@ def test_lease_that_ends_between_vote_and_commit_takes_the_key_with_it() -> None
     assert shard.keys_at(0) == []
 
 
+def test_prepared_write_keeps_the_expiry_through_a_restart_and_in_a_backup() -> None:
+    """A backup whose cut contains the commit has the new value with the old time, before the shard has applied it."""
+    shard = Shard()
+    shard.apply(put={"key": b"k", "value": b"old", "ttl_ms": 1_000})
+    shard.prepare(then=[{"put": {"key": b"k", "value": b"new", "keep_ttl": True}}])
+    shard.keys_at(400)
+    shard.restart()
+    (chunk,) = View(shard.machine, shard.machine.table).slices([CutCommit(transaction=TXN, succeeded=True)])
+    assert (chunk.values, chunk.ttls_ms) == ([b"new"], [600])
+    shard.commit()
+    assert shard.machine.version(b"k").value == b"new"
+    assert (shard.keys_at(1_000), shard.keys_at(1_001)) == ([b"k"], [])
+
+
+def test_kept_lease_that_is_revoked_between_vote_and_commit_takes_the_key_with_it() -> None:
+    """The lock delays the deletion, and the commit must not save the key from it."""
+    shard = Shard()
+    lease = shard.apply(grant={"ttl_ms": 5_000})
+    shard.apply(put={"key": b"k", "lease": lease})
+    shard.prepare(then=[{"put": {"key": b"k", "keep_ttl": True}}])
+    shard.apply(revoke={"lease": lease})
+    shard.commit()
+    assert (shard.keys_at(0), shard.machine.expiry.is_idle) == ([], True)
+
+
+def test_key_that_has_expired_leaves_no_ttl_to_keep() -> None:
+    """The write makes a new key, which gets its own `ttl_ms`. A retry of that write does not move the time."""
+    shard = Shard()
+    shard.apply(put={"key": b"k", "ttl_ms": 100})
+    assert shard.keys_at(200) == []
+    request = {"session": bytes(16), "sequence": 1, "started": 2 << 16}
+    for age_ms in (200, 600):
+        shard.apply(put={"key": b"k", "ttl_ms": 500, "keep_ttl": True}, request=request, age_ms=age_ms)
+    assert (shard.keys_at(700), shard.keys_at(701)) == ([b"k"], [])
+
+
 def test_sequential_key_that_its_branch_writes_besides_is_refused() -> None:
     """Nobody can tell before its entry has an index."""
     then = [{"put": {"key": b"{k}", "sequential": True, "ttl_ms": 100}}, {"delete": {"key": sequential_key(b"{k}", 1)}}]
@@ -113,7 +151,7 @@ def test_replica_that_restarts_and_a_leader_that_looks_ahead_agree(seed: int, mo
         commands = (
             {"grant": {"ttl_ms": rng.choice((100, 300))}},
             {"put": {"key": key, "lease": lease}},
-            {"put": {"key": key, "ttl_ms": rng.choice((0, 100, 300))}},
+            {"put": {"key": key, "ttl_ms": rng.choice((0, 100, 300)), "keep_ttl": rng.random() < 0.3}},
             {"expire": {"renew": [lease]}},
             rng.choice(({"revoke": {"lease": lease}}, {"delete": {"key": key}})),
         )
