@@ -145,10 +145,13 @@ class Value(NamedTuple):
 
 
 class GetResult(NamedTuple):
-    """A read's answer, also where there is no value."""
+    """A read's answer, also where there is no value. It is true if the key exists."""
 
     value: Value | None
     served: Served
+
+    def __bool__(self) -> bool:
+        return self.value is not None
 
 
 class KeyValue(NamedTuple):
@@ -177,13 +180,16 @@ class KeyValue(NamedTuple):
 
 
 class RangePage(NamedTuple):
-    """One page of a range."""
+    """One page of a range. It is false if it is empty and no page follows: a page of deleted keys is empty, but not the end."""
 
     items: tuple[KeyValue, ...]
     next_page_token: bytes
     """For the next page; empty on the last."""
     served: tuple[Served, ...]
     """One for each shard that took part."""
+
+    def __bool__(self) -> bool:
+        return bool(self.items or self.next_page_token)
 
 
 class PutResult(NamedTuple):
@@ -201,10 +207,10 @@ class PutResult(NamedTuple):
 
 
 class DeleteResult(NamedTuple):
-    """A deletion's answer."""
+    """A deletion's answer. It is false if the key did not exist. An eventual deletion cannot know that, and is always true."""
 
-    found: bool
-    """Strong: whether the key existed."""
+    found: bool | None
+    """Strong: whether the key existed. Eventual: None."""
     revision: int
     """Strong: log index of the deletion. Eventual: 0."""
     operation_id: str
@@ -212,6 +218,9 @@ class DeleteResult(NamedTuple):
     acks: int
     """As in `PutResult`."""
     served: Served
+
+    def __bool__(self) -> bool:
+        return self.found is not False
 
 
 class IncrementResult(NamedTuple):
@@ -230,7 +239,6 @@ class IncrementResult(NamedTuple):
     served: Served
 
     def __bool__(self) -> bool:
-        """Whether something was added."""
         return not self.out_of_bounds
 
 
@@ -239,7 +247,7 @@ OfTxn = PutResult | DeleteResult | IncrementResult | Value | None | RangePage
 
 
 class TxnResult(NamedTuple):
-    """The answer of a transaction that took place."""
+    """The answer of a transaction that took place. It is true if all comparisons held."""
 
     succeeded: bool
     """Whether all comparisons held."""
@@ -251,12 +259,11 @@ class TxnResult(NamedTuple):
     """One for each shard that took part. Of single results `served` says only what the answer says there, mostly nothing."""
 
     def __bool__(self) -> bool:
-        """Whether it succeeded."""
         return self.succeeded
 
 
 class OperationResult(NamedTuple):
-    """What became of an eventual write."""
+    """The outcome of an eventual write. It is false if the write was superseded or is unknown; see `state` for the rest."""
 
     state: OperationState
     revision: int
@@ -268,6 +275,9 @@ class OperationResult(NamedTuple):
     key: bytes
     """The write's key, where known."""
     served: Served
+
+    def __bool__(self) -> bool:
+        return self.state in (OperationState.PENDING, OperationState.APPLIED, OperationState.SETTLED)
 
 
 class LeaseStatus(NamedTuple):
@@ -375,7 +385,7 @@ def put_result_from(pb: kv_pb2.PutResponse) -> PutResult:
 
 def delete_result_from(pb: kv_pb2.DeleteResponse) -> DeleteResult:
     """Decode a deletion's answer."""
-    return DeleteResult(pb.found, pb.revision, pb.operation_id, pb.acks, served_from(pb.served))
+    return DeleteResult(None if pb.operation_id else pb.found, pb.revision, pb.operation_id, pb.acks, served_from(pb.served))
 
 
 def increment_result_from(pb: kv_pb2.IncrementResponse) -> IncrementResult:

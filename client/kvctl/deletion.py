@@ -37,7 +37,7 @@ def delete_all(client: Client, prefix: bytes) -> Iterator[int]:
         for item in some:
             batch.delete(item.key)
         results = batch.run()
-        deleted += sum(isinstance(result, DeleteResult) and result.found for result in results)
+        deleted += sum(isinstance(result, DeleteResult) and bool(result) for result in results)
         yield deleted
         for result in results:
             if isinstance(result, KvError):
