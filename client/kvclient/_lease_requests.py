@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from datetime import timedelta
 
 from kvapi.v1 import kv_pb2
-from kvclient._requests import Call, Method, invalid, quoted
+from kvclient._requests import PUT, Call, Method, invalid, quoted
 from kvclient.types import Consistency
 
 Duration = float | timedelta
@@ -42,12 +42,27 @@ def lease_number(lease: int | None) -> int:
     return lease or 0
 
 
-def expiring(call: Call, ttl: Duration | None, lease: int | None = None) -> Call:
-    """A put or an increment, with its key's end. Raises `InvalidArgument`."""
+def keep_ttl_of(keep_ttl: bool | None, default: bool) -> bool:
+    """Return the caller's `keep_ttl`, or `default` if it is None. Raises `InvalidArgument`."""
+    if keep_ttl is None:
+        return default
+    if not isinstance(keep_ttl, bool):
+        raise invalid("keep_ttl", f"{quoted(keep_ttl)} is neither True nor False; give a number of seconds as ttl")
+    return keep_ttl
+
+
+def expiring(call: Call, ttl: Duration | None, lease: int | None = None, keep_ttl: bool | None = None) -> Call:
+    """Set the expiry options of a put or an increment, and return the call. Raises `InvalidArgument`."""
+    request = call.request
     if ttl is not None:
-        call.request.ttl_ms = ttl_ms(ttl)
+        request.ttl_ms = ttl_ms(ttl)
     if lease is not None:
-        call.request.lease = lease_number(lease)
+        request.lease = lease_number(lease)
+    if call.method is not PUT:
+        if not keep_ttl_of(keep_ttl, True):
+            request.keep_ttl = False
+    elif keep_ttl_of(keep_ttl, ttl is None and lease is None and request.if_revision > 0):
+        request.keep_ttl = True
     return call
 
 

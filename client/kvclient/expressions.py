@@ -11,11 +11,12 @@ Invariant: a comparison is never taken for a truth value: what it says is known 
 
 from __future__ import annotations
 
+import copy
 from dataclasses import dataclass
 from typing import Any, Generic, NoReturn, TypeVar
 
 from kvapi.v1 import kv_pb2
-from kvclient._lease_requests import Duration, lease_number, ttl_ms
+from kvclient._lease_requests import Duration, keep_ttl_of, lease_number, ttl_ms
 from kvclient._requests import (
     MISSING,
     content,
@@ -167,13 +168,17 @@ class RevisionOf(_Operand[int]):
 
 @dataclass(frozen=True, slots=True, init=False)
 class Put:
-    """Write a key; options as for the client's `put`, `lease` by its id."""
+    """A write of a key. The options are those of the client's `put`, with `lease` given by its id.
+
+    It removes the key's TTL or lease unless `keep_ttl` is True, also if the transaction compares the key.
+    """
 
     key: bytes
     value: bytes
     ttl_ms: int
     lease: int
     sequential: bool
+    keep_ttl: bool
 
     def __init__(
         self,
@@ -183,15 +188,22 @@ class Put:
         json: Any = MISSING,
         ttl: Duration | None = None,
         lease: int | None = None,
+        keep_ttl: bool | None = None,
         sequential: bool = False,
     ) -> None:
         _set(self, key=key_bytes(key), value=value_bytes(content(value, json)))
         _set(self, ttl_ms=ttl_ms(ttl), lease=lease_number(lease), sequential=bool(sequential))
+        _set(self, keep_ttl=keep_ttl_of(keep_ttl, False))
 
     def encoded(self) -> kv_pb2.BatchOperation:
         """As the protocol has it."""
         put = kv_pb2.PutRequest(
-            key=self.key, value=self.value, ttl_ms=self.ttl_ms, lease=self.lease, sequential=self.sequential
+            key=self.key,
+            value=self.value,
+            ttl_ms=self.ttl_ms,
+            lease=self.lease,
+            sequential=self.sequential,
+            keep_ttl=self.keep_ttl,
         )
         return kv_pb2.BatchOperation(put=put)
 
@@ -227,24 +239,35 @@ class Delete:
 @dataclass(frozen=True, slots=True, init=False)
 class Increment:
     """Add to the number that a key holds, 0 where it does not exist. In `then` bounds are comparisons: if the sum would be
-    below `min` or above `max`, `else_` is taken. In `else_` nothing is added then."""
+    below `min` or above `max`, `else_` is taken. In `else_` nothing is added then. `ttl` and `keep_ttl` are those of the
+    client's `increment`."""
 
     key: bytes
     by: int
     min: int | None
     max: int | None
     ttl_ms: int
+    keep_ttl: bool
 
     def __init__(
-        self, key: Bytes, by: int = 1, *, min: int | None = None, max: int | None = None, ttl: Duration | None = None
+        self,
+        key: Bytes,
+        by: int = 1,
+        *,
+        min: int | None = None,
+        max: int | None = None,
+        ttl: Duration | None = None,
+        keep_ttl: bool | None = None,
     ) -> None:
         request = increment_request(key, by, min, max)
-        _set(self, key=request.key, by=by, min=min, max=max, ttl_ms=ttl_ms(ttl))
+        _set(self, key=request.key, by=by, min=min, max=max, ttl_ms=ttl_ms(ttl), keep_ttl=keep_ttl_of(keep_ttl, True))
 
     def encoded(self) -> kv_pb2.BatchOperation:
         """As the protocol has it."""
         request = increment_request(self.key, self.by, self.min, self.max)
         request.ttl_ms = self.ttl_ms
+        if not self.keep_ttl:
+            request.keep_ttl = False
         return kv_pb2.BatchOperation(increment=request)
 
 
@@ -270,6 +293,23 @@ class Range:
 
 
 Operation = Put | Get | Delete | Increment | Range
+
+
+def replacing(earlier: Put | Delete | Increment | None, later: Put | Increment) -> Put | Increment:
+    """Return `later` with the expiry that the key would have if `earlier` were applied first.
+
+    A transaction sends only its last write of a key, so `keep_ttl` must be resolved against the write that is dropped.
+    """
+    if earlier is None or not later.keep_ttl:
+        return later
+    merged = copy.copy(later)
+    _set(merged, keep_ttl=not isinstance(earlier, Delete) and earlier.keep_ttl)
+    lease = earlier.lease if isinstance(earlier, Put) else 0
+    if not isinstance(earlier, Delete) and (earlier.ttl_ms or lease):
+        _set(merged, ttl_ms=earlier.ttl_ms)
+        if isinstance(merged, Put):
+            _set(merged, lease=lease)
+    return merged
 
 
 def checked_compares(compares: tuple[Compare, ...]) -> tuple[Compare, ...]:

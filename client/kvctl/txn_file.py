@@ -34,13 +34,14 @@ CONDITIONS = {
     "absent": "if absent KEY",
 }
 OPERATIONS = {
-    "put": "put KEY VALUE [ttl SECONDS]",
+    "put": "put KEY VALUE [ttl SECONDS] [keep-ttl]",
     "get": "get KEY",
     "delete": "delete KEY",
-    "increment": "increment KEY [BY] [min NUMBER] [max NUMBER] [ttl SECONDS]",
+    "increment": "increment KEY [BY] [min NUMBER] [max NUMBER] [ttl SECONDS] [no-keep-ttl]",
     "range": "range PREFIX [limit NUMBER] [keys-only]",
 }
 """What may follow `then` and `else`."""
+KEEP_TTL = {"keep-ttl": True, "no-keep-ttl": False}
 
 _QUOTED = r"""'([^']*+)'|"((?:[^"\\]++|\\.)*+)"|\\(.)"""
 _TOKEN = re.compile(rf"""(?P<comment>\#.*)|(?P<word>(?:[^\s'"\\]++|{_QUOTED})++)|(?P<unfinished>['"\\])""", re.ASCII)
@@ -75,6 +76,7 @@ class Operation(NamedTuple):
     low: int | None = None
     high: int | None = None
     ttl: float | None = None
+    keep_ttl: bool | None = None
 
 
 @dataclass(frozen=True)
@@ -169,7 +171,10 @@ class _Line:
         if verb not in OPERATIONS:
             raise self.choose(clause, verb, list(OPERATIONS), "; ".join(f"{clause} {form}" for form in OPERATIONS.values()))
         form = f"{clause} {OPERATIONS[verb]}"
-        if len(words) >= {"put": 5, "increment": 4}.get(verb, math.inf) and words[-2] == "ttl":
+        option_words = len(words) - {"put": 3, "increment": 2}.get(verb, math.inf)
+        if option_words >= 1 and words[-1] in KEEP_TTL:
+            return self.operation(clause, words[:-1])._replace(keep_ttl=KEEP_TTL[words[-1]])
+        if option_words >= 2 and words[-2] == "ttl":
             if not _SECONDS.fullmatch(words[-1]) or float(words[-1]) < 0.1:
                 raise self.wrong(f"{words[-1]!r} is not a number of seconds, 0.1 or more", form)
             return self.operation(clause, words[:-2])._replace(ttl=float(words[-1]))

@@ -13,7 +13,7 @@ import pytest
 
 import kvclient
 from kvctl.playground.cluster import Playground
-from tests.integration.harness import running
+from tests.integration.harness import running, until
 
 STUBBORN = ("--", "sh", "-c", "trap '' TERM; sleep 100 & echo $KVCTL_LOCK_TOKEN; wait")
 """Its child holds standard output open for as long as it lives."""
@@ -81,6 +81,39 @@ def test_kvctl_gives_keys_a_time_and_shows_it(cluster: Playground, sync_client: 
         sync_client.delete("timed/a")
         run(cluster, "put", "timed/stays", "1", "--ttl", 0.2)
         assert sorted(watch.next(timeout=10).cause for _ in range(3)) == ["expired", "write", "write"]
+
+
+def test_blocking_client_keeps_ttls_and_orders_the_writes_of_a_key(sync_client: kvclient.Client) -> None:
+    """The puts take the fast path of real nodes, strong and eventual."""
+    kv = sync_client
+    kv.put_many([("kept/k", "old"), ("kept/k", "1")], ttl=600)
+    kv.compare_and_set("kept/k", "2", kv.get("kept/k").revision)
+    kv.run_in_transaction(lambda t: t.put("kept/k", t.get("kept/k") + b"0"))
+    assert kv.batch().put("kept/k", "7", keep_ttl=True).increment("kept/k").run()[1].value == 8
+    session = kv.session()
+    session.put_many([("kept/e", "1"), ("kept/e", "2")], ttl=600, consistency="eventual")
+    until(lambda: kv.exists("kept/e"))
+    session.put("kept/e", "3", keep_ttl=True, consistency="eventual")
+    until(lambda: kv.get("kept/e").text == "3")
+    assert [item.ttl is not None for item in kv.range(prefix="kept/")] == [True, True]
+    assert [bool(kv.delete("kept/k")) for _ in range(2)] == [True, False]
+    kv.delete("kept/e")
+
+
+def test_kvctl_keeps_or_removes_ttls_as_asked(cluster: Playground, sync_client: kvclient.Client) -> None:
+    """`cas` and `incr` keep the TTL by default."""
+    kept = ["keep/cas", "keep/import", "keep/put", "keep/txn"]
+    removed = ["keep/cas-not", "keep/incr-not", "keep/txn-not"]
+    sync_client.put_many(dict.fromkeys(kept + removed, "1"), ttl=600)
+    run(cluster, "cas", "keep/cas", 2, "--if-revision", sync_client.get("keep/cas").revision)
+    run(cluster, "cas", "keep/cas-not", 2, "--if-revision", sync_client.get("keep/cas-not").revision, "--no-keep-ttl")
+    run(cluster, "put", "keep/put", 2, "--keep-ttl")
+    run(cluster, "incr", "keep/incr-not", "--no-keep-ttl")
+    run(cluster, "import", "-", "--keep-ttl", text='{"key": "keep/import", "value": "2"}')
+    run(cluster, "txn", "run", "-", text="then put keep/txn 2 keep-ttl\nthen increment keep/txn-not no-keep-ttl")
+    found = {item.key.decode(): (item.text, item.ttl is not None) for item in sync_client.range(prefix="keep/")}
+    assert found == dict.fromkeys(kept, ("2", True)) | dict.fromkeys(removed, ("2", False))
+    sync_client.delete(prefix="keep/")
 
 
 def test_kvctl_lock_answers_the_exit_code_of_its_command(cluster: Playground, sync_client: kvclient.Client) -> None:

@@ -1,7 +1,7 @@
 """Independent operations that are sent together.
 
-Owns the builder. Each operation has its own outcome. They run concurrently: there is no order between them (a get may or may
-not see a put of the same batch) and no atomicity.
+Owns the builder. Each operation has its own outcome. The writes of one key are applied in order. Nothing else is ordered (a
+get may or may not see a put of the same batch), and nothing is atomic.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ from kvclient import _requests as requests
 from kvclient import types
 from kvclient._lease_requests import Duration, expiring
 from kvclient._requests import Call
-from kvclient.errors import KvError
+from kvclient._write_order import RecentWrites, rounds_of
+from kvclient.errors import DeadlineExceeded, KvError, NotSentInTime, Overloaded, Unavailable
 from kvclient.types import (
     Bytes,
     Consistency,
@@ -57,13 +58,14 @@ class AsyncBatch:
         json: Any = requests.MISSING,
         ttl: Duration | None = None,
         lease: int | None = None,
+        keep_ttl: bool | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
         if_revision: int | None = None,
         acks: int | None = None,
     ) -> AsyncBatch:
         """Add a write; as the client's `put`, `lease` by its id."""
         call = requests.put_call(key, requests.content(value, json), consistency_of(consistency), if_revision, acks)
-        return self._add(expiring(call, ttl, lease), types.put_result_from)
+        return self._add(expiring(call, ttl, lease, keep_ttl), types.put_result_from)
 
     def get(self, key: Bytes, *, consistency: ConsistencyLike | None = None, max_staleness: float | None = None) -> AsyncBatch:
         """Add a read; as the client's `get`."""
@@ -91,16 +93,20 @@ class AsyncBatch:
         min: int | None = None,
         max: int | None = None,
         ttl: Duration | None = None,
+        keep_ttl: bool | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
         acks: int | None = None,
     ) -> AsyncBatch:
         """Add an addition to a number; as the client's `increment`."""
         call = requests.increment_call(key, by, min, max, consistency_of(consistency), acks)
-        return self._add(expiring(call, ttl), types.increment_result_from)
+        return self._add(expiring(call, ttl, None, keep_ttl), types.increment_result_from)
 
     async def run(self, *, timeout: float | None = None) -> list[Result]:
-        """Run all, concurrently and in no order; the results come in the order of the operations: each a value, or the
-        `KvError` with which that operation failed.
+        """Run all operations concurrently. The results come in the order of the operations: each is a value, or the `KvError`
+        with which that operation failed.
+
+        A write waits for the previous write of the same key, unless both are increments. If that one timed out, the later
+        write is not sent and fails with `NotSentInTime`.
 
         A batch runs once, then raises `InvalidArgument`. Any number of operations may be in it: they leave in as many calls as
         needed, a node's together.
@@ -111,13 +117,56 @@ class AsyncBatch:
         now = time.monotonic()
         for call in self._calls:
             call.started = now
-        responses = await self._execute_many(self._calls, timeout)
+        responses = await self._run_rounds(timeout)
         return [
             response if isinstance(response, KvError) else decode(response)
             for response, decode in zip(responses, self._decoders, strict=True)
         ]
 
+    async def _run_rounds(self, timeout: float | None) -> list[Any | KvError]:
+        """Send the operations round by round, and return their responses or errors in the order in which they were added."""
+        rounds = rounds_of(self._calls)
+        if len(rounds) == 1:
+            return await self._execute_many(self._calls, timeout)
+        deadline = None if timeout is None else time.monotonic() + requests.timeout_seconds(timeout)
+        recent = RecentWrites()
+        timed_out: dict[bytes | None, KvError] = {}
+        responses: dict[int, Any | KvError] = {}
+        for indexes in rounds:
+            left = None if deadline is None else deadline - time.monotonic()
+            sent: dict[int, Call] = {}
+            for index in indexes:
+                call = self._calls[index]
+                if call.key in timed_out or (left is not None and left <= 0):
+                    responses[index] = _not_sent(call, timed_out.get(call.key))
+                else:
+                    sent[index] = call
+            if not sent:
+                continue
+            calls = list(sent.values())
+            recent.attach(calls)
+            answers = await self._execute_many(calls, left)
+            recent.on_answers(calls, answers)
+            responses.update(zip(sent, answers, strict=True))
+            for call, answer in zip(calls, answers, strict=True):
+                if call.method.is_write and _has_timed_out(answer):
+                    timed_out[call.key] = answer
+        return [responses[index] for index in range(len(self._calls))]
+
     def _add(self, call: Call, decode: Callable[[Any], Result]) -> AsyncBatch:
         self._calls.append(call)
         self._decoders.append(decode)
         return self
+
+
+def _has_timed_out(answer: Any | KvError) -> bool:
+    """Return whether a write may still take effect, or was retried until its time ran out."""
+    return isinstance(answer, (DeadlineExceeded, Overloaded, Unavailable)) or (
+        isinstance(answer, KvError) and not answer.definite
+    )
+
+
+def _not_sent(call: Call, cause: KvError | None) -> NotSentInTime:
+    error = NotSentInTime("not sent, because time ran out for the earlier operations of the batch; send it again", key=call.key)
+    error.__cause__ = cause
+    return error

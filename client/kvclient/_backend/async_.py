@@ -30,7 +30,8 @@ from kvclient.watch_stream import AsyncWatchStream
 Channel = grpc.aio.Channel
 WatchStream = AsyncWatchStream
 OnDone = Callable[[Any, Exception | None], None]
-Pairs = Mapping[Any, Any] | Iterable[tuple[Bytes, Any]] | AsyncIterable[tuple[Bytes, Any]]
+_Item = tuple[Bytes, Any] | tuple[Bytes, Any, Any]
+Pairs = Mapping[Any, Any] | Iterable[_Item] | AsyncIterable[_Item]
 """Keys and values, one after the other."""
 
 PATIENCE_S = math.inf

@@ -29,7 +29,7 @@ from kvclient.watch_stream import BlockingWatchStream
 Channel = grpc.Channel
 WatchStream = BlockingWatchStream
 OnDone = Callable[[Any, Exception | None], None]
-Pairs = Mapping[Any, Any] | Iterable[tuple[Bytes, Any]]
+Pairs = Mapping[Any, Any] | Iterable[tuple[Bytes, Any] | tuple[Bytes, Any, Any]]
 """Keys and values, one after the other."""
 
 PATIENCE_S = 5.0

@@ -6,13 +6,14 @@ Owns how they are cut into batches, and what the caller is told where one of the
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from kvclient._backend import sync as _backend
 from kvclient._requests import RANGE_LIMIT_MAX, Call, delete_call, invalid, quoted
+from kvclient._write_order import RecentWrites, last_puts
 from kvclient.errors import KvError
-from kvclient.types import Bytes, Consistency
+from kvclient.types import Bytes, Consistency, KeyValue, RangePage
 
 if TYPE_CHECKING:
     from kvclient._sync.operations import Operations
@@ -22,14 +23,22 @@ BATCH_SIZE_BYTES_MAX = 8 * 1024 * 1024
 """Of keys and values; one item more may be in it."""
 
 
-def put_many(kv: Operations, items: _backend.Pairs, encode: Callable[[Bytes, Any], Call], timeout: float | None) -> int:
+def put_many(kv: Operations, items: _backend.Pairs, encode: Callable[..., Call], timeout: float | None) -> int:
     """Write `items`, batch by batch; returns how many. Raises the first error in their order, with its `position`."""
     written = 0
+    recent = RecentWrites()
     try:
         for calls, failure in _batches(items, encode):
-            for answer in kv._execute_many(calls, timeout):
-                if isinstance(answer, KvError):
-                    raise answer
+            last = last_puts(calls)
+            sent = list(last.values())
+            recent.attach(sent)
+            answers = kv._execute_many(sent, timeout)
+            recent.on_answers(sent, answers)
+            # An item that was replaced shares the outcome of the last item of its key, so `position` never skips it.
+            outcomes = dict(zip(last, answers, strict=True))
+            for call in calls:
+                if isinstance(outcome := outcomes[call.key], KvError):
+                    raise outcome
                 written += 1
             if failure is not None:
                 raise failure
@@ -39,13 +48,13 @@ def put_many(kv: Operations, items: _backend.Pairs, encode: Callable[[Bytes, Any
     return written
 
 
-def _batches(items: _backend.Pairs, encode: Callable[[Bytes, Any], Call]) -> Iterator[tuple[list[Call], Exception | None]]:
+def _batches(items: _backend.Pairs, encode: Callable[..., Call]) -> Iterator[tuple[list[Call], Exception | None]]:
     """The writes, and with the last of them what ended `items` too early: a wrong item, or an error of their source."""
     calls: list[Call] = []
     size_bytes = 0
     try:
         for item in _backend.each(items.items() if isinstance(items, Mapping) else items):
-            calls.append(encode(*_pair(item)))
+            calls.append(encode(*_fields(item)))
             size_bytes += calls[-1].size_bytes
             if len(calls) == BATCH_OPERATIONS_MAX or size_bytes >= BATCH_SIZE_BYTES_MAX:
                 yield calls, None
@@ -56,10 +65,24 @@ def _batches(items: _backend.Pairs, encode: Callable[[Bytes, Any], Call]) -> Ite
         yield calls, None
 
 
-def _pair(item: Any) -> tuple[Bytes, Any]:
-    if isinstance(item, (tuple, list)) and len(item) == 2:
-        return item[0], item[1]
-    raise invalid("items", f"{quoted(item)} is not a pair of key and value")
+def _fields(item: Any) -> Sequence[Any]:
+    if isinstance(item, (tuple, list)) and len(item) in (2, 3):
+        return item
+    raise invalid("items", f"{quoted(item)} is neither (key, value) nor (key, value, ttl)")
+
+
+def read_range(read_page: Callable[..., RangePage], limit: int | None, page_items: int) -> Iterator[KeyValue]:
+    """Yield at most `limit` keys of a range, and read each page of `page_items` keys when it is needed."""
+    token = b""
+    left = limit
+    while left is None or left > 0:
+        page = read_page(limit=page_items if left is None else min(left, page_items), page_token=token)
+        yield from page.items
+        token = page.next_page_token
+        if not token:
+            return
+        if left is not None:
+            left -= len(page.items)
 
 
 def delete_prefix(kv: Operations, prefix: Bytes, level: Consistency, timeout: float | None) -> int:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, ClassVar, TypeVar, overload
 
 from kvclient import _requests as requests
@@ -146,6 +147,7 @@ class Operations:
         json: Any = requests.MISSING,
         ttl: Duration | None = None,
         lease: Lease | int | None = None,
+        keep_ttl: bool | None = None,
         sequential: bool = False,
         consistency: WriteConsistency = Consistency.STRONG,
         if_revision: int | None = None,
@@ -157,7 +159,10 @@ class Operations:
         Strong: on a majority's disks before it returns; with `if_revision`, only if the key's revision is that (0: only if it
         does not exist), else `CompareFailed`. Eventual: on `acks` replicas' disks (default 1) before it returns.
 
-        The key is deleted after `ttl` seconds, never earlier, or when `lease` ends; with neither it stays, whatever it had.
+        The key is deleted after `ttl` seconds, never earlier, or when `lease` ends. With `keep_ttl=True` a key that has a TTL
+        or a lease keeps it, and `ttl` or `lease` applies only to a key that has neither. With `keep_ttl=False` the key loses
+        what it had. The default is False, except with `if_revision` and neither `ttl` nor `lease`, as in `compare_and_set`.
+
         `sequential` appends 16 digits to a key with a `{tag}`, never the same, the newest first in order: see `result.key`.
         """
         call = requests.put_call(key, requests.content(value, json), consistency_of(consistency), if_revision, acks)
@@ -165,7 +170,7 @@ class Operations:
             call.request.sequential = True
         if isinstance(lease, Lease):
             lease = lease.id_for(key, timeout=timeout)
-        return types.put_result_from(self._execute(expiring(call, ttl, lease), timeout))
+        return types.put_result_from(self._execute(expiring(call, ttl, lease, keep_ttl), timeout))
 
     def put_many(
         self,
@@ -173,28 +178,57 @@ class Operations:
         *,
         json: bool = False,
         ttl: Duration | None = None,
+        keep_ttl: bool | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
         timeout: float | None = None,
     ) -> int:
-        """Write many keys: a mapping, or pairs of key and value, as many as there are; with `json`, the values as JSON.
-        Returns how many were written.
+        """Write many keys, in batches of 1,000 that are read from `items` as needed.
 
-        They are taken as they are needed, and written in batches of 1,000, each within `timeout`; within a batch in no order.
-        If one fails for good no more are taken, and its error is raised once the others of its batch have ended: the first
-        one's in the order of the items. `error.position` is that item's index. All before it are written, so that it can go on
-        from there; some behind it may be. What `items` raises is raised when all that came before is written.
+        The last value of a key that occurs several times wins; its earlier values may never be written. Different keys of a
+        batch are written in no order.
+
+        Args:
+            items: A mapping, or an iterable of `(key, value)`. An item `(key, value, ttl)` has its own TTL in seconds, or None.
+            json: Whether to encode the values as JSON.
+            ttl: Seconds after which each key is deleted.
+            keep_ttl: Whether a key that has a TTL or a lease keeps it, as in `put`. The default is False.
+            consistency: Strong or eventual.
+            timeout: Seconds for each batch.
+
+        Returns:
+            The number of items.
+
+        Raises:
+            KvError: An item could not be written. `error.position` is the index of the first such item, where a new call can
+                resume: all items before it are written, and some after it may be. An exception from `items` is raised
+                unchanged, after all earlier items are written.
         """
         level = consistency_of(consistency)
 
-        def encode(key: Bytes, value: Any) -> Call:
+        def encode(key: Bytes, value: Any, ttl: Duration | None = ttl) -> Call:
             content = requests.content(requests.MISSING, value) if json else value
-            return expiring(requests.put_call(key, content, level, None, None), ttl)
+            return expiring(requests.put_call(key, content, level, None, None), ttl, None, keep_ttl)
 
         return many.put_many(self, items, encode, timeout)
 
-    def compare_and_set(self, key: Bytes, value: Bytes, revision: int, *, timeout: float | None = None) -> types.PutResult:
-        """Write a key whose revision is `revision`; 0: that does not exist. Raises `CompareFailed` with the actual revision."""
-        return self.put(key, value, if_revision=requests.revision_of("revision", revision), timeout=timeout)
+    def compare_and_set(
+        self,
+        key: Bytes,
+        value: Bytes,
+        revision: int,
+        *,
+        ttl: Duration | None = None,
+        lease: Lease | int | None = None,
+        keep_ttl: bool | None = None,
+        timeout: float | None = None,
+    ) -> types.PutResult:
+        """Write a key only if its revision is `revision` (0: only if it does not exist), else raise `CompareFailed`.
+
+        The key keeps its TTL or lease, unless `ttl` (seconds) or `lease` replaces it or `keep_ttl=False` removes it. The
+        options and the result are those of `put`.
+        """
+        expected = requests.revision_of("revision", revision)
+        return self.put(key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout)
 
     @overload
     def delete(
@@ -228,7 +262,7 @@ class Operations:
         acks: int | None = None,
         timeout: float | None = None,
     ) -> types.DeleteResult | int:
-        """Delete a key; options as for `put`. Deleting an absent key succeeds.
+        """Delete a key; options as for `put`. Deleting an absent key succeeds, and the result is false.
 
         With `prefix` instead of a key: delete all keys that begin with it; returns how many. That is not atomic: after an error
         some are deleted, and what others write meanwhile may stay. All keys have the empty prefix; it needs `all_keys=True`.
@@ -256,6 +290,7 @@ class Operations:
         min: int | None = None,
         max: int | None = None,
         ttl: Duration | None = None,
+        keep_ttl: bool | None = None,
         consistency: WriteConsistency = Consistency.STRONG,
         acks: int | None = None,
         timeout: float | None = None,
@@ -267,10 +302,10 @@ class Operations:
         false then: `if kv.increment("stock/1", -1, min=0): ...`. Eventual: also while the node is cut off; it is never
         superseded. Raises `NotANumber` for a key that holds something else.
 
-        A key that expires keeps its time; `ttl` gives one to a key that has none.
+        A key keeps its TTL or lease, and `ttl` applies to a key that has neither. With `keep_ttl=False`, `ttl` replaces it.
         """
         call = requests.increment_call(key, by, min, max, consistency_of(consistency), acks)
-        return types.increment_result_from(self._execute(expiring(call, ttl), timeout))
+        return types.increment_result_from(self._execute(expiring(call, ttl, None, keep_ttl), timeout))
 
     def range(
         self,
@@ -299,40 +334,18 @@ class Operations:
         requests.range_call(
             prefix, start, end, level, max_staleness, keys_only=keys_only, reverse=reverse
         )  # A wrong argument shows here.
-        return self._range(prefix, start, end, limit, reverse, keys_only, level, max_staleness, timeout)
-
-    def _range(
-        self,
-        prefix: Bytes | None,
-        start: Bytes | None,
-        end: Bytes | None,
-        limit: int | None,
-        reverse: bool,
-        keys_only: bool,
-        level: Consistency,
-        max_staleness: float | None,
-        timeout: float | None,
-    ) -> Iterator[KeyValue]:
-        token, left = b"", limit
-        while left is None or left > 0:
-            page = self.range_page(
-                prefix=prefix,
-                start=start,
-                end=end,
-                limit=PAGE_ITEMS if left is None else min(left, PAGE_ITEMS),
-                page_token=token,
-                reverse=reverse,
-                keys_only=keys_only,
-                consistency=level,
-                max_staleness=max_staleness,
-                timeout=timeout,
-            )
-            yield from page.items
-            token = page.next_page_token
-            if not token:
-                return
-            if left is not None:
-                left -= len(page.items)
+        read_page = partial(
+            self.range_page,
+            prefix=prefix,
+            start=start,
+            end=end,
+            reverse=reverse,
+            keys_only=keys_only,
+            consistency=level,
+            max_staleness=max_staleness,
+            timeout=timeout,
+        )
+        return many.read_range(read_page, limit, PAGE_ITEMS)
 
     def range_page(
         self,

@@ -21,11 +21,11 @@ from typing import Any
 from kvapi.v1 import kv_pb2
 from kvclient import _requests as requests
 from kvclient import types
-from kvclient._lease_requests import Duration
+from kvclient._lease_requests import Duration, keep_ttl_of
 from kvclient._requests import Call
 from kvclient._sync.txn import Txn
 from kvclient.errors import Conflict, KvError, NotSentInTime
-from kvclient.expressions import Delete, Increment, Key, Put
+from kvclient.expressions import Delete, Increment, Key, Put, replacing
 from kvclient.types import Bytes, Consistency
 
 IN_LINE_S = 4.5
@@ -80,6 +80,8 @@ class Transaction:
         self._state = _State.NEW
         self._read: dict[bytes, tuple[bytes | None, int]] = {}
         """Key -> value and revision."""
+        self._asked: set[bytes] = set()
+        """Keys that the body has passed to `get`, including those that it had written before."""
         self._writes: dict[bytes, Put | Delete | Increment] = {}
         self.result: types.TxnResult | None = None
         """Of the commit; None before it, and where there was nothing to commit."""
@@ -111,6 +113,7 @@ class Transaction:
         """
         self._check_open()
         raw = requests.key_bytes(key)
+        self._asked.add(raw)
         written = self._writes.get(raw)
         if isinstance(written, Increment):
             raise requests.invalid("key", f"{requests.quoted(raw)} is added to at commit; read it before that")
@@ -153,11 +156,26 @@ class Transaction:
                 call = requests.get_in_turn_call(key, line.turn(None, over=True))
                 self._execute(call, LEAVE_S if left is None else min(left, LEAVE_S))
 
-    def put(self, key: Bytes, value: Bytes, *, ttl: Duration | None = None, lease: int | None = None) -> None:
-        """Write `key` at commit; the last write of a key counts."""
+    def put(
+        self, key: Bytes, value: Bytes, *, ttl: Duration | None = None, lease: int | None = None, keep_ttl: bool | None = None
+    ) -> None:
+        """Write `key` at commit. The last write of a key wins.
+
+        Args:
+            key: The key to write.
+            value: Its new value.
+            ttl: Seconds after which the key is deleted.
+            lease: The id of a lease with which the key is deleted.
+            keep_ttl: Whether a key that has a TTL or a lease keeps it, as in the client's `put`. The default is True if this
+                transaction has read the key and neither `ttl` nor `lease` is given, and False otherwise.
+
+        Raises:
+            InvalidArgument: An argument is invalid, or the transaction is not open.
+        """
         self._check_open()
-        put = Put(key, value, ttl=ttl, lease=lease)
-        self._writes[put.key] = put
+        raw = requests.key_bytes(key)
+        keep_ttl = keep_ttl_of(keep_ttl, raw in self._asked and ttl is None and lease is None)
+        self._writes[raw] = replacing(self._writes.get(raw), Put(raw, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl))
 
     def delete(self, key: Bytes) -> None:
         """Delete `key` at commit."""
@@ -165,14 +183,18 @@ class Transaction:
         delete = Delete(key)
         self._writes[delete.key] = delete
 
-    def increment(self, key: Bytes, by: int = 1) -> None:
-        """Add `by` to the number that `key` holds, at commit. The key need not be read, so others may add to it meanwhile."""
+    def increment(self, key: Bytes, by: int = 1, *, ttl: Duration | None = None, keep_ttl: bool | None = None) -> None:
+        """Add `by` to the number that `key` holds, at commit. The key need not be read, so others may add to it meanwhile.
+
+        `ttl` (seconds) and `keep_ttl` are those of the client's `increment`.
+        """
         self._check_open()
         increment = Increment(key, by)
         before = self._writes.get(increment.key)
         if before is not None and not isinstance(before, Increment):
             raise requests.invalid("key", f"{requests.quoted(increment.key)} is written in this transaction: write the sum")
-        self._writes[increment.key] = Increment(key, by + (before.by if before is not None else 0))
+        total = by + (before.by if before is not None else 0)
+        self._writes[increment.key] = replacing(before, Increment(key, total, ttl=ttl, keep_ttl=keep_ttl))
 
     def _commit(self) -> None:
         if not self._read and not self._writes:

@@ -8,7 +8,8 @@ from __future__ import annotations
 import heapq
 from collections.abc import Generator, Iterator
 from contextlib import closing
-from typing import TYPE_CHECKING, Annotated
+from itertools import islice
+from typing import Annotated
 
 import typer
 
@@ -20,9 +21,6 @@ from kvctl.key_lines import Item, Lines, WrongLine, encoded
 from kvctl.output import Answer, Note, note
 from kvctl.pace import pace
 from kvctl.store import failure_of, open_client
-
-if TYPE_CHECKING:
-    from kvclient import Batch, Client
 
 WITHOUT_CUT = {"PERMISSION_DENIED": "a role that reads all keys"} | dict.fromkeys(
     ("UNSUPPORTED", "UNIMPLEMENTED"), "an upgrade"
@@ -83,8 +81,9 @@ def import_(
     file: Annotated[str, typer.Argument(metavar="FILE", help="Lines as kvctl export writes them; - reads standard input.")],
     from_line: Annotated[int, typer.Option("--from-line", min=1, metavar="N", help="Go on there; the first line is 1.")] = 1,
     etcd: Annotated[bool, typer.Option("--etcd", help="FILE is from etcdctl get -w json; each key counts as a line.")] = False,
+    keep_ttl: Annotated[bool, typer.Option("--keep-ttl", help="Keys that exist keep their TTL or lease.")] = False,
 ) -> Answer:
-    """Write the keys of a file, a line of JSON for each. Keys that exist are written over.
+    """Write the keys of a file, a line of JSON for each. Keys that exist are written over; the last line of a key wins.
 
     It stops at a line that is wrong, or cannot be written, and names it. Everything before that line is written then.
     """
@@ -97,7 +96,7 @@ def import_(
             raise usage(f"there is no line {from_line}: that was all after line {lines.number}")
         items = iter(lines)
         try:
-            while written := _put_part(client, items):
+            while written := client.put_many(_next_part(items), keep_ttl=keep_ttl):
                 lines.settle()
                 done.reach(done.number + written)
         except WrongLine as wrong:
@@ -113,31 +112,14 @@ def import_(
     return Answer({"keys": done.number}, [f"imported  {done}"])
 
 
-def _put_part(client: Client, items: Iterator[Item]) -> int:
-    """Writes the next items, and answers how many. Errors as of `put_many`, which has one ttl for all."""
-    from kvclient import KvError
-
-    batch, size = client.batch(), 0
-    try:
-        for key, value, ttl in items:
-            batch.put(key, value, ttl=None if ttl is None else max(ttl, TTL_S_MIN))
-            size += len(value)
-            if len(batch) == PART_KEYS or size >= PART_SIZE_BYTES:
-                break
-    except (KvError, WrongLine, OSError) as error:
-        written = _run(batch)
-        if isinstance(error, KvError):
-            error.position = written
-        raise
-    return _run(batch)
-
-
-def _run(batch: Batch) -> int:
-    for position, result in enumerate(batch.run()):
-        if isinstance(result, Exception):
-            result.position = position
-            raise result
-    return len(batch)
+def _next_part(items: Iterator[Item]) -> Iterator[Item]:
+    """Yield the items of the next `put_many` call, with each TTL raised to the minimum."""
+    size_bytes = 0
+    for key, value, ttl in islice(items, PART_KEYS):
+        yield Item(key, value, None if ttl is None else max(ttl, TTL_S_MIN))
+        size_bytes += len(value)
+        if size_bytes >= PART_SIZE_BYTES:
+            return
 
 
 def _stopped(failure: Failure, line: int) -> Failure:

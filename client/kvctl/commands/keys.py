@@ -49,6 +49,14 @@ StalenessOption = Annotated[
     float | None, typer.Option("--max-staleness", min=0.001, metavar="SECONDS", help="Bounded only: the greatest staleness.")
 ]
 TtlOption = Annotated[float | None, typer.Option("--ttl", min=0.1, metavar="SECONDS", help="The key is deleted after so long.")]
+KeepTtlOption = Annotated[
+    bool | None,
+    typer.Option(
+        "--keep-ttl/--no-keep-ttl",
+        help="Keep the key's TTL or lease; --ttl then applies only if it has none. "
+        "Default: keep in incr, and with --if-revision unless --ttl is given.",
+    ),
+]
 SessionOption = Annotated[
     Path | None,
     typer.Option("--session", metavar="FILE", help="Carry a session from call to call: its token is read from here and kept."),
@@ -98,6 +106,7 @@ def put(
     key: KeyArgument,
     value: ValueArgument,
     ttl: TtlOption = None,
+    keep_ttl: KeepTtlOption = None,
     consistency: WriteLevel = WriteConsistency.STRONG,
     acks: AcksOption = None,
     if_revision: RevisionOption = None,
@@ -106,7 +115,9 @@ def put(
     """Write a key."""
     name, data = call.encoding.decode(key, "KEY"), _value(call, value)
     with open_client(call) as client, _session(client, session) as target:
-        result = target.put(name, data, ttl=ttl, consistency=consistency.value, acks=acks, if_revision=if_revision)
+        result = target.put(
+            name, data, ttl=ttl, keep_ttl=keep_ttl, consistency=consistency.value, acks=acks, if_revision=if_revision
+        )
     return _written(call, name, result)
 
 
@@ -193,6 +204,7 @@ def cas(
     if_revision: RevisionOption = None,
     absent: Annotated[bool, typer.Option("--absent", help="Only if the key does not exist.")] = False,
     ttl: TtlOption = None,
+    keep_ttl: KeepTtlOption = None,
 ) -> Answer:
     """Compare and set: write a key only if its revision is the expected one. Exit code 3 if it is not."""
     if absent is (if_revision is not None):
@@ -200,7 +212,7 @@ def cas(
     name, data = call.encoding.decode(key, "KEY"), _value(call, value)
     try:
         with open_client(call) as client:
-            result = client.put(name, data, ttl=ttl, if_revision=0 if absent else if_revision)
+            result = client.put(name, data, ttl=ttl, keep_ttl=keep_ttl, if_revision=0 if absent else if_revision)
     except Failure as failure:
         if absent and failure.reason == "COMPARE_FAILED":
             revision = failure.metadata.get("revision", "unknown")
@@ -218,6 +230,7 @@ def incr(
     low: Annotated[int | None, typer.Option("--min", help="Add only if the sum is not below this.")] = None,
     high: Annotated[int | None, typer.Option("--max", help="Add only if the sum is not above this.")] = None,
     ttl: TtlOption = None,
+    keep_ttl: KeepTtlOption = None,
     consistency: WriteLevel = WriteConsistency.STRONG,
     acks: AcksOption = None,
 ) -> Answer:
@@ -227,7 +240,9 @@ def incr(
     """
     name = call.encoding.decode(key, "KEY")
     with open_client(call) as client:
-        result = client.increment(name, by, min=low, max=high, ttl=ttl, consistency=consistency.value, acks=acks)
+        result = client.increment(
+            name, by, min=low, max=high, ttl=ttl, keep_ttl=keep_ttl, consistency=consistency.value, acks=acks
+        )
     if result.out_of_bounds:
         raise _out_of_bounds(f"key '{call.encoding.encode(name)}'", result.value or 0, by, low, high)
     return _written(call, name, result, number=result.value)

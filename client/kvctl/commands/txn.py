@@ -112,13 +112,15 @@ def _operation(operation: Operation) -> Any:
     import kvclient
 
     if operation.verb == "put":
-        return kvclient.Put(operation.key, operation.value, ttl=operation.ttl)
+        return kvclient.Put(operation.key, operation.value, ttl=operation.ttl, keep_ttl=operation.keep_ttl)
     if operation.verb == "get":
         return kvclient.Get(operation.key)
     if operation.verb == "delete":
         return kvclient.Delete(operation.key)
     if operation.verb == "increment":
-        return kvclient.Increment(operation.key, operation.by, min=operation.low, max=operation.high, ttl=operation.ttl)
+        return kvclient.Increment(
+            operation.key, operation.by, min=operation.low, max=operation.high, ttl=operation.ttl, keep_ttl=operation.keep_ttl
+        )
     limit = {} if operation.limit is None else {"limit": operation.limit}
     return kvclient.Range(prefix=operation.key, keys_only=operation.keys_only, **limit)
 

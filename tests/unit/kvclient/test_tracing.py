@@ -524,7 +524,7 @@ async def test_span_of_a_users_batch_has_the_calls_that_carried_it(cluster: Fake
         batch = kv.batch()
         for key in keys:
             batch.put(key, "v")
-        batch.put(keys[0], "w", if_revision=99)
+        batch.put("other", "w", if_revision=99)
         await batch.run()
     (mine,) = [span for span in traced.spans("Batch") if span.parent is None]
     facts = _facts(mine)

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from kvctl.key_lines import decoded
-from tests.unit.kvclient.fake_cluster import Fault, Refusal
+from tests.unit.kvclient.fake_cluster import NO_LEADER, Fault, Refusal
 from tests.unit.kvctl.admin_cluster import AdminCluster
 from tests.unit.kvctl.conftest import Run
 
@@ -124,3 +124,13 @@ def test_import_that_is_interrupted_says_where_to_go_on(
     assert result.code == 130
     assert "everything before line 5 is written; to go on there: --from-line 5" in result.err
     assert run("range", "--keys-only").out.split()[:4] == ["k0", "k1", "k2", "k3"]
+
+
+def test_import_keeps_the_last_line_of_a_key_when_a_write_is_retried(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+    """The key may be spelled as text in one line and as base64 in another."""
+    file = tmp_path / "all.jsonl"
+    file.write_text('{"key": "k", "value": "old"}\n{"key_base64": "aw==", "value": "new"}\n')
+    for node in cluster.nodes.values():
+        node.refusals.append((lambda kind, key: kind == "put", NO_LEADER))
+    assert run("import", str(file)).out.startswith("imported  2 keys")
+    assert run("get", "k").out == "new\n"

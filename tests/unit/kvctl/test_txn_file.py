@@ -214,3 +214,18 @@ def test_file_with_a_large_value_is_read_at_once() -> None:
         with contextlib.suppress(Failure):
             assert parse(line).then[0].value == value.encode()
     assert time.monotonic() - began < 2.0
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("put k keep-ttl", Operation("put", b"k", b"keep-ttl")),
+        ("put k v ttl 5 keep-ttl", Operation("put", b"k", b"v", ttl=5, keep_ttl=True)),
+        ("put k v keep-ttl ttl 5", Operation("put", b"k", b"v", ttl=5, keep_ttl=True)),
+        ("increment no-keep-ttl", Operation("increment", b"no-keep-ttl")),
+        ("increment k 2 max 9 no-keep-ttl", Operation("increment", b"k", by=2, high=9, keep_ttl=False)),
+    ],
+)
+def test_keep_ttl_is_an_option_only_after_the_key_and_the_value(line: str, expected: Operation) -> None:
+    """A key or a value may be that word."""
+    assert parse(f"then {line}").then == [expected]
