@@ -1,71 +1,161 @@
-"""A command that must not outlive its permission to run, nor this process: with all that it has started.
-
-It runs in a session of its own, so it keeps standard input and output and has no controlling terminal; signals that end a
-program are passed on. A shell beside it waits on a pipe from this process, and kills the command's group when that closes, so
-also when this process is killed.
-"""
+"""Runs a command for as long as a lease lasts. This is kvctl's side; `kvctl.supervisor` describes the processes."""
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from multiprocessing.connection import Pipe
+from pathlib import Path
+from typing import NoReturn
 
-LOOK_S = 0.05
-PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
-_GUARD = ("/bin/sh", "-c", 'read group && { read _; kill -s KILL -- "-$group"; }')
-_GATE = """
-import os, signal, sys
-gate, words = int(sys.argv[1]), sys.argv[2:]
-for number in (signal.SIGINT, signal.SIGPIPE, signal.SIGXFSZ):
-    signal.signal(number, signal.SIG_DFL)
-try:
-    if os.read(gate, 1):
-        os.close(gate)
-        os.execvp(words[0], words)
-except OSError as error:
-    print(f"kvctl: {words[0]}: {error.strerror}", file=sys.stderr)
-    sys.exit(127 if isinstance(error, FileNotFoundError) else 126)
+import psutil
+
+from kvctl import supervisor
+from kvctl.supervisor import FORWARDED, POLL_INTERVAL_S, Command, Outcome
+
+_STOP_SIGNALS = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
+_BOOTSTRAP = """
+import sys
+from multiprocessing.connection import Connection
+pipe = Connection(int(sys.argv[1]))
+sys.path[:] = pipe.recv()
+pipe.recv()(pipe)
 """
-"""Becomes the command once that is guarded. A shell would drop variables with names like `spring.profiles`."""
+"""The supervisor's command line must not contain "kvctl": the relay would take `pkill -f kvctl` for a signal to the group."""
 
 
-def guarded(words: Sequence[str], environment: Mapping[str, str], is_over: Callable[[], bool], grace_s: float) -> int:
-    """Runs it until it ends, or `is_over`: then it gets SIGTERM, and SIGKILL after `grace_s`. Answers its exit code as a shell
-    does."""
-    quiet = subprocess.DEVNULL
-    with subprocess.Popen(_GUARD, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True) as guard:
-        assert guard.stdin is not None
-        gate, opener = os.pipe()
-        held_back = (sys.executable, "-ISc", _GATE, str(gate), *words)
-        child = subprocess.Popen(held_back, env=environment, start_new_session=True, pass_fds=(gate,))
-        os.write(guard.stdin.fileno(), b"%d\n" % child.pid)
-
-        def send(number: int, _: object = None) -> None:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(child.pid, number)
-
-        before = {number: signal.signal(number, send) for number in PASSED_ON}
-        # (Ctrl-Z would stop the renewals, and not the command.)
-        before[signal.SIGTSTP] = signal.signal(signal.SIGTSTP, signal.SIG_IGN)
-        os.write(opener, b"\n")
-        while not _ends(child, LOOK_S):
-            if is_over():
-                send(signal.SIGTERM)
-                _ends(child, grace_s)
-                break
-    os.close(gate)
-    os.close(opener)
-    for number, handler in before.items():
-        signal.signal(number, handler)
-    code = child.wait()
-    return code if code >= 0 else 128 - code
+def inherited(path: str, arguments: Sequence[str]) -> Command:
+    """Describe a command that inherits what kvctl inherited. Call it before connecting: sockets may be inheritable."""
+    descriptors = []
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        with suppress(OSError):  # The listing includes its own descriptor, which is closed by now.
+            if descriptor > 2 and os.get_inheritable(descriptor):
+                descriptors.append(descriptor)
+    # Python ignores SIGPIPE and SIGXFSZ at its start, and does not record whether they were ignored before.
+    candidates = signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}
+    ignored = {int(number) for number in candidates if signal.getsignal(number) == signal.SIG_IGN}
+    blocked = set(map(int, signal.pthread_sigmask(signal.SIG_BLOCK, ())))
+    return Command(path, list(map(os.fsencode, arguments)), _initial_environment(), descriptors, ignored, blocked)
 
 
-def _ends(child: subprocess.Popen[bytes], within_s: float) -> bool:
-    with contextlib.suppress(subprocess.TimeoutExpired):
-        child.wait(within_s)
-    return child.returncode is not None
+def _initial_environment() -> dict[bytes, bytes]:
+    """Return the environment without the changes of kvctl and of Python, which sets LC_CTYPE in the C locale (PEP 538)."""
+    try:
+        entries = Path("/proc/self/environ").read_bytes().split(b"\0")
+    except OSError:
+        return dict(os.environb)
+    return {name: value for name, _, value in (entry.partition(b"=") for entry in entries) if name}
+
+
+def guarded(command: Command, remaining_s: Callable[[], float], grace_s: float) -> Outcome:
+    """Run a command, and return when it and all its descendants are gone.
+
+    This hands kvctl's standard input and output to the command. The signal handlers stay in place afterwards, so that a late
+    signal does not interrupt the release of the lock.
+
+    Args:
+        command: What to run.
+        remaining_s: Returns the seconds for which the command may still run. At 0, all descendants receive SIGTERM.
+        grace_s: The seconds between SIGTERM and SIGKILL.
+    """
+
+    def deadline() -> float:
+        # The clock is read first: if kvctl is stopped between the two calls, the deadline is too early and never too late.
+        return supervisor.now() + remaining_s()
+
+    supervisor.become_subreaper()
+    unrelated = supervisor.descendants()  # A shell that executes kvctl leaves its own children here, such as `<(...)`.
+    signals = _Signals()
+    their_deadlines, deadlines = Pipe(duplex=False)
+    results, their_results = Pipe(duplex=False)
+    pipes = (their_deadlines.fileno(), their_results.fileno(), signals.reader)
+    with their_deadlines, their_results:
+        process = _start_supervisor(pipes[0], [*pipes, *command.descriptors])
+    with process, deadlines, results:
+        try:
+            deadlines.send(sys.path)
+            deadlines.send(partial(supervisor.supervise, command, deadline(), grace_s, *pipes[1:]))
+            supervisor.release_descriptors(command)
+            pid = results.recv()
+            while not results.poll(POLL_INTERVAL_S):
+                with suppress(BrokenPipeError):
+                    deadlines.send(deadline())
+                signals.maybe_stop_with(pid)
+            outcome: Outcome = results.recv()
+        except (EOFError, BrokenPipeError):
+            process.wait()
+            _kill_orphans(unrelated)
+            return Outcome(-signal.SIGKILL, expired=False)
+    return outcome
+
+
+def _start_supervisor(pipe: int, descriptors: list[int]) -> subprocess.Popen[bytes]:
+    # The path of a virtual environment may contain "kvctl", so this starts the interpreter that it links to.
+    words = [os.path.realpath(sys.executable), "-ISc", _BOOTSTRAP, str(pipe)]
+    signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED)
+    try:
+        return subprocess.Popen(words, pass_fds=descriptors)
+    finally:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
+
+
+def _kill_orphans(unrelated: set[psutil.Process]) -> None:
+    """Kill and collect the processes that kvctl adopted because the supervisor was killed."""
+    while orphans := supervisor.descendants() - unrelated:
+        supervisor.signal_all(orphans, signal.SIGKILL)
+        time.sleep(POLL_INTERVAL_S)
+        for orphan in orphans:
+            with suppress(ChildProcessError):
+                os.waitpid(orphan.pid, os.WNOHANG)
+
+
+class _Signals:
+    """Catches kvctl's signals and writes their numbers to a pipe, which the relay reads."""
+
+    def __init__(self) -> None:
+        self.reader, writer = os.pipe()
+        self._stop_signal: int | None = None
+        os.set_blocking(writer, False)
+        signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+        for number in FORWARDED:
+            signal.signal(number, self._on_signal)
+
+    def _on_signal(self, number: int, _: object) -> None:
+        if number in _STOP_SIGNALS:
+            self._stop_signal = number
+        elif number == signal.SIGCONT:
+            self._stop_signal = None
+
+    def maybe_stop_with(self, pid: int) -> None:
+        """Stop kvctl if a job control signal has stopped the command, so that the shell sees the job stop.
+
+        kvctl must not stop earlier: a command that ignores Ctrl-Z still needs its lock renewed.
+        """
+        number = self._stop_signal
+        with suppress(psutil.Error):
+            if number is not None and psutil.Process(pid).status() == psutil.STATUS_STOPPED:
+                self._stop_signal = None
+                signal.signal(number, signal.SIG_DFL)
+                signal.raise_signal(number)
+                signal.signal(number, self._on_signal)
+
+
+def exit_like(returncode: int) -> NoReturn:
+    """End kvctl with the command's exit code, or with 128 plus the number of the signal that killed the command."""
+    if returncode == -signal.SIGINT and _is_in_foreground():
+        # After Ctrl-C, bash aborts a script only if the child that it waits for has died of SIGINT.
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGINT)
+    raise SystemExit(returncode if returncode >= 0 else 128 - returncode)
+
+
+def _is_in_foreground() -> bool:
+    with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    return False

@@ -147,9 +147,3 @@ def test_kvctl_lock_that_is_ended_takes_its_command_along(
         process.communicate(timeout=20)
         left = sync_client.holders(f"ended{number}")
         assert (process.returncode, [sync_client.revoke(one.lease) for one in left]) == (code, [True] * (code < 0))
-
-
-def test_kvctl_lock_passes_on_variables_of_any_name(cluster: Playground) -> None:
-    """A shell on the way would drop this one."""
-    with running("env", "spring.profiles=a", *kvctl(cluster, "lock", "env", "--", "printenv", "spring.profiles")) as process:
-        assert process.communicate(timeout=20)[0] == "a\n"

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import os
 import shutil
-import signal
 import sys
 from typing import Annotated
 
 import typer
 
 from kvctl.command import KEYS, Call, OperationTimeout, app, command
-from kvctl.failures import usage
-from kvctl.guarded import guarded
+from kvctl.failures import by_reason, usage
 from kvctl.output import Answer, note
 from kvctl.store import open_client
 
@@ -35,12 +33,21 @@ def lock(
 
     Exit code 75 if the lock was not free in time. If it is lost, the command and its children are ended: exit code 76.
     """
-    if shutil.which(words[0]) is None:
+    from kvctl.guarded import exit_like, guarded, inherited
+
+    path = shutil.which(words[0])
+    if path is None:
         raise usage(f"{words[0]!r} is no program that can be run", "for a line of the shell: kvctl lock NAME -- sh -c '...'")
-    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))  # (Who waits leaves the line.)
+    program = inherited(path, words)
+    if credentials := os.environb.get(b"KVCLIENT_CREDENTIALS"):  # --credentials also applies to the command.
+        program.environment[b"KVCLIENT_CREDENTIALS"] = credentials
     with open_client(call) as client:
         if sys.stderr.isatty() and len(holders := client.holders(name, limit=limit)) >= limit:
             note(f"{name} is held by {', '.join(call.encoding.shorten(holder.value) for holder in holders)}")
         with client.lock(name, ttl=ttl, timeout=wait, limit=limit, delay=GRACE_S + 1) as held:
-            code = guarded(words, {**os.environ, "KVCTL_LOCK_TOKEN": str(held.token)}, held.lost.is_set, GRACE_S)
-    raise SystemExit(code)
+            program.environment[b"KVCTL_LOCK_TOKEN"] = b"%d" % held.token
+            outcome = guarded(program, lambda: held.remaining, GRACE_S)
+            if outcome.expired:
+                held.check()
+                raise by_reason("LOCK_LOST", f"lock {name} was not renewed within {ttl:g} s, so the command was ended")
+    exit_like(outcome.returncode)
