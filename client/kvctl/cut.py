@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -19,6 +20,7 @@ PATIENCE_S = 30.0
 """For each step, unless --timeout says otherwise: an election, or a busy moment, fails no backup."""
 PAUSE_S = 0.5
 SHARDS_AT_ONCE = 2
+HEARTBEAT_INTERVAL_S = 1.0
 
 
 class Cut(Channels):
@@ -38,11 +40,23 @@ class Cut(Channels):
                 failure.hint = "see kvctl health; nodes that are far apart, or very busy, need a longer --hold-ms"
             raise
         self.shards = range(len(self.begun.header.cut))
+        self._closed = threading.Event()
+        self._heartbeats = threading.Thread(target=self._send_heartbeats, name="kvctl-backup-heartbeats", daemon=True)
+        self._heartbeats.start()
+
+    def _send_heartbeats(self) -> None:
+        """Protect the backup from eviction while --rate or a slow reader delays the next read."""
+        request = backup_pb2.KeepBackupRequest(backup=self.begun.backup)
+        while not self._closed.wait(HEARTBEAT_INTERVAL_S):
+            with contextlib.suppress(grpc.RpcError):  # The next read reports a failure that matters.
+                self._stub.KeepBackup(request, timeout=HEARTBEAT_INTERVAL_S)
 
     def close(self) -> None:
         """Lets the nodes forget it, which they would do by themselves."""
+        self._closed.set()
         with contextlib.suppress(grpc.RpcError):
             self._stub.EndBackup(backup_pb2.EndBackupRequest(backup=self.begun.backup), timeout=1.0)
+        self._heartbeats.join()
         super().close()
 
     def of_shard(self, shard: int) -> Iterator[backup_pb2.BackupChunk]:

@@ -23,6 +23,10 @@ class BackupService(backup_pb2_grpc.BackupServicer):
         """Reads on."""
         return await answer(context, self._backups.read(request))
 
+    async def KeepBackup(self, request: backup_pb2.KeepBackupRequest, context: Any) -> backup_pb2.KeepBackupResponse:
+        """Receive a heartbeat of the backup's client."""
+        return await answer(context, self._backups.keep(request))
+
     async def EndBackup(self, request: backup_pb2.EndBackupRequest, context: Any) -> backup_pb2.EndBackupResponse:
         """Lets it go."""
         return await answer(context, self._backups.end(request))

@@ -136,15 +136,25 @@ class Backups:
         answer: cuts_pb2.ReadCutResponse = await self._ask(backup.keepers[request.shard], asked, READ_WITHIN)
         return answer.read
 
+    async def keep(self, request: backup_pb2.KeepBackupRequest) -> backup_pb2.KeepBackupResponse:
+        """Pass the client's heartbeat on to the nodes that keep the views. An unknown backup is ignored.
+
+        A heartbeat does not count as a read: a client whose output is stalled must not pin the stores' old pages forever.
+        """
+        if (backup := self._running.get(request.backup)) is not None:
+            self._keep(request.backup, backup.keepers.values(), True, client_alive=True)
+        return backup_pb2.KeepBackupResponse()
+
     async def end(self, request: backup_pb2.EndBackupRequest) -> backup_pb2.EndBackupResponse:
         """It may have ended before."""
         if (backup := self._running.pop(request.backup, None)) is not None:
             self._keep(request.backup, backup.keepers.values(), False)
         return backup_pb2.EndBackupResponse()
 
-    def _keep(self, cut: int, names: Iterable[NodeName], keep: bool) -> None:
+    def _keep(self, cut: int, names: Iterable[NodeName], keep: bool, client_alive: bool = False) -> None:
         for name in dict.fromkeys(names):
-            self._tasks.start(self._ask(name, cuts_pb2.KeepCutRequest(cut=cut, keep=keep)), f"tell {name} of a cut")
+            request = cuts_pb2.KeepCutRequest(cut=cut, keep=keep, client_alive=client_alive)
+            self._tasks.start(self._ask(name, request), f"tell {name} of a cut")
 
     async def _ask(self, name: NodeName, request: Any, timeout: Seconds = 2 * CONFIRM_WITHIN) -> Any:
         if name == self._node.me.node:

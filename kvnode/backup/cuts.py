@@ -26,6 +26,8 @@ CUTS_MAX = 4
 """Each keeps a copy of the memory tables, and the store from using old pages again."""
 KEPT: Seconds = 60.0
 """After the last word of the node that makes the backup."""
+EVICTABLE_AFTER: Seconds = 5.0
+"""A new backup may evict one whose client has sent neither a read nor a heartbeat for this long."""
 CONFIRM_WITHIN: Seconds = 1.0
 CHUNK_SLICES, CHUNK_SIZE_BYTES = 16, 256 * 1024
 
@@ -54,6 +56,7 @@ class Cuts:
         self._hold: _Hold | None = None
         self._readings: dict[int, dict[Shard, _Reading]] = {}
         self._kept_until: dict[int, Seconds] = {}
+        self._client_seen_at: dict[int, Seconds] = {}
         self._tasks = BackgroundTasks(self._loop, lambda error: None)  # (Whoever reads is told.)
         self.handlers: dict[type, Any] = {
             cuts_pb2.HoldRequest: self._on_hold,
@@ -78,6 +81,7 @@ class Cuts:
 
     async def _on_hold(self, request: cuts_pb2.HoldRequest) -> cuts_pb2.HoldResponse:
         self._local.intake.check_serving()
+        self._maybe_evict()
         limits.admit(len(self._readings) + 1, CUTS_MAX, "backups run", node=self._me)
         if self._hold is not None:
             raise Unavailable(f"{self._me} holds for another backup")
@@ -91,6 +95,13 @@ class Cuts:
                 replica.waits.for_applied(replica.raft.commit, applied := self._loop.create_future())
                 await wait_for_outcome(applied, until, lambda: Unavailable(f"the disk of {self._me} is behind its followers'"))
         return cuts_pb2.HoldResponse(shards=[replica.shard for replica in terms])
+
+    def _maybe_evict(self) -> None:
+        """End the cut whose client has been silent the longest, if there is no room for another one."""
+        if len(self._readings) >= CUTS_MAX:
+            cut = min(self._readings, key=self._client_seen_at.__getitem__)
+            if self._loop.time() >= self._client_seen_at[cut] + EVICTABLE_AFTER:
+                self._end(cut)
 
     def _knows_all(self, replica: Replica) -> bool:
         """Whether it leads, and knows all that earlier leaders have committed."""
@@ -122,6 +133,7 @@ class Cuts:
             response.pending_eventual += replica.holder.size + len(replica.machine.waiting)
         response.held_us = min(int((self._clock() - hold.since) * 1e6), (1 << 32) - 1)
         self._readings[request.cut], self._kept_until[request.cut] = readings, self._loop.time() + KEPT
+        self._client_seen_at[request.cut] = self._loop.time()
         await self._confirm(hold.terms)
         return response
 
@@ -146,7 +158,9 @@ class Cuts:
         read = request.read
         reading = self._readings.get(read.backup, {}).get(read.shard)
         if reading is None:
-            raise InvalidRequest("backup", f"{self._me} has it no more: it was restarted, or cut off. Begin another one")
+            why = "the node was restarted or cut off, or a newer backup evicted this one while its client was silent"
+            raise InvalidRequest("backup", f"{self._me} no longer has the backup: {why}. Begin another one")
+        self._client_seen_at[read.backup] = self._loop.time()
         if read.number == reading.count and (reading.last is None or reading.last.done()):
             if reading.last is not None:
                 reading.last.result()  # Nothing comes behind a chunk that failed.
@@ -179,6 +193,8 @@ class Cuts:
             self._end(request.cut)
         elif request.cut in self._kept_until:
             self._kept_until[request.cut] = self._loop.time() + KEPT
+            if request.client_alive:
+                self._client_seen_at[request.cut] = self._loop.time()
         return cuts_pb2.KeepCutResponse()
 
     def _end(self, cut: int) -> None:
@@ -186,3 +202,4 @@ class Cuts:
             self._go_on()
         self._readings.pop(cut, None)
         self._kept_until.pop(cut, None)
+        self._client_seen_at.pop(cut, None)

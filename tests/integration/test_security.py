@@ -66,7 +66,7 @@ MAY_CALL = {
     "KV.Put KV.Delete KV.Increment KV.Grant KV.Revoke": {"admin", "n2"},
     "KV.Operation": {"writer", "rival", "admin", "n2"},
     "KV.Get KV.Range KV.Watch KV.Leases Cluster.Superseded Cluster.Transactions Cluster.Traces": {"auditor", "admin", "n2"},
-    "Backup.BeginBackup Backup.ReadBackup Backup.EndBackup": {"auditor", "admin", "n2"},
+    "Backup.BeginBackup Backup.ReadBackup Backup.KeepBackup Backup.EndBackup": {"auditor", "admin", "n2"},
     "Cluster.Status Cluster.Events Cluster.Stats Cluster.Latency Cluster.Availability": {"operator", "admin", "n2"},
     "Cluster.Nodes Cluster.TransferLeadership Cluster.ResolveTransaction Fault.ListFaults": {"operator", "admin", "n2"},
     "Cluster.ChangeMembers Access.ListAccess Access.ChangeAccess Fault.InjectFault Fault.Heal": {"admin"},

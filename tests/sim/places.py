@@ -133,7 +133,7 @@ def _messages(between_nodes: Iterable[str], from_clients: Iterable[str]) -> tupl
     )
 
 
-OF_BACKUPS = _messages(("Hold", "Release", "ReadCut", "KeepCut"), ("BeginBackup", "ReadBackup", "EndBackup"))
+OF_BACKUPS = _messages(("Hold", "Release", "ReadCut", "KeepCut"), ("BeginBackup", "ReadBackup", "KeepBackup", "EndBackup"))
 COMMON = (
     *_messages(BETWEEN_NODES, FROM_CLIENTS),
     *_both(f"logging of {name}" for name in RECORDS),

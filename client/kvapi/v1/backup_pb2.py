@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvapi.v1 import access_pb2 as kvapi_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvapi/v1/backup.proto\x12\x08kvapi.v1\x1a\x15kvapi/v1/access.proto\"5\n\x12\x42\x65ginBackupRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x0f\n\x07hold_ms\x18\x02 \x01(\r\"^\n\x13\x42\x65ginBackupResponse\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\x12&\n\x06header\x18\x02 \x01(\x0b\x32\x16.kvapi.v1.BackupHeader\x12\x0f\n\x07held_us\x18\x03 \x01(\r\"B\n\x11ReadBackupRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0e\n\x06number\x18\x03 \x01(\x04\"H\n\x12ReadBackupResponse\x12$\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x15.kvapi.v1.BackupChunk\x12\x0c\n\x04\x64one\x18\x02 \x01(\x08\"\"\n\x10\x45ndBackupRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\"\x13\n\x11\x45ndBackupResponse\"\x9e\x01\n\x0c\x42\x61\x63kupHeader\x12\x0f\n\x07release\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0b\n\x03hlc\x18\x03 \x01(\x06\x12\x0b\n\x03\x63ut\x18\x04 \x03(\x04\x12%\n\x06\x61\x63\x63\x65ss\x18\x05 \x01(\x0b\x32\x15.kvapi.v1.AccessRules\x12\x18\n\x10pending_eventual\x18\x06 \x01(\x04\x12\x0e\n\x06losses\x18\x07 \x03(\t\"\x89\x01\n\x0b\x42\x61\x63kupChunk\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x12\x11\n\trevisions\x18\x03 \x03(\x04\x12\x18\n\x10\x63reate_revisions\x18\x04 \x03(\x04\x12\x10\n\x08versions\x18\x05 \x03(\x04\x12\x0c\n\x04hlcs\x18\x06 \x03(\x06\x12\x0f\n\x07ttls_ms\x18\x07 \x03(\x04\"-\n\rBackupTrailer\x12\x0c\n\x04keys\x18\x01 \x01(\x04\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\"\x96\x01\n\x0c\x42\x61\x63kupRecord\x12(\n\x06header\x18\x01 \x01(\x0b\x32\x16.kvapi.v1.BackupHeaderH\x00\x12&\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x15.kvapi.v1.BackupChunkH\x00\x12*\n\x07trailer\x18\x03 \x01(\x0b\x32\x17.kvapi.v1.BackupTrailerH\x00\x42\x08\n\x06record2\xe3\x01\n\x06\x42\x61\x63kup\x12J\n\x0b\x42\x65ginBackup\x12\x1c.kvapi.v1.BeginBackupRequest\x1a\x1d.kvapi.v1.BeginBackupResponse\x12G\n\nReadBackup\x12\x1b.kvapi.v1.ReadBackupRequest\x1a\x1c.kvapi.v1.ReadBackupResponse\x12\x44\n\tEndBackup\x12\x1a.kvapi.v1.EndBackupRequest\x1a\x1b.kvapi.v1.EndBackupResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvapi/v1/backup.proto\x12\x08kvapi.v1\x1a\x15kvapi/v1/access.proto\"5\n\x12\x42\x65ginBackupRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12\x0f\n\x07hold_ms\x18\x02 \x01(\r\"^\n\x13\x42\x65ginBackupResponse\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\x12&\n\x06header\x18\x02 \x01(\x0b\x32\x16.kvapi.v1.BackupHeader\x12\x0f\n\x07held_us\x18\x03 \x01(\r\"B\n\x11ReadBackupRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\x12\r\n\x05shard\x18\x02 \x01(\r\x12\x0e\n\x06number\x18\x03 \x01(\x04\"H\n\x12ReadBackupResponse\x12$\n\x05\x63hunk\x18\x01 \x01(\x0b\x32\x15.kvapi.v1.BackupChunk\x12\x0c\n\x04\x64one\x18\x02 \x01(\x08\"#\n\x11KeepBackupRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\"\x14\n\x12KeepBackupResponse\"\"\n\x10\x45ndBackupRequest\x12\x0e\n\x06\x62\x61\x63kup\x18\x01 \x01(\x06\"\x13\n\x11\x45ndBackupResponse\"\x9e\x01\n\x0c\x42\x61\x63kupHeader\x12\x0f\n\x07release\x18\x01 \x01(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\x0b\n\x03hlc\x18\x03 \x01(\x06\x12\x0b\n\x03\x63ut\x18\x04 \x03(\x04\x12%\n\x06\x61\x63\x63\x65ss\x18\x05 \x01(\x0b\x32\x15.kvapi.v1.AccessRules\x12\x18\n\x10pending_eventual\x18\x06 \x01(\x04\x12\x0e\n\x06losses\x18\x07 \x03(\t\"\x89\x01\n\x0b\x42\x61\x63kupChunk\x12\x0c\n\x04keys\x18\x01 \x03(\x0c\x12\x0e\n\x06values\x18\x02 \x03(\x0c\x12\x11\n\trevisions\x18\x03 \x03(\x04\x12\x18\n\x10\x63reate_revisions\x18\x04 \x03(\x04\x12\x10\n\x08versions\x18\x05 \x03(\x04\x12\x0c\n\x04hlcs\x18\x06 \x03(\x06\x12\x0f\n\x07ttls_ms\x18\x07 \x03(\x04\"-\n\rBackupTrailer\x12\x0c\n\x04keys\x18\x01 \x01(\x04\x12\x0e\n\x06sha256\x18\x02 \x01(\x0c\"\x96\x01\n\x0c\x42\x61\x63kupRecord\x12(\n\x06header\x18\x01 \x01(\x0b\x32\x16.kvapi.v1.BackupHeaderH\x00\x12&\n\x05\x63hunk\x18\x02 \x01(\x0b\x32\x15.kvapi.v1.BackupChunkH\x00\x12*\n\x07trailer\x18\x03 \x01(\x0b\x32\x17.kvapi.v1.BackupTrailerH\x00\x42\x08\n\x06record2\xac\x02\n\x06\x42\x61\x63kup\x12J\n\x0b\x42\x65ginBackup\x12\x1c.kvapi.v1.BeginBackupRequest\x1a\x1d.kvapi.v1.BeginBackupResponse\x12G\n\nReadBackup\x12\x1b.kvapi.v1.ReadBackupRequest\x1a\x1c.kvapi.v1.ReadBackupResponse\x12G\n\nKeepBackup\x12\x1b.kvapi.v1.KeepBackupRequest\x1a\x1c.kvapi.v1.KeepBackupResponse\x12\x44\n\tEndBackup\x12\x1a.kvapi.v1.EndBackupRequest\x1a\x1b.kvapi.v1.EndBackupResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -40,18 +40,22 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_READBACKUPREQUEST']._serialized_end=275
   _globals['_READBACKUPRESPONSE']._serialized_start=277
   _globals['_READBACKUPRESPONSE']._serialized_end=349
-  _globals['_ENDBACKUPREQUEST']._serialized_start=351
-  _globals['_ENDBACKUPREQUEST']._serialized_end=385
-  _globals['_ENDBACKUPRESPONSE']._serialized_start=387
-  _globals['_ENDBACKUPRESPONSE']._serialized_end=406
-  _globals['_BACKUPHEADER']._serialized_start=409
-  _globals['_BACKUPHEADER']._serialized_end=567
-  _globals['_BACKUPCHUNK']._serialized_start=570
-  _globals['_BACKUPCHUNK']._serialized_end=707
-  _globals['_BACKUPTRAILER']._serialized_start=709
-  _globals['_BACKUPTRAILER']._serialized_end=754
-  _globals['_BACKUPRECORD']._serialized_start=757
-  _globals['_BACKUPRECORD']._serialized_end=907
-  _globals['_BACKUP']._serialized_start=910
-  _globals['_BACKUP']._serialized_end=1137
+  _globals['_KEEPBACKUPREQUEST']._serialized_start=351
+  _globals['_KEEPBACKUPREQUEST']._serialized_end=386
+  _globals['_KEEPBACKUPRESPONSE']._serialized_start=388
+  _globals['_KEEPBACKUPRESPONSE']._serialized_end=408
+  _globals['_ENDBACKUPREQUEST']._serialized_start=410
+  _globals['_ENDBACKUPREQUEST']._serialized_end=444
+  _globals['_ENDBACKUPRESPONSE']._serialized_start=446
+  _globals['_ENDBACKUPRESPONSE']._serialized_end=465
+  _globals['_BACKUPHEADER']._serialized_start=468
+  _globals['_BACKUPHEADER']._serialized_end=626
+  _globals['_BACKUPCHUNK']._serialized_start=629
+  _globals['_BACKUPCHUNK']._serialized_end=766
+  _globals['_BACKUPTRAILER']._serialized_start=768
+  _globals['_BACKUPTRAILER']._serialized_end=813
+  _globals['_BACKUPRECORD']._serialized_start=816
+  _globals['_BACKUPRECORD']._serialized_end=966
+  _globals['_BACKUP']._serialized_start=969
+  _globals['_BACKUP']._serialized_end=1269
 # @@protoc_insertion_point(module_scope)

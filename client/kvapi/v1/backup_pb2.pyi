@@ -43,6 +43,16 @@ class ReadBackupResponse(_message.Message):
     done: bool
     def __init__(self, chunk: _Optional[_Union[BackupChunk, _Mapping]] = ..., done: bool = ...) -> None: ...
 
+class KeepBackupRequest(_message.Message):
+    __slots__ = ("backup",)
+    BACKUP_FIELD_NUMBER: _ClassVar[int]
+    backup: int
+    def __init__(self, backup: _Optional[int] = ...) -> None: ...
+
+class KeepBackupResponse(_message.Message):
+    __slots__ = ()
+    def __init__(self) -> None: ...
+
 class EndBackupRequest(_message.Message):
     __slots__ = ("backup",)
     BACKUP_FIELD_NUMBER: _ClassVar[int]

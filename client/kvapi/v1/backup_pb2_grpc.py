@@ -45,6 +45,11 @@ class BackupStub(object):
                 request_serializer=kvapi_dot_v1_dot_backup__pb2.ReadBackupRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_backup__pb2.ReadBackupResponse.FromString,
                 _registered_method=True)
+        self.KeepBackup = channel.unary_unary(
+                '/kvapi.v1.Backup/KeepBackup',
+                request_serializer=kvapi_dot_v1_dot_backup__pb2.KeepBackupRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_backup__pb2.KeepBackupResponse.FromString,
+                _registered_method=True)
         self.EndBackup = channel.unary_unary(
                 '/kvapi.v1.Backup/EndBackup',
                 request_serializer=kvapi_dot_v1_dot_backup__pb2.EndBackupRequest.SerializeToString,
@@ -70,6 +75,14 @@ class BackupServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def KeepBackup(self, request, context):
+        """Reports that the client is alive; call it once a second. If a new backup needs room on a node, the node evicts a backup
+        that has had neither this call nor a read for five seconds. It does not extend the five minutes.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def EndBackup(self, request, context):
         """Lets the moment go.
         """
@@ -89,6 +102,11 @@ def add_BackupServicer_to_server(servicer, server):
                     servicer.ReadBackup,
                     request_deserializer=kvapi_dot_v1_dot_backup__pb2.ReadBackupRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_backup__pb2.ReadBackupResponse.SerializeToString,
+            ),
+            'KeepBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.KeepBackup,
+                    request_deserializer=kvapi_dot_v1_dot_backup__pb2.KeepBackupRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_backup__pb2.KeepBackupResponse.SerializeToString,
             ),
             'EndBackup': grpc.unary_unary_rpc_method_handler(
                     servicer.EndBackup,
@@ -151,6 +169,33 @@ class Backup(object):
             '/kvapi.v1.Backup/ReadBackup',
             kvapi_dot_v1_dot_backup__pb2.ReadBackupRequest.SerializeToString,
             kvapi_dot_v1_dot_backup__pb2.ReadBackupResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def KeepBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvapi.v1.Backup/KeepBackup',
+            kvapi_dot_v1_dot_backup__pb2.KeepBackupRequest.SerializeToString,
+            kvapi_dot_v1_dot_backup__pb2.KeepBackupResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -37,6 +37,10 @@ class BackupStub:
     """Fixes one moment of all shards. It is kept until `EndBackup`, or until nothing was read for five minutes."""
     ReadBackup: _grpc.UnaryUnaryMultiCallable[_backup_pb2.ReadBackupRequest, _backup_pb2.ReadBackupResponse]
     """The next keys of one shard, as of that moment."""
+    KeepBackup: _grpc.UnaryUnaryMultiCallable[_backup_pb2.KeepBackupRequest, _backup_pb2.KeepBackupResponse]
+    """Reports that the client is alive; call it once a second. If a new backup needs room on a node, the node evicts a backup
+    that has had neither this call nor a read for five seconds. It does not extend the five minutes.
+    """
     EndBackup: _grpc.UnaryUnaryMultiCallable[_backup_pb2.EndBackupRequest, _backup_pb2.EndBackupResponse]
     """Lets the moment go."""
 
@@ -49,6 +53,10 @@ class BackupAsyncStub(BackupStub):
     """Fixes one moment of all shards. It is kept until `EndBackup`, or until nothing was read for five minutes."""
     ReadBackup: _aio.UnaryUnaryMultiCallable[_backup_pb2.ReadBackupRequest, _backup_pb2.ReadBackupResponse]  # type: ignore[assignment]
     """The next keys of one shard, as of that moment."""
+    KeepBackup: _aio.UnaryUnaryMultiCallable[_backup_pb2.KeepBackupRequest, _backup_pb2.KeepBackupResponse]  # type: ignore[assignment]
+    """Reports that the client is alive; call it once a second. If a new backup needs room on a node, the node evicts a backup
+    that has had neither this call nor a read for five seconds. It does not extend the five minutes.
+    """
     EndBackup: _aio.UnaryUnaryMultiCallable[_backup_pb2.EndBackupRequest, _backup_pb2.EndBackupResponse]  # type: ignore[assignment]
     """Lets the moment go."""
 
@@ -70,6 +78,16 @@ class BackupServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_backup_pb2.ReadBackupResponse, _abc.Awaitable[_backup_pb2.ReadBackupResponse]]:
         """The next keys of one shard, as of that moment."""
+
+    @_abc_1.abstractmethod
+    def KeepBackup(
+        self,
+        request: _backup_pb2.KeepBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_backup_pb2.KeepBackupResponse, _abc.Awaitable[_backup_pb2.KeepBackupResponse]]:
+        """Reports that the client is alive; call it once a second. If a new backup needs room on a node, the node evicts a backup
+        that has had neither this call nor a read for five seconds. It does not extend the five minutes.
+        """
 
     @_abc_1.abstractmethod
     def EndBackup(

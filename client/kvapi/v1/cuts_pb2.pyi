@@ -87,14 +87,16 @@ class ReadCutResponse(_message.Message):
     def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., read: _Optional[_Union[_backup_pb2.ReadBackupResponse, _Mapping]] = ...) -> None: ...
 
 class KeepCutRequest(_message.Message):
-    __slots__ = ("message", "cut", "keep")
+    __slots__ = ("message", "cut", "keep", "client_alive")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     CUT_FIELD_NUMBER: _ClassVar[int]
     KEEP_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_ALIVE_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     cut: int
     keep: bool
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., cut: _Optional[int] = ..., keep: bool = ...) -> None: ...
+    client_alive: bool
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., cut: _Optional[int] = ..., keep: bool = ..., client_alive: bool = ...) -> None: ...
 
 class KeepCutResponse(_message.Message):
     __slots__ = ("message",)

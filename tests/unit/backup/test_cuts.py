@@ -8,10 +8,10 @@ import grpc
 import pytest
 
 from kvapi.v1 import cuts_pb2
-from kvapi.v1.backup_pb2 import BeginBackupRequest, ReadBackupRequest
+from kvapi.v1.backup_pb2 import BeginBackupRequest, KeepBackupRequest, ReadBackupRequest
 from kvclient import AsyncClient, Delete, Increment, Put
 from kvnode.backup.backups import IDLE_MAX
-from kvnode.backup.cuts import KEPT
+from kvnode.backup.cuts import CUTS_MAX, EVICTABLE_AFTER, KEPT
 from kvnode.errors import Unavailable
 from kvnode.protocol.raft import leader
 from tests.sim.backups import backup_stub, contents, read_backup
@@ -113,6 +113,28 @@ async def test_backup_lasts_while_it_is_read_and_not_when_its_caller_is_gone(sta
     assert not stand.node("n1").backups.cuts
     with pytest.raises(grpc.RpcError, match="Begin another"):
         await stub.ReadBackup(request)
+
+
+@on_a_stand()
+async def test_new_backup_evicts_only_a_backup_whose_client_is_silent(stand: Stand, kv: AsyncClient) -> None:
+    """Reads and heartbeats both protect a backup, also when they arrive through another node than the leader."""
+    await kv.put("k", "v")
+    stub = backup_stub(stand, "n2")
+    backups = [(await stub.BeginBackup(BeginBackupRequest())).backup for _ in range(CUTS_MAX)]
+    reading, *beating, silent = backups
+    with pytest.raises(grpc.RpcError, match="backups run"):
+        await stub.BeginBackup(BeginBackupRequest())
+    await asyncio.sleep(EVICTABLE_AFTER)
+    await stub.ReadBackup(ReadBackupRequest(backup=reading))
+    for backup in beating:
+        await stub.KeepBackup(KeepBackupRequest(backup=backup))
+    await backup_stub(stand, "n3").BeginBackup(BeginBackupRequest())
+    with pytest.raises(grpc.RpcError, match="backups run"):
+        await stub.BeginBackup(BeginBackupRequest())
+    with pytest.raises(grpc.RpcError, match="evicted"):
+        await stub.ReadBackup(ReadBackupRequest(backup=silent))
+    for backup in (reading, *beating):
+        assert (await stub.ReadBackup(ReadBackupRequest(backup=backup))).chunk.keys == [b"k"]
 
 
 @on_a_stand()
