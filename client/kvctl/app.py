@@ -14,8 +14,10 @@ import typer
 
 from kvctl.command import Call, CredentialsOption, DirOption, EndpointsOption, OutputOption, TimeoutOption, app
 from kvctl.command import report as report_failure
+from kvctl.failures import ExitCode
+from kvctl.interrupts import interruptible
 from kvctl.output import Output
-from kvctl.streams import prepare
+from kvctl.streams import discard_output, prepare
 
 COMMANDS = (
     *(
@@ -78,9 +80,14 @@ def main() -> None:
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC's own remarks about connections are not for kvctl's users
     prepare()
     try:
-        try:
-            app()
-        finally:
-            sys.stdout.flush()
+        with interruptible():
+            try:
+                app()
+            except SystemExit as ending:
+                if ending.code == ExitCode.INTERRUPTED:
+                    discard_output()  # A flush could wait forever for the reader of a pipe.
+                raise
+            finally:
+                sys.stdout.flush()
     except OSError as error:  # of what the parser prints: help, the version, completion
         sys.exit(int(report_failure(error, as_json=False)))

@@ -22,6 +22,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvclient.certificates import URI, Certificate, read_certificates
 from kvclient.credentials import ANY_NODE, AUTHORITIES, CERTIFICATE, KEY
 from kvctl.failures import usage
+from kvctl.interrupts import uninterrupted
 from kvctl.replacing import replaced
 
 OWN = "authority"
@@ -81,9 +82,10 @@ class Authority:
         )
         place = self.directory / name
         place.mkdir(0o700, exist_ok=True)
-        _write(place / AUTHORITIES, self._bundle())
-        _write(place / KEY, _key_text(key))
-        _write(place / CERTIFICATE, draft.sign(signer, hashes.SHA256()).public_bytes(_PEM))
+        with uninterrupted():  # A new key does not work with the old certificate.
+            _write(place / AUTHORITIES, self._bundle())
+            _write(place / KEY, _key_text(key))
+            _write(place / CERTIFICATE, draft.sign(signer, hashes.SHA256()).public_bytes(_PEM))
         return place
 
     def trust(self) -> None:

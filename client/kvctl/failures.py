@@ -47,7 +47,7 @@ class ExitCode(IntEnum):
     LOCK_LOST = 76
     """The lock was lost: the command was ended, and may be half done."""
     INTERRUPTED = 130
-    """Ctrl-C."""
+    """Ctrl-C. `kvctl.interrupts` turns it into 143 after SIGTERM, and into 129 after SIGHUP."""
 
 
 CODES_BY_REASON = {

@@ -11,8 +11,13 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from kvctl.replacing import replaced
-from kvctl.streams import standard_input
+from kvctl.replacing import descriptor_named, replaced
+from kvctl.streams import OUTPUT_FD, standard_input
+
+
+def output_name(file: str) -> str:
+    """Return "-" for another name of standard output, such as /dev/stdout, so that no summary is printed into the data."""
+    return "-" if descriptor_named(Path(file)) == OUTPUT_FD else file
 
 
 @contextmanager

@@ -1,36 +1,119 @@
-"""Files that are there in full or not at all: written beside their place, and renamed in the end."""
+"""Replaces a file atomically, and keeps its permissions."""
 
 from __future__ import annotations
 
+import errno
 import os
+import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
+
+_ACL = "system.posix_acl_access"
+_OWN_DESCRIPTORS = "/proc/self/fd"
+_SYMLINKS_MAX = 40
+_WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EPIPE, errno.EIO, errno.EBADF)
 
 
 @contextmanager
 def replaced(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
-    """A file to write, which takes the place of `path` after the `with`. If that fails, `path` is as it was. What is no regular
-    file, as a pipe or /dev/null, is written to directly.
+    """Open a file that replaces `path` when the block succeeds. If the block fails, `path` is unchanged.
+
+    A symbolic link is followed. A FIFO, a device, or an open descriptor such as /dev/fd/3 is written to directly.
+
+    Args:
+        path: The target. An existing file keeps its mode, and also its owner and group if this user may set them.
+        mode: The mode of a new file, before the umask is applied.
+
+    Raises:
+        OSError: The file cannot be written. The error names `path`.
     """
-    if path.exists() and not path.is_file():
-        with path.open("wb") as file:
-            yield file
-        return
-    path = path.resolve()
-    draft = path.with_name(f"{path.name}.{os.urandom(4).hex()}.part")  # (Its own: two may write the same file.)
     try:
-        with open(draft, "xb", opener=lambda name, flags: os.open(name, flags, mode)) as file:
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(draft, path)
-    except BaseException:
-        draft.unlink(missing_ok=True)
+        descriptor = descriptor_named(path)
+        if descriptor is not None or (path.exists() and not path.is_file()):
+            with _naming(path):
+                direct = open(path if descriptor is None else os.dup(descriptor), "wb")  # noqa: SIM115
+            with direct:
+                try:
+                    yield direct
+                except KeyboardInterrupt:
+                    direct.raw.close()  # A flush could wait forever for the reader of a pipe.
+                    raise
+        else:
+            yield from _replace(path, mode)
+    except OSError as error:
+        if error.filename is None and error.errno in _WRITE_ERRORS:
+            error.filename = str(path)
         raise
-    directory = os.open(path.parent, os.O_RDONLY)
+
+
+def descriptor_named(path: Path) -> int | None:
+    """Return the file descriptor that a path such as /dev/stdout or /dev/fd/3 stands for, or None for any other path."""
+    for _ in range(_SYMLINKS_MAX):
+        if path.name.isdecimal() and os.path.realpath(path.parent) == os.path.realpath("/dev/fd"):
+            return int(path.name)
+        if not path.is_symlink():
+            return None
+        path = path.parent / path.readlink()
+    raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
+
+
+def _replace(path: Path, mode: int) -> Iterator[BinaryIO]:
+    target = path.resolve()
+    # The name is random because two processes may write the same target, and short enough for any target.
+    draft = target.with_name(f"{target.name[:50]}.{os.urandom(4).hex()}.part")
+    with ExitStack() as stack:
+        with _naming(path):
+            directory = os.open(target.parent, os.O_RDONLY)
+            stack.callback(os.close, directory)
+            stack.callback(draft.unlink, missing_ok=True)
+            exists = target.exists()
+            descriptor, is_named = _create(draft, 0o600 & target.stat().st_mode if exists else mode)
+            file = stack.enter_context(open(descriptor, "wb"))
+            if exists:
+                _copy_permissions(target, descriptor)
+        yield file
+        with _naming(path):
+            file.flush()
+            os.fsync(descriptor)
+            if not is_named:
+                # Without a directory descriptor, Python before 3.13 calls link(2), which does not follow the symbolic link.
+                os.link(f"{_OWN_DESCRIPTORS}/{descriptor}", draft.name, dst_dir_fd=directory)
+            os.replace(draft, target)
+            os.fsync(directory)
+
+
+def _create(draft: Path, mode: int) -> tuple[int, bool]:
+    """Create the temporary file. Return its descriptor, and whether it has a name: one without vanishes even after SIGKILL."""
+    if hasattr(os, "O_TMPFILE") and os.path.isdir(_OWN_DESCRIPTORS):
+        with suppress(OSError):  # Some file systems, such as NFS, do not support it.
+            return os.open(draft.parent, os.O_WRONLY | os.O_TMPFILE, mode), False
+    return os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), True
+
+
+def _copy_permissions(source: Path, descriptor: int) -> None:
+    """Copy the owner, group, ACL and mode as far as this user and the file system allow, without ever granting more access."""
+    old = source.stat()
+    mode = stat.S_IMODE(old.st_mode)
+    for owner, group in ((-1, old.st_gid), (old.st_uid, -1)):
+        with suppress(OSError):
+            os.fchown(descriptor, owner, group)
+    if os.fstat(descriptor).st_gid != old.st_gid:
+        mode &= ~stat.S_IRWXG | (mode & stat.S_IRWXO) << 3  # The new group gets no more than all other users.
+    elif hasattr(os, "setxattr"):
+        with suppress(OSError):
+            os.removexattr(descriptor, _ACL)  # The file may have inherited the directory's default ACL.
+        with suppress(OSError):
+            os.setxattr(descriptor, _ACL, os.getxattr(source, _ACL))
+    with suppress(OSError):
+        os.fchmod(descriptor, mode)
+
+
+@contextmanager
+def _naming(path: Path) -> Iterator[None]:
+    """Make an error name the user's path instead of the temporary file."""
     try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
+        yield
+    except OSError as error:
+        raise OSError(error.errno, error.strerror, str(path)) from None

@@ -68,9 +68,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
         return recover(config, options.yes)
     if options.command == "restore":
+        from kvctl.interrupts import interruptible
         from kvnode.process.restore import restore
 
-        return restore(config, options.file, options.serve_alone)
+        with interruptible():
+            return restore(config, options.file, options.serve_alone)
     if options.command == "run":
         _load_server()(config, lambda: Config.load(options.config, flags, os.environ, options.preset))
     elif options.action == "check":

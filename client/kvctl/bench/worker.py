@@ -11,6 +11,7 @@ import gc
 import itertools
 import math
 import random
+import signal
 import time
 import traceback
 from array import array
@@ -28,6 +29,7 @@ from kvctl.bench.runner import Runner
 from kvctl.bench.samples import LATENCY_CODE, Failed, Finished, Message, Notes, Progress, Ready, Sample
 from kvctl.bench.schedule import ClosedLoop, OpenLoop, Turns, even, poisson
 from kvctl.bench.workload import Workload
+from kvctl.interrupts import TERMINATION_SIGNALS
 
 if TYPE_CHECKING:
     from kvctl.bench.traces import Traces
@@ -231,6 +233,8 @@ def _raise_first(results: Sequence[object]) -> None:
 
 def work(plan: Plan, index: int, starter: Connection) -> None:
     """The process's whole life."""
+    for number in TERMINATION_SIGNALS:  # The parent receives these too, and stops its workers in order.
+        signal.signal(number, signal.SIG_IGN)
     try:
         with asyncio.Runner(loop_factory=precise_loop) as runner:
             runner.run(_live(Worker(plan, index, starter.send), starter))

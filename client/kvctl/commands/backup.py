@@ -11,7 +11,7 @@ import typer
 
 from kvctl.command import CLUSTER, OPTIONS, Call, app, command
 from kvctl.failures import ExitCode, Failure, usage
-from kvctl.files import reading, sync, writing
+from kvctl.files import output_name, reading, sync, writing
 from kvctl.output import Answer, Note
 from kvctl.pace import Pace, pace
 from kvctl.text import count_text, duration_text, size_text, time_text
@@ -46,7 +46,7 @@ def backup(
         return _verify(call, words[1], max_age)
     if len(words) > 1 or words[0] == "verify" or max_age is not None:
         raise usage("it is kvctl backup FILE, or kvctl backup verify FILE [--max-age HOURS]")
-    return _save(call, words[0], rate, hold_ms)
+    return _save(call, output_name(words[0]), rate, hold_ms)
 
 
 def _save(call: Call, file: str, rate: float, hold_ms: int) -> Answer:

@@ -12,6 +12,7 @@ import typer
 
 from kvctl.command import SECURITY, Call, app, command, parse_endpoints
 from kvctl.failures import check_name, usage
+from kvctl.interrupts import uninterrupted
 from kvctl.joining import config_of
 from kvctl.output import Answer, Note
 from kvctl.table import Table
@@ -74,12 +75,13 @@ def new(
             raise usage(f"{name} needs a name and an address of its own", "for example: n1=10.0.0.1:7401 n2=10.0.0.2:7401")
         members[name] = parse_endpoints(address, name)[0]
         alternative_names("node", name, hosts or ())
-    authority = Authority.create(place)
     # A cluster on loopback addresses runs on this machine only, so its files are used where they are written.
     home = place.resolve() if all(map(is_loopback, members.values())) else None
-    for name, address in members.items():
-        authority.issue("node", name, [address.rpartition(":")[0], *(hosts or ())])
-        (place / f"{name}.toml").write_text(config_of(name, cluster_id, shards, members, has_tls=True, home=home), "utf-8")
+    with uninterrupted():
+        authority = Authority.create(place)
+        for name, address in members.items():
+            authority.issue("node", name, [address.rpartition(":")[0], *(hosts or ())])
+            (place / f"{name}.toml").write_text(config_of(name, cluster_id, shards, members, has_tls=True, home=home), "utf-8")
     first = next(iter(members))
     if home:
         start = f"start each node on this machine, for example: kvnode run --config {place / first}.toml"
@@ -127,7 +129,8 @@ def renew(
 @command(group, "rotate")
 def rotate(call: Call, place: Place, step: Annotated[Step, typer.Argument(help="In this order.")]) -> Answer:
     """Replace the authority, in three steps. Everybody must have the files of one before the next."""
-    getattr(authority := _open(place), step)()
+    with uninterrupted():
+        getattr(authority := _open(place), step)()
     following = {Step.TRUST: Step.SIGN, Step.SIGN: Step.RETIRE}.get(step)
     then = f"when all have them: kvctl cert rotate {place} {following}" if following else "then no older certificate counts"
     return _listed(authority, None, HAND_OUT, then)

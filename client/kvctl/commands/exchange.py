@@ -16,7 +16,7 @@ import typer
 from kvctl.command import KEYS, Call, OperationTimeout, app, command
 from kvctl.etcd_keys import lines_of_etcd
 from kvctl.failures import ExitCode, Failure, usage
-from kvctl.files import reading, writing
+from kvctl.files import output_name, reading, writing
 from kvctl.key_lines import Item, Lines, WrongLine, encoded
 from kvctl.output import Answer, Note, note
 from kvctl.pace import pace
@@ -41,6 +41,7 @@ def export(
 
     They are of one moment, as in a backup. FILE appears when all of it is written. kvctl import reads it.
     """
+    file = output_name(file)
     items = _items(call, call.encoding.decode(prefix, "PREFIX"), hold_ms)
     with writing(file) as target, closing(items), pace("Exporting", "key", call.as_json) as done:
         for item in items:

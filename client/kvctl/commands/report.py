@@ -6,7 +6,6 @@ made of, and its look, are imported inside the command.
 
 from __future__ import annotations
 
-import os
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -15,6 +14,7 @@ import typer
 
 from kvctl.command import CLUSTER, Call, app, command
 from kvctl.failures import Failure, usage
+from kvctl.files import output_name, writing
 from kvctl.output import Answer, note
 from kvctl.text import size_text
 from kvctl.trace_sources import notes
@@ -53,9 +53,10 @@ def report(
         raise usage(f"{output} is a directory", "name a file: kvctl report -o report.html")
     found = _collect(call, files or [], slowest)
     content = page(found).encode("utf-8", "backslashreplace")
-    if output == STDOUT:
+    if output_name(output) == STDOUT:
         return Answer(parts=[content])
-    _write(Path(output), content)
+    with writing(output) as target:
+        target.write(content)
     data = {"file": output, "size_bytes": len(content), "requests": found.sources.requests}
     return Answer(data, [f"{output}: {size_text(len(content))}"])
 
@@ -90,14 +91,3 @@ def _collect(call: Call, files: list[Path], limit: int) -> Report:
         for text in (*notes(reading), *missing):
             note(text)
         return make(store, live, sources, limit)
-
-
-def _write(path: Path, content: bytes) -> None:
-    """Whole or not at all: who has the page open reloads it."""
-    written = path.with_name(f".{path.name}.{os.getpid()}")
-    try:
-        written.write_bytes(content)
-        written.replace(path)
-    except OSError as error:
-        written.unlink(missing_ok=True)
-        raise usage(f"{path}: {(error.strerror or str(error)).lower()}") from None

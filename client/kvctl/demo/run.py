@@ -386,8 +386,12 @@ def run_demo(
         place, NODES, base_port or (None if directory else free_base_port(NODES)), shards=SHARDS, transport=transport or None
     )
     demo = Demo(playground, story, transport)
+    is_interrupted = False
     try:
         asyncio.run(demo.run())
+    except KeyboardInterrupt:
+        is_interrupted = True
+        raise
     except (kvclient.KvError, grpc.RpcError, PlaygroundError) as error:
         story.claim(False, f"the run broke off: {escape(str(error))}")
     finally:
@@ -395,6 +399,8 @@ def run_demo(
             if node.state == "died":
                 story.claim(False, f"{node.name} kept running; its last words:\n{escape(playground.log_tail(node.name, 1))}")
         playground.down()
+        if is_interrupted and directory is None:
+            shutil.rmtree(place)
         if json_path is not None:
             claims = [{"held": ok, "claim": text} for ok, text in story.claims]
             figures = {"seconds": round(story.seconds, 3), "held": story.held, "claims": claims, **demo.figures.values}

@@ -1,0 +1,83 @@
+"""Makes SIGTERM and SIGHUP act like Ctrl-C, so that a command has one way to clean up after an interruption."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from types import FrameType
+
+TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
+CLEANUP_S_MAX = 10.0
+_REPEAT_INTERVAL_S = 0.1
+_INTERRUPTED = 128 + signal.SIGINT
+
+
+@contextmanager
+def interruptible() -> Iterator[None]:
+    """Treat the first SIGTERM or SIGHUP as Ctrl-C. A signal that is ignored, as under `nohup`, stays ignored.
+
+    Further ones have no effect, because `timeout` and a closing terminal send two. The process exits after `CLEANUP_S_MAX`
+    seconds even if its cleanup has not finished.
+
+    Raises:
+        SystemExit: With 128 plus the signal's number, if the block ends with KeyboardInterrupt or with exit code 130.
+    """
+    received: list[int] = []
+
+    def on_signal(number: int, frame: FrameType | None) -> None:
+        if received:
+            return
+        received.append(number)
+        # asyncio, `kvctl bench` and `kvctl watch` install SIGINT handlers that stop them at a safe point.
+        handler = signal.getsignal(signal.SIGINT)
+        (handler if callable(handler) else signal.default_int_handler)(signal.SIGINT, frame)
+
+    reader, writer = os.pipe()
+    os.set_blocking(writer, False)
+    wakeup_before = signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
+    with uninterrupted():  # The thread inherits the mask, which leaves these signals to the main thread.
+        threading.Thread(target=_watch, args=(reader, received), name="kvctl-interrupts", daemon=True).start()
+    caught = [number for number in TERMINATION_SIGNALS if signal.getsignal(number) == signal.SIG_DFL]
+    for number in caught:
+        signal.signal(number, on_signal)
+    try:
+        yield
+    except (KeyboardInterrupt, SystemExit) as error:
+        if isinstance(error, SystemExit) and error.code != _INTERRUPTED:
+            raise
+        raise SystemExit(128 + received[0] if received else _INTERRUPTED) from None
+    finally:
+        signal.set_wakeup_fd(wakeup_before)
+        os.close(writer)
+        for number in caught:
+            if signal.getsignal(number) is on_signal:
+                signal.signal(number, signal.SIG_IGN if received else signal.SIG_DFL)
+
+
+def _watch(wakeup: int, received: list[int]) -> None:
+    """Wait for a termination signal, and make sure that the process ends after it."""
+    with open(wakeup, "rb", buffering=0) as pipe:
+        number = next((byte[0] for byte in iter(lambda: pipe.read(1), b"") if byte[0] in TERMINATION_SIGNALS), None)
+        if number is None:
+            return
+        deadline = time.monotonic() + CLEANUP_S_MAX
+        while time.monotonic() < deadline:
+            time.sleep(_REPEAT_INTERVAL_S)
+            # A buffered read does not run the handler of a signal that arrives between two of its system calls.
+            if not received:
+                os.kill(os.getpid(), number)
+        os._exit(128 + number)
+
+
+@contextmanager
+def uninterrupted() -> Iterator[None]:
+    """Delay Ctrl-C, SIGTERM and SIGHUP until the end of a short block. Other threads must have blocked them, too."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGINT, *TERMINATION_SIGNALS))
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
