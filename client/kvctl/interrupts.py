@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from types import FrameType
 
 TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
-CLEANUP_S_MAX = 10.0
+CLEANUP_S_MAX = 30.0
 _REPEAT_INTERVAL_S = 0.1
 _INTERRUPTED = 128 + signal.SIGINT
 

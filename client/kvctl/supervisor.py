@@ -26,9 +26,9 @@ import psutil
 
 POLL_INTERVAL_S = 0.05
 DRAIN_S = 0.5
-"""How long descendants may take to exit by themselves after the command. `exec > >(tee log)` needs it for the last lines."""
+"""The time for descendants to exit by themselves after the command. `exec > >(tee log)` needs it for the last lines."""
 RELAY_DELAY_S = 0.02
-"""How long the relay waits for its own copy of a signal. systemd signals the processes of a service one after another."""
+"""The time for the relay's own copy of a signal to arrive. systemd signals the processes of a service one after another."""
 GROUP_SIGNAL_AGE_S_MAX = 1.0
 FORWARDED = signal.valid_signals() - {
     *(signal.SIGKILL, signal.SIGSTOP),
@@ -53,7 +53,7 @@ class Command(NamedTuple):
 
 
 class Outcome(NamedTuple):
-    """How a command ended."""
+    """The result of a command."""
 
     returncode: int
     """The exit code, or the negated number of the signal that killed the command."""
@@ -224,7 +224,7 @@ def _exec(command: Command) -> NoReturn:
         if error.errno != errno.ENOEXEC:
             raise
     # POSIX runs a script without a shebang line in the shell.
-    os.execve("/bin/sh", ["sh", command.path, *command.arguments[1:]], command.environment)
+    os.execve("/bin/sh", [b"sh", os.fsencode(command.path), *command.arguments[1:]], command.environment)
 
 
 def _relay(command: Command, pid: int, signals_fd: int, results_fd: int) -> None:
@@ -236,8 +236,8 @@ def _relay(command: Command, pid: int, signals_fd: int, results_fd: int) -> None
     os.close(results_fd)
     release_descriptors(command)
     received: list[tuple[int, float]] = []
-    for number in FORWARDED:
-        signal.signal(number, lambda number, _: received.append((number, now())))
+    for forwarded in FORWARDED:
+        signal.signal(forwarded, lambda number, _: received.append((number, now())))
     signal.pthread_sigmask(signal.SIG_UNBLOCK, FORWARDED)
     while numbers := os.read(signals_fd, 4096):
         time.sleep(RELAY_DELAY_S)
@@ -254,4 +254,4 @@ def _relay(command: Command, pid: int, signals_fd: int, results_fd: int) -> None
 
 
 def _prctl(option: int, value: int) -> bool:
-    return sys.platform == "linux" and ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))) == 0
+    return sys.platform == "linux" and not ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))

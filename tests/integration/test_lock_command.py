@@ -135,6 +135,17 @@ def test_group_signal_reaches_a_command_that_left_the_group(lock: Lock) -> None:
     assert read_line(process.stdout) == "SIGINT"
 
 
+def test_signal_to_all_processes_named_kvctl_reaches_the_command(lock: Lock) -> None:
+    """`pkill -f kvctl` must not match the relay, which would then assume that the command has received the signal."""
+    process = lock.start(sys.executable, "-c", ECHOING)
+    assert read_line(process.stdout) == "ready"
+    root = psutil.Process(process.pid)
+    for one in (*root.children(recursive=True), root):
+        if "kvctl" in " ".join(one.cmdline()):
+            one.terminate()
+    assert read_line(process.stdout) == "SIGTERM"
+
+
 def test_command_inherits_exactly_what_kvctl_inherited(lock: Lock, tmp_path: Path) -> None:
     """The descriptors, the ignored and blocked signals and the environment equal those of a direct run."""
     shell = 'trap "" HUP INT; exec env spring.profiles=a "$@" 7>log <&-'
