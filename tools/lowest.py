@@ -26,7 +26,7 @@ ROOT = wheels.ROOT
 ENVIRONMENT = ROOT / ".venv-lowest"
 CONSTRAINTS = ROOT / "constraints-lowest.txt"
 """The versions of what comes along, `make upgrade` writes them: only a change here changes what is installed."""
-TEST_TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "hypothesis", "pyyaml", "ruff", "trustme")
+TEST_TOOLS = ("anyio", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "hypothesis", "pyyaml", "ruff", "trustme")
 SERVE, TXN, TRACE = (f"tests/integration/test_{name}.py" for name in ("serve", "transactions", "trace_commands"))
 ALL = ("tests/unit", SERVE, TXN, TRACE)
 QUICK = (

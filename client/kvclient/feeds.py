@@ -30,7 +30,7 @@ STEP_S = 0.1
 PAUSE_S_MAX = 1.0
 SPREAD_S = 0.2
 """Feeds go elsewhere at random within this: all clients of a node that has died do so."""
-FINAL = (errors.InvalidArgument, errors.PermissionDenied, errors.SessionLost)
+FINAL = (errors.InvalidArgument, errors.SessionLost)
 """No other node would say anything else."""
 
 OnResponse = Callable[[kv_pb2.WatchResponse], None]
@@ -72,6 +72,11 @@ class Feed:
         self.wants_rows = False
         self.error: KvError | None = None
         """Why its last attempt failed."""
+        self.denial_grace_s = 0.0
+        """For how many seconds it keeps trying while the nodes refuse its credentials, which may be replaced."""
+        self.denial: KvError | None = None
+        """The refusal of its credentials, from a round in which no node served it until a node serves it again."""
+        self.denied_since = math.inf
 
 
 class _Link:
@@ -148,12 +153,12 @@ class Feeds:
             if self._waiting.pop(feed, None) is not None:
                 self._attach(feed)
 
-    def close(self) -> None:
-        """Ends all."""
+    def close(self, reason: str = "the client was closed") -> None:
+        """End all feeds with `ClientClosed`."""
         feeds = [*self._waiting, *(feed for link in list(self._links.values()) for feed in self._drop(link))]
         self._waiting.clear()
         for feed in feeds:
-            feed.sink.on_error(errors.ClientClosed("the client was closed", definite=True))
+            feed.sink.on_error(errors.ClientClosed(reason, definite=True))
 
     def _attach(self, feed: Feed) -> None:
         nodes = self._nodes_of(feed.shard)
@@ -196,6 +201,8 @@ class Feeds:
                 feed.token, feed.unread, feed.fresh_at = token, feed.unread + cost, max(feed.fresh_at, fresh_at)
                 if feed.error is not None:
                     feed.error, feed.failed, feed.rounds, feed.wants_rows = None, {}, 0, False
+                    feed.denial = None
+                    feed.denied_since = math.inf
                 feed.sink.on_response(response)
 
     def _drop(self, link: _Link) -> list[Feed]:
@@ -213,7 +220,12 @@ class Feeds:
 
     def _on_failed(self, feed: Feed, node: str, error: KvError) -> None:
         feed.link, feed.error, feed.failed[node] = None, error, error
-        if isinstance(error, FINAL):
+        if isinstance(error, errors.PermissionDenied):
+            feed.denied_since = min(feed.denied_since, self._clock())
+            is_final = self._clock() - feed.denied_since >= feed.denial_grace_s
+        else:
+            is_final = isinstance(error, FINAL)
+        if is_final:
             feed.sink.on_error(error)
         else:
             self._waiting[feed] = self._clock() + self._rng.uniform(0.0, SPREAD_S - STEP_S)
@@ -221,6 +233,7 @@ class Feeds:
 
     def _on_all_failed(self, feed: Feed) -> None:
         failed, feed.failed = list(feed.failed.values()), {}
+        feed.denial = next((error for error in failed if isinstance(error, errors.PermissionDenied)), feed.denial)
         compacted = next((error for error in failed if isinstance(error, errors.Compacted)), None)
         if compacted is not None and feed.request.resync and not feed.wants_rows:
             feed.wants_rows = True

@@ -84,6 +84,8 @@ class _Method:
                 return await self._serve(self._checked(request, admit, peer), context)
             if type(request) is kv_pb2.BatchRequest:
                 return await self._batch(caller, request, context)
+            if type(request) is kv_pb2.RenewRequest and len(request.leases) <= limits.RENEW_LEASES_MAX:
+                return await self._renew(caller, request, context)
             self._judge.check(caller, request)
             response = await self._audited(caller, request, context)
             if type(response) is kv_pb2.OperationResponse and response.key and not response.key.startswith(caller.rights.read):
@@ -109,6 +111,17 @@ class _Method:
         response = await self._audited(caller, request, context)
         for number, refusal in refusals.items():
             response.results.insert(number, kv_pb2.BatchResult(error=to_operation_error(refusal)))
+        return response
+
+    async def _renew(self, caller: Caller, request: kv_pb2.RenewRequest, context: Any) -> Any:
+        """Renew the leases that the caller may use, and report the others. The SDK renews unrelated leases in one call."""
+        denied = [lease for lease in request.leases if not permissions.may_use_lease(caller, lease)]
+        if 0 < len(denied) < len(request.leases):
+            self._judge.refused(permissions.denied(caller, f"renew lease {denied[0]}"), context.peer())
+            request.leases[:] = [lease for lease in request.leases if permissions.may_use_lease(caller, lease)]
+        self._judge.check(caller, request)
+        response = await self._audited(caller, request, context)
+        response.denied.extend(denied)
         return response
 
     async def _audited(self, caller: Caller, request: Any, context: Any) -> Any:

@@ -114,12 +114,15 @@ def _grant(caller: Caller, request: kv_pb2.GrantRequest) -> None:
         request.owner = caller.number
 
 
+def may_use_lease(caller: Caller, lease: int) -> bool:
+    """Return True if the caller owns the lease and may still write, or may write every key."""
+    return b"" in caller.rights.write or (bool(caller.rights.write) and lease >> OWNER_SHIFT == caller.number)
+
+
 def _own(caller: Caller, leases: Sequence[int]) -> None:
-    """A lease is its user's, and theirs who may write every key."""
-    if b"" not in caller.rights.write:
-        for lease in leases[: limits.RENEW_LEASES_MAX]:  # (More are invalid.)
-            if not caller.rights.write or lease >> OWNER_SHIFT != caller.number:
-                raise denied(caller, f"use lease {lease}: that takes its owner, with the right to write")
+    for lease in leases[: limits.RENEW_LEASES_MAX]:  # Validation refuses a longer list.
+        if not may_use_lease(caller, lease):
+            raise denied(caller, f"use lease {lease}: that takes its owner, with the right to write")
 
 
 def _read_all(caller: Caller, request: Any) -> None:

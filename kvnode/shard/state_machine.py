@@ -226,7 +226,8 @@ class StateMachine(State):
         except (InvalidRequest, NotANumber, LeaseEnded) as error:
             return error
         self._take_effect(branch, index, index, hlc)
-        return kv_pb2.TxnResponse(succeeded=succeeded, results=results).SerializeToString()
+        read_at = [kv_pb2.SessionPosition(revision=index)]  # The router adds the shard's number.
+        return kv_pb2.TxnResponse(succeeded=succeeded, results=results, read_at=read_at).SerializeToString()
 
     def _take_effect(self, branch: Operations, revision: Index, place: Index, hlc: Hlc) -> None:
         for key, value, old, lifetime in list(effects_of(branch, self)):

@@ -108,7 +108,10 @@ def attempt_of(request: kv_pb2.TxnRequest, parts: Parts, txn: Txn) -> Attempt:
     """One attempt of the request."""
 
     def join(succeeded: bool, votes: Votes) -> kv_pb2.TxnResponse:
-        return joined(request, parts, succeeded, votes, str(txn))
+        response = joined(request, parts, succeeded, votes, str(txn))
+        for shard, vote in sorted(votes.items()):
+            response.read_at.add(shard=shard, revision=vote.index)
+        return response
 
     client = request.request if request.HasField("request") else None
     return Attempt(txn, parts.anchor, parts.parts, client, join, request.turn)

@@ -68,6 +68,8 @@ class TransactionRouter:
         if not isinstance(result, bytes):
             raise InvalidRequest("request", "this id belongs to another request, which was not a transaction")
         response = kv_pb2.TxnResponse.FromString(result)
+        for position in response.read_at[:1]:
+            position.shard = replica.shard
         response.served.append(self._local.served(replica, STRONG, b""))
         return response
 

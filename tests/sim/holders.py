@@ -34,7 +34,7 @@ class Holders:
         self._numbers = itertools.count(1)
         self._groups: list[Group] = []
         self._inside: dict[AsyncLock, tuple[str, Group]] = {}
-        self._leases: dict[bytes, tuple[AsyncLease, Group]] = {}
+        self._leases: dict[bytes, tuple[AsyncLease | AsyncLock, Group]] = {}
         self._not_before: dict[bytes, float] = {}
         """Both by the value that was put: whose lease it has, or the true time until which it must stay."""
         self._thrown_out: set[bytes] = set()
@@ -121,9 +121,9 @@ class Holders:
     async def _lock(self, client: SdkClient) -> None:
         kv, rng, name, value = client.kv, client.rng, client.rng.choice(list(LIMITS)), self._value()
         lock = kv.lock(name, ttl=TTL_S, limit=LIMITS[name], value=value, timeout=rng.choice((None, None, 0, 1.0)))
-        self._leases[value] = lock._ticket.lease, current_group()
+        self._leases[value] = lock, current_group()
         async with lock:
-            self._on_acquired(name, lock, value)
+            self._on_acquired(name, lock)
             try:
                 await self._world.sleep(rng.choice((0.0, 0.05, 0.3, 0.3, 3.0)))
                 if name == "mutex":
@@ -152,11 +152,11 @@ class Holders:
 
     # ---- the checks -------------------------------------------------------------------------------------------------
 
-    def _on_acquired(self, name: str, lock: AsyncLock, value: bytes) -> None:
+    def _on_acquired(self, name: str, lock: AsyncLock) -> None:
         world = self._world
         world.counts["locks acquired"] += 1
         sure = [other.token for other, (of, group) in self._inside.items() if of == name and _is_sure(other, group)]
-        if len(sure) >= LIMITS[name] or value in self._thrown_out:
+        if len(sure) >= LIMITS[name] or lock.held().key in self._thrown_out:
             world.violate("no more holders pass their check than may", f"{name}: {lock.token} beside {sure}")
         if name == "mutex":
             if lock.token <= self._token:
@@ -170,16 +170,19 @@ class Holders:
             if int(written.value) < self._fence:
                 world.violate("a former holder writes nothing", f"{written} after {self._fence}")
             self._fence = int(written.value)
-        elif cause == kv_pb2.EVENT_CAUSE_TRANSACTION and written.key.startswith(b"lock/"):
-            self._thrown_out.add(before)
+        elif cause == kv_pb2.EVENT_CAUSE_TRANSACTION and written.key.startswith(b"lock/") and written.kind == "delete":
+            self._thrown_out.add(written.key)
         elif cause in (kv_pb2.EVENT_CAUSE_EXPIRED, kv_pb2.EVENT_CAUSE_REVOKED):
             world.counts[f"keys {'of leases ' * (before in self._leases)}{kv_pb2.EventCause.Name(cause)[12:].lower()}"] += 1
-            if (
-                _is_sure(*self._leases[before])
-                if before in self._leases
-                else world.loop.now < self._not_before.get(before, 1e9)
-            ):
+            if self._is_early(written.key, before):
                 world.violate(NEVER_EARLY, f"{written}, due at {self._not_before.get(before)}")
+
+    def _is_early(self, key: bytes, value: bytes) -> bool:
+        if value not in self._leases:
+            return self._world.loop.now < self._not_before.get(value, 1e9)
+        holder, group = self._leases[value]
+        # A waiter may have had earlier tickets with the same value. It relies only on the one with which it holds the lock.
+        return _is_sure(holder, group) and (not isinstance(holder, AsyncLock) or holder.held().key == key)
 
     def _watch_age(self, replica: Replica) -> None:
         read, last = replica.lease_clock.read, dict[Term, int]()
@@ -197,4 +200,4 @@ class Holders:
 
 def _is_sure(held: AsyncLock | AsyncLease, group: Group) -> bool:
     """Whether its process would pass `check`, if it ran now."""
-    return not group.killed and not group.run(held.lost.is_set)
+    return not group.killed and group.run(held.owned if isinstance(held, AsyncLock) else lambda: not held.lost)

@@ -30,7 +30,7 @@ SDK = "import kvclient"
     [
         (RUN, "dotenv duckdb hdrh hypothesis kvctl pydantic_settings pygments rich typer yaml"),
         (BEGIN, "asyncio google grpc kvapi kvclient pydantic structlog typing uvloop"),
-        (PUT, "aiohttp duckdb hdrh hpack hypothesis kvnode lmdb otel-sdk prometheus_client structlog uvloop yaml"),
+        (PUT, "aiohttp duckdb hdrh hypothesis kvnode lmdb otel-sdk prometheus_client structlog uvloop yaml"),
         (SDK, "duckdb hdrh kvctl kvnode otel-sdk prometheus_client pydantic rich typer"),
     ],
     ids=["kvnode run", "kvnode begins", "kvctl put", "import kvclient"],

@@ -549,16 +549,18 @@ class TxnRequest(_message.Message):
     def __init__(self, compare: _Optional[_Iterable[_Union[Compare, _Mapping]]] = ..., then: _Optional[_Iterable[_Union[BatchOperation, _Mapping]]] = ..., otherwise: _Optional[_Iterable[_Union[BatchOperation, _Mapping]]] = ..., request: _Optional[_Union[RequestId, _Mapping]] = ..., text: bool = ..., session: _Optional[bytes] = ..., turn: _Optional[bytes] = ...) -> None: ...
 
 class TxnResponse(_message.Message):
-    __slots__ = ("succeeded", "results", "transaction_id", "served")
+    __slots__ = ("succeeded", "results", "transaction_id", "read_at", "served")
     SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     TRANSACTION_ID_FIELD_NUMBER: _ClassVar[int]
+    READ_AT_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     succeeded: bool
     results: _containers.RepeatedCompositeFieldContainer[BatchResult]
     transaction_id: str
+    read_at: _containers.RepeatedCompositeFieldContainer[SessionPosition]
     served: _containers.RepeatedCompositeFieldContainer[Served]
-    def __init__(self, succeeded: bool = ..., results: _Optional[_Iterable[_Union[BatchResult, _Mapping]]] = ..., transaction_id: _Optional[str] = ..., served: _Optional[_Iterable[_Union[Served, _Mapping]]] = ...) -> None: ...
+    def __init__(self, succeeded: bool = ..., results: _Optional[_Iterable[_Union[BatchResult, _Mapping]]] = ..., transaction_id: _Optional[str] = ..., read_at: _Optional[_Iterable[_Union[SessionPosition, _Mapping]]] = ..., served: _Optional[_Iterable[_Union[Served, _Mapping]]] = ...) -> None: ...
 
 class OperationRequest(_message.Message):
     __slots__ = ("operation_id",)
@@ -735,12 +737,14 @@ class RenewRequest(_message.Message):
     def __init__(self, leases: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class RenewResponse(_message.Message):
-    __slots__ = ("ended", "served")
+    __slots__ = ("ended", "denied", "served")
     ENDED_FIELD_NUMBER: _ClassVar[int]
+    DENIED_FIELD_NUMBER: _ClassVar[int]
     SERVED_FIELD_NUMBER: _ClassVar[int]
     ended: _containers.RepeatedScalarFieldContainer[int]
+    denied: _containers.RepeatedScalarFieldContainer[int]
     served: Served
-    def __init__(self, ended: _Optional[_Iterable[int]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
+    def __init__(self, ended: _Optional[_Iterable[int]] = ..., denied: _Optional[_Iterable[int]] = ..., served: _Optional[_Union[Served, _Mapping]] = ...) -> None: ...
 
 class RevokeRequest(_message.Message):
     __slots__ = ("lease",)

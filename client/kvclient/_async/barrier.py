@@ -1,45 +1,73 @@
-"""A barrier: who finds enough tickets writes the last one's number into the gate, the one key that all watch.
+"""A reusable barrier. The party that finds enough tickets writes the last one's number into the gate, a key that all watch.
 
-Everybody up to that number has passed, and counts for nobody later: the same barrier serves round after round.
+All tickets up to that number have passed and are not counted again, so the same barrier serves round after round.
 """
 
 from __future__ import annotations
 
-import math
-import time
+from functools import partial
 from typing import TYPE_CHECKING
 
-from kvclient._async.ticket import Ticket, this_process
+from kvclient._async.ticket import Ticket, queue_name, this_process, wait_in_queue
 from kvclient._lease_requests import LEASE_TTL_S
 from kvclient._requests import RANGE_LIMIT_MAX
-from kvclient.errors import LockTimeout
 from kvclient.expressions import Key, Put
 
 if TYPE_CHECKING:
     from kvclient._async.client import AsyncClient
 
+GATE_TTL_S = 2 * LEASE_TTL_S[1]
+"""The gate must outlive the tickets that it has let pass."""
 
-async def pass_barrier(client: AsyncClient, ticket: Ticket, gate: bytes, parties: int, timeout: float | None) -> None:
-    """See `kv.barrier`."""
-    until = math.inf if timeout is None else time.monotonic() + timeout
-    passed = 0
 
-    async def step() -> None:
-        nonlocal passed
-        is_last, found = time.monotonic() >= until, await client.get(gate)
-        passed = max(passed, int(found.value) if found else 0)
-        waiting = sorted(number for number in (ticket.number, *(one.revision for one in ticket.ahead)) if number > passed)
-        if len(waiting) >= parties:
-            last = waiting[len(waiting) // parties * parties - 1]
-            opening = Put(gate, str(last), ttl=2 * LEASE_TTL_S[1])  # (It outlives the tickets that it lets pass.)
-            if await client.txn().if_(Key(gate).revision == (found.revision if found else 0)).then(opening).run():
-                passed = last
-        elif waiting and is_last:
-            raise LockTimeout(f"{ticket.line}: fewer than {parties} have come within {timeout:g} s")
-        elif waiting:
-            ticket.seen = await ticket.wait(until, gate, gate + b"\0")
+class Party:
+    """One caller of `kv.barrier`."""
 
-    async with ticket.lease:
-        await ticket.draw(this_process(), RANGE_LIMIT_MAX - 1)
-        while passed < ticket.number:
-            await ticket.persist(step)
+    def __init__(self, client: AsyncClient, prefix: bytes, parties: int) -> None:
+        self._client = client
+        self._prefix = prefix
+        self._gate = prefix[:-1]
+        self._parties = parties
+        self._number = 0
+        """The number of this party's latest ticket, also if that ticket has been lost since."""
+        self._must_wait = False
+
+    async def wait(self, ttl: float, timeout: float | None) -> None:
+        """Wait until all parties have arrived. Raises `LockTimeout` after `timeout` seconds."""
+        late = f"{queue_name(self._prefix)}: fewer than {self._parties} have come within {timeout or 0:g} s"
+        ticket = await wait_in_queue(partial(self._new_ticket, ttl), self._step, timeout, late)
+        await ticket.lease.revoke()
+
+    def _new_ticket(self, ttl: float, until: float) -> Ticket:
+        ticket = Ticket(self._client, self._prefix, ttl, 0.0, until)
+        ticket.state.renewals.bind(ticket.state, self, queue_name(self._prefix))
+        return ticket
+
+    async def _step(self, ticket: Ticket) -> bool:
+        if not ticket.key:
+            # The others may have counted the lost ticket and passed. They would not come again for a new one.
+            if self._number and (await self._read_gate(ticket))[0] >= self._number:
+                return True
+            await ticket.join(this_process(), RANGE_LIMIT_MAX - 1)
+            self._number = ticket.number
+        elif self._must_wait:
+            ticket.seen = await ticket.wait(self._gate, self._gate + b"\0")
+        self._must_wait = False
+        while True:
+            passed, gate_revision = await self._read_gate(ticket)
+            if passed >= ticket.number:
+                return True
+            waiting = sorted(number for number in (ticket.number, *(one.revision for one in ticket.ahead)) if number > passed)
+            if len(waiting) < self._parties:
+                self._must_wait = True
+                return False
+            last = waiting[len(waiting) // self._parties * self._parties - 1]
+            opening = self._client.txn().if_(Key(self._gate).revision == gate_revision)
+            if await opening.then(Put(self._gate, str(last), ttl=GATE_TTL_S)).run(timeout=ticket.call_timeout):
+                if last == ticket.number:
+                    return True
+
+    async def _read_gate(self, ticket: Ticket) -> tuple[int, int]:
+        """Return the number of the last ticket that has passed, and the gate's revision."""
+        found = await self._client.get(self._gate, timeout=ticket.call_timeout)
+        return (0, 0) if found is None else (int(found.value), found.revision)

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from typing import Literal
 
-from kvclient._async.barrier import pass_barrier
+from kvclient._async.barrier import Party
 from kvclient._async.lease import AsyncLease
-from kvclient._async.lock import AsyncLock
-from kvclient._async.ticket import Ticket, line_prefix, this_process
+from kvclient._async.lock import AsyncLock, LockOptions
+from kvclient._async.ticket import line_prefix
 from kvclient._async.watching import Watching
 from kvclient._lease_requests import LEASE_TTL_S, Duration, leases_call, revoke_call, seconds
 from kvclient._requests import RANGE_LIMIT_MAX, TIMEOUT_S_MAX, invalid, quoted, value_bytes
@@ -26,11 +26,11 @@ class Coordination(Watching):
 
         Use it as `async with kv.lease(15) as lease: await kv.put("worker/7", address, lease=lease)`.
         """
-        return AsyncLease(self._carrier()[0], seconds("ttl", ttl, LEASE_TTL_S))
+        return AsyncLease(self._carrier(), seconds("ttl", ttl, LEASE_TTL_S))
 
     async def leases(self, *, timeout: float | None = None) -> AsyncIterator[LeaseStatus]:
         """All that live in the cluster; a lease of the SDK is one for each shard where it has keys."""
-        client, after = self._carrier()[0], 0
+        client, after = self._carrier(), 0
         while page := (await client._execute(leases_call(after), timeout)).leases:
             for one in page:
                 yield LeaseStatus(one.lease, one.ttl_ms / 1e3, one.left_ms / 1e3, tuple(one.keys))
@@ -39,7 +39,7 @@ class Coordination(Watching):
     async def revoke(self, lease: int, *, timeout: float | None = None) -> bool:
         """End anybody's lease by its id; whether it lived. Its holder hears of that only with its next renewal. After an error
         it may have ended or not: ask again."""
-        return bool((await self._carrier()[0]._execute(revoke_call(None, lease), timeout)).found)
+        return bool((await self._carrier()._execute(revoke_call(None, lease), timeout)).found)
 
     def lock(
         self,
@@ -52,26 +52,40 @@ class Coordination(Watching):
         delay: Duration = 0.0,
         on_loss: Literal["cancel", "tell"] = "cancel",
     ) -> AsyncLock:
-        """A fair lock, for `async with kv.lock("nightly") as lock`; not reentrant.
+        """Return a fair lock, for `async with kv.lock("nightly") as lock` or for `acquire()` and `release()`.
 
-        It is waited for until `timeout`, then `LockTimeout` is raised; None: for ever, 0: not at all. `limit`: so many hold it
-        at once; all must say the same. `value`: what `holders` and `leaders` show; by default host and process. `delay`: after
-        a loss the next holder waits so much longer.
+        Args:
+            name: The lock's name, without braces.
+            ttl: Seconds, 5 or more, after which the lock of a dead holder ends.
+            timeout: Seconds that `async with` waits before it raises `LockTimeout`. None waits forever, also through outages
+                of the cluster. 0 tries once.
+            limit: How many may hold the lock at once. All users of a name must give the same limit.
+            value: What `holders` and `leaders` show; by default the host name and the process id.
+            delay: Additional seconds that the next holder waits after a loss.
+            on_loss: With "cancel", leaving the block or releasing a lost lock raises `LockLost`, and on asyncio the task that
+                entered the block is cancelled at the loss. A thread must call `lock.check()` before each effect. With "tell",
+                only `lock.lost` is set.
 
-        When it is lost the block raises `LockLost`, also if it had ended too late; on asyncio it is cancelled for that, while a
-        thread must call `lock.check()` before each effect. With `on_loss="tell"` only `lock.lost` is set.
+        Raises:
+            InvalidArgument: An argument is out of range.
         """
         if on_loss not in ("cancel", "tell"):
             raise invalid("on_loss", f"{quoted(on_loss)} is neither 'cancel' nor 'tell'")
-        client, ttl = self._carrier()[0], seconds("ttl", ttl, LEASE_TTL_S)
-        lease = AsyncLease(client, ttl, seconds("delay", delay, (0, LEASE_TTL_S[1] - ttl)))
-        content = value_bytes(this_process() if value is None else value)
-        ticket = Ticket(client, line_prefix("lock", name), lease)
-        return AsyncLock(ticket, content, _count("limit", limit), _patience(timeout), on_loss == "cancel")
+        ttl = seconds("ttl", ttl, LEASE_TTL_S)
+        options = LockOptions(
+            prefix=line_prefix("lock", name),
+            ttl=ttl,
+            timeout=_patience(timeout),
+            limit=_count("limit", limit),
+            value=None if value is None else value_bytes(value),
+            delay=seconds("delay", delay, (0, LEASE_TTL_S[1] - ttl)),
+            raises_on_loss=on_loss == "cancel",
+        )
+        return AsyncLock(self._carrier(), options)
 
     async def holders(self, name: Bytes, *, limit: int = 1, timeout: float | None = None) -> list[KeyValue]:
         """The first `limit` in a lock's line, the oldest first, each with its `value`, and its token as `revision`."""
-        line = self._carrier()[0].range(prefix=line_prefix("lock", name), limit=limit, reverse=True, timeout=timeout)
+        line = self._carrier().range(prefix=line_prefix("lock", name), limit=limit, reverse=True, timeout=timeout)
         found = []
         async for ticket in line:
             found.append(ticket)
@@ -93,11 +107,19 @@ class Coordination(Watching):
                 await line.wait_for(has_changed)
 
     async def barrier(self, name: Bytes, parties: int, *, ttl: Duration = TTL_S, timeout: Duration | None = None) -> None:
-        """Wait until so many callers wait here; then all go on, and the barrier can be used again. One that has died counts
-        until its `ttl` is over. Raises `LockTimeout`, `LockLost`."""
-        client, prefix = self._carrier()[0], line_prefix("barrier", name)
-        ticket = Ticket(client, prefix, self.lease(ttl))
-        await pass_barrier(client, ticket, prefix[:-1], _count("parties", parties), _patience(timeout))
+        """Wait until `parties` callers wait at this barrier. Then all of them continue, and the barrier can be used again.
+
+        Args:
+            name: The barrier's name, without braces.
+            parties: How many callers must arrive.
+            ttl: Seconds, 5 or more, for which a caller that has died still counts.
+            timeout: Seconds to wait. None waits forever, also through outages of the cluster.
+
+        Raises:
+            LockTimeout: Too few callers arrived in time.
+        """
+        party = Party(self._carrier(), line_prefix("barrier", name), _count("parties", parties))
+        await party.wait(seconds("ttl", ttl, LEASE_TTL_S), _patience(timeout))
 
 
 def _count(field: str, count: int) -> int:

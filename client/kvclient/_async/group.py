@@ -119,7 +119,7 @@ class Group:
         try:
             for node, indexes in by_node.items():
                 try:
-                    connection = self._client._connection_to(node)
+                    connection = self._client._pool.get(node)
                 except ClientClosed as closed:
                     for index in indexes:
                         answers[index] = closed

@@ -6,38 +6,92 @@ there, and the rows of a resync, take effect together.
 
 from __future__ import annotations
 
+import math
+import os
 import time
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from copy import copy
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Self
 
 from kvapi.v1 import kv_pb2
 from kvclient._async.following import Follower
-from kvclient.errors import ClientClosed, DeadlineExceeded
-from kvclient.feeds import FINAL
+from kvclient._backend import async_ as _backend
+from kvclient._backend.channels import process_lock
+from kvclient._requests import invalid
+from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
 from kvclient.hashing import shard_of
 from kvclient.types import Bytes, KeyValue, key_value_from
 
 if TYPE_CHECKING:
     from kvclient._async.client import AsyncClient
 
+DENIAL_POLL_S = 1.0
+"""How often `wait_for` checks whether the nodes refuse the mirror's credentials."""
+
 
 class AsyncMirror(Follower, Mapping[Bytes, KeyValue]):
-    """Made by `kv.mirror`; complete once it is entered. Reading it makes no call, and works while the cluster is away
-    (`stale_for`). Keys are looked up as text or bytes, and iterated as bytes, in order."""
+    """A mapping that follows the keys with a prefix, made by `kv.mirror`. It is complete once it is entered.
+
+    Reading it makes no call, and works while the cluster is unreachable; `stale_for` tells for how long that has been so. A
+    mirror that has stopped following raises `KvError` from every accessor and never returns old values. Keys are looked up as
+    text or bytes, and iterated as bytes, in order.
+
+    In a forked child, a blocking mirror subscribes again at its first use. On asyncio, call `await mirror.open()` there.
+    """
 
     def __init__(self, client: AsyncClient, request: kv_pb2.WatchRequest, timeout: float | None) -> None:
         super().__init__(client, request, timeout)
+        self._pid = 0
+        """The process in which the subscription is complete; 0 until the mirror has been opened."""
+
+    def _reset(self) -> None:
+        super()._reset()
         self._rows: dict[int, dict[bytes, KeyValue]] = {}
         self._staged: dict[int, dict[bytes, KeyValue | None]] = {}
         """Both by shard; None: deleted."""
         self._version = 0
 
+    async def open(self) -> Self:
+        """Load the keys and start to follow them; `async with` calls this. Raises `KvError` if no node serves them in time."""
+        if self._pid not in (0, os.getpid()) and not self._is_closed:
+            await self._resubscribe()
+        else:
+            await super().open()
+            self._pid = os.getpid()
+        return self
+
+    async def _resubscribe(self) -> None:
+        with process_lock():
+            if self._pid != os.getpid():
+                await self._subscribe()
+                self._pid = os.getpid()
+
+    @property
+    def stale_for(self) -> float:
+        """The seconds for which changes may not have reached this process; infinite if the mirror has stopped following."""
+        try:
+            self._check_opened()
+        except KvError:
+            return math.inf
+        return super().stale_for
+
+    def _denial_grace_s(self) -> float:
+        return math.inf
+
     def _check_opened(self) -> None:
-        """One that has ended for good, as by a revoked token, does not go on showing what was."""
-        super()._check_opened()
-        if isinstance(self._error, FINAL):
-            raise copy(self._error)
+        """Raise `KvError` unless the mirror follows the store."""
+        if self._is_closed:
+            raise ClientClosed("the mirror was closed; keep mirror.copy() to use its contents afterwards", definite=True)
+        if not self._pid:
+            raise invalid("watch", "has not begun: enter it with `async with`, or call open()")
+        if self._pid != os.getpid():
+            message = "this mirror was opened before the process forked; call `await mirror.open()` in the child"
+            _backend.run_from_accessor(self._resubscribe, ClientClosed(message, definite=True))
+        if self._streams.home.is_stopped():
+            raise ClientClosed("the mirror does not follow the store, because its event loop is not running", definite=True)
+        error = self._error or next((feed.denial for feed in self._feeds.values() if feed.denial is not None), None)
+        if error is not None:
+            raise copy(error)
 
     def __getitem__(self, key: Bytes) -> KeyValue:
         self._check_opened()
@@ -72,19 +126,29 @@ class AsyncMirror(Follower, Mapping[Bytes, KeyValue]):
         return dict(sorted(items))
 
     async def wait_for(self, condition: Callable[[], object], timeout: float | None = None) -> None:
-        """Until `condition()` is true; it is asked now, and after changes. Raises `DeadlineExceeded`, `ClientClosed`."""
+        """Wait until `condition()` is true. It is evaluated now and after each change.
+
+        Args:
+            condition: Usually reads this mirror.
+            timeout: Seconds to wait; None waits forever.
+
+        Raises:
+            DeadlineExceeded: The timeout has passed.
+            KvError: The mirror has stopped following the store.
+        """
         until = self._client.until(timeout)
+        evaluated = None
         while True:
+            self._check_opened()
             version = self._version
-            if condition():
+            if version != evaluated and condition():
                 return
+            evaluated = version
             with self._mutex:
-                if self._error is not None or self._is_closed:
-                    raise self._error or ClientClosed("the mirror was closed", definite=True)
                 if time.monotonic() >= until:
                     raise DeadlineExceeded(f"the mirror has not become what was waited for within {timeout} s")
-                if version == self._version:
-                    await self._changed.wait(until)
+                if version == self._version and self._error is None and not self._is_closed:
+                    await self._changed.wait(min(until, time.monotonic() + DENIAL_POLL_S))
 
     def on_response(self, response: kv_pb2.WatchResponse) -> None:
         """See `Sink`."""

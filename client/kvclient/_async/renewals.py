@@ -1,154 +1,371 @@
-"""Keeps a client's leases alive: one call a shard for all that are about due, again and again until their holders' deadlines.
+"""Renews a client's leases and revokes them, in the background and on connections that no caller shares.
 
 Invariants:
-- A part's deadline moves only by a renewal that was answered, and counts from before that was sent.
-- A lease is lost when its deadline has come on this machine's clock, whatever any node says or fails to say, and for good.
+- A part's deadline moves only when a renewal has been answered, and it counts from before that renewal was sent.
+- A lease is lost permanently when its deadline passes on this machine's clock, whatever the nodes say or fail to say. The only
+  exception is a provisional lease, on which nothing relies yet.
+- A revocation does not depend on its caller, so cancelling or interrupting the caller does not stop it.
 """
 
 from __future__ import annotations
 
-import contextlib
+import logging
 import math
+import random
 import time
 import weakref
-from collections.abc import Awaitable, Callable
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Any
 
+from kvapi.v1 import kv_pb2
+from kvclient import _retry
+from kvclient._async.pool import ConnectionPool
 from kvclient._backend import async_ as _backend
 from kvclient._lease_requests import RENEW_LEASES_MAX, renew_call, revoke_call
-from kvclient.errors import ClientClosed, KvError
+from kvclient._requests import Call
+from kvclient.errors import ClientClosed, InvalidArgument, KvError, PermissionDenied, Unauthenticated, Unsupported
 from kvclient.lease_rules import boot_time, holds_until, shard_of_lease
+from kvclient.uri import ClusterUri
 
-if TYPE_CHECKING:
-    from kvclient._async.client import AsyncClient
-    from kvclient._async.lease import AsyncLease
+logger = logging.getLogger("kvclient")
 
-LOOK_S = 0.25
-"""Timers stand still while a machine sleeps, and the deadlines do not: so often the clock is looked at."""
-RENEW_WITHIN_S = (1.5, 6.0)
-"""One call gets a third of what is left of its leases, within these; its first node gets a third of that."""
+POLL_S = 0.25
+"""How often the clock is read. Timers stand still while a machine sleeps, but deadlines do not."""
+RENEW_TIMEOUT_S_MIN = 1.5
+RENEW_TIMEOUT_S_MAX = 6.0
+"""A renewal's timeout is a third of what is left of its leases, within these bounds."""
+HUNG_AFTER_S = 0.5
+"""A renewal that has not ended this long after its deadline hangs in the transport."""
 RETRY_S = 0.1
+RETRY_UNAUTHENTICATED_S = 0.5
+
+Execute = Callable[[Call, float | None, ConnectionPool], Awaitable[Any]]
 
 
 @dataclass(slots=True, eq=False)
 class Part:
-    """A lease in one shard; times are `boot_time`'s."""
+    """The part of a lease that lives in one shard. Times are in seconds of `boot_time`."""
 
-    lease: AsyncLease
+    lease: LeaseState
     id: int
     anchor: bytes
     """A key of the shard."""
     drift: float
+    execute: Execute
     deadline: float = 0.0
     renew_at: float = 0.0
-    """Infinite while a renewal is under way."""
+    """Infinite while a renewal is in flight."""
+    is_revoked: bool = False
+    """Whether its revocation has been started."""
+
+
+class LeaseState:
+    """What a client knows about one lease. The mutex of `Renewals` guards it.
+
+    Args:
+        renewals: Renews the lease.
+        ttl: Seconds for which the holder may rely on the lease after a renewal.
+        delay: Seconds that the cluster keeps the lease beyond `ttl`.
+        is_provisional: The lease only keeps a waiter's queue entry. It is renewed until the cluster reports that it has ended.
+    """
+
+    def __init__(self, renewals: Renewals, ttl: float, delay: float = 0.0, *, is_provisional: bool = False) -> None:
+        self.renewals = renewals
+        self.ttl = ttl
+        self.delay = delay
+        self.is_provisional = is_provisional
+        self.changed = _backend.Condition(renewals.mutex)
+        self.parts: dict[int, Part] = {}
+        self.granting: set[int] = set()
+        """The shards in which a grant is in flight."""
+        self.end_reason = ""
+        self.renewal_error = ""
+        self.on_lost: Callable[[], None] | None = None
+        self.owner: weakref.ref[Any] | None = None
+
+    def loss_reason(self) -> str:
+        """Return why the holder cannot rely on the lease any more, or "" if it can. Takes the mutex."""
+        if self.renewals.home.is_gone():
+            return "it belongs to the process that this one was forked from, or to an event loop that has ended"
+        with self.renewals.mutex:
+            return self.end_reason or (self.late_reason if boot_time() >= self.lost_at else "")
+
+    @property
+    def deadline(self) -> float:
+        """The `boot_time` until which all parts live for certain."""
+        return min((part.deadline for part in list(self.parts.values())), default=math.inf)
+
+    @property
+    def lost_at(self) -> float:
+        """The `boot_time` at which the lease counts as lost unless it is renewed."""
+        return math.inf if self.is_provisional else self.deadline
+
+    @property
+    def late_reason(self) -> str:
+        """The explanation for a missed deadline."""
+        return f"it was not renewed within {self.ttl:g} s" + (f": {self.renewal_error}" if self.renewal_error else "")
 
 
 class Renewals:
-    """Of one client. `mutex` guards it and all its leases, and is held for all but `close`."""
+    """Keeps the leases of one client alive in one process.
 
-    def __init__(self, client: AsyncClient) -> None:
-        self._client, self._rng = weakref.proxy(client), client._rng
+    `bind` needs no lock, `release` and `close` take `mutex`, and the other methods expect it to be held.
+    """
+
+    def __init__(
+        self, uri: ClusterUri, home: _backend.Home, new_pool: Callable[[], ConnectionPool], rng: random.Random
+    ) -> None:
+        self.home = home
         self.mutex = _backend.Mutex()
+        self.pool = new_pool()
+        self._uri = uri
+        self._new_pool = new_pool
+        self._rng = rng
         self._changed = _backend.Condition(self.mutex)
         self._parts: dict[Part, None] = {}
         self._next_at = math.inf
-        self._jobs: dict[_backend.Job, None] = {}
-        self._runs = self._is_closed = False
+        self._scheduler: _backend.Job | None = None
+        self._jobs = _backend.Jobs("kvclient leases")
+        self._in_flight: dict[tuple[Part, ...], float] = {}
+        """The renewals in flight, each with the time at which it counts as hung."""
+        self._revoking: set[Part] = set()
+        """The parts whose first attempt at revocation is in flight."""
+        self._failing_shards: set[int] = set()
+        self._orphans: deque[tuple[LeaseState, str]] = deque()
+        self._is_closed = False
 
     def add(self, part: Part, sent: float) -> None:
-        """Its grant was sent then. Raises `ClientClosed`."""
+        """Start to renew a part whose grant was sent at the `boot_time` `sent`. Raises `ClientClosed`."""
         if self._is_closed:
             raise ClientClosed("the client is closed", definite=True)
-        self._parts[part] = None
         self._on_renewed(part, sent)
-        if not self._runs:
-            self._runs = True
-            self._start(self._run)
+        part.lease.parts[shard_of_lease(part.id)] = part
+        self._parts[part] = None
+        if self._scheduler is None or not self._scheduler.is_running():
+            self._scheduler = self._jobs.start(self._run)
 
-    def remove(self, part: Part, *, revoke: bool) -> None:
-        """It is renewed no more; nobody waits for its revocation."""
-        self._parts.pop(part, None)
-        if revoke and not self._is_closed:
-            self._start(partial(self.revoke, part))
+    def bind(self, lease: LeaseState, owner: object, description: str) -> None:
+        """End the lease when `owner` is garbage-collected."""
+        # The garbage collector runs on any thread, also on one that holds the mutex. So the callback only leaves a note.
+        lease.owner = weakref.ref(owner, lambda _: self._orphans.append((lease, description)))
 
-    async def revoke(self, part: Part) -> None:
-        """Without the mutex. Where it fails the lease ends by itself."""
-        with contextlib.suppress(KvError):
-            await self._client._execute_at_once(revoke_call(part.anchor, part.id), None)
+    def promote(self, lease: LeaseState) -> bool:
+        """Let the holder rely on a provisional lease. Return False if too little of it is certain to be left."""
+        if lease.end_reason or lease.deadline - boot_time() < lease.ttl / 3:
+            return False
+        lease.is_provisional = False
+        self._wake_at(lease.deadline)
+        return True
+
+    async def release(self, lease: LeaseState, wait_s: float = math.inf) -> None:
+        """End a lease and revoke its parts in parallel. Wait for that for one timeout of the client, or `wait_s` seconds.
+
+        A shard that is known to be unreachable is not waited for.
+        """
+        if self.home.is_gone():
+            return
+        with self.mutex:
+            lease.on_lost = None
+            self._expire_if_late(lease, boot_time())
+            was_lost = bool(lease.end_reason) and not lease.is_provisional
+            self._end(lease, "it was released")
+            if was_lost and lease.delay:
+                return  # After a loss, the next holder must wait for the delay.
+            parts = list(lease.parts.values())
+            self._revoke_all(parts)
+            until = time.monotonic() + min(wait_s, self._uri.timeout)
+            while self._is_revoking(parts) and time.monotonic() < until:
+                await lease.changed.wait(until)
 
     async def close(self) -> None:
-        """The client's connections are closed: all leases are lost."""
+        """End all leases, wait for their revocation for at most one timeout of the client, and close the connections."""
+        until = time.monotonic() + self._uri.timeout
         with self.mutex:
-            self._is_closed = True
             for part in list(self._parts):
-                part.lease._lose("its client was closed")
+                self._abandon(part.lease, "its client was closed")
+            self._is_closed = True
             self._changed.notify_all()
-            jobs = list(self._jobs)
-        for job in jobs:
-            await job.ended()
+            while self._is_revoking(self._revoking) and time.monotonic() < until:
+                await self._changed.wait(until)
+        await self.pool.close()
+        await self._jobs.ended(time.monotonic() + HUNG_AFTER_S)
 
-    def _start(self, work: Callable[[], Awaitable[None]]) -> None:
-        async def run() -> None:
+    # ---- ending leases ----------------------------------------------------------------------------------------------
+
+    def _end(self, lease: LeaseState, reason: str) -> None:
+        for part in lease.parts.values():
+            self._parts.pop(part, None)
+        lease.end_reason = lease.end_reason or reason
+        lease.owner = None
+        lease.changed.notify_all()
+        if lease.on_lost is not None:
+            lease.on_lost()
+            lease.on_lost = None
+
+    def _lose(self, part: Part, reason: str) -> None:
+        """End a lease because of one part. That part is left to expire, because its holder may not have stopped yet."""
+        if not part.lease.end_reason:
+            self._end(part.lease, reason)
+            self._revoke_all(other for other in part.lease.parts.values() if other is not part)
+
+    def _abandon(self, lease: LeaseState, reason: str) -> None:
+        """End a lease that its holder has not released."""
+        if not lease.end_reason:
+            self._end(lease, reason)
+            if lease.is_provisional or not lease.delay:
+                self._revoke_all(lease.parts.values())
+
+    def _expire_if_late(self, lease: LeaseState, now: float) -> None:
+        if now >= lease.lost_at:
+            self._lose(min(lease.parts.values(), key=lambda part: part.deadline), lease.late_reason)
+
+    def _is_revoking(self, parts: Iterable[Part]) -> bool:
+        return any(part in self._revoking and shard_of_lease(part.id) not in self._failing_shards for part in parts)
+
+    def _revoke_all(self, parts: Iterable[Part]) -> None:
+        for part in parts:
+            if not self._is_closed and not part.is_revoked:
+                self._jobs.start(partial(self._revoke, part))
+                part.is_revoked = True
+                self._revoking.add(part)
+
+    async def _revoke(self, part: Part) -> None:
+        """Revoke a part. Retry for one TTL, after which a cluster that was running has expired it."""
+        until = time.monotonic() + part.lease.ttl
+        while not self.home.is_gone():
+            error = None
             try:
-                await work()
-            finally:
-                with self.mutex:
-                    del self._jobs[job]
+                await part.execute(revoke_call(part.anchor, part.id), None, self.pool)
+            except KvError as caught:
+                error = caught
+            with self.mutex:
+                self._note_outcome(part, error)
+                self._revoking.discard(part)
+                part.lease.changed.notify_all()
+                if self._is_closed:
+                    self._changed.notify_all()
+                if error is None or self._is_closed or self._is_permanent(error) or time.monotonic() >= until:
+                    return
+            await _backend.sleep(_pause_after(error))
 
-        job = _backend.Job(run, "kvclient leases")
-        self._jobs[job] = None
+    def _is_permanent(self, error: KvError) -> bool:
+        if isinstance(error, Unauthenticated):
+            return self._uri.credentials.directory is None  # A token or certificate in a directory may be replaced.
+        return isinstance(error, PermissionDenied | InvalidArgument | Unsupported)
+
+    def _note_outcome(self, part: Part, error: KvError | None) -> None:
+        if error is not None and _retry.may_retry(error, is_repeatable=True):
+            self._failing_shards.add(shard_of_lease(part.id))
+        else:
+            self._failing_shards.discard(shard_of_lease(part.id))
+
+    # ---- renewing ---------------------------------------------------------------------------------------------------
 
     def _on_renewed(self, part: Part, sent: float) -> None:
+        self._note_outcome(part, None)
         part.deadline = holds_until(sent, part.lease.ttl, part.drift)
-        self._plan(part, sent + part.lease.ttl / 3 * self._rng.uniform(0.9, 1.1))
+        part.renew_at = sent + part.lease.ttl / 3 * self._rng.uniform(0.9, 1.1)
+        self._wake_at(part.renew_at)
 
-    def _plan(self, part: Part, renew_at: float) -> None:
-        part.renew_at = renew_at
-        if renew_at < self._next_at:
-            self._next_at = renew_at
+    def _wake_at(self, moment: float) -> None:
+        if moment < self._next_at:
+            self._next_at = moment
             self._changed.notify_all()
 
     async def _run(self) -> None:
         with self.mutex:
             while self._parts:
-                await self._changed.wait(time.monotonic() + min(LOOK_S, self._next_at - boot_time()))
+                await self._changed.wait(time.monotonic() + min(POLL_S, self._next_at - boot_time()))
+                if self.home.is_gone():
+                    break  # Greenlets survive a fork, and the child must not renew its parent's leases.
+                while self._orphans:
+                    lease, description = self._orphans.popleft()
+                    logger.warning("%s was garbage-collected before it was released; releasing it now", description)
+                    lease.on_lost = None
+                    self._abandon(lease, "it was garbage-collected")
                 if (now := boot_time()) >= self._next_at:
                     self._step(now)
-            self._runs = False
+            self._scheduler = None
 
     def _step(self, now: float) -> None:
         for part in list(self._parts):
-            part.lease._look(now)
+            self._expire_if_late(part.lease, now)
+        if any(now >= hung_at for hung_at in self._in_flight.values()):
+            self._replace_connections(now)
         due: dict[int, list[Part]] = {shard_of_lease(part.id): [] for part in self._parts if part.renew_at <= now}
         for part in self._parts:
-            # (Those that are half-way there go along.)
+            # Parts that are halfway to their renewal join the call, so that a shard's leases fall into step.
             if part.renew_at <= now + part.lease.ttl / 6 and shard_of_lease(part.id) in due:
                 due[shard_of_lease(part.id)].append(part)
                 part.renew_at = math.inf
         for parts in due.values():
             for first in range(0, len(parts), RENEW_LEASES_MAX):
-                self._start(partial(self._renew, parts[first : first + RENEW_LEASES_MAX]))
-        self._next_at = min((min(part.renew_at, part.deadline) for part in self._parts), default=math.inf)
+                self._start_renewal(tuple(parts[first : first + RENEW_LEASES_MAX]), now)
+        moments = (min(part.renew_at, part.lease.lost_at) for part in self._parts)
+        self._next_at = min((*moments, *self._in_flight.values()), default=math.inf)
 
-    async def _renew(self, parts: list[Part]) -> None:
-        call, (least, most) = renew_call(parts[0].anchor, [part.id for part in parts]), RENEW_WITHIN_S
-        timeout = min(max(least, (min(part.deadline for part in parts) - boot_time()) / 3), most)
-        try:
-            response = await self._client._execute_at_once(call, timeout)
-        except KvError as error:
-            with self.mutex:
-                for part in parts:
-                    part.lease._trouble = f": {error.message}"
-                    self._plan(part, boot_time() + RETRY_S)
-            return
-        with self.mutex:
-            ended, now = frozenset(response.ended), boot_time()
+    def _replace_connections(self, now: float) -> None:
+        """Leave a hung renewal behind, and repeat all renewals in flight on new connections."""
+        self._jobs.start(self.pool.close)
+        self.pool = self._new_pool()
+        for parts in self._in_flight:
             for part in parts:
-                part.lease._look(now)
-                if part.id in ended:
-                    part.lease._lose("its lease was revoked", part)
-                part.lease._trouble = ""
-                self._on_renewed(part, call.sent)
+                if part in self._parts:
+                    part.renew_at = now
+                    part.lease.renewal_error = "a renewal did not end by its deadline"
+        self._in_flight.clear()
+
+    def _start_renewal(self, parts: tuple[Part, ...], now: float) -> None:
+        timeout = min(max(RENEW_TIMEOUT_S_MIN, (min(part.deadline for part in parts) - now) / 3), RENEW_TIMEOUT_S_MAX)
+        self._in_flight[parts] = now + timeout + HUNG_AFTER_S
+        self._jobs.start(partial(self._renew, parts, timeout, self.pool))
+
+    async def _renew(self, parts: tuple[Part, ...], timeout: float, pool: ConnectionPool) -> None:
+        call = renew_call(parts[0].anchor, [part.id for part in parts])
+        outcome: kv_pb2.RenewResponse | KvError
+        try:
+            outcome = await parts[0].execute(call, timeout, pool)
+        except KvError as error:
+            outcome = error
+        with self.mutex:
+            if pool is not self.pool:
+                return
+            del self._in_flight[parts]
+            for part in parts:
+                self._expire_if_late(part.lease, boot_time())
+            living = [part for part in parts if part in self._parts]
+            if isinstance(outcome, KvError):
+                self._on_failure(living, outcome)
+            else:
+                self._on_response(living, outcome, call.sent)
+
+    def _on_failure(self, parts: list[Part], error: KvError) -> None:
+        for part in parts:
+            self._note_outcome(part, error)
+            if self._is_permanent(error):
+                self._lose(part, f"its lease may not be renewed: {error.message}")
+            else:
+                part.lease.renewal_error = error.message
+                part.renew_at = boot_time() + _pause_after(error)
+                self._wake_at(part.renew_at)
+
+    def _on_response(self, parts: list[Part], response: kv_pb2.RenewResponse, sent: float) -> None:
+        ended = frozenset(response.ended)
+        denied = frozenset(response.denied)
+        for part in parts:
+            if part.id in ended:
+                self._lose(part, "its lease was revoked")
+            elif part.id in denied:
+                self._lose(part, "its lease may not be renewed: its user has lost a permission since it was granted")
+            else:
+                part.lease.renewal_error = ""
+                self._on_renewed(part, sent)
+                if part.lease.is_provisional:
+                    part.lease.changed.notify_all()
+
+
+def _pause_after(error: KvError) -> float:
+    return RETRY_UNAUTHENTICATED_S if isinstance(error, Unauthenticated) else RETRY_S

@@ -5,13 +5,16 @@ Owns the token and which answers it covers (`_session`). Never sends: its client
 
 from __future__ import annotations
 
+import os
 from typing import TYPE_CHECKING, Any, ClassVar
 
+from kvapi.v1 import kv_pb2
 from kvclient._async.operations import AsyncOperations
 from kvclient._async.watching import Watching
 from kvclient._backend import async_ as _backend
 from kvclient._requests import OPERATION, RANGE, TXN, TXN_READ_ONLY, Call, token_bytes
 from kvclient._session import SessionToken
+from kvclient._session_reads import SessionReads
 from kvclient.errors import DeadlineExceeded, KvError
 from kvclient.types import Consistency
 
@@ -20,6 +23,12 @@ if TYPE_CHECKING:
 
 OVERLAPPING_MAX = 64
 """Operations of one session under way at once: every one may leave a token to be joined, and tokens have a maximum size."""
+
+
+class _Locks:
+    def __init__(self) -> None:
+        self.mutex = _backend.Mutex()
+        self.gate = _backend.Gate(OVERLAPPING_MAX)
 
 
 class AsyncSession(AsyncOperations, Watching):
@@ -34,26 +43,38 @@ class AsyncSession(AsyncOperations, Watching):
     def __init__(self, client: AsyncClient, token: bytes = b"") -> None:
         self._client = client
         self._rng = client._rng
-        self._token = SessionToken(token_bytes("token", token))
-        self._mutex = _backend.Mutex()
-        self._gate = _backend.Gate(OVERLAPPING_MAX)
+        token = token_bytes("token", token)
+        self._token = SessionToken(token)
+        self._reads = SessionReads(token)
+        self._locks: dict[int, _Locks] = {}
 
     @property
     def token(self) -> bytes:
-        """Covers everything that this session has written and seen. Opaque."""
-        with self._mutex:
-            return self._token.current()
+        """An opaque token that covers everything that this session has written and seen."""
+        with self._process_locks().mutex:
+            return self._token.current() + self._reads.oldest_token()
+
+    def _process_locks(self) -> _Locks:
+        """Return this process's locks. Those that a fork inherits may be held by threads that the child lacks."""
+        pid = os.getpid()
+        return self._locks.get(pid) or self._locks.setdefault(pid, _Locks())
 
     def deadline_of(self, timeout: float | None) -> float:
         """As the client's."""
         return self._client.deadline_of(timeout)
 
-    def _carrier(self) -> tuple[AsyncClient, bytes]:
-        return self._client, self.token
+    def _carrier(self) -> AsyncClient:
+        return self._client
+
+    def _watch_token(self, request: kv_pb2.WatchRequest) -> bytes:
+        with self._process_locks().mutex:
+            token = self._token.current()
+            return token if request.snapshot else self._reads.watch_token(token, request)
 
     async def _execute(self, call: Call, timeout: float | None) -> Any:
         until = self._client.until(timeout)
-        if not await self._gate.enter(until):
+        gate = self._process_locks().gate
+        if not await gate.enter(until):
             raise DeadlineExceeded(f"{OVERLAPPING_MAX} operations of this session are in progress already", key=call.key)
         try:
             sent = self._attach(call)
@@ -61,7 +82,7 @@ class AsyncSession(AsyncOperations, Watching):
             self._on_answer(call, sent, response)
             return response
         finally:
-            self._gate.leave()
+            gate.leave()
 
     async def _execute_many(self, calls: list[Call], timeout: float | None) -> list[Any | KvError]:
         until = self._client.until(timeout)
@@ -80,7 +101,7 @@ class AsyncSession(AsyncOperations, Watching):
         """Put the token into the request; returns its parts."""
         if call.method is OPERATION:
             return ()
-        with self._mutex:
+        with self._process_locks().mutex:
             parts = self._token.parts()
         call.request.session = b"".join(parts)
         return parts
@@ -94,5 +115,6 @@ class AsyncSession(AsyncOperations, Watching):
             served = response.served[-1:]  # It covers all of them.
         else:
             served = (response.served,)
-        with self._mutex:
+        with self._process_locks().mutex:
             self._token.on_answer(sent, [one.session for one in served])
+            self._reads.record(call, response)

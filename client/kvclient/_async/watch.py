@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from kvapi.v1 import kv_pb2
 from kvclient._async.following import Follower
 from kvclient.changes import Change, Resync, change_from
+from kvclient.errors import ClientClosed
 
 if TYPE_CHECKING:
     from kvclient._async.client import AsyncClient
@@ -40,8 +41,8 @@ class AsyncWatch(Follower):
     def token(self) -> bytes:
         """`kv.watch(..., resume=token)` goes on behind the last change that was taken, in any process. `kv.session(token)`
         reads nothing older than that. Opaque."""
-        with self._mutex:
-            return self._request.resume if self._starting or not self._tokens else b"".join(self._tokens.values())
+        tokens = self._tokens.copy()  # This needs no mutex, which a forked child may inherit locked.
+        return self._request.resume if self._starting or not tokens else b"".join(tokens.values())
 
     async def __aiter__(self) -> AsyncIterator[Change | Resync]:
         is_own = not self._feeds
@@ -59,6 +60,14 @@ class AsyncWatch(Follower):
         loses nothing. Raises `Compacted` (only with `resync=False`), `ClientClosed`."""
         until = 0.0 if timeout == 0 else self._client.until(timeout)
         self._check_opened()
+        if self._streams.home.is_gone() and not self._is_closed:
+            raise ClientClosed(
+                "this watch belongs to the process that this one was forked from, or to an event loop that has ended; "
+                "continue with kv.watch(..., resume=watch.token)",
+                definite=True,
+            )
+        if self._is_closed:
+            return None
         with self._mutex:
             while not self._is_closed:
                 while self._unread:

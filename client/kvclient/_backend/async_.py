@@ -11,6 +11,7 @@ import inspect
 import math
 import os
 import time
+import weakref
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any
@@ -18,7 +19,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from kvclient._backend.channels import OPTIONS, ChannelClosed, in_another_process, not_iterable
+from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
 from kvclient._tracing import Metadata
 from kvclient.authenticated import authenticated
 from kvclient.credentials import Credentials
@@ -60,29 +61,34 @@ class Mutex:
 
 
 class Home:
-    """The event loop of a client: the one on which it was first used. Its connections cannot move to another, nor to another
-    process."""
+    """The process that a client's connections belong to, and the event loop on which the client was first used there."""
 
-    __slots__ = ("_loop", "_process")
+    __slots__ = ("_loop", "_pid")
 
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._process = 0
+        self._pid = os.getpid()
 
     def check(self) -> None:
-        """Raises `InvalidArgument` on another loop, or in another process."""
+        """Raise `InvalidArgument` on another event loop."""
         loop = asyncio.get_running_loop()
         if self._loop is None:
-            self._loop, self._process = loop, os.getpid()
-        elif self._process != os.getpid():
-            raise in_another_process(self._process)
+            self._loop = loop
         elif self._loop is not loop:
             message = "this client belongs to another event loop; make one for each asyncio.run"
             raise InvalidArgument(message, metadata={"field": "client"})
 
+    def is_inherited(self) -> bool:
+        """Return True in a forked child of that process."""
+        return self._pid != os.getpid()
+
     def is_gone(self) -> bool:
-        """Whether that loop is closed, or another process's."""
-        return self._loop is not None and (self._loop.is_closed() or self._process != os.getpid())
+        """Return True if the client's tasks will never run again: in a forked child, or when the loop is closed."""
+        return self._pid != os.getpid() or (self._loop is not None and self._loop.is_closed())
+
+    def is_stopped(self) -> bool:
+        """Return True if the client's tasks do not run at present."""
+        return self._pid != os.getpid() or (self._loop is not None and not self._loop.is_running())
 
     def later(self, run: Callable[[], None]) -> None:
         """Have the loop run something, from any thread."""
@@ -184,14 +190,51 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 
 
 class Job:
-    """Something that runs beside the callers, and ends by itself."""
+    """Work that runs in a task of its own and ends by itself. Cancelling the task that started it does not affect it."""
 
     def __init__(self, run: Callable[[], Coroutine[Any, Any, None]], name: str) -> None:
-        self._task = asyncio.get_running_loop().create_task(run(), name=name)
+        self.task = asyncio.get_running_loop().create_task(run(), name=name)
+
+    def is_running(self) -> bool:
+        """Return True until the work has ended."""
+        return not self.task.done()
 
     async def ended(self) -> None:
-        """Wait for that."""
-        await asyncio.wait((self._task,))
+        """Wait until the work has ended."""
+        await asyncio.wait((self.task,))
+
+
+class Jobs:
+    """A group of jobs that can be waited for."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def start(self, run: Callable[[], Coroutine[Any, Any, None]]) -> Job:
+        """Start a job."""
+        job = Job(run, self._name)
+        self._tasks.add(job.task)
+        job.task.add_done_callback(self._tasks.discard)
+        return job
+
+    async def ended(self, deadline: float) -> None:
+        """Wait until all jobs have ended, or until the monotonic time `deadline`."""
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=deadline - time.monotonic())
+
+
+async def run_to_completion(run: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Run cleanup work and wait for it. If the caller is cancelled, the work continues in the background."""
+    task = asyncio.get_running_loop().create_task(run(), name="kvclient close")
+    _closing.add(task)
+    task.add_done_callback(_closing.discard)
+    await asyncio.shield(task)
+
+
+def run_from_accessor(run: Callable[[], Any], error: Exception) -> None:
+    """Raise `error`, because a method that is not a coroutine cannot wait for `run`."""
+    raise error
 
 
 class Pace:
@@ -271,7 +314,7 @@ class Background:
 
 def open_channel(target: str, transport: str, credentials: Credentials) -> Channel:
     """A channel to "host:port", carried by `transport`; it connects with its first call."""
-    channel: Channel = authenticated(partial(async_channel, transport, target, OPTIONS), target, credentials)
+    channel: Channel = authenticated(partial(async_channel, usable_transport(transport), target, OPTIONS), target, credentials)
     return channel
 
 
@@ -341,27 +384,34 @@ _closing: set[asyncio.Future[Any]] = set()
 
 
 class Body:
-    """The block that a task has just entered, which others may cut short: as by `asyncio.timeout`."""
+    """The `async with` block that the current task has entered. It can be interrupted by cancelling that task.
+
+    The task may end before the block does, and another task may leave the block.
+    """
 
     def __init__(self) -> None:
-        self._task, self._timeout = asyncio.current_task(), asyncio.timeout(None)
-
-    async def enter(self) -> None:
-        """It begins."""
-        await self._timeout.__aenter__()
-
-    def is_alive(self) -> bool:
-        """Whether its task still runs."""
-        return self._task is not None and not self._task.done()
+        task = asyncio.current_task()
+        assert task is not None
+        # A finished task keeps its result, which may be the lock. A strong reference would keep that from being collected.
+        self._task = weakref.ref(task)
+        self._cancelling = task.cancelling()
+        self._is_inside = True
+        self._is_cancelled = False
 
     def interrupt(self) -> None:
-        """Cancel it; once at most, and before `leave`."""
-        self._timeout.reschedule(-math.inf)
+        """Cancel the task in the next iteration of the loop, unless the block is left first."""
+        asyncio.get_running_loop().call_soon(self._cancel)
 
-    async def leave(self, error: BaseException | None) -> bool:
-        """It has ended, maybe with an error; True: that is the interruption, and nobody else's cancellation."""
-        try:
-            await self._timeout.__aexit__(None if error is None else type(error), error, None)
-        except TimeoutError:
-            return True
-        return False
+    def _cancel(self) -> None:
+        if self._is_inside and (task := self._task()) is not None:
+            self._is_cancelled = task.cancel()
+
+    def leave(self, error: BaseException | None) -> bool:
+        """End the block. Return True if `error` is the interruption, and the task has no other cancellation pending."""
+        was_cancelled = self._is_cancelled
+        self._is_inside = False
+        self._is_cancelled = False
+        task = asyncio.current_task()
+        if not was_cancelled or task is None or task is not self._task():
+            return False
+        return task.uncancel() <= self._cancelling and isinstance(error, asyncio.CancelledError)

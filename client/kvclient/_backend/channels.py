@@ -8,6 +8,7 @@ what is asked for.
 from __future__ import annotations
 
 import os
+import threading
 
 from kvclient.errors import InvalidArgument
 
@@ -41,13 +42,22 @@ class ChannelClosed(Exception):
         self.sent = sent
 
 
-def in_another_process(home: int) -> InvalidArgument:
-    """The error of a client that was used in the process `home`, and then in a child of it."""
-    message = (
-        f"this client was used in process {home} and does not work in {os.getpid()}, which was forked from it: "
-        "connections cannot be shared; make a client in each process"
-    )
-    return InvalidArgument(message, metadata={"field": "client"})
+_process_locks: dict[int, threading.RLock] = {}
+_grpcio_pids: set[int] = set()
+
+
+def process_lock() -> threading.RLock:
+    """Return a lock that belongs to this process. A lock inherited by a fork may be held by a thread that the child lacks."""
+    return _process_locks.setdefault(os.getpid(), threading.RLock())
+
+
+def usable_transport(transport: str) -> str:
+    """Return `transport`, or "kvwire" if an ancestor of this process used grpcio, which may then crash (ADR 21)."""
+    if transport == "grpcio":
+        if _grpcio_pids - {os.getpid()}:
+            return "kvwire"
+        _grpcio_pids.add(os.getpid())
+    return transport
 
 
 def not_iterable(items: object) -> InvalidArgument:

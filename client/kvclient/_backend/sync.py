@@ -11,13 +11,14 @@ import os
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import grpc
 
-from kvclient._backend.channels import OPTIONS, ChannelClosed, in_another_process, not_iterable
+from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
 from kvclient._tracing import Metadata
 from kvclient.authenticated import authenticated
 from kvclient.credentials import Credentials
@@ -35,28 +36,32 @@ Pairs = Mapping[Any, Any] | Iterable[tuple[Bytes, Any] | tuple[Bytes, Any, Any]]
 PATIENCE_S = 5.0
 """How long to wait before looking whether a wake-up was lost: a signal handler may raise in the thread that gives it."""
 
-Mutex = threading.Lock
+
+def Mutex() -> threading.Lock:
+    """Return a new lock. The class is looked up each time, because gevent may replace it after this module is imported."""
+    return threading.Lock()
 
 
 class Home:
-    """The process of a client: the one in which it was first used. Any of its threads will do."""
+    """The process that a client's connections and threads belong to."""
 
-    __slots__ = ("_process",)
+    __slots__ = ("_pid",)
 
     def __init__(self) -> None:
-        self._process = 0
+        self._pid = os.getpid()
 
     def check(self) -> None:
-        """Raises `InvalidArgument` in another process."""
-        process = os.getpid()
-        if not self._process:
-            self._process = process
-        elif self._process != process:
-            raise in_another_process(self._process)
+        """Do nothing: any thread may use the client."""
+
+    def is_inherited(self) -> bool:
+        """Return True in a forked child of that process."""
+        return self._pid != os.getpid()
 
     def is_gone(self) -> bool:
-        """Whether this is another process, whose connections are the parent's; or it ends, and its threads stand still."""
-        return self._process not in (0, os.getpid()) or sys.is_finalizing()
+        """Return True if the client's threads will never run again: in a forked child, or while the interpreter exits."""
+        return self._pid != os.getpid() or sys.is_finalizing()
+
+    is_stopped = is_gone
 
 
 class Alarm:
@@ -104,15 +109,55 @@ class Condition:
 
 
 class Job:
-    """Something that runs beside the callers, and ends by itself."""
+    """Work that runs on a thread of its own and ends by itself."""
 
     def __init__(self, run: Callable[[], None], name: str) -> None:
-        self._thread = threading.Thread(target=run, name=name, daemon=True)
+        self._thread = threading.Thread(target=self._run, args=(run, os.getpid()), name=name, daemon=True)
         self._thread.start()
 
-    def ended(self) -> None:
-        """Wait for that."""
-        self._thread.join()
+    @staticmethod
+    def _run(run: Callable[[], None], pid: int) -> None:
+        run()
+        while pid != os.getpid():  # A greenlet survives a fork, and `threading` logs an error if it ends in the child.
+            threading.Event().wait()
+
+    def is_running(self) -> bool:
+        """Return True until the work has ended."""
+        return self._thread.is_alive()
+
+    def ended(self, deadline: float = math.inf) -> None:
+        """Wait until the work has ended, or until the monotonic time `deadline`."""
+        self._thread.join(None if deadline == math.inf else max(0.0, deadline - time.monotonic()))
+
+
+class Jobs:
+    """A group of jobs that can be waited for."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._jobs: weakref.WeakValueDictionary[int, threading.Thread] = weakref.WeakValueDictionary()
+
+    def start(self, run: Callable[[], None]) -> Job:
+        """Start a job."""
+        job = Job(run, self._name)
+        self._jobs[id(job._thread)] = job._thread
+        return job
+
+    def ended(self, deadline: float) -> None:
+        """Wait until all jobs have ended, or until the monotonic time `deadline`."""
+        for reference in self._jobs.valuerefs():
+            if (thread := reference()) is not None:
+                thread.join(max(0.0, deadline - time.monotonic()))
+
+
+def run_to_completion(run: Callable[[], None]) -> None:
+    """Run cleanup work. A thread cannot be cancelled, so it needs no protection."""
+    run()
+
+
+def run_from_accessor(run: Callable[[], None], error: Exception) -> None:
+    """Run blocking work from a method that is not a coroutine in the asyncio client either."""
+    run()
 
 
 class Pace:
@@ -165,7 +210,9 @@ class Background:
 
 def open_channel(target: str, transport: str, credentials: Credentials) -> Channel:
     """Return a channel to "host:port" that uses `transport`. It connects with its first call."""
-    channel: Channel = authenticated(partial(blocking_channel, target, OPTIONS, transport=transport), target, credentials)
+    channel: Channel = authenticated(
+        partial(blocking_channel, target, OPTIONS, transport=usable_transport(transport)), target, credentials
+    )
     return channel
 
 
@@ -222,21 +269,11 @@ def _result_of(done: Any) -> tuple[Any, Exception | None]:
 
 
 class Body:
-    """The block that a thread has just entered. Nobody can cut it short."""
-
-    def __init__(self) -> None:
-        self._thread = threading.current_thread()
-
-    def enter(self) -> None:
-        """It begins."""
-
-    def is_alive(self) -> bool:
-        """Whether its thread still runs."""
-        return self._thread.is_alive()
+    """The `with` block that a thread has entered. Unlike a task, a thread cannot be interrupted."""
 
     def interrupt(self) -> None:
-        """Nothing: it must look by itself."""
+        """Do nothing: the block must call `lock.check()`."""
 
     def leave(self, error: BaseException | None) -> bool:
-        """It has ended, and not by an interruption."""
+        """Return False, because no error can be an interruption."""
         return False

@@ -9,6 +9,7 @@ Invariants:
 - A strong write has its request id from before its first attempt until it has ended for good.
 - At most one refresh of the map runs at a time, and no operation waits for one; only the first of all waits for the first map.
 - A client stays on the event loop on which it was first used: connections cannot move.
+- A forked child neither uses nor finalizes the connections, queues, leases and watches that it inherits. It makes its own.
 - Cancelling any operation, at any point, leaves the client as usable as before.
 """
 
@@ -19,6 +20,7 @@ import random
 import time
 import warnings
 from collections.abc import Callable
+from functools import partial
 from types import TracebackType
 from typing import Any
 
@@ -28,6 +30,7 @@ from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import _requests as requests
 from kvclient import _retry, types
 from kvclient._backend import sync as _backend
+from kvclient._backend.channels import process_lock
 from kvclient._lease_requests import LEASES
 from kvclient._request_ids import RequestIds
 from kvclient._requests import LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
@@ -35,11 +38,11 @@ from kvclient._routing import Router
 from kvclient._search import Search
 from kvclient._statistics import Counters
 from kvclient._sync.admission import Admissions
-from kvclient._sync.connection import Connection
 from kvclient._sync.coordination import Coordination
 from kvclient._sync.following import Streams
 from kvclient._sync.group import Group
 from kvclient._sync.operations import Operations
+from kvclient._sync.pool import ConnectionPool
 from kvclient._sync.renewals import Renewals
 from kvclient._sync.session import Session
 from kvclient._tracing import Recording, Tracing
@@ -57,6 +60,9 @@ LAST_ATTEMPT_S = 0.1
 REFRESH_NODES_MAX = 3
 """Nodes that one refresh asks before it gives up; the next failure starts another."""
 
+_inherited: list[dict[str, Any]] = []
+"""The state of clients that this process inherited by a fork. Finalizing it could close sockets that the parent uses."""
+
 
 class Client(Operations, Coordination):
     """A connection to a cluster: make one with `kvclient.connect_sync` and share it.
@@ -71,28 +77,46 @@ class Client(Operations, Coordination):
         self._rng = rng or random.Random()
         self._router = Router(uri.endpoints, self._rng)
         self._tracing = Tracing(tracer_provider)
-        self._connections: dict[str, Connection] = {}
-        self._home = _backend.Home()
+        self._closed = False
+        self._reset()
+
+    def _reset(self) -> None:
+        """Create the state that belongs to one process."""
+        home = _backend.Home()
+        new_pool = partial(ConnectionPool, self._uri, self._router.health)
+        self._pool = new_pool()
         self._mutex = _backend.Mutex()
         self._request_ids = RequestIds(_backend.Mutex())
         self._counters = Counters()
-        self._admissions = Admissions(uri.timeout)
-        self._search = Search(uri.endpoints, 2 * ASK_TIMEOUT_S)
+        self._admissions = Admissions(self._uri.timeout)
+        self._search = Search(self._uri.endpoints, 2 * ASK_TIMEOUT_S)
         self._seekers: dict[_backend.Outcome, None] = {}
-        """Who waits for the first map."""
+        """The callers that wait for the first map."""
         self._alarm = _backend.Alarm()
-        self._background = _backend.Background()
         self._refreshed_at = 0.0
         self._refreshing_until = 0.0
-        self._closed = False
-        self._streams = Streams(self)
-        self._renewals = Renewals(self)
+        self._streams = Streams(self, home)
+        self._renewals = Renewals(self._uri, home, new_pool, self._rng)
+        self._home = home  # This comes last, because other threads use the new state as soon as they see it.
+
+    def _enter_process(self) -> None:
+        """Replace the inherited state if this process is a forked child. The map of the cluster is kept."""
+        if self._home.is_inherited() and not self._closed:
+            with process_lock():
+                if self._home.is_inherited():
+                    _inherited.append(dict(vars(self)))
+                    self._rng.seed()  # All children would otherwise choose the same transaction ids and pauses.
+                    self._reset()
 
     def __del__(self) -> None:
-        connections = list(getattr(self, "_connections", {}).values())
-        if connections and not self._home.is_gone():
+        if not hasattr(self, "_home"):
+            return
+        if self._home.is_inherited():
+            _inherited.append(dict(vars(self)))
+        elif self._pool.connections and not self._home.is_gone():
             message = f"a client of {', '.join(self._uri.endpoints)} was not closed: use `with`, or call close()"
             warnings.warn(message, ResourceWarning, source=self, stacklevel=1)
+            connections = [*self._pool.connections.values(), *self._renewals.pool.connections.values()]
             _backend.abandon(self._home, [connection.channel for connection in connections])
 
     def __enter__(self) -> Client:
@@ -118,21 +142,24 @@ class Client(Operations, Coordination):
             self._open(deadline, is_patient=timeout is not None)
 
     def close(self) -> None:
-        """Close all connections. Operations that wait fail with `ClientClosed`, writes under way with `OutcomeUnknown`."""
-        is_home_gone = self._home.is_gone()
-        if not is_home_gone:
-            self._home.check()
-        with self._mutex:
+        """Release the client's locks and leases, end its watches, and close its connections.
+
+        Operations that wait fail with `ClientClosed`, and writes in flight with `OutcomeUnknown`. If the cluster cannot be
+        reached, releasing takes at most one timeout. In a forked child, the parent's locks and connections are not affected.
+        """
+        self._enter_process()
+        if self._home.is_gone():
             self._closed = True
-            connections = list(self._connections.values())
-            self._connections = {}
-        if is_home_gone:
-            return  # What ran there ended with it, and nobody waits.
+            self._pool.detach()
+            return
+        self._home.check()
+        self._closed = True
+        _backend.run_to_completion(self._close)
+
+    def _close(self) -> None:
         self._streams.close()
-        for connection in connections:
-            connection.close()
+        self._pool.close()
         self._renewals.close()
-        self._background.close()
 
     def session(self, token: bytes = b"") -> Session:
         """A session; with the `token` of another session, one that goes on from there."""
@@ -145,7 +172,8 @@ class Client(Operations, Coordination):
 
     def statistics(self) -> types.Statistics:
         """How often the operations of this client ended how, and how long they took: all of them, also of its sessions,
-        batches and transactions, since it was made."""
+        batches and transactions, since it was made. A forked child counts from zero."""
+        self._enter_process()
         return self._counters.statistics()
 
     def deadline_of(self, timeout: float | None) -> float:
@@ -158,11 +186,12 @@ class Client(Operations, Coordination):
 
     def until(self, timeout: float | None) -> float:
         """As `deadline_of` for a single operation: `math.inf` without a `timeout`, as the client's begins with its turn."""
+        self._enter_process()
         self._home.check()
         return math.inf if timeout is None else time.monotonic() + requests.timeout_seconds(timeout)
 
-    def _carrier(self) -> tuple[Client, bytes]:
-        return self, b""
+    def _carrier(self) -> Client:
+        return self
 
     # One operation: its span, its attempts.
 
@@ -175,7 +204,7 @@ class Client(Operations, Coordination):
         admission = Admission((call,), until)
         try:
             self._admissions.take(admission)
-            response = self._attempts(call, admission)
+            response = self._attempts(call, admission, self._pool)
         except BaseException as error:
             self._on_end(call, error)
             raise
@@ -184,11 +213,11 @@ class Client(Operations, Coordination):
         self._on_end(call, None)
         return response
 
-    def _execute_at_once(self, call: Call, timeout: float | None) -> Any:
-        """The same for what must not wait behind the application's operations, however many these are."""
+    def _execute_at_once(self, call: Call, timeout: float | None, pool: ConnectionPool) -> Any:
+        """Carry one operation on the connections of `pool`, without waiting behind the application's operations."""
         call.deadline = self.deadline_of(timeout)
         try:
-            response = self._attempts(call, None)
+            response = self._attempts(call, None, pool)
         except BaseException as error:
             self._on_end(call, error)
             raise
@@ -200,7 +229,7 @@ class Client(Operations, Coordination):
             call.recording.end(call.attempts, error)
         self._counters.count(call, error)
 
-    def _attempts(self, call: Call, admission: Admission | None) -> Any:
+    def _attempts(self, call: Call, admission: Admission | None, pool: ConnectionPool) -> Any:
         recording = call.recording
         if self._router.map is None:
             self._open(call.deadline, recording)
@@ -218,7 +247,7 @@ class Client(Operations, Coordination):
                 share = _retry.attempt_share(attempt, is_repeatable=call.is_repeatable)
                 call.attempt_deadline = now + (call.deadline - now) * share
                 try:
-                    response = self._connection_to(node).run(call)
+                    response = pool.get(node).run(call)
                 except KvError as error:
                     error.attempts = attempt
                     if recording is not None:
@@ -383,26 +412,13 @@ class Client(Operations, Coordination):
             on_answer(node, error)
 
         try:
-            self._connection_to(node).ask_topology(ASK_TIMEOUT_S, on_topology)
+            self._pool.get(node).ask_topology(ASK_TIMEOUT_S, on_topology)
         except ClientClosed as closed:
             on_answer(node, closed)
 
     def _take(self, topology: cluster_pb2.TopologyResponse, now: float) -> bool:
         self._request_ids.on_clock(topology.hlc)
         return self._router.load(topology, now)
-
-    def _connection_to(self, node: str) -> Connection:
-        connection = self._connections.get(node)
-        if connection is None:
-            with self._mutex:
-                if self._closed:
-                    raise ClientClosed("the client is closed", definite=True, node=node)
-                connection = self._connections.get(node)
-                if connection is None:
-                    health = self._router.health.of(node)
-                    connection = Connection(node, self._uri, health, self._background)
-                    self._connections[node] = connection
-        return connection
 
 
 def _ignore(node: str, error: KvError | None) -> None:

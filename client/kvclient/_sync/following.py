@@ -10,7 +10,8 @@ import math
 import time
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
@@ -27,12 +28,14 @@ if TYPE_CHECKING:
 
 CREDIT = 4 * 1024 * 1024
 """What a watch may have unread in this process, over all its shards."""
+DENIAL_GRACE_S = 10.0
 
 
 class Streams:
     """Gives a client's feeds connections and time."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, home: _backend.Home) -> None:
+        self.home = home
         self._client = weakref.proxy(client)  # (A client that nobody has any more says that it was not closed.)
         self._router: Router = client._router
         self._uri = client._uri
@@ -76,12 +79,21 @@ class Streams:
 
     def _step(self) -> None:
         with self.mutex:
-            while not self.feeds.is_idle:
-                self._closing.wait(time.monotonic() + STEP_S)
-                while self._put_off:
-                    self._put_off.pop()()
-                self.feeds.step()
-            self._stepping = None
+            try:
+                while not self.feeds.is_idle:
+                    self._closing.wait(time.monotonic() + STEP_S)
+                    if self.home.is_gone():
+                        return  # Greenlets survive a fork, and the child must not continue its parent's watches.
+                    while self._put_off:
+                        self._put_off.pop()()
+                    self.feeds.step()
+            except BaseException:
+                # Without this job a watch cannot survive a failure, so it must not appear to be alive.
+                if not self.home.is_gone():
+                    self.feeds.close("the client's background task was cancelled")
+                raise
+            finally:
+                self._stepping = None
 
     def _connect(self, node: str, on_response: OnResponse, on_end: OnEnd) -> _backend.WatchStream:
         def responded(response: kv_pb2.WatchResponse) -> None:
@@ -119,7 +131,13 @@ class Follower(ABC):
 
     def __init__(self, client: Client, request: kv_pb2.WatchRequest, timeout: float | None) -> None:
         self._client, self._request, self._timeout = client, request, timeout
-        self._streams = client._streams
+        self._is_closed = False
+        self._reset()
+
+    def _reset(self) -> None:
+        """Create the state that belongs to one process."""
+        self._client._enter_process()
+        self._streams = self._client._streams
         self._mutex = self._streams.mutex
         self._changed = _backend.Condition(self._mutex)
         self._feeds: dict[int, Feed] = {}
@@ -129,7 +147,6 @@ class Follower(ABC):
         self._progress = 0
         """Grows while `open` does not wait in vain."""
         self._error: KvError | None = None
-        self._is_closed = False
 
     def __enter__(self) -> Self:
         return self.open()
@@ -138,13 +155,24 @@ class Follower(ABC):
         self.close()
 
     def open(self) -> Self:
-        """Begin; `with` does it. Raises `KvError` if that gets nowhere within the time-out."""
-        client, request = self._client, self._request
-        deadline = client.deadline_of(self._timeout)
-        self._shards = request.shards = client._count_shards(deadline)
-        shards = [shard_of(request.key, self._shards)] if request.key else shards_of_prefix(request.prefix, self._shards)
+        """Start to follow the keys; `with` calls this. Raises `KvError` if no node serves them within the timeout."""
         if self._feeds or self._is_closed:
             raise invalid("watch", "was opened before; make another one")
+        try:
+            self._subscribe()
+        except BaseException:
+            self._is_closed = bool(self._feeds)
+            raise
+        return self
+
+    def _subscribe(self) -> None:
+        client, request = self._client, self._request
+        deadline = client.deadline_of(self._timeout)
+        self._reset()
+        self._shards = request.shards = client._count_shards(deadline)
+        shards = [shard_of(request.key, self._shards)] if request.key else shards_of_prefix(request.prefix, self._shards)
+        if self._feeds:
+            raise invalid("watch", "is being opened by another task or thread; make another one")
         try:
             with self._mutex:
                 self._streams.keep_going()
@@ -158,23 +186,32 @@ class Follower(ABC):
                     self._changed.wait(deadline)
                     if progress != self._progress:
                         deadline = client.deadline_of(self._timeout)
+                for feed in self._feeds.values():
+                    feed.denial_grace_s = self._denial_grace_s()
         except BaseException:
-            self.close()
+            self._streams.do_soon(partial(self._stop, list(self._feeds.values())))
             raise
-        return self
 
     def close(self) -> None:
-        """End it, at the nodes too; who waits for it goes on."""
-        if not self._client._home.is_gone():
-            self._is_closed = True
-            self._streams.do_soon(self._stop)
+        """Stop following the keys, also at the nodes. Callers that wait for a change return."""
+        self._is_closed = True
+        if not self._streams.home.is_gone():
+            self._streams.do_soon(partial(self._stop, list(self._feeds.values())))
 
     @property
     def stale_for(self) -> float:
-        """Seconds for which changes may not have reached this process: below two while all is well, growing while a shard
-        cannot be reached or has no majority."""
+        """The seconds for which changes may not have reached this process.
+
+        It is below 2 while all is well, and grows while a shard cannot be reached or has no majority.
+        """
+        if self._streams.home.is_gone():
+            return math.inf
         with self._mutex:
             return max(map(self._streams.feeds.staleness, self._feeds.values()), default=math.inf)
+
+    def _denial_grace_s(self) -> float:
+        """Return for how many seconds a refusal of the credentials is retried. Only those in a directory can be replaced."""
+        return 0.0 if self._client._uri.credentials.directory is None else DENIAL_GRACE_S
 
     @abstractmethod
     def on_response(self, response: kv_pb2.WatchResponse) -> None:
@@ -183,10 +220,10 @@ class Follower(ABC):
     def on_error(self, error: KvError) -> None:
         """See `Sink`."""
         self._error = self._error or error
-        self._stop()
+        self._stop(self._feeds.values())
 
-    def _stop(self) -> None:
-        for feed in self._feeds.values():
+    def _stop(self, feeds: Iterable[Feed]) -> None:
+        for feed in feeds:
             self._streams.feeds.remove(feed)
         self._changed.notify_all()
 

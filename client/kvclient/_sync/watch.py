@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from kvapi.v1 import kv_pb2
 from kvclient._sync.following import Follower
 from kvclient.changes import Change, Resync, change_from
+from kvclient.errors import ClientClosed
 
 if TYPE_CHECKING:
     from kvclient._sync.client import Client
@@ -41,8 +42,8 @@ class Watch(Follower):
     def token(self) -> bytes:
         """`kv.watch(..., resume=token)` goes on behind the last change that was taken, in any process. `kv.session(token)`
         reads nothing older than that. Opaque."""
-        with self._mutex:
-            return self._request.resume if self._starting or not self._tokens else b"".join(self._tokens.values())
+        tokens = self._tokens.copy()  # This needs no mutex, which a forked child may inherit locked.
+        return self._request.resume if self._starting or not tokens else b"".join(tokens.values())
 
     def __iter__(self) -> Iterator[Change | Resync]:
         is_own = not self._feeds
@@ -60,6 +61,14 @@ class Watch(Follower):
         loses nothing. Raises `Compacted` (only with `resync=False`), `ClientClosed`."""
         until = 0.0 if timeout == 0 else self._client.until(timeout)
         self._check_opened()
+        if self._streams.home.is_gone() and not self._is_closed:
+            raise ClientClosed(
+                "this watch belongs to the process that this one was forked from, or to an event loop that has ended; "
+                "continue with kv.watch(..., resume=watch.token)",
+                definite=True,
+            )
+        if self._is_closed:
+            return None
         with self._mutex:
             while not self._is_closed:
                 while self._unread:

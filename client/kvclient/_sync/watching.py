@@ -23,8 +23,12 @@ class Watching(ABC):
     _default_read: ClassVar[Consistency]
 
     @abstractmethod
-    def _carrier(self) -> tuple[Client, bytes]:
-        """Whose streams carry them, and the session's token."""
+    def _carrier(self) -> Client:
+        """Return the client that makes the calls."""
+
+    def _watch_token(self, request: kv_pb2.WatchRequest) -> bytes:
+        """Return the session token from which a watch starts. Only a session has one."""
+        return b""
 
     def watch(
         self,
@@ -55,14 +59,14 @@ class Watching(ABC):
         """
         level = read_level(consistency, max_staleness, self._default_read)
         request = watch_request(key, prefix, start, end, level, max_staleness)
-        client, request.session = self._carrier()
         request.snapshot, request.resume, request.resync = bool(snapshot), token_bytes("resume", resume or b""), bool(resync)
         request.previous, request.keys_only, request.superseded = bool(previous), bool(keys_only), bool(superseded)
         if only is not None:
             if only not in list(ChangeKind):
                 raise invalid("only", f"{quoted(only)} is none of {', '.join(ChangeKind)}")
             request.only.append(getattr(kv_pb2, f"EVENT_KIND_{only.upper()}"))
-        return Watch(client, request, timeout)
+        request.session = self._watch_token(request)
+        return Watch(self._carrier(), request, timeout)
 
     def mirror(
         self,
@@ -80,7 +84,7 @@ class Watching(ABC):
         """
         level = read_level(consistency, max_staleness, self._default_read)
         request = watch_request(None, prefix, None, None, level, max_staleness)
-        client, request.session = self._carrier()
         request.snapshot, request.resync, request.keys_only = True, True, bool(keys_only)
         request.only.extend((kv_pb2.EVENT_KIND_PUT, kv_pb2.EVENT_KIND_DELETE))
-        return Mirror(client, request, timeout)
+        request.session = self._watch_token(request)
+        return Mirror(self._carrier(), request, timeout)

@@ -170,7 +170,7 @@ class CallFuture:
                 callback = self._callbacks.pop()
             except IndexError:
                 return
-            callback(self)
+            self._channel.thread.run_callback(callback, self)
 
 
 class ResponseStream:

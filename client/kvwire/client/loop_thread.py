@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import _thread
 import asyncio
 import concurrent.futures
 import contextlib
@@ -23,28 +24,28 @@ def is_gevent_active() -> bool:
     return monkey is not None and bool(monkey.is_module_patched("threading"))
 
 
-def _start_native_thread(run: Callable[[], None]) -> None:
-    """Run a function on a daemon thread of the operating system, also under gevent.
+# A forked child would share an epoll or kqueue descriptor with its parent. poll keeps no state in the kernel.
+_Selector: Any = getattr(selectors, "PollSelector", selectors.SelectSelector)
 
-    asyncio keeps its running loop per native thread. On a greenlet, the application would see that loop as its own.
-    """
-    if not is_gevent_active():
-        threading.Thread(target=run, name="kvwire channel", daemon=True).start()
-        return
 
-    def run_and_free_hub() -> None:
-        try:
-            run()
-        finally:
-            sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
+class _GeventSelector(_Selector):  # type: ignore[misc]
+    """Lets other greenlets run while the loop waits. The loop must not yield to them anywhere else."""
 
-    sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(run_and_free_hub, ())
+    def select(self, timeout: float | None = None) -> Any:
+        # asyncio keeps its running loop per native thread, so the other greenlets would take this loop for their own.
+        loop = asyncio._get_running_loop()
+        pid = os.getpid()
+        asyncio._set_running_loop(None)
+        ready = super().select(timeout)
+        while pid != os.getpid():  # Greenlets survive a fork, and the child must not read its parent's sockets.
+            threading.Event().wait()
+        asyncio._set_running_loop(loop)
+        return ready
 
 
 class _Loop(asyncio.SelectorEventLoop):
     def __init__(self) -> None:
-        # A forked child would share an epoll or kqueue descriptor with its parent. poll keeps no state in the kernel.
-        super().__init__(getattr(selectors, "PollSelector", selectors.SelectSelector)())
+        super().__init__(_GeventSelector() if is_gevent_active() else _Selector())
 
     async def getaddrinfo(self, host: Any, port: Any, **hints: Any) -> Any:
         """Resolve a name on a daemon thread. The default executor refuses work in `atexit` handlers, and delays the exit."""
@@ -57,7 +58,7 @@ class _Loop(asyncio.SelectorEventLoop):
             except Exception as error:
                 found.set_exception(error)
 
-        _start_native_thread(resolve)
+        _thread.start_new_thread(resolve, ())  # Unlike `Thread.start`, this does not yield under gevent.
         return await asyncio.wrap_future(found)
 
 
@@ -71,6 +72,7 @@ class LoopThread:
     def __init__(self, on_stop: Callable[[], Awaitable[None]]) -> None:
         self._on_stop = on_stop
         self._pid = os.getpid()
+        self._uses_gevent = is_gevent_active()
         self._loop = _Loop()
         self._stop_requested = self._loop.create_future()
         self._is_stopped = False
@@ -78,7 +80,7 @@ class LoopThread:
         self._mutex = threading.RLock()
         self._ended = threading.Event()
         _running.add(self)
-        _start_native_thread(self._run)
+        threading.Thread(target=self._run, name="kvwire channel", daemon=True).start()
 
     def call_soon(self, callback: Callable[..., None], *arguments: Any) -> None:
         """Schedule a callback on the loop. Raises `ValueError` after `stop`, and in a forked child."""
@@ -88,6 +90,13 @@ class LoopThread:
                     self._loop.call_soon_threadsafe(callback, *arguments)
                     return
         raise ValueError("Cannot invoke RPC on closed channel!")
+
+    def run_callback(self, callback: Callable[..., None], *arguments: Any) -> None:
+        """Run a caller's callback from the loop. Under gevent it gets its own greenlet, because taking a lock may yield."""
+        if self._uses_gevent:
+            _thread.start_new_thread(callback, arguments)
+        else:
+            callback(*arguments)
 
     def submit(self, coroutine: Coroutine[Any, Any, Any]) -> concurrent.futures.Future[Any]:
         """Run a coroutine on the loop and return its future. Raises `ValueError` after `stop`, and in a forked child."""

@@ -30,7 +30,7 @@ MUTANTS = (
         "lock-without-own-ticket",
         "etcd #11456: a waiter whose place is gone gets the lock.",
         "kvclient._async.ticket",
-        "if not found or found[0].key != self.key:",
+        "if not found or found[0].key != key:",
         "if False:",
     ),
     _mutant(
@@ -74,8 +74,8 @@ MUTANTS = (
     _mutant(
         "holder-waits-to-be-told",
         "curator #727: a holder that has just woken up takes its lock for held.",
-        "kvclient._async.lease",
-        "self._late if is_late else",
-        "self._late if False else",
+        "kvclient._async.renewals",
+        "self.late_reason if boot_time() >= self.lost_at else",
+        "self.late_reason if False else",
     ),
 )

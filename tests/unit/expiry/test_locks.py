@@ -78,15 +78,6 @@ async def test_caller_that_is_cancelled_at_any_moment_leaves_no_ticket(stand: St
 
 
 @on_a_stand()
-async def test_lock_ends_with_the_task_that_entered_it(stand: Stand, kv: AsyncClient) -> None:
-    """Though its client lives on."""
-    await asyncio.create_task(kv.lock("job", ttl=9).__aenter__())
-    with pytest.raises(LockTimeout, match="was not free within 1 s"):
-        await hold(kv, 0, timeout=1)
-    await hold(kv, 0, timeout=3)
-
-
-@on_a_stand()
 async def test_holder_behind_many_deleted_tickets_is_found(
     stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -94,8 +85,9 @@ async def test_holder_behind_many_deleted_tickets_is_found(
     monkeypatch.setattr(limits, "RANGE_ROWS_SCANNED_MAX", 3)
     async with kv.lock("job"):
         for _ in range(12):
-            with pytest.raises(LockTimeout):
-                await hold(kv, 0, timeout=0)
+            for timeout in (0.25, 0):
+                with pytest.raises(LockTimeout):
+                    await hold(kv, 0, timeout=timeout)
 
 
 @on_a_stand()

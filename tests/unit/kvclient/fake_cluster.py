@@ -521,21 +521,20 @@ class FakeCluster:
 
 
 def make_token(indexes: dict[int, int], operations: list[str]) -> bytes:
-    """A session token: `shard:index;` for each shard, `@operation;` for each eventual write."""
-    parts = [f"{shard}:{index};" for shard, index in sorted(indexes.items())]
-    return "".join(parts + [f"@{operation};" for operation in dict.fromkeys(operations)]).encode()
+    """Return a session token with an index for each shard, and the id of each eventual write as an origin."""
+    token = kv_pb2.SessionToken(positions=[{"shard": shard, "revision": index} for shard, index in sorted(indexes.items())])
+    for operation in dict.fromkeys(operations):
+        token.positions[0].origins.add(node=operation)
+    return token.SerializeToString()
 
 
 def parse_token(token: bytes) -> tuple[dict[int, int], list[str]]:
     """Read one token, or several joined: the highest index of each shard, and all operations."""
     indexes: dict[int, int] = {}
     operations: list[str] = []
-    for part in token.decode().split(";"):
-        if part.startswith("@"):
-            operations.append(part[1:])
-        elif part:
-            shard, index = part.split(":")
-            indexes[int(shard)] = max(int(index), indexes.get(int(shard), 0))
+    for position in kv_pb2.SessionToken.FromString(token).positions:
+        indexes[position.shard] = max(position.revision, indexes.get(position.shard, 0))
+        operations += [origin.node for origin in position.origins]
     return indexes, operations
 
 

@@ -20,10 +20,10 @@ STEPS = range(24)
 async def idle(kv: kvclient.AsyncClient) -> None:
     """Wait until no call is under way; then every slot must be free, no queue hold anything, and no
     write be outstanding."""
-    while kv._background._tasks:
-        await asyncio.gather(*kv._background._tasks, return_exceptions=True)
+    while kv._pool.background._tasks:
+        await asyncio.gather(*kv._pool.background._tasks, return_exceptions=True)
         await asyncio.sleep(0)
-    for connection in kv._connections.values():
+    for connection in kv._pool.connections.values():
         assert (connection._lane.in_flight, connection._lane.queued) == (0, 0)
     session = kv._request_ids._session
     assert session is None or (session.acknowledged == session._last and not session._ended)

@@ -377,7 +377,7 @@ async def test_client_that_nobody_closed_is_collected_with_a_warning(cluster: Fa
     """One client a request, never closed: its connections go with it."""
     kv = kvclient.connect(cluster.uri)
     await kv.put("k", "v")
-    channels = [connection.channel for connection in kv._connections.values()]
+    channels = [connection.channel for connection in kv._pool.connections.values()]
     with pytest.warns(ResourceWarning, match="was not closed: use `with`, or call close"):
         del kv
     async with asyncio.timeout(10):

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.usefixtures("carried_by")
 
 async def noticed(kv: kvclient.AsyncClient, node: str) -> None:
     """Wait until the client's end of the connection to a stopped node is down too: before that, a write may get lost in it."""
-    while kv._connections[node].channel.get_state() is grpc.ChannelConnectivity.READY:
+    while kv._pool.connections[node].channel.get_state() is grpc.ChannelConnectivity.READY:
         await asyncio.sleep(0)
 
 

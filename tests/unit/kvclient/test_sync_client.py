@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import linecache
-import os
 import sys
 import threading
 import time
@@ -111,7 +110,7 @@ def test_sync_client_threads_coalesce_and_every_one_gets_its_own_answer(running:
 
     with kvclient.connect_sync(cluster.uri) as kv:
         assert in_threads(16, work) == []
-        for connection in kv._connections.values():
+        for connection in kv._pool.connections.values():
             assert (connection._lane.in_flight, connection._lane.queued) == (0, 0)
     assert cluster.calls("Batch") > before
 
@@ -256,19 +255,6 @@ def test_sync_client_interrupted_anywhere_works_on(running: Running) -> None:
             line += 1
         assert line > 50
         time_is_over = time.monotonic() + 5
-        while any(connection._lane.in_flight or connection._lane.queued for connection in kv._connections.values()):
+        while any(connection._lane.in_flight or connection._lane.queued for connection in kv._pool.connections.values()):
             assert time.monotonic() < time_is_over
             kv.put("k", "3", timeout=4)
-
-
-def test_sync_client_in_a_forked_child_says_so(running: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Connections cannot be shared with a child: there the parent's client refuses by name; in the parent it goes on."""
-    cluster, _ = running
-    with kvclient.connect_sync(cluster.uri) as kv:
-        kv.put("k", "1")
-        with monkeypatch.context() as child:
-            child.setattr(os, "getpid", lambda: 1)
-            for operate in (lambda: kv.get("k"), kv.open, kv.session().count, kv.batch().get("k").run):
-                with pytest.raises(errors.InvalidArgument, match=r"forked from it: .* make a client in each process"):
-                    operate()
-        assert kv.get("k") is not None

@@ -455,8 +455,8 @@ async def test_cancelled_at_any_moment_every_operation_is_covered_by_its_stages(
             for task in running[2::3]:
                 task.cancel()
             await asyncio.gather(*running, return_exceptions=True)
-        while kv._background._tasks:
-            await asyncio.gather(*kv._background._tasks)
+        while kv._pool.background._tasks:
+            await asyncio.gather(*kv._pool.background._tasks)
     mine = [span for span in traced.spans("Batch") if span.parent is None]
     outcomes = set()
     for span in traced.spans("Put") + mine:

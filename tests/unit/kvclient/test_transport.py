@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import sys
+from types import SimpleNamespace
 
 import pytest
 
@@ -79,10 +81,17 @@ async def test_put_nobody_listening_certainly_did_not_happen(transport: str) -> 
         await kv.put("k", "1", consistency="eventual")
         for node in cluster.nodes.values():
             await node.stop()
-        for connection in kv._connections.values():
+        for connection in kv._pool.connections.values():
             while connection.channel.get_state().name == "READY":
                 await asyncio.sleep(0)
         with pytest.raises(errors.Unavailable) as caught:
             await kv.put("k", "2", consistency="eventual", timeout=0.5)
         assert caught.value.definite
         assert caught.value.reason == "CONNECT_FAILED"
+
+
+def test_connect_sync_under_eventlet_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The event loops of two channels cannot share one native thread. The test stands in for eventlet's one function."""
+    monkeypatch.setitem(sys.modules, "eventlet.patcher", SimpleNamespace(is_monkey_patched=lambda module: module == "thread"))
+    with pytest.raises(errors.InvalidArgument, match="eventlet has patched this process"):
+        kvclient.connect_sync("kv://127.0.0.1:1").open()

@@ -10,7 +10,7 @@ import pytest
 import kvclient
 from kvclient import Delete, Get, Key, Put, Range, errors
 from kvclient.hashing import anchor_key
-from tests.unit.kvclient.fake_cluster import CONFLICT, NO_LEADER, FakeCluster, Fault
+from tests.unit.kvclient.fake_cluster import CONFLICT, NO_LEADER, FakeCluster, Fault, parse_token
 
 
 async def test_txn_comparisons_hold_takes_then_and_answers_in_order(kv: kvclient.AsyncClient) -> None:
@@ -113,8 +113,8 @@ async def test_txn_of_a_session_sends_its_token_and_takes_the_one_that_covers_al
     result = await session.txn().then(*(Put(key, "v") for key in keys)).run()
     assert [request.session for node in cluster.nodes.values() for request in node.transactions] == [sent]
     assert {served.shard for served in result.served} == {cluster.shard_of(key) for key in keys}
-    assert session.token.count(b";") >= len(result.served)
-    assert session._token.parts() == (session.token,)
+    assert parse_token(session.token)[0].keys() >= {served.shard for served in result.served}
+    assert len(session._token.parts()) == 1
     for key in ["before", *keys]:
         assert await session.get(key) is not None
 

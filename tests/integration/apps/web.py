@@ -1,0 +1,27 @@
+"""A WSGI application that uses its client, a mirror and a lock while it is imported, as under `gunicorn --preload`."""
+
+import asyncio
+import json
+import os
+
+import kvclient
+
+kv = kvclient.connect_sync(os.environ["APP_URI"])
+PREFIX = os.environ["APP_PREFIX"]
+kv.put(f"{PREFIX}/flag", "at import")
+flags = kv.mirror(f"{PREFIX}/flag").open()
+counter_lock = kv.lock(PREFIX)
+
+
+def application(environ, start_response):
+    """Count the request under the lock, and report the flag. The path /wait/N first waits for N concurrent requests."""
+    if environ["PATH_INFO"].startswith("/wait/"):
+        kv.barrier(PREFIX, int(environ["PATH_INFO"].rpartition("/")[2]), timeout=60)
+    with counter_lock:
+        found = kv.get(f"{PREFIX}/count")
+        count = int(found.text) + 1 if found else 1
+        kv.put(f"{PREFIX}/count", str(count))
+    # Django refuses to use its database on a thread that has a running event loop.
+    assert asyncio._get_running_loop() is None
+    start_response("200 OK", [("Content-Type", "application/json")])
+    return [json.dumps({"count": count, "flag": flags[f"{PREFIX}/flag"].text, "pid": os.getpid()}).encode()]

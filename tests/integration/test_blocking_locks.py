@@ -1,0 +1,182 @@
+"""Locks, leases, sessions and mirrors of the blocking client, on real nodes. tests/unit has the same for asyncio."""
+
+from __future__ import annotations
+
+import logging
+import sys
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from types import FrameType
+from typing import Any
+
+import pytest
+
+import kvclient
+from kvclient import errors
+from kvclient._sync import renewals
+from kvclient.transport import TRANSPORTS
+from kvctl.playground.cluster import Playground
+from tests.integration import harness
+from tests.unit.watch.test_stale_data import assert_every_accessor_raises
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[Playground]:
+    """Start a cluster of one node."""
+    with harness.playground(nodes=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def kv(node: Playground) -> Iterator[kvclient.Client]:
+    """Connect a blocking client."""
+    node.up()
+    with kvclient.connect_sync(f"{node.uri}?transport={harness.TRANSPORT}") as client:
+        yield client
+
+
+def renewals_of(kv: kvclient.Client) -> int:
+    """Return how many renewals of the client have succeeded."""
+    counted = (one.outcomes for one in kv.statistics().operations if one.operation == "renew")
+    return sum(outcomes["OK"].count for outcomes in counted if "OK" in outcomes)
+
+
+def test_lock_outlives_the_thread_that_entered_it(kv: kvclient.Client) -> None:
+    """FastAPI enters a dependency on one thread of its pool and leaves it on another."""
+    with ExitStack() as stack:
+        with ThreadPoolExecutor(1) as pool:
+            lock = pool.submit(stack.enter_context, kv.lock("elsewhere", ttl=5)).result()
+        harness.until(lambda: renewals_of(kv))
+        assert (lock.owned(), lock.locked(), kv.lock("elsewhere").acquire(blocking=False)) == (True, True, False)
+    assert not lock.locked()
+
+
+def test_threads_that_share_one_lock_object_exclude_each_other(kv: kvclient.Client) -> None:
+    """An application keeps such an object at module level, as it would a `threading.Lock`."""
+    lock = kv.lock("shared")
+    kv.put("shared", "0")
+
+    def count(_: int) -> None:
+        assert lock.acquire()
+        kv.put("shared", str(int(kv.get("shared").text) + 1))
+        lock.release()
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(count, range(20)))
+    assert kv.get("shared").text == "20"
+
+
+def test_threads_that_try_at_once_write_one_ticket(kv: kvclient.Client) -> None:
+    """The others never join the queue."""
+    locks = [kv.lock("tried") for _ in range(12)]
+    with kv.watch(prefix="lock/{tried}/", only="put") as tickets, ThreadPoolExecutor(len(locks)) as pool:
+        assert sum(pool.map(lambda lock: lock.acquire(blocking=False), locks)) == 1
+        kv.put("lock/{tried}/end", "", ttl=1)
+        assert [tickets.next(20).key.endswith(b"/end") for _ in range(2)] == [False, True]
+
+
+class TimeLimit(BaseException):
+    """What a signal handler raises."""
+
+
+def hold_interrupted(kv: kvclient.Client, kind: str, number: int) -> bool:
+    """Use a lock or lease, and raise at the `number`-th call or return of its own code. Return False if there are fewer."""
+    left = number
+
+    def profile(frame: FrameType, event: str, _: object) -> None:
+        nonlocal left
+        if event in ("call", "return") and frame.f_code.co_filename.endswith(("/lock.py", "/lease.py", "/renewals.py")):
+            left -= 1
+            if left == 0:
+                raise TimeLimit
+
+    sys.setprofile(profile)
+    try:
+        with kv.lock(f"interrupted-{number}", ttl=5) if kind == "lock" else kv.lease(5) as held:
+            if kind == "lease":
+                kv.put(f"interrupted/{number}", "", lease=held)
+    except TimeLimit:
+        return True
+    finally:
+        sys.setprofile(None)
+    return left <= 0
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_holder_that_is_interrupted_anywhere_is_not_renewed_forever(kv: kvclient.Client) -> None:
+    """Other leases of the same client are renewed as before."""
+    with kv.lock("bystander", ttl=5):
+        for kind in ("lock", "lease"):
+            number = 1
+            while hold_interrupted(kv, kind, number):
+                number += 1
+            assert number > 15
+        harness.until(lambda: not kv.count(prefix="lock/{interrupted") and not kv.count(prefix="interrupted/"))
+
+
+def test_dropped_lock_is_released_with_a_warning(kv: kvclient.Client, caplog: pytest.LogCaptureFixture) -> None:
+    """The application has probably forgotten to keep the object."""
+    with caplog.at_level(logging.WARNING, "kvclient"):
+        assert kv.lock("dropped", ttl=600).acquire()
+        assert kv.lock("dropped").acquire(timeout=30)
+    assert "lock/{dropped} was garbage-collected" in caplog.text
+
+
+@pytest.mark.parametrize("transport", TRANSPORTS)
+def test_renewal_that_hangs_in_the_transport_is_replaced(
+    node: Playground, transport: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its thread stays blocked, and the lock is renewed on a new connection."""
+    monkeypatch.setattr(renewals, "RENEW_TIMEOUT_S_MAX", 0.5)
+    unblock = threading.Event()
+    with kvclient.connect_sync(f"{node.uri}?transport={transport}") as kv, kv.lock("hanging", ttl=6):
+        connection = kv._renewals.pool.get(node.endpoints[0])
+        assert connection not in kv._pool.connections.values()
+        stub = connection._stubs["kvapi.v1.KV"]
+        renew = stub.Renew
+        stub.Renew = lambda *arguments, **options: unblock.wait() and renew(*arguments, **options)
+        try:
+            harness.until(lambda: renewals_of(kv))
+        finally:
+            unblock.set()
+
+
+def test_waiters_outlast_an_outage_that_is_longer_than_their_ttl(node: Playground, kv: kvclient.Client) -> None:
+    """That holds for a lock and a barrier. A lease on all shards is left meanwhile, with one call in flight for each."""
+    holder, lease = kv.lock("standby", ttl=5), kv.lease(60)
+    holder.acquire()
+    for number in range(40):
+        kv.put(f"leased/{number}", "", lease=lease)
+    standby = kv.lock("standby", ttl=5)
+    with ThreadPoolExecutor(2) as pool:
+        waiting = pool.submit(standby.acquire, timeout=90)
+        party = pool.submit(kv.barrier, "standby", 2, ttl=5, timeout=90)
+        harness.until(lambda: len(kv.holders("standby", limit=2)) == 2 and kv.count(prefix="barrier/{standby}/"))
+        node.kill("n1")
+        lease.revoke()
+        assert holder.lost.wait(30)
+        node.up()
+        kv.barrier("standby", 2, timeout=60)
+        assert (waiting.result(), party.result(), standby.owned()) == (True, None, True)
+    harness.until(lambda: not kv.count(prefix="leased/"))
+
+
+def test_session_watch_starts_at_the_oldest_read(kv: kvclient.Client) -> None:
+    """A later read of another key in the same shard does not hide a change."""
+    session = kv.session()
+    session.get("{s}/a")
+    kv.put("{s}/a", "new")
+    session.get("{s}/b")
+    with session.watch(prefix="{s}/") as changes:
+        assert changes.next(20).text == "new"
+
+
+@pytest.mark.parametrize("closed", ["mirror", "client"])
+def test_mirror_that_has_ended_raises_from_every_accessor(kv: kvclient.Client, closed: str) -> None:
+    """It does not go on showing its last contents."""
+    kv.put("flag/a", "on")
+    mirror: Any = kv.mirror("flag/").open()
+    (mirror if closed == "mirror" else kv).close()
+    assert_every_accessor_raises(mirror, errors.ClientClosed, f"{closed} was closed")

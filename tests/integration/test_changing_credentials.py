@@ -1,0 +1,95 @@
+"""Leases, watches and mirrors of both clients while their user's permissions or token change."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import shutil
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvclient
+from kvclient import Credentials, errors
+from tests.integration import harness
+from tests.integration.secured import secured
+from tests.integration.test_security import House
+from tests.unit.watch.test_stale_data import assert_every_accessor_raises
+
+BOTH_CLIENTS = pytest.mark.parametrize("connect", [kvclient.connect, kvclient.connect_sync], ids=["asyncio", "blocking"])
+
+
+@pytest.fixture(scope="module")
+def house(tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
+    """Start a cluster with TLS and users."""
+    with secured(tmp_path_factory.mktemp("house"), {}, harness.TRANSPORT) as (cluster, authority):
+        made = House(cluster, authority, harness.TRANSPORT)
+        yield made
+        for channel in made.channels.values():
+            channel.close()
+
+
+async def done(result: Any) -> Any:
+    """Return the result of either client's method."""
+    return await result if inspect.isawaitable(result) else result
+
+
+@asynccontextmanager
+async def client_of(connect: Callable[..., Any], house: House, credentials: Credentials) -> AsyncIterator[Any]:
+    """Connect either client."""
+    kv = connect(house.cluster.uri, credentials=credentials)
+    try:
+        yield kv
+    finally:
+        await done(kv.close())
+
+
+@BOTH_CLIENTS
+async def test_lease_that_may_not_be_renewed_is_lost_and_spoils_no_other(house: House, connect: Callable[..., Any]) -> None:
+    """One old lease shares its renewals with a new one. Another is alone in its shard, so that its whole call is refused."""
+    house.change(set_role={"name": "narrowed", "write": [b"shop/", b"unused/"]})
+    house.change(set_user={"name": "narrowed", "roles": ["narrowed"]})
+    async with client_of(connect, house, house.token("narrowed")) as kv:
+        shared, alone, new = kv.lease(30), kv.lease(30), kv.lease(6)
+        assert (await done(kv.locate("shop/{a}"))).shard != (await done(kv.locate("shop/{d}"))).shard
+        await done(kv.put("shop/{a}old", "", lease=shared))
+        await done(kv.put("shop/{d}old", "", lease=alone))
+        house.change(set_role={"name": "narrowed", "write": [b"shop/"]})
+        await done(kv.put("shop/{a}new", "", lease=new))
+        for lease in (shared, alone):
+            assert await done(lease.lost.wait(40))
+            with pytest.raises(errors.LeaseEnded, match="may not be renewed"):
+                lease.check()
+        new.check()
+        (renewals,) = (one for one in kv.statistics().operations if one.operation == "renew")
+        assert renewals.outcomes["PERMISSION_DENIED"].count == 1
+
+
+@BOTH_CLIENTS
+async def test_mirror_watch_and_lease_survive_a_token_that_is_replaced_late(
+    house: House, connect: Callable[..., Any], tmp_path: Path
+) -> None:
+    """The mirror raises while the nodes refuse it, and follows again once the new token is in its directory."""
+    old, new = house.token("writer"), house.token("writer")
+    shutil.copytree(house.authority.directory / "unknown", tmp_path, dirs_exist_ok=True)
+    (tmp_path / "token").write_text(old.token)
+    key = f"shop/late/{tmp_path.name}"
+    async with client_of(connect, house, Credentials.read(tmp_path)) as kv:
+        mirror, watch = await done(kv.mirror(key).open()), await done(kv.watch(key).open())
+        lease = kv.lease(9)
+        await done(lease.id_for(key))
+        (tmp_path / "token").unlink()
+        house.change(revoke_token=old.token[4:16])
+        with pytest.raises(errors.Unauthenticated):
+            await done(mirror.wait_for(lambda: False, timeout=30))
+        assert_every_accessor_raises(mirror, errors.Unauthenticated, "token")
+        house.call("admin", "KV.Put", {"key": key.encode(), "value": b"meanwhile"})
+        (tmp_path / "token").write_text(new.token)
+        assert (await done(watch.next(30))).text == "meanwhile"
+        async with asyncio.timeout(30):
+            while mirror.stale_for > 2 or key not in mirror:
+                await asyncio.sleep(0.05)
+        await done(kv.put(key, "", lease=lease))

@@ -1,0 +1,139 @@
+"""Session watches miss nothing, and mirrors that have stopped following say so. Whole nodes, virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from kvclient import AsyncClient, AsyncSession, Get, Key, Put, Range, _session_reads, errors
+from tests.sim.stand import Stand, on_a_stand, standing
+
+ACCESSORS: tuple[Callable[[Any], object], ...] = (
+    lambda mirror: mirror["flag/a"],
+    lambda mirror: mirror.get("flag/a"),
+    lambda mirror: "flag/a" in mirror,
+    lambda mirror: list(mirror.keys()),
+    lambda mirror: mirror.items(),
+    lambda mirror: mirror.values(),
+    lambda mirror: mirror.copy(),
+    lambda mirror: mirror == {},
+    len,
+    bool,
+    list,
+)
+
+
+def assert_every_accessor_raises(mirror: Any, error: type[Exception], match: str) -> None:
+    """Fail if the mirror shows anything."""
+    for accessor in ACCESSORS:
+        with pytest.raises(error, match=match):
+            accessor(mirror)
+    assert mirror.stale_for == math.inf
+
+
+async def changes(session: AsyncSession, **keys: Any) -> list[tuple[bytes, str]]:
+    """Return the changes that a new watch of the session delivers."""
+    found = []
+    async with session.watch(**keys) as watch:
+        while (change := await watch.next(1)) is not None:
+            found.append((change.key, change.text))
+    return found
+
+
+READS: dict[str, Callable[[AsyncSession], Any]] = {
+    "get": lambda session: session.get("{c}/a"),
+    "get_many": lambda session: session.get_many(["{c}/a", "other"]),
+    "count": lambda session: session.count(prefix="{c}/"),
+    "page": lambda session: session.range_page(prefix="{c}/", limit=1),
+    "put": lambda session: session.put("{c}/a", "own"),
+    "compare": lambda session: session.txn().if_(Key("{c}/a").exists()).then(Put("other", "")).run(),
+    "txn range": lambda session: session.txn().then(Range(prefix="{c}/")).run(),
+    "transaction": lambda session: session.run_in_transaction(lambda t: t.get("{c}/a")),
+}
+
+
+@pytest.mark.parametrize("how", ["same session", "handed over", "forgotten"])
+@on_a_stand(nodes=1, shards=3)
+async def test_session_watch_starts_at_the_oldest_read(
+    stand: Stand, kv: AsyncClient, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A later read of another key does not hide a change, also after the token has been passed on."""
+    if how == "forgotten":
+        monkeypatch.setattr(_session_reads, "READS_MAX", 1)
+    await kv.put_many({"{c}/a": "old", "{c}/b": "old"})
+    for name, read in READS.items():
+        session = kv.session()
+        await read(session)
+        await kv.put("{c}/a", name)
+        await session.get("{c}/b")
+        if how == "handed over":
+            session = kv.session(session.token)
+            await session.get("{c}/b")
+        assert await changes(session, prefix="{c}/") == [(b"{c}/a", name)]
+
+
+@on_a_stand(nodes=1, shards=2)
+async def test_session_watch_after_a_paged_range_starts_at_its_first_page(stand: Stand, kv: AsyncClient) -> None:
+    """Reading everything again replaces that knowledge, so that a loop of reads and watches repeats nothing."""
+    await kv.put_many({f"user/{number:03}": "old" for number in range(600)})
+    session = kv.session()
+    async for item in session.range(prefix="user/"):
+        if item.key == b"user/000":
+            await kv.put(item.key, "new")
+    assert await changes(session, prefix="user/") == [(b"user/000", "new")]
+    await session.get("user/000")
+    assert await changes(session, key="user/000") == []
+    assert len([item async for item in session.range(prefix="user/")]) == 600
+    assert await changes(session, prefix="user/") == []
+
+
+@pytest.mark.parametrize("written", ["{t}/mine", "other"])
+@on_a_stand(shards=2)
+async def test_session_watch_after_a_transaction_starts_where_it_read(stand: Stand, kv: AsyncClient, written: str) -> None:
+    """Its response is sent when later entries have been applied. The second key makes it span two shards."""
+    assert ((await kv.locate(written)).shard == (await kv.locate("{t}/n")).shard) == written.startswith("{t}")
+    await kv.increment("{t}/n")
+    for _ in range(10):
+        session = kv.session()
+        txn = session.txn().then(Put("{t}/first", ""), Get("{t}/n"), Put(written, ""))
+        result, *_ = await asyncio.gather(txn.run(), *(kv.increment("{t}/n") for _ in range(5)))
+        await kv.increment("{t}/n")
+        assert (await changes(session, key="{t}/n"))[0][1] == str(int(result.results[1].text) + 1)
+
+
+@pytest.mark.parametrize("end", ["mirror was closed", "client was closed", "task was cancelled"])
+@on_a_stand(nodes=1)
+async def test_mirror_that_has_ended_raises_from_every_accessor(stand: Stand, kv: AsyncClient, end: str) -> None:
+    """So does `wait_for`, even if its condition is true."""
+    await kv.put("flag/a", "on")
+    mirror = await kv.mirror("flag/").open()
+    await asyncio.sleep(0.1)
+    if end == "task was cancelled":
+        kv._streams._stepping.task.cancel()
+        await asyncio.sleep(0.1)
+    else:
+        await (mirror if end.startswith("mirror") else kv).close()
+    assert_every_accessor_raises(mirror, errors.ClientClosed, end)
+    with pytest.raises(errors.ClientClosed):
+        await mirror.wait_for(lambda: True)
+
+
+def test_mirror_whose_event_loop_does_not_run_raises_from_every_accessor() -> None:
+    """It works again when the loop does."""
+    with standing(nodes=1) as stand:
+
+        async def open_mirror() -> tuple[AsyncClient, Any]:
+            kv = await stand.client()
+            return kv, await kv.mirror("flag/").open()
+
+        async def read_and_close() -> None:
+            assert len(mirror) == 0
+            await kv.close()
+
+        kv, mirror = stand.loop.run_until_complete(open_mirror())
+        assert_every_accessor_raises(mirror, errors.ClientClosed, "event loop is not running")
+        stand.loop.run_until_complete(read_and_close())
