@@ -78,7 +78,7 @@ def test_threads_that_try_at_once_write_one_ticket(kv: kvclient.Client) -> None:
 
 
 class TimeLimit(BaseException):
-    """What a signal handler raises."""
+    """The exception of a signal handler."""
 
 
 def hold_interrupted(kv: kvclient.Client, kind: str, number: int) -> bool:
@@ -175,7 +175,7 @@ def test_session_watch_starts_at_the_oldest_read(kv: kvclient.Client) -> None:
 
 @pytest.mark.parametrize("closed", ["mirror", "client"])
 def test_mirror_that_has_ended_raises_from_every_accessor(kv: kvclient.Client, closed: str) -> None:
-    """It does not go on showing its last contents."""
+    """It does not keep showing its last contents."""
     kv.put("flag/a", "on")
     mirror: Any = kv.mirror("flag/").open()
     (mirror if closed == "mirror" else kv).close()

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from kvclient._async.client import AsyncClient
 
 DENIAL_POLL_S = 1.0
-"""How often `wait_for` checks whether the nodes refuse the mirror's credentials."""
+"""The interval at which `wait_for` checks whether the nodes refuse the mirror's credentials."""
 
 
 class AsyncMirror(Follower, Mapping[Bytes, KeyValue]):

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from kvclient._sync.client import Client
 
 DENIAL_POLL_S = 1.0
-"""How often `wait_for` checks whether the nodes refuse the mirror's credentials."""
+"""The interval at which `wait_for` checks whether the nodes refuse the mirror's credentials."""
 
 
 class Mirror(Follower, Mapping[Bytes, KeyValue]):

@@ -34,7 +34,7 @@ from kvclient.uri import ClusterUri
 logger = logging.getLogger("kvclient")
 
 POLL_S = 0.25
-"""How often the clock is read. Timers stand still while a machine sleeps, but deadlines do not."""
+"""The interval at which the clock is read. Timers stand still while a machine sleeps, but deadlines do not."""
 RENEW_TIMEOUT_S_MIN = 1.5
 RENEW_TIMEOUT_S_MAX = 6.0
 """A renewal's timeout is a third of what is left of its leases, within these bounds."""
@@ -64,7 +64,7 @@ class Part:
 
 
 class LeaseState:
-    """What a client knows about one lease. The mutex of `Renewals` guards it.
+    """The client's record of one lease. The mutex of `Renewals` guards it.
 
     Args:
         renewals: Renews the lease.

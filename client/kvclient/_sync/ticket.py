@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("kvclient")
 
 POLL_S = 1.0
-"""How often a waiter checks whether its lease has ended. That makes no call."""
+"""The interval at which a waiter checks whether its lease has ended. That makes no call."""
 CALL_TIMEOUT_S_MIN = 1.0
 """The time that a call gets however little is left of the waiter's timeout, so that a free lock is always acquired."""
 

@@ -1,4 +1,4 @@
-"""When a lock begins and ends: other tasks, cancellation, garbage collection, outages and tries. Whole nodes, virtual time."""
+"""The lifetime of a lock: other tasks, cancellation, garbage collection, outages and tries. Whole nodes, virtual time."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 from kvclient import AsyncClient, LockLost, LockTimeout, errors
+from kvclient._async.ticket import Ticket
 from kvclient._requests import Call
 from tests.sim.stand import Stand, on_a_stand
 
@@ -130,6 +131,8 @@ async def test_release_inside_a_cancelled_scope_still_happens(stand: Stand, kv: 
                 await asyncio.sleep(60)
         await asyncio.sleep(0.2)
         assert (scope.cancelled_caught, await kv.count()) == (True, 1)
+        if role == "client":
+            assert not other._renewals.pool.connections
 
 
 @on_a_stand(shards=8)
@@ -230,6 +233,42 @@ async def test_barrier_counts_a_party_once_across_an_outage(stand: Stand, kv: As
     await asyncio.sleep(10)
     assert not any(party.done() for party in parties)
     await asyncio.gather(*parties, kv.barrier("phase", 3, timeout=1))
+
+
+@on_a_stand(nodes=1)
+async def test_barrier_does_not_count_a_ticket_whose_response_was_lost(stand: Stand, kv: AsyncClient) -> None:
+    """The party removes that ticket before it joins again. It would otherwise open a barrier for two by itself."""
+    execute = kv._execute_by
+
+    async def lose_first_txn(call: Call, until: float) -> Any:
+        response = await execute(call, until)
+        if call.method.name == "Txn":
+            del kv._execute_by
+            raise errors.OutcomeUnknown("the response is lost")
+        return response
+
+    kv._execute_by = lose_first_txn  # type: ignore[method-assign]
+    with pytest.raises(LockTimeout, match="fewer than 2"):
+        await kv.barrier("phase", 2, timeout=3)
+
+
+@on_a_stand(nodes=1)
+async def test_party_that_was_counted_passes_although_its_ticket_is_lost(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It learns of the loss before it sees the open gate. The other party does not come again."""
+
+    async def wait_for_loss(ticket: Ticket, *_: bytes) -> None:
+        await ticket.lease.lost.wait()
+        ticket.check()
+
+    monkeypatch.setattr(Ticket, "wait", wait_for_loss)
+    first = asyncio.create_task(kv.barrier("phase", 2, ttl=5))
+    await asyncio.sleep(1)
+    await kv.barrier("phase", 2)
+    (ticket,) = [item async for item in kv.range(prefix="barrier/{phase}/")]
+    await kv.revoke(ticket.lease)
+    await asyncio.wait_for(first, 10)
 
 
 @on_a_stand(nodes=1)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from kvclient import AsyncClient, AsyncSession, Get, Key, Put, Range, _session_reads, errors
+from kvclient._async.connection import Connection
 from tests.sim.stand import Stand, on_a_stand, standing
 
 ACCESSORS: tuple[Callable[[Any], object], ...] = (
@@ -93,16 +94,23 @@ async def test_session_watch_after_a_paged_range_starts_at_its_first_page(stand:
 
 @pytest.mark.parametrize("written", ["{t}/mine", "other"])
 @on_a_stand(shards=2)
-async def test_session_watch_after_a_transaction_starts_where_it_read(stand: Stand, kv: AsyncClient, written: str) -> None:
-    """Its response is sent when later entries have been applied. The second key makes it span two shards."""
+async def test_session_watch_after_a_transaction_starts_where_it_read(
+    stand: Stand, kv: AsyncClient, written: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The response to a retry is sent after later entries have been applied. The second key makes it span two shards."""
     assert ((await kv.locate(written)).shard == (await kv.locate("{t}/n")).shard) == written.startswith("{t}")
-    await kv.increment("{t}/n")
-    for _ in range(10):
-        session = kv.session()
-        txn = session.txn().then(Put("{t}/first", ""), Get("{t}/n"), Put(written, ""))
-        result, *_ = await asyncio.gather(txn.run(), *(kv.increment("{t}/n") for _ in range(5)))
-        await kv.increment("{t}/n")
-        assert (await changes(session, key="{t}/n"))[0][1] == str(int(result.results[1].text) + 1)
+    run = Connection.run
+
+    async def change_and_repeat(connection: Connection, call: Any) -> Any:
+        monkeypatch.undo()
+        await run(connection, call)
+        await kv.put("{t}/n", "later")
+        return await run(connection, call)
+
+    monkeypatch.setattr(Connection, "run", change_and_repeat)
+    session = kv.session()
+    result = await session.txn().then(Put("{t}/first", ""), Get("{t}/n"), Put(written, "")).run()
+    assert (result.results[1], await changes(session, key="{t}/n")) == (None, [(b"{t}/n", "later")])
 
 
 @pytest.mark.parametrize("end", ["mirror was closed", "client was closed", "task was cancelled"])
