@@ -44,7 +44,8 @@ def redact_address(text: str) -> str:
     scheme = re.match(f"(?:{_SCHEME})?", text)
     assert scheme is not None
     rest = re.sub(_SECRET_PARAMETER + ".*", r"\1***", text[scheme.end() :], flags=re.DOTALL)
-    return scheme[0] + (f"***@{rest.rpartition('@')[2]}" if "@" in rest else rest)
+    # A zone of an IPv6 address may begin with 40, so an escaped "@" counts only outside brackets.
+    return scheme[0] + re.sub(r".*(@|%40(?![^\[]*\]))", "***@", rest, flags=re.DOTALL)
 
 
 def redact_message(message: str) -> str:

@@ -18,7 +18,7 @@ import grpc
 from kvclient.addresses import is_loopback
 from kvclient.credentials import PLAIN, Credentials
 from kvclient.errors import InvalidArgument
-from kvclient.x509 import describe_certificates
+from kvclient.x509 import chain_with_root
 
 LOOK_INTERVAL_S = 1.0
 """Between two looks at the files, while calls are made."""
@@ -126,4 +126,4 @@ def _follower_of(credentials: Credentials) -> _Follower:
 
 
 def _is_valid_now(credentials: Credentials) -> bool:
-    return not any(certificate.validity_problem() for certificate in describe_certificates(credentials.certificate))
+    return not any(one.validity_problem() for one in chain_with_root(credentials.certificate, credentials.authorities))

@@ -10,7 +10,7 @@ import re
 from typing import NamedTuple
 
 from kvclient.credentials import ANY_NODE, AUTHORITIES, CERTIFICATE, DIRECTORY_VARIABLE, Credentials
-from kvclient.x509 import GRPCIO_KEY_TYPES, describe_certificates
+from kvclient.x509 import GRPCIO_KEY_TYPES, chain_with_root, describe_certificates
 
 
 class TlsProblem(NamedTuple):
@@ -93,9 +93,9 @@ def _explain_rejection(message: str, credentials: Credentials, is_rejected: bool
             f"a node with node.transport=grpcio requires {CERTIFICATE} even from a client that has a token",
         )
     own = f"the client's certificate {(credentials.directory / CERTIFICATE) if credentials.directory else ''}".rstrip()
-    for index, certificate in enumerate(chain):
+    for index, certificate in enumerate(chain_with_root(credentials.certificate, credentials.authorities)):
         if problem := certificate.validity_problem():
-            whose = f"an authority in {own}" if index else own
+            whose = f"an authority of {own}" if index else own
             return TlsProblem(f"{whose} {problem}", "get a valid one, as with `kvctl cert renew`, and check this host's clock")
     if re.search(r"ALERT_(CERTIFICATE_EXPIRED|BAD_CERTIFICATE)\b", message):
         return TlsProblem(

@@ -64,6 +64,16 @@ def describe_certificates(text: bytes) -> tuple[CertificateInfo, ...]:
         raise ValueError("contains a damaged certificate") from None
 
 
+def chain_with_root(chain: bytes, authorities: bytes) -> tuple[CertificateInfo, ...]:
+    """Describe the certificates of `chain`, followed by its root if `authorities` has it. Both arguments are PEM texts.
+
+    Of several roots with the issuer's name, a valid one is preferred.
+    """
+    described = describe_certificates(chain)
+    roots = [root for root in describe_certificates(authorities) if described and root.subject == described[-1].issuer]
+    return (*described, *sorted(roots, key=lambda root: root.validity_problem())[:1])
+
+
 def issuer_key_types(chain: bytes, authorities: bytes) -> list[str]:
     """Return the key types of the authorities that issued the certificates of `chain`. Both arguments are PEM texts."""
     issuers = {certificate.issuer for certificate in describe_certificates(chain)}

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import gc
 import logging
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -81,8 +83,8 @@ class TimeLimit(BaseException):
     """The exception of a signal handler."""
 
 
-def hold_interrupted(kv: kvclient.Client, kind: str, number: int) -> bool:
-    """Use a lock or lease, and raise at the `number`-th call or return of its own code. Return False if there are fewer."""
+def interrupted(operation: Callable[[], object], number: int) -> bool:
+    """Raise at the `number`-th call or return in the code of locks and leases. Return False if `operation` has fewer."""
     left = number
 
     def profile(frame: FrameType, event: str, _: object) -> None:
@@ -94,14 +96,19 @@ def hold_interrupted(kv: kvclient.Client, kind: str, number: int) -> bool:
 
     sys.setprofile(profile)
     try:
-        with kv.lock(f"interrupted-{number}", ttl=5) if kind == "lock" else kv.lease(5) as held:
-            if kind == "lease":
-                kv.put(f"interrupted/{number}", "", lease=held)
+        operation()
     except TimeLimit:
         return True
     finally:
         sys.setprofile(None)
     return left <= 0
+
+
+def hold(kv: kvclient.Client, kind: str, number: int) -> None:
+    """Enter and leave a new lock or lease."""
+    with kv.lock(f"interrupted-{number}", ttl=5) if kind == "lock" else kv.lease(5) as held:
+        if kind == "lease":
+            kv.put(f"interrupted/{number}", "", lease=held)
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
@@ -110,10 +117,22 @@ def test_holder_that_is_interrupted_anywhere_is_not_renewed_forever(kv: kvclient
     with kv.lock("bystander", ttl=5):
         for kind in ("lock", "lease"):
             number = 1
-            while hold_interrupted(kv, kind, number):
+            while interrupted(partial(hold, kv, kind, number), number):
                 number += 1
             assert number > 15
         harness.until(lambda: not kv.count(prefix="lock/{interrupted") and not kv.count(prefix="interrupted/"))
+
+
+def test_shared_lock_object_that_is_interrupted_while_acquiring_stays_usable(kv: kvclient.Client) -> None:
+    """An interruption as `acquire` returns leaves the lock held, which the caller can see and release."""
+    lock, number = kv.lock("reused", ttl=5), 1
+    while interrupted(lock.acquire, number):
+        if lock.owned():
+            lock.release()
+        assert lock.acquire(timeout=30)
+        lock.release()
+        number += 1
+    assert number > 15
 
 
 def test_dropped_lock_is_released_with_a_warning(kv: kvclient.Client, caplog: pytest.LogCaptureFixture) -> None:
@@ -180,3 +199,25 @@ def test_mirror_that_has_ended_raises_from_every_accessor(kv: kvclient.Client, c
     mirror: Any = kv.mirror("flag/").open()
     (mirror if closed == "mirror" else kv).close()
     assert_every_accessor_raises(mirror, errors.ClientClosed, f"{closed} was closed")
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_client_that_is_dropped_with_an_open_mirror_ends_its_threads(node: Playground) -> None:
+    """The mirror's stream does not keep the client alive."""
+    before = set(threading.enumerate())
+    kvclient.connect_sync(node.uri).mirror("flag/").open()
+    harness.until(lambda: gc.collect() >= 0 and set(threading.enumerate()) <= before)
+
+
+def test_client_can_be_first_used_after_the_main_thread_has_ended(node: Playground) -> None:
+    """Python refuses some imports and all new executors from then on."""
+    program = """if True:
+        import sys, threading, kvclient
+        def work():
+            threading.main_thread().join()
+            with kvclient.connect_sync(sys.argv[1]) as kv, kv.lock("late"):
+                print("held")
+        threading.Thread(target=work).start()
+    """
+    with harness.running(sys.executable, "-c", program, node.uri.replace("127.0.0.1", "localhost")) as process:
+        assert process.communicate(timeout=60) == ("held\n", "")

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 import kvclient
+import kvwire
 from kvctl.playground.cluster import Playground
 from tests.integration import harness
 
@@ -60,7 +61,7 @@ def test_child_of_a_process_that_used_grpcio_uses_kvwire(node: Playground, monke
             (of_child,) = kv._pool.connections.values()
             kv.close()
     of_parent.close()
-    assert [type(one.channel).__module__.partition(".")[0] for one in (of_parent, of_child)] == ["grpc", "kvwire"]
+    assert [isinstance(one.channel, kvwire.BlockingChannel) for one in (of_parent, of_child)] == [False, True]
 
 
 PATCH_FIRST = "from gevent import monkey; monkey.patch_all(); "

@@ -8,6 +8,7 @@ Never: retries, or concludes anything from an error; that is the SDK's part, and
 from __future__ import annotations
 
 import contextvars
+import logging
 import os
 import random
 import sys
@@ -30,6 +31,9 @@ from .world import World
 LATE_S_MAX = 0.011
 """The SDK's timers for operations ring up to 10 ms late."""
 SESSIONS_KEPT = 4
+
+# Simulated clients wait through outages all the time. Their warnings would fill the terminal of a simulation.
+logging.getLogger("kvclient").addHandler(logging.NullHandler())
 
 _asking: contextvars.ContextVar[Endpoint] = contextvars.ContextVar("simulated_sdk_endpoint")
 

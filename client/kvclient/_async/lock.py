@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 import os
 import time
+import weakref
 from dataclasses import dataclass
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
@@ -21,7 +22,7 @@ from kvclient._async.ticket import Ticket, queue_name, read_queue, this_process,
 from kvclient._backend import async_ as _backend
 from kvclient._lease_requests import Duration, seconds
 from kvclient._requests import TIMEOUT_S_MAX, invalid
-from kvclient.errors import LockTimeout
+from kvclient.errors import ClientClosed, LockTimeout
 from kvclient.expressions import Compare, Key
 
 if TYPE_CHECKING:
@@ -31,6 +32,8 @@ QUEUE_TIMEOUT_S_MIN = 0.25
 """A caller with a shorter timeout polls and does not join the queue. A queue of such callers would consist of tickets that are
 about to be withdrawn, and none of them would reach its head in time."""
 POLL_S = 0.025
+LOCAL_POLL_S = 0.25
+"""The interval at which a caller that waits for another user of the same lock object checks for a closed client."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +49,29 @@ class LockOptions:
     raises_on_loss: bool
 
 
+class _Use:
+    """One use of a lock object, from the call that acquires the lock until its release."""
+
+    def __init__(self, is_block: bool) -> None:
+        self.is_block = is_block
+        self.caller = _backend.current_caller()
+        self.pid = os.getpid()
+        self.ticket: Ticket | None = None
+        self.body: _backend.Body | None = None
+        self.wakeup: _backend.Outcome | None = None
+        self.is_over = False
+
+    def blocks(self, other: _Use) -> bool:
+        """Return True if `other` must wait for this use.
+
+        A use whose lock is lost still blocks other callers: its code may be running, and its `check()` must keep failing.
+        """
+        if self.is_over or self.pid != other.pid:
+            return False
+        is_lost = self.ticket is not None and bool(self.ticket.state.end_reason or self.ticket.state.is_late)
+        return self.is_block or not is_lost or self.caller != other.caller
+
+
 class AsyncLock:
     """A distributed lock, made by `kv.lock`. Use it with `async with`, or call `acquire` and `release`.
 
@@ -59,11 +85,12 @@ class AsyncLock:
         self._name = queue_name(options.prefix)
         self._ticket: Ticket | None = None
         """The ticket of the latest acquisition."""
-        self._gates: dict[int, _backend.Gate] = {}
-        """Excludes the other users of this object. A forked child has its own gate, found by its process id."""
-        self._to_release: list[_backend.Gate] = []
-        """Holds the gate between an acquisition and its release. `pop` gives it to exactly one of two concurrent releases."""
-        self._body: _backend.Body | None = None
+        self._uses: list[weakref.ref[_Use]] = []
+        """The users of this object, in order. A use that a signal handler has interrupted drops out when it is collected."""
+        self._to_release: list[_Use] = []
+        """Holds the use between an acquisition and its release. `pop` gives it to exactly one of two concurrent releases."""
+        self._released_blocks: list[object] = []
+        """The callers whose block is still open although its lock has been released."""
 
     async def acquire(self, blocking: bool = True, timeout: Duration | None = None) -> bool:
         """Acquire the lock. Keep a reference to this object for as long as the lock is to be held.
@@ -86,7 +113,7 @@ class AsyncLock:
         if blocking and timeout is not None:
             wait_s = None if timeout == -1 else seconds("timeout", timeout, (0, TIMEOUT_S_MAX))
         try:
-            await self._acquire(wait_s)
+            await self._acquire(_Use(is_block=False), wait_s)
         except LockTimeout:
             return False
         return True
@@ -101,7 +128,10 @@ class AsyncLock:
             LockLost: The lock was lost before this release, unless `on_loss="tell"` was given.
             InvalidArgument: This object does not hold the lock.
         """
-        await self._release(self._options.raises_on_loss)
+        use = self._take_use()
+        if use.is_block:
+            self._released_blocks.append(use.caller)
+        await self._release(use, self._options.raises_on_loss)
 
     async def locked(self) -> bool:
         """Return True if any process holds the lock, or all `limit` slots of a semaphore. This is a strong read."""
@@ -139,63 +169,101 @@ class AsyncLock:
         return Key(self._latest().key).exists()
 
     async def __aenter__(self) -> Self:
-        await self._acquire(self._options.timeout)
+        use = _Use(is_block=True)
+        await self._acquire(use, self._options.timeout)
         if self._options.raises_on_loss:
-            self._body = _backend.Body()
-            self._latest().state.on_lost = self._body.interrupt
+            use.body = _backend.Body()
+            self._latest().state.on_lost = use.body.interrupt
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        was_interrupted = self._body is not None and self._body.leave(error)
-        if self._to_release or error is None:
-            await self._release(self._options.raises_on_loss and (was_interrupted or error is None))
+        if self._released_blocks and (caller := _backend.current_caller()) in self._released_blocks:
+            self._released_blocks.remove(caller)
+            if all(use.caller != caller for use in self._to_release):
+                return  # The present holder, if there is one, is another user of this object.
+        if self._to_release:
+            use = self._take_use()
+            was_interrupted = use.body is not None and use.body.leave(error)
+            await self._release(use, self._options.raises_on_loss and (was_interrupted or error is None))
 
     def _latest(self) -> Ticket:
         if self._ticket is None:
             raise invalid("lock", f"{self._name} has not been acquired; use `async with`, or call acquire()")
         return self._ticket
 
-    async def _acquire(self, timeout: float | None) -> None:
+    async def _acquire(self, use: _Use, timeout: float | None) -> None:
         late = f"{self._name} was not free within {timeout:g} s" if timeout else f"{self._name} is held"
-        self._client.until(None)  # A wrong event loop is reported before the gate is bound to it.
-        began = time.monotonic()
-        gate = self._gates.setdefault(os.getpid(), _backend.Gate(1))
-        if not await gate.enter(math.inf if timeout is None else began + timeout):
-            raise LockTimeout(late)
-        ticket = None
+        self._client.until(None)  # This reports a wrong event loop, and replaces the state of a forked client.
+        until = math.inf if timeout is None else time.monotonic() + timeout
         try:
+            if not await self._wait_for_earlier_uses(use, until):
+                raise LockTimeout(late)
             step = self._try if timeout is not None and timeout < QUEUE_TIMEOUT_S_MIN else self._advance
-            left = timeout and max(timeout - (time.monotonic() - began), 1e-6)
-            ticket = await wait_in_queue(self._new_ticket, step, left, late)
-            self._ticket = ticket
-            self._to_release = [gate]
+            left = timeout and max(until - time.monotonic(), 1e-6)
+            use.ticket = await wait_in_queue(self._new_ticket, step, left, late)
+            self._ticket = use.ticket
+            self._to_release = [use]
         except BaseException:
-            gate.leave()
-            if ticket is not None:  # A signal handler has raised.
+            if use.ticket is not None:  # A signal handler has raised.
                 self._to_release = []
-                await ticket.lease.revoke()
+            await self._release(use, raises_if_lost=False)
             raise
 
-    async def _release(self, raises_if_lost: bool) -> None:
+    async def _wait_for_earlier_uses(self, use: _Use, until: float) -> bool:
+        """Wait until no earlier use of this object blocks `use`. Return False if the monotonic time `until` comes first."""
+        client = self._client
+        with client._mutex:
+            self._uses = [weakref.ref(one) for one in (*self._live_uses(), use)]
+        while True:
+            if client._closed:
+                raise ClientClosed("the client is closed", definite=True)
+            with client._mutex:
+                uses = self._live_uses()
+                earlier = uses[: uses.index(use)]
+                if not any(one.blocks(use) for one in earlier):
+                    for one in earlier:
+                        one.is_over = True
+                    return True
+                wakeup = use.wakeup = _backend.Outcome(client._alarm)
+            del uses, earlier  # These references would keep an interrupted use from being collected.
+            if time.monotonic() >= until:
+                return False
+            await wakeup.wait(min(until, time.monotonic() + LOCAL_POLL_S))
+
+    def _live_uses(self) -> list[_Use]:
+        return [use for reference in self._uses if (use := reference()) is not None and not use.is_over]
+
+    def _take_use(self) -> _Use:
         try:
-            gate = self._to_release.pop()
+            return self._to_release.pop()
         except IndexError:
             raise invalid("lock", f"{self._name} cannot be released, because this object does not hold it") from None
-        ticket = self._latest()
+
+    async def _release(self, use: _Use, raises_if_lost: bool) -> None:
         try:
-            if self._body is not None:
-                self._body.leave(None)
-                self._body = None
-            if raises_if_lost:
-                ticket.check()
+            if use.body is not None:
+                use.body.leave(None)
+            if raises_if_lost and use.ticket is not None:
+                use.ticket.check()
         finally:
             try:
-                await ticket.lease.revoke()
+                if use.ticket is not None:
+                    await use.ticket.lease.revoke()
             finally:
-                if gate is self._gates.get(os.getpid()):
-                    gate.leave()
+                use.is_over = True
+                self._wake_next_use()
+
+    def _wake_next_use(self) -> None:
+        if self._client._home.is_gone():
+            return
+        with self._client._mutex:
+            for use in self._live_uses()[:1]:
+                wakeup = use.wakeup
+                use.wakeup = None
+                if wakeup is not None:
+                    wakeup.set()
 
     def _new_ticket(self, until: float) -> Ticket:
         options = self._options

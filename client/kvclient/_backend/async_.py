@@ -325,6 +325,8 @@ async def invoke(method: Any, request: Any, timeout: float | None, metadata: Met
     except grpc.aio.UsageError:
         raise ChannelClosed(sent=False) from None
     try:
+        if type(call).__module__.startswith("grpc."):
+            await _wait_for_grpcio(call)
         return await call
     except asyncio.CancelledError:
         task = asyncio.current_task()
@@ -333,6 +335,17 @@ async def invoke(method: Any, request: Any, timeout: float | None, metadata: Met
         raise
     except grpc.aio.UsageError:
         raise ChannelClosed(sent=True) from None
+
+
+async def _wait_for_grpcio(call: Any) -> None:
+    """Wait until a call has ended. Awaiting it directly would replace a cancellation by one that anyio does not recognize."""
+    ended = asyncio.get_running_loop().create_future()
+    call.add_done_callback(lambda _: _wake(ended))
+    try:
+        await ended
+    except asyncio.CancelledError:
+        call.cancel()
+        raise
 
 
 async def run_body(body: Callable[[Any], Any], transaction: Any) -> Any:
@@ -381,6 +394,12 @@ def abandon(home: Home, channels: Sequence[Channel]) -> None:
 
 _closing: set[asyncio.Future[Any]] = set()
 """(A loop keeps no task alive.)"""
+
+
+def current_caller() -> object:
+    """Return a value that is equal for calls from the same task, and that does not keep the task alive."""
+    task = asyncio.current_task()
+    return None if task is None else weakref.ref(task)
 
 
 class Body:

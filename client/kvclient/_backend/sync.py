@@ -8,12 +8,12 @@ from __future__ import annotations
 import inspect
 import math
 import os
+import queue
 import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
 from typing import Any
 
 import grpc
@@ -176,20 +176,25 @@ class Pace:
 class Gate:
     """At most so many at once."""
 
-    __slots__ = ("_semaphore",)
+    __slots__ = ("_permits",)
 
     def __init__(self, size: int) -> None:
-        self._semaphore = threading.Semaphore(size)
+        # A signal handler can interrupt `threading.Semaphore` while that holds its inner lock. This queue is written in C.
+        self._permits: queue.SimpleQueue[None] = queue.SimpleQueue()
+        for _ in range(size):
+            self._permits.put(None)
 
     def enter(self, deadline: float) -> bool:
-        """Wait for a place until the monotonic time `deadline`; False: there was none."""
-        if deadline == math.inf:
-            return self._semaphore.acquire()
-        return self._semaphore.acquire(timeout=max(0.0, deadline - time.monotonic()))
+        """Wait for a permit until the monotonic time `deadline`. Return False if there was none."""
+        try:
+            self._permits.get(timeout=None if deadline == math.inf else max(0.0, deadline - time.monotonic()))
+        except queue.Empty:
+            return False
+        return True
 
     def leave(self) -> None:
-        """Give the place back."""
-        self._semaphore.release()
+        """Return the permit."""
+        self._permits.put(None)
 
 
 class Background:
@@ -210,10 +215,36 @@ class Background:
 
 def open_channel(target: str, transport: str, credentials: Credentials) -> Channel:
     """Return a channel to "host:port" that uses `transport`. It connects with its first call."""
-    channel: Channel = authenticated(
-        partial(blocking_channel, target, OPTIONS, transport=usable_transport(transport)), target, credentials
-    )
+    transport = usable_transport(transport)
+
+    def open_with(current: Credentials) -> Any:
+        inner = blocking_channel(target, OPTIONS, current, transport)
+        return _GrpcioChannel(inner) if transport == "grpcio" else inner
+
+    channel: Channel = authenticated(open_with, target, credentials)
     return channel
+
+
+@grpc.Channel.register
+class _GrpcioChannel:
+    """Runs the codecs of unary calls outside grpcio, which would swallow an exception that a signal handler raises in them."""
+
+    def __init__(self, inner: Any) -> None:
+        self._inner = inner
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._inner, name)
+
+    def unary_unary(self, path: str, request_serializer: Any, response_deserializer: Any, **options: Any) -> Any:
+        raw = self._inner.unary_unary(path, **options)
+        decoding = self._inner.unary_unary(path, response_deserializer=response_deserializer, **options)
+
+        def call(request: Any, **arguments: Any) -> Any:
+            return response_deserializer(raw(request_serializer(request), **arguments))
+
+        # A future's response is decoded on a thread of grpcio's, where no signal handler runs.
+        call.future = lambda request, **arguments: decoding.future(request_serializer(request), **arguments)  # type: ignore[attr-defined]
+        return call
 
 
 def invoke(method: Any, request: Any, timeout: float | None, metadata: Metadata | None) -> Any:
@@ -266,6 +297,11 @@ def _result_of(done: Any) -> tuple[Any, Exception | None]:
         return None, ChannelClosed(sent=True)
     except Exception as error:
         return None, error
+
+
+def current_caller() -> object:
+    """Return a value that is equal for calls from the same thread, and that does not keep the thread alive."""
+    return weakref.ref(threading.current_thread())
 
 
 class Body:

@@ -11,6 +11,7 @@ import time
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
@@ -64,6 +65,11 @@ class Streams:
             work()
         finally:
             self.mutex.release()
+
+    def remove(self, feeds: Iterable[Feed]) -> None:
+        """End feeds, also at their nodes. The mutex must be held."""
+        for feed in feeds:
+            self.feeds.remove(feed)
 
     def close(self) -> None:
         """End all watches."""
@@ -123,7 +129,26 @@ class Streams:
 
     def _on_failure(self, node: str, error: KvError) -> None:
         if error.reason in REFRESH_REASONS:
-            self._client._refresh_soon()
+            with suppress(ReferenceError):  # The client has been collected, and the next step ends its feeds.
+                self._client._refresh_soon()
+
+
+class _WeakSink:
+    """Passes responses to a watch or mirror without keeping it alive. Its feeds end when it is garbage-collected."""
+
+    def __init__(self, follower: Follower, streams: Streams) -> None:
+        feeds = follower._feeds
+        # The garbage collector runs on any thread, so the feeds are removed by the next step, with the mutex held.
+        self._follower = weakref.ref(follower, lambda _: streams._put_off.append(partial(streams.remove, feeds.values())))
+        self._changed = follower._changed  # A task that waits for a change may have no other reference.
+
+    def on_response(self, response: kv_pb2.WatchResponse) -> None:
+        if (follower := self._follower()) is not None:
+            follower.on_response(response)
+
+    def on_error(self, error: KvError) -> None:
+        if (follower := self._follower()) is not None:
+            follower.on_error(error)
 
 
 class Follower(ABC):
@@ -177,8 +202,9 @@ class Follower(ABC):
             with self._mutex:
                 self._streams.keep_going()
                 self._starting = set(shards)
+                sink = _WeakSink(self, self._streams)
                 for shard in shards:
-                    self._feeds[shard] = self._streams.feeds.add(request, shard, CREDIT // len(shards), self)
+                    self._feeds[shard] = self._streams.feeds.add(request, shard, CREDIT // len(shards), sink)
                 while self._starting and not self._is_closed:
                     if self._error is not None or time.monotonic() >= deadline:
                         raise self._error or self._late()
@@ -223,8 +249,7 @@ class Follower(ABC):
         self._stop(self._feeds.values())
 
     def _stop(self, feeds: Iterable[Feed]) -> None:
-        for feed in feeds:
-            self._streams.feeds.remove(feed)
+        self._streams.remove(feeds)
         self._changed.notify_all()
 
     def _late(self) -> KvError:

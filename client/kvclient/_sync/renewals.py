@@ -92,7 +92,7 @@ class LeaseState:
         if self.renewals.home.is_gone():
             return "it belongs to the process that this one was forked from, or to an event loop that has ended"
         with self.renewals.mutex:
-            return self.end_reason or (self.late_reason if boot_time() >= self.lost_at else "")
+            return self.end_reason or (self.late_reason if self.is_late else "")
 
     @property
     def deadline(self) -> float:
@@ -103,6 +103,11 @@ class LeaseState:
     def lost_at(self) -> float:
         """The `boot_time` at which the lease counts as lost unless it is renewed."""
         return math.inf if self.is_provisional else self.deadline
+
+    @property
+    def is_late(self) -> bool:
+        """Whether `lost_at` has passed."""
+        return boot_time() >= self.lost_at
 
     @property
     def late_reason(self) -> str:

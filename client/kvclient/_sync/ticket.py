@@ -101,6 +101,7 @@ class Ticket:
         self.until = until
         self.lease = Lease(client, ttl, delay, is_provisional=True)
         self.state = self.lease._state
+        self.is_failing = False
         self.key = b""
         """Empty until the ticket is in the queue."""
         self.number = 0
@@ -120,6 +121,12 @@ class Ticket:
         """Raise `LockLost` if the ticket's lease is lost."""
         if reason := self.state.loss_reason():
             raise self._lost(reason)
+
+    def report(self, failure: str) -> None:
+        """Log a warning when waiting begins to be held up by a failure. `failure` is empty if all is well."""
+        if failure and not self.is_failing:
+            logger.warning("still waiting for %s: %s", queue_name(self._prefix), failure)
+        self.is_failing = bool(failure)
 
     def _lost(self, reason: str) -> LockLost:
         return LockLost(f"{queue_name(self._prefix)} is lost: {reason}")
@@ -185,6 +192,7 @@ class Ticket:
         ) as watch:
             while (left := self.until - time.monotonic()) > 0 and watch.next(min(left, POLL_S)) is None:
                 self.check()
+                self.report(self.state.renewal_error)
             return watch.token
 
     def confirm(self) -> bool:
@@ -251,7 +259,7 @@ def wait_in_queue(
                 if timeout == 0 or not _is_transient(error):
                     raise
                 if not failure:
-                    logger.warning("still waiting for %s: %s", queue_name(ticket._prefix), error)
+                    ticket.report(error.message)
                 # A request to join that was not answered may have written a ticket whose key is unknown.
                 is_stale = is_stale or not ticket.key
                 failure = error.message

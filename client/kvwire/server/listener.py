@@ -16,7 +16,7 @@ import socket
 import ssl
 from collections import defaultdict
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent import futures
 
 from kvwire.core import limits
 from kvwire.core.credentials import ServerCredentials
@@ -43,7 +43,7 @@ class Listener:
         """`sock`: bound, and non-blocking. `factory` makes the protocol of a connection, over TLS if `credentials` say so."""
         self._loop, self._sock, self._factory, self._credentials = loop, sock, factory, credentials or ServerCredentials(None)
         self._handshakes = Handshakes(loop, self._credentials, self._begin)
-        self._handshaker = ThreadPoolExecutor(1, "kvwire-handshakes")
+        self._handshaker = futures.ThreadPoolExecutor(1, "kvwire-handshakes")
         self._beginning: set[asyncio.Task[None]] = set()
         self._refusals = ThrottledLog()
         self._handshake_failures: defaultdict[str, ThrottledLog] = defaultdict(ThrottledLog)

@@ -14,7 +14,7 @@ import contextlib
 import logging
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Executor, ThreadPoolExecutor
+from concurrent import futures  # Importing ThreadPoolExecutor fails once the main thread has ended, also for a client.
 from typing import Any, NamedTuple
 
 import grpc
@@ -99,7 +99,7 @@ class Server(grpc.aio.Server):
         self._idle: asyncio.Event | None = None
         self._stopped: asyncio.Event = asyncio.Event()
         self._stopping: asyncio.Task[None] | None = None
-        self._unpackers: Executor | None = None
+        self._unpackers: futures.Executor | None = None
         self.unpacking = asyncio.Semaphore(UNPACKERS)
         """One for each of the threads that unpack."""
         self._watch: asyncio.TimerHandle | None = None
@@ -274,10 +274,10 @@ class Server(grpc.aio.Server):
             self._idle.set()
 
     @property
-    def unpackers(self) -> Executor:
+    def unpackers(self) -> futures.Executor:
         """The threads that unpack compressed requests."""
         if self._unpackers is None:
-            self._unpackers = ThreadPoolExecutor(UNPACKERS, thread_name_prefix="kvwire-unpack")
+            self._unpackers = futures.ThreadPoolExecutor(UNPACKERS, thread_name_prefix="kvwire-unpack")
         return self._unpackers
 
     def unwind(self, task: asyncio.Task[None]) -> None:

@@ -75,7 +75,7 @@ MUTANTS = (
         "holder-waits-to-be-told",
         "curator #727: a holder that has just woken up takes its lock for held.",
         "kvclient._async.renewals",
-        "self.late_reason if boot_time() >= self.lost_at else",
+        "self.late_reason if self.is_late else",
         "self.late_reason if False else",
     ),
 )

@@ -75,6 +75,48 @@ async def test_acquired_lock_that_is_lost_cancels_nothing_and_raises_at_release(
     assert await second
 
 
+@on_a_stand(nodes=1)
+async def test_caller_may_acquire_a_lost_lock_again_without_releasing_it(stand: Stand, kv: AsyncClient) -> None:
+    """That is the loop `if not lock.owned(): lock.acquire()`. One release then frees the lock."""
+    lock = kv.lock("job", ttl=5)
+    await lock.acquire()
+    await kv.revoke((await kv.holders("job"))[0].lease)
+    assert await lock.lost.wait(5)
+    assert await lock.acquire(blocking=False)
+    await lock.release()
+    assert not await lock.locked()
+
+
+@on_a_stand(nodes=1)
+async def test_users_of_one_lock_object_take_turns_until_the_client_is_closed(stand: Stand, kv: AsyncClient) -> None:
+    """A task that locks again at once does not overtake one that waits."""
+    lock, order = kv.lock("job"), []
+
+    async def work(name: str) -> None:
+        for _ in range(3):
+            async with lock:
+                order.append(name)
+
+    await asyncio.gather(work("a"), work("b"))
+    assert "".join(order) == "ababab"
+    await lock.acquire()
+    waiting = asyncio.create_task(work("c"))
+    await asyncio.sleep(1)
+    await kv.close()
+    with pytest.raises(errors.ClientClosed):
+        await asyncio.wait_for(waiting, 1)
+
+
+@on_a_stand(nodes=1)
+async def test_block_whose_lock_was_released_early_does_not_release_the_next_holder(stand: Stand, kv: AsyncClient) -> None:
+    """Both use the same object."""
+    lock = kv.lock("job")
+    async with lock:
+        await lock.release()
+        assert await asyncio.create_task(lock.acquire())
+    assert lock.owned()
+
+
 @pytest.mark.parametrize("kind", ["acquired", "entered", "lease"])
 @on_a_stand(nodes=1)
 async def test_holder_that_is_garbage_collected_is_released(stand: Stand, kv: AsyncClient, kind: str) -> None:
@@ -173,7 +215,7 @@ async def test_waiters_keep_their_order_through_an_outage_longer_than_their_ttl(
 
 
 @on_a_stand()
-async def test_waiter_whose_ticket_expires_joins_the_queue_again(stand: Stand, kv: AsyncClient) -> None:
+async def test_waiter_whose_ticket_expires_joins_the_queue_again(stand: Stand, kv: AsyncClient, caplog: Any) -> None:
     """It was cut off while the cluster kept running. It does not take the lock from the next holder."""
     first = kv.lock("job")
     await first.acquire()
@@ -187,6 +229,7 @@ async def test_waiter_whose_ticket_expires_joins_the_queue_again(stand: Stand, k
     stand.network.isolate("other")
     await first.release()
     await first.acquire()
+    assert "still waiting for lock/{job}" in caplog.text
     stand.network.heal()
     await asyncio.sleep(10)
     assert not waiting.done()

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from contextlib import closing
 from types import SimpleNamespace
 
+import anyio
 import pytest
 
 import kvclient
 from kvclient import errors
+from kvclient._backend import sync
+from kvclient.credentials import PLAIN
 from kvclient.transport import TRANSPORTS
-from tests.unit.kvclient.fake_cluster import FakeCluster
+from tests.unit.kvclient.fake_cluster import FakeCluster, Fault
 
 NAMES = {"kvwire": "kvwire", "grpcio": "grpc-c"}
 """What each transport calls itself, in the user agent."""
@@ -95,3 +99,37 @@ def test_connect_sync_under_eventlet_is_refused_by_name(monkeypatch: pytest.Monk
     monkeypatch.setitem(sys.modules, "eventlet.patcher", SimpleNamespace(is_monkey_patched=lambda module: module == "thread"))
     with pytest.raises(errors.InvalidArgument, match="eventlet has patched this process"):
         kvclient.connect_sync("kv://127.0.0.1:1").open()
+
+
+@pytest.mark.parametrize("transport", TRANSPORTS)
+async def test_cancel_scope_absorbs_the_cancellation_of_its_call(cluster: FakeCluster, transport: str) -> None:
+    """grpcio 1.86.1 replaces a cancellation by a new one, which anyio 4.16.0 lets escape from its scope."""
+    async with kvclient.connect(f"{cluster.uri}?transport={transport}") as kv:
+        node, stall = cluster.leader_of("k"), asyncio.Event()
+        await kv.get("k")
+        node.faults.append(Fault(stall=stall))
+
+        async def cancel_when_received() -> None:
+            await asyncio.sleep(0)
+            while node.faults:
+                await asyncio.sleep(0.001)
+            scope.cancel()
+
+        with anyio.CancelScope() as scope:
+            cancelling = asyncio.create_task(cancel_when_received())
+            await kv.get("k")
+        stall.set()
+        await cancelling
+        assert scope.cancelled_caught
+
+
+async def test_exception_of_a_signal_handler_in_a_codec_reaches_the_caller(cluster: FakeCluster) -> None:
+    """grpcio 1.86.1 turns it into an error of the call, so that a time limit would be lost."""
+
+    def interrupt(_: bytes) -> None:
+        raise TimeoutError
+
+    with closing(sync.open_channel(cluster.leader_of("k").address, "grpcio", PLAIN)) as channel:
+        method = channel.unary_unary("/kvapi.v1.Cluster/Topology", request_serializer=bytes, response_deserializer=interrupt)
+        with pytest.raises(TimeoutError):
+            await asyncio.to_thread(method, b"", timeout=30)

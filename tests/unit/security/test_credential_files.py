@@ -189,7 +189,8 @@ async def test_client_keeps_its_valid_certificate_until_the_new_one_is_valid(
     channel = open_channel(first)
     valid.write(tmp_path)
     assert in_use(channel).certificate == valid.pem
-    for invalid in (Issued("admin", AUTHORITY, begins=-9 * DAY, ends=-DAY), early):
+    of_early_root = Issued("admin", Issued("next root", begins=DAY))
+    for invalid in (Issued("admin", AUTHORITY, begins=-9 * DAY, ends=-DAY), of_early_root, early):
         invalid.write(tmp_path)
         assert in_use(channel).certificate == valid.pem
     (tmp_path / "token").write_text(TOKEN, encoding="utf-8-sig")

@@ -22,6 +22,7 @@ ADDRESSES = [
     "ann:hunter2@db:7401",
     ":hunter2@db:7401",
     "hunter2@db:7401",
+    "ann:hunter2%40db:7401",
     "ann:hunter2,hunter2@db:7401",
     "ann:hunter2/hunter2@db:7401,db:7402",
     "ann:12?hunter2@db:7401",

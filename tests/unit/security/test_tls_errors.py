@@ -138,6 +138,8 @@ async def test_server_logs_each_reason_for_a_failed_handshake_once(caplog: pytes
         while len(caplog.records) < 4:
             await asyncio.sleep(0.01)
     warnings = sorted(record.getMessage() for record in caplog.records if record.levelno == logging.WARNING)
+    # Newer versions of OpenSSL add a remark about the clock.
+    warnings = [warning.removesuffix(" or the system clock is incorrect") for warning in warnings]
     assert [warning.removeprefix("the TLS handshake with 127.0.0.1 failed: the client") for warning in warnings] == [
         " ended it, probably because it does not accept this server's certificate (TLSV1_ALERT_UNKNOWN_CA)",
         "'s certificate is refused: certificate has expired",

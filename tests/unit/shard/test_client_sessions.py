@@ -76,17 +76,18 @@ def test_failed_comparison_answered_again_is_an_error_of_its_own() -> None:
 
 
 def test_retry_of_a_transaction_is_answered_with_its_first_response() -> None:
-    """Also one whose response is empty: nothing compared equal, and there was nothing else to do."""
+    """Also one without results: nothing compared equal, and there was nothing else to do."""
     machine = Machine()
     exists = kv_pb2.Compare(key=b"k", exists=True)
     one, nothing = part(put(), get()), part(compare=[exists])
     first = machine.transact(one, request=request(A, 1))
-    assert machine.transact(part(compare=[kv_pb2.Compare(key=b"x", exists=True)]), request=request(A, 2)) == b""
+    empty = machine.transact(part(compare=[kv_pb2.Compare(key=b"x", exists=True)]), request=request(A, 2))
+    assert not kv_pb2.TxnResponse.FromString(empty).succeeded
     machine.delete()
     machine = machine.reloaded()
     assert machine.transact(one, request=request(A, 1)) == first
     machine.put(b"x")
-    assert machine.transact(nothing, request=request(A, 2)) == b""
+    assert machine.transact(nothing, request=request(A, 2)) == empty
     assert machine.value() is None
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import math
 from collections.abc import Callable
 from typing import Any
@@ -145,3 +146,22 @@ def test_mirror_whose_event_loop_does_not_run_raises_from_every_accessor() -> No
         kv, mirror = stand.loop.run_until_complete(open_mirror())
         assert_every_accessor_raises(mirror, errors.ClientClosed, "event loop is not running")
         stand.loop.run_until_complete(read_and_close())
+
+
+@on_a_stand(nodes=1)
+async def test_mirror_that_is_dropped_ends_but_a_task_that_waits_is_kept(stand: Stand, kv: AsyncClient) -> None:
+    """asyncio itself keeps only weak references to tasks."""
+    seen = []
+
+    async def follow() -> None:
+        async with kv.watch("k") as watch:
+            seen.append(await watch.next())
+
+    await kv.mirror("flag/").open()
+    asyncio.create_task(follow())  # noqa: RUF006
+    await asyncio.sleep(1)
+    gc.collect()
+    await asyncio.sleep(1)
+    assert stand.node("n1").watches.count == 1
+    await kv.put("k", "v")
+    await stand.until(lambda: seen)
