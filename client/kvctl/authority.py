@@ -10,6 +10,7 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections.abc import Sequence
+from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvclient.certificates import URI, Certificate, read_certificates
 from kvclient.credentials import ANY_NODE, AUTHORITIES, CERTIFICATE, KEY
 from kvctl.failures import usage
+from kvctl.files import sync
 from kvctl.interrupts import uninterrupted
 from kvctl.replacing import replaced
 
@@ -82,10 +84,13 @@ class Authority:
         )
         place = self.directory / name
         place.mkdir(0o700, exist_ok=True)
-        with uninterrupted():  # A new key does not work with the old certificate.
-            _write(place / AUTHORITIES, self._bundle())
-            _write(place / KEY, _key_text(key))
-            _write(place / CERTIFICATE, draft.sign(signer, hashes.SHA256()).public_bytes(_PEM))
+        certificate = draft.sign(signer, hashes.SHA256()).public_bytes(_PEM)
+        # A new key does not work with the old certificate, so all files are on disk before the first one is replaced.
+        with uninterrupted(), ExitStack() as stack:
+            for file_name, content in ((CERTIFICATE, certificate), (KEY, _key_text(key)), (AUTHORITIES, self._bundle())):
+                file = stack.enter_context(replaced(place / file_name, 0o600))
+                file.write(content)
+                sync(file)
         return place
 
     def trust(self) -> None:

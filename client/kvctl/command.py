@@ -6,6 +6,7 @@ after the command's name; the same options before it count too.
 
 from __future__ import annotations
 
+import errno
 import functools
 import inspect
 import os
@@ -283,7 +284,9 @@ def report(error: BaseException, as_json: bool) -> ExitCode:
         code = ExitCode.USAGE if error.usage else ExitCode.PLAYGROUND
         error = Failure(code, code.name, error.message, error.hint, log_tail=error.log_tail)
     if isinstance(error, OSError) and error.filename is not None:  # a file that the user named
-        error = usage(f"{error.filename}: {(error.strerror or str(error)).lower()}")
+        message = f"{error.filename}: {(error.strerror or str(error)).lower()}"
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+        error = Failure(ExitCode.OUTPUT, "OUTPUT", message) if is_full else usage(message)
     if isinstance(error, ModuleNotFoundError):
         error = not_installed(error) or error
     if not isinstance(error, Failure):

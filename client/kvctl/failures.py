@@ -41,11 +41,15 @@ class ExitCode(IntEnum):
     PLAYGROUND = 8
     """A playground's daemon died or cannot be started, or a claim of the demo did not hold."""
     OUTPUT = 9
-    """Standard output is full or closed: the command did what it does, and its answer is lost."""
+    """Standard output or an output file cannot take the data. Writes to the cluster may have happened."""
     LOCK_BUSY = 75
     """Somebody else holds the lock: the command was not run. (EX_TEMPFAIL; far from what commands answer themselves.)"""
     LOCK_LOST = 76
     """The lock was lost: the command was ended, and may be half done."""
+    NOT_EXECUTABLE = 126
+    """The command of `kvctl lock` cannot be executed. A shell uses the same code."""
+    COMMAND_NOT_FOUND = 127
+    """The command of `kvctl lock` does not exist. A shell uses the same code."""
     INTERRUPTED = 130
     """Ctrl-C. `kvctl.interrupts` turns it into 143 after SIGTERM, and into 129 after SIGHUP."""
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import signal
 import subprocess
@@ -20,6 +21,8 @@ from kvctl import supervisor
 from kvctl.supervisor import FORWARDED, POLL_INTERVAL_S, Command, Outcome
 
 _STOP_SIGNALS = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
+_CONTINUE_WITHIN_S = 1.0
+"""The time for the SIGCONT of `fg` to reach the command through the relay."""
 _BOOTSTRAP = """
 import sys
 from multiprocessing.connection import Connection
@@ -121,6 +124,7 @@ class _Signals:
     def __init__(self) -> None:
         self.reader, writer = os.pipe()
         self._stop_signal: int | None = None
+        self._continued_at = -math.inf
         os.set_blocking(writer, False)
         signal.set_wakeup_fd(writer, warn_on_full_buffer=False)
         for number in FORWARDED:
@@ -131,13 +135,17 @@ class _Signals:
             self._stop_signal = number
         elif number == signal.SIGCONT:
             self._stop_signal = None
+            self._continued_at = time.monotonic()
 
     def maybe_stop_with(self, pid: int) -> None:
-        """Stop kvctl if a job control signal has stopped the command, so that the shell sees the job stop.
+        """Stop kvctl if the command has stopped, so that the shell sees the job stop.
 
-        kvctl must not stop earlier: a command that ignores Ctrl-Z still needs its lock renewed.
+        That requires a job control signal, or a terminal that would otherwise hang: a program may stop itself. kvctl must not
+        stop before the command, because a command that ignores Ctrl-Z still needs its lock renewed.
         """
         number = self._stop_signal
+        if number is None and time.monotonic() > self._continued_at + _CONTINUE_WITHIN_S and _is_in_foreground():
+            number = signal.SIGTSTP
         with suppress(psutil.Error):
             if number is not None and psutil.Process(pid).status() == psutil.STATUS_STOPPED:
                 self._stop_signal = None

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
 from kvctl.command import Call
@@ -21,8 +21,11 @@ _KEY_IN_PYTHON = re.compile(r"\bkey b(['\"])")
 
 
 @contextmanager
-def open_client(call: Call) -> Iterator[Client]:
-    """A client of the SDK; its errors become failures."""
+def open_client(call: Call, *, waits_for_cluster: bool = False) -> Iterator[Client]:
+    """Yield a client of the SDK, and turn its errors into failures.
+
+    With `waits_for_cluster`, it is no failure yet that the nodes are down. The caller's own operation keeps trying.
+    """
     import kvclient
     from kvclient.errors import TLS_ADVICE
     from kvctl.unreachable import NOT_THERE, nobody_answers
@@ -35,14 +38,15 @@ def open_client(call: Call) -> Iterator[Client]:
     try:
         client.open()
     except kvclient.KvError as error:
-        client.close()
-        if error.reason in NOT_THERE:
-            raise nobody_answers(
-                endpoints, error.message.rstrip("."), error.reason, error.metadata.get(TLS_ADVICE, "")
-            ) from None
-        raise failure_of(error, call) from None
+        tls_advice = error.metadata.get(TLS_ADVICE, "")
+        if error.reason not in NOT_THERE:
+            client.close()
+            raise failure_of(error, call) from None
+        if tls_advice or not waits_for_cluster:
+            client.close()
+            raise nobody_answers(endpoints, error.message.rstrip("."), error.reason, tls_advice) from None
     try:
-        with client:
+        with closing(client):
             yield client
     except kvclient.KvError as error:
         raise failure_of(error, call) from None

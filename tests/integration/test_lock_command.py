@@ -125,6 +125,8 @@ def test_each_signal_reaches_the_command_exactly_once(lock: Lock) -> None:
         for send in (os.killpg, os.kill):
             send(process.pid, signal.Signals[name])
             assert read_line(process.stdout) == name
+            # The kernel would merge the next signal with kvctl's copy of this one for as long as that is pending.
+            harness.until(lambda: f"ShdPnd:\t{0:016}" in Path(f"/proc/{process.pid}/status").read_text())
 
 
 def test_group_signal_reaches_a_command_that_left_the_group(lock: Lock) -> None:
@@ -181,6 +183,23 @@ def test_waiter_that_is_hung_up_leaves_the_queue(lock: Lock, sync_client: kvclie
         assert (process.wait(TIMEOUT_S), len(list(sync_client.range(prefix=prefix)))) == (129, 1)
 
 
+def test_command_that_cannot_be_run_has_the_exit_code_of_a_shell(lock: Lock, tmp_path: Path) -> None:
+    """The lock is not taken for it."""
+    assert [lock.start(command).wait(TIMEOUT_S) for command in (tmp_path / "absent", __file__)] == [127, 126]
+
+
+def test_waiter_outlasts_an_outage_that_began_before_it_started(tmp_path: Path) -> None:
+    """It reports the outage, and runs its command when the cluster is up."""
+    cluster = harness.create(tmp_path / "cluster", 1, 1, None)
+    with contextlib.ExitStack() as stack:
+        lock = Lock(cluster, stack)
+        lock.words[5:5] = ["--timeout", "0.5"]
+        process = lock.start("echo", "ran")
+        assert read_line(process.stderr).startswith(f"still waiting for lock/{{{lock.name}}}: ")
+        with cluster:
+            assert (read_line(process.stdout), process.wait(TIMEOUT_S)) == ("ran", 0)
+
+
 def test_job_control_works_on_a_terminal(lock: Lock) -> None:
     """The command reads /dev/tty, Ctrl-Z and `fg` stop and resume it, and Ctrl-C also ends the calling script."""
     master, slave = pty.openpty()
@@ -204,6 +223,8 @@ def test_job_control_works_on_a_terminal(lock: Lock) -> None:
         enter("fg\nping2\n", "pong2")
         enter("\x03", "prompt>")
         enter("echo code=$?\n", "code=130")
+        enter(shlex.join([*lock.words, "sh", "-c", "kill -TSTP $$; echo res''umed"]) + "\n", "Stopped")
+        enter("fg\n", "resumed")
         enter(shlex.join(["bash", "-c", f"{job}; echo continued"]) + "\nping3\n", "pong3")
         assert "continued" not in enter("\x03", "prompt>")
     finally:

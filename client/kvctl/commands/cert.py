@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import re
+import shutil
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import StrEnum
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -77,7 +80,7 @@ def new(
         alternative_names("node", name, hosts or ())
     # A cluster on loopback addresses runs on this machine only, so its files are used where they are written.
     home = place.resolve() if all(map(is_loopback, members.values())) else None
-    with uninterrupted():
+    with uninterrupted(), _emptied_on_error(place):
         authority = Authority.create(place)
         for name, address in members.items():
             authority.issue("node", name, [address.rpartition(":")[0], *(hosts or ())])
@@ -140,3 +143,18 @@ def rotate(call: Call, place: Place, step: Annotated[Step, typer.Argument(help="
 def list_(call: Call, place: Place) -> Answer:
     """Show the certificates in the directory, and how long they last."""
     return _listed(_open(place), None)
+
+
+@contextmanager
+def _emptied_on_error(directory: Path) -> Iterator[None]:
+    """Remove what the block has added to a directory if it cannot write everything, so that the command can be repeated."""
+    before = set(directory.glob("*"))
+    try:
+        yield
+    except OSError:
+        for path in set(directory.glob("*")) - before:
+            if path.is_dir():
+                shutil.rmtree(path)
+            else:
+                path.unlink()
+        raise

@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import shutil
 import sys
+from contextlib import suppress
 from typing import Annotated
 
 import typer
 
 from kvctl.command import KEYS, Call, OperationTimeout, app, command
-from kvctl.failures import by_reason, usage
+from kvctl.failures import ExitCode, Failure, by_reason
 from kvctl.output import Answer, note
 from kvctl.store import open_client
 
@@ -33,17 +34,22 @@ def lock(
 
     Exit code 75 if the lock was not free in time. If it is lost, the command and its children are ended: exit code 76.
     """
+    from kvclient import KvError
     from kvctl.guarded import exit_like, guarded, inherited
 
     path = shutil.which(words[0])
+    if path is None and os.sep in words[0] and os.path.exists(words[0]):
+        raise Failure(ExitCode.NOT_EXECUTABLE, "NOT_EXECUTABLE", f"{words[0]!r} is not an executable file", "check its mode")
     if path is None:
-        raise usage(f"{words[0]!r} is no program that can be run", "for a line of the shell: kvctl lock NAME -- sh -c '...'")
+        hint = "for a line of the shell: kvctl lock NAME -- sh -c '...'"
+        raise Failure(ExitCode.COMMAND_NOT_FOUND, "COMMAND_NOT_FOUND", f"the program {words[0]!r} was not found", hint)
     program = inherited(path, words)
     if credentials := os.environb.get(b"KVCLIENT_CREDENTIALS"):  # --credentials also applies to the command.
         program.environment[b"KVCLIENT_CREDENTIALS"] = credentials
-    with open_client(call) as client:
-        if sys.stderr.isatty() and len(holders := client.holders(name, limit=limit)) >= limit:
-            note(f"{name} is held by {', '.join(call.encoding.shorten(holder.value) for holder in holders)}")
+    with open_client(call, waits_for_cluster=wait != 0) as client:
+        with suppress(KvError):  # This is only a courtesy. Waiting for the lock reports any error that matters.
+            if sys.stderr.isatty() and len(holders := client.holders(name, limit=limit, timeout=1)) >= limit:
+                note(f"{name} is held by {', '.join(call.encoding.shorten(holder.value) for holder in holders)}")
         with client.lock(name, ttl=ttl, timeout=wait, limit=limit, delay=GRACE_S + 1) as held:
             program.environment[b"KVCTL_LOCK_TOKEN"] = b"%d" % held.token
             outcome = guarded(program, lambda: held.remaining, GRACE_S)

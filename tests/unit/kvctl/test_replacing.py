@@ -49,7 +49,8 @@ def test_group_that_cannot_be_kept_loses_its_access(target: Path, monkeypatch: p
     target.chmod(0o640)
     target.parent.chmod(0o777)
     monkeypatch.chdir(target.parent)
-    program = "import os, sys, pathlib, kvctl.replacing as r\nos.chroot('.'); os.seteuid(1234)\n"
+    # Python 3.15 imports inspect late, which fails after the chroot.
+    program = "import inspect, os, sys, pathlib, kvctl.replacing as r\nos.chroot('.'); os.seteuid(1234)\n"
     program += "with r.replaced(pathlib.Path(sys.argv[1])): pass"
     subprocess.run([sys.executable, "-c", program, target.name], check=True)
     assert (target.stat().st_uid, stat.S_IMODE(target.stat().st_mode)) == (1234, 0o600)
