@@ -68,7 +68,9 @@ def simulated_sdk(world: World) -> Iterator[None]:
     replaced: list[tuple[Any, str, Any]] = [(backend, "open_channel", backend.open_channel)]
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] == "kvclient":
-            replaced += [(module, each.__name__, each) for each in (time, os) if vars(module).get(each.__name__) is each]
+            # The backend needs the real process id: a client that was made earlier would take another one for a fork.
+            outside = (time,) if module is backend else (time, os)
+            replaced += [(module, each.__name__, each) for each in outside if vars(module).get(each.__name__) is each]
     simulated = {"time": _Time(world), "os": _Os(world), "open_channel": open_channel}
     try:
         for module, name, _ in replaced:
