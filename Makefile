@@ -25,8 +25,8 @@ WAITING := $(wildcard tests/wire/test_keepalive_*.py tests/wire/test_backoff_*.p
 # Clusters of real processes, of installed ones too: they wait for each other half of the time, so that a few files at once keep
 # two cores busy.
 REAL := $(wildcard tests/nemesis tests/integration tests/packaging)
-# Unit tests and simulated runs once more, on compiled modules: they compute and sync by the thousand, which clusters would wait for.
-COMPILED := $(wildcard tests/packaging/test_compiled.py)
+# Tests that compile, or repeat other tests on compiled modules. They use both cores, so no cluster runs beside them.
+COMPILED := $(wildcard tests/packaging/test_compiled.py tests/packaging/test_from_source.py)
 # Of the clusters' tests what goes through every part of a transport, once more on the one that is not the default.
 ON_BOTH := $(addprefix tests/integration/,test_serve.py test_bad_input.py test_watch.py)
 # What notices first that a dependency behaves otherwise: all that runs without a cluster and without waiting, and one cluster.
@@ -108,7 +108,7 @@ test: ## Within ten minutes: `make check`, the tests that take under a second, a
 	KVNODE_TRANSPORT=other $(PYTEST) tests/integration/test_serve.py
 	$(PYTEST) -n 3 --dist loadfile $(ESSENTIAL_REAL)
 
-test-all: ## Check, and run all tests: 35 minutes on two cores.
+test-all: ## Check, and run all tests: about 45 minutes on two cores.
 	$(MAKE) --no-print-directory --jobs 2 --output-sync=target prepare lint type proto-check
 	$(PYTEST) -n 3 --dist worksteal $(COMPUTING) $(call WITHOUT,$(ALONE) $(WAITING))
 	$(PYTEST) $(ALONE)
