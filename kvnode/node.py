@@ -29,6 +29,7 @@ from kvnode.members.identity import known_map, next_life
 from kvnode.members.map_keeper import MapKeeper
 from kvnode.members.moves import Moves
 from kvnode.members.newcomer import founding
+from kvnode.members.split_restore import SplitRestoreDetector, awaited_members
 from kvnode.observe.calls import Calls
 from kvnode.observe.episodes import Episodes
 from kvnode.observe.metrics import Metrics
@@ -181,7 +182,7 @@ class Node:
     def _wire(self, recovered: Recovered) -> None:
         config, ports = self.config, self.ports
         peers = peers_in(self.map, self.me.node)
-        ports.transport.set_peers(peers)
+        ports.transport.set_peers(awaited_members(self.map) | peers)
         self.envelopes = Envelopes(
             me=self.me.node,
             cluster_id=config.cluster.id,
@@ -283,12 +284,15 @@ class Node:
         self.keeper = MapKeeper(
             self.map, founding(config), self.local, self.envelopes, self.transport, detector, partial(follow, self)
         )
+        self.keeper.wall_ms = ports.wall_ms
         self.keeper.refusing = lambda: self.heartbeats.refusing
         change: dict[type, Callable[[Any, Seconds], Awaitable[Any]]] = {members_pb2.ChangeRequest: self.keeper.on_change}
         self.keeper.leaders = ShardLeaders(
             self.me.node, self.shard_map, self.router.leader_of, change, self.transport, self.loop, rng
         )
         self.keeper.prepare_level = partial(data_format.raise_to, self.disk)
+        on_refusal = partial(setattr, self.local.intake, "refusal")
+        self.split_restore = SplitRestoreDetector(self.me.node, self.map, self.transport, self.loop, on_refusal, ports.on_fatal)
         self.moves = Moves(self.driver, self.replicas, detector, self.keeper.report_moved)
         self.calls = Calls(recorder, self.observer.tracing)
         self.watches = Watches(self.router, self.transport, recorder, config.watch.history_size_bytes, rng)
@@ -353,6 +357,7 @@ class Node:
             self.ticks += 1
             self.membership.step()
             self.keeper.step()
+            self.split_restore.step(self.map)
             self.moves.step(self.map)
             if self.holdings.is_empty:
                 self.keeper.report_departed()
@@ -433,5 +438,5 @@ class Node:
             await asyncio.gather(self._housekeeping, return_exceptions=True)
         self.heartbeats.stop()
         parts = (self.outbox, self.two_phase, self.membership, self.keeper, self.holdings, self.watches)
-        await asyncio.gather(*(part.stop() for part in (*parts, self.backups, self.repairs)))
+        await asyncio.gather(*(part.stop() for part in (*parts, self.backups, self.repairs, self.split_restore)))
         return await close(self, until)

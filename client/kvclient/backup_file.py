@@ -42,6 +42,11 @@ def _framed(record: BackupRecord) -> bytes:
     return _FRAME.pack(len(data), zlib.crc32(data)) + data
 
 
+def _is_well_formed(chunk: BackupChunk) -> bool:
+    columns = (chunk.values, chunk.revisions, chunk.create_revisions, chunk.versions, chunk.hlcs, chunk.ttls_ms)
+    return all(len(column) == len(chunk.keys) for column in columns) and len(chunk.leases) in (0, len(chunk.keys))
+
+
 class BackupFile:
     """Iterate once for its chunks; only their end says that it is whole. Everything raises `BadBackup`."""
 
@@ -55,6 +60,7 @@ class BackupFile:
         self.size_bytes, self.keys = len(first), 0
         """So far."""
         self.header = self._next("header").header
+        self.header.taken_ms = self.header.taken_ms or self.header.hlc >> 16  # Earlier builds wrote no date.
 
     def __iter__(self) -> Iterator[BackupChunk]:
         while True:
@@ -62,7 +68,7 @@ class BackupFile:
             record = self._next("chunk", "trailer")
             if record.HasField("trailer"):
                 break
-            if len({len(getattr(record.chunk, column.name)) for column in BackupChunk.DESCRIPTOR.fields}) != 1:
+            if not _is_well_formed(record.chunk):
                 raise BadBackup(f"has a malformed chunk before byte {self.size_bytes:,}")
             self.keys += len(record.chunk.keys)
             yield record.chunk

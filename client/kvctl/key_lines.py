@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO, NamedTuple, NoReturn
 
@@ -22,6 +23,12 @@ KEYS = ("key", "key_base64")
 VALUES = ("value", "value_base64", "json")
 LINE_SIZE_BYTES_MAX = 8 * 1024 * 1024
 """The largest value has 1 MiB, of which JSON may escape every byte with six."""
+_COORDINATION_KEY = re.compile(rb"(lock|barrier)/\{[^{}]+\}(/[0-9a-f]{16})?")
+
+
+def is_coordination_key(key: bytes) -> bool:
+    """Return True for a key of a lock or barrier. Its meaning rests on revisions and leases of the cluster that wrote it."""
+    return _COORDINATION_KEY.fullmatch(key) is not None
 
 
 class Item(NamedTuple):
@@ -44,6 +51,8 @@ class Lines:
         """Of the line that was read last."""
         self.settled = 0
         """The caller is done with all lines up to this one."""
+        self.left_out = 0
+        """The number of lines with keys of locks or barriers, which are not yielded."""
         self._file = file
         self._pending: list[int] = []
         """Lines of the items that were read since."""
@@ -71,8 +80,12 @@ class Lines:
             self.number += 1
             if _is_cut(line):
                 raise WrongLine(f"is longer than {size_text(LINE_SIZE_BYTES_MAX)}")
-            if not line.isspace():
-                item = decoded(line)
+            if line.isspace():
+                continue
+            item = decoded(line)
+            if is_coordination_key(item.key):
+                self.left_out += 1
+            else:
                 self._pending.append(self.number)
                 yield item
 

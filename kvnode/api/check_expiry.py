@@ -12,7 +12,7 @@ from kvnode.api import convert
 from kvnode.api.check_txn import inside
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import ShardMap
-from kvnode.shard.evaluate import sequential_key
+from kvnode.shard.sequences import sequential_key
 
 
 def check_put(request: kv_pb2.PutRequest, shard_map: ShardMap) -> None:

@@ -209,6 +209,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
             transport=node.config.node.transport,
             damaged_shards=node.repairs.damaged,
             restoring=node.map.restoring,
+            split_restore=node.split_restore.problem,
             certificate_expires_s=int(min(tls.expires.values()) - time.time()) if tls else None,
         )
 
@@ -278,7 +279,8 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
             response.total += replica.machine.superseded_total
             for record in reversed(replica.machine.superseded.values()):
                 response.writes.add(
-                    operation_id=operation_id(replica.shard, record.origin, record.sequence),
+                    operation_id=operation_id(replica.shard, record.origin, record.sequence)
+                    + self._node.shard_map.operation_suffix,
                     key=record.key,
                     revision=record.revision,
                     reason=record.outcome.reason,

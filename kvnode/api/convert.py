@@ -31,7 +31,7 @@ def check_put(request: kv_pb2.PutRequest) -> None:
 
 
 def check_plain(request: plain.Request) -> None:
-    """The same of a plain put or get, but for its session, which `LocalShards.check_session` reads."""
+    """The same of a plain put or get, but for its session, which `LocalShards.check_generation` reads."""
     check_key(request.key)
     check_value(request.value)
     if request.request is not None:

@@ -164,13 +164,13 @@ class KvService(kv_pb2_grpc.KVServicer):
         """Checks and serves a put. Raises `KvnodeError`."""
         convert.check_put(request)
         check_expiry.check_put(request, self.router.map)
-        self.router.local.check_session(request.session)
+        self.router.local.check_generation(request.session)
         return self.router.put(request, context)
 
     async def get(self, request: kv_pb2.GetRequest, context: RequestContext) -> kv_pb2.GetResponse:
         """Checks and serves a get."""
         convert.check_get(request)
-        self.router.local.check_session(request.session)
+        self.router.local.check_generation(request.session)
         response = await self.router.get(request, context)
         if request.text:
             convert.show_text(response, request.key)
@@ -179,20 +179,20 @@ class KvService(kv_pb2_grpc.KVServicer):
     def delete(self, request: kv_pb2.DeleteRequest, context: RequestContext) -> Awaitable[kv_pb2.DeleteResponse]:
         """Checks and serves a delete."""
         convert.check_delete(request)
-        self.router.local.check_session(request.session)
+        self.router.local.check_generation(request.session)
         return self.router.delete(request, context)
 
     def increment(self, request: kv_pb2.IncrementRequest, context: RequestContext) -> Awaitable[kv_pb2.IncrementResponse]:
         """Checks and serves an increment."""
         convert.check_increment(request)
         check_expiry.check_increment(request, self.router.map)
-        self.router.local.check_session(request.session)
+        self.router.local.check_generation(request.session)
         return self.router.increment(request, context)
 
     async def range(self, request: kv_pb2.RangeRequest, context: RequestContext) -> kv_pb2.RangeResponse:
         """Checks and serves one page of a range."""
         convert.check_range(request, self.router.map.shards)
-        self.router.local.check_session(request.session)
+        self.router.local.check_generation(request.session)
         response = await self.router.range(request, context)
         if request.text:
             for item in response.items:
@@ -203,7 +203,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         """Checks and serves a transaction."""
         check_txn.check_txn(request)
         check_expiry.check_txn(request, self.router.map)
-        self.router.local.check_session(request.session)
+        self.router.local.check_generation(request.session)
         response = await self._transactions.txn(request, context)
         if request.text:
             check_txn.show_text(request, response)

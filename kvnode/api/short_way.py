@@ -32,7 +32,6 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing.context import time_to_serve
 from kvnode.routing.responses import write_result
-from kvnode.shard.evaluate import sequential_key
 from kvnode.shard.replica import Replica
 from kvnode.shard.transaction_table import Locked
 from kvnode.types import Index, Seconds
@@ -151,10 +150,12 @@ class ShortWay:
             self._wait(write)
             return True
         may_be_locked = bool(replica.machine.transactions.locks) or replica.shard in self._lock_lines
-        if not replica.takes_proposals or (
-            may_be_locked and not self.local.locks.are_free(replica, Locks(writes=(request.key,)))
-        ):
+        if not replica.takes_proposals:
             return False
+        if may_be_locked:
+            key = request.key + replica.machine.sequence_suffix if full is not None and full.sequential else request.key
+            if not self.local.locks.are_free(replica, Locks(writes=(key,))):
+                return False
         put = _Put(self, caller, request, replica, self._timeline("put", STRONG, caller))
         if full is None:
             put.index = self._intake.start_plain(replica, request, put, put.timeline)
@@ -195,8 +196,8 @@ class ShortWay:
     def _replica(self, request: plain.Request) -> Replica | None:
         """Of its key, if that is here. Raises what is wrong with the request."""
         convert.check_plain(request)
-        if len(request.session):
-            self.local.check_session(request.session)
+        if len(request.session) or self._intake.refusal:
+            self.local.check_generation(request.session)
         return self._replicas.get(self._map.shard_of(request.key))
 
     def _batch(self, message: bytes, caller: Caller) -> bool:
@@ -343,9 +344,8 @@ class _Put(_Request):
         self.timeline.proposed(self.way.times, self.replica.shard, self.index)
         if type(outcome) is Locked:
             return None
-        revision = write_result(outcome).revision
-        key = sequential_key(self.request.key, revision) if self.is_sequential else b""
-        return self.way.responses.written(self.replica, self.request.session, revision, key)
+        prefix = self.request.key if self.is_sequential else b""
+        return self.way.responses.written(self.replica, self.request.session, write_result(outcome), prefix)
 
     def set_exception(self, error: KvnodeError, /) -> None:
         """See `_Request`."""

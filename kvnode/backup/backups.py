@@ -17,7 +17,7 @@ from kvapi.v1 import backup_pb2, cuts_pb2
 from kvnode import __version__, level, limits
 from kvnode.backup.cuts import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, Cuts
 from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
-from kvnode.protocol.placement.cluster_map import ClusterMap
+from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, node_of
 from kvnode.runtime.background import BACKUP_SHARE
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.transport import PeerUnreachable
@@ -30,10 +30,15 @@ IDLE_MAX: Seconds = 300.0
 READ_WITHIN: Seconds = 10.0
 
 
-def header_of(cluster_id: str, cluster_map: ClusterMap, hlc: Hlc) -> backup_pb2.BackupHeader:
-    """Without tokens: those that are revoked later would live again."""
-    header = backup_pb2.BackupHeader(release=__version__, cluster_id=cluster_id, hlc=hlc, access=cluster_map.access)
+def header_of(cluster_id: str, cluster_map: ClusterMap, hlc: Hlc, taken_ms: int) -> backup_pb2.BackupHeader:
+    """Return the header of a backup. It has no tokens, since a restore must not revive one that is revoked later."""
+    header = backup_pb2.BackupHeader(
+        release=__version__, cluster_id=cluster_id, hlc=hlc, taken_ms=taken_ms, access=cluster_map.access
+    )
     header.access.ClearField("tokens")
+    header.nodes.extend(sorted(map(node_of, cluster_map.taken)))
+    staying = {node_of(member.name) for member in cluster_map.members if member.plan != REMOVE}
+    header.removed_nodes.extend(name for name in header.nodes if name not in staying)
     return header
 
 
@@ -89,9 +94,8 @@ class Backups:
             self._keep(cut, asked, False)
             raise
         self._keep(cut, [name for name in asked if name not in answers], False)
-        header = header_of(
-            node.config.cluster.id, node.map, max(node.stamp(), *(one.message.sent_at for one in answers.values()))
-        )
+        hlc = max(node.stamp(), *(one.message.sent_at for one in answers.values()))
+        header = header_of(node.config.cluster.id, node.map, hlc, node.ports.wall_ms())
         header.cut.extend(answers[keepers[shard]].applied[shard] for shard in sorted(keepers))
         header.pending_eventual = sum(one.pending_eventual for one in answers.values())
         commits = [commit for one in answers.values() for commit in one.commits]

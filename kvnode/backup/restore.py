@@ -1,8 +1,7 @@
 """From a backup to the data directory of a cluster of one, which has invited the other nodes of its configuration.
 
-Invariant 25: no revision, clock or token goes back. Keys keep their revisions, and every log goes on at the time of the restore
-in microseconds. No shard takes a million entries a second, so that is above whatever the lost cluster gave out after the
-backup, and above whatever an earlier restore of the same file did. The logs begin behind the data: who joins gets a snapshot.
+Invariant 25: no revision, clock or fencing token goes back. Keys keep their revisions, and every log goes on at
+`generation.first_index`. The logs begin behind the data, so a node that joins receives a snapshot.
 """
 
 from __future__ import annotations
@@ -13,13 +12,16 @@ from collections.abc import Iterable
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
 from kvapi.v1.members_pb2 import ClusterCommand
 from kvclient.hashing import shard_of
+from kvclient.lease_rules import OWNER_SHIFT
 from kvnode.config.settings import Config, ConfigError
+from kvnode.members import generation
 from kvnode.members.newcomer import found_alone
 from kvnode.protocol.lease_clock import expiry
 from kvnode.protocol.placement.cluster_map import ClusterMap, take_name
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.recovery import IDENTITY_RECORD, MAP_RECORD, Identity, clock_record
-from kvnode.shard.expiry import EXPIRING
+from kvnode.shard.expiry import EXPIRING, LEASED
+from kvnode.shard.leases import lease_id
 from kvnode.shard.state import DATA, HISTORY, State
 from kvnode.shard.version import encode_version
 from kvnode.storage import data_format
@@ -28,32 +30,44 @@ from kvnode.storage.log import Log
 from kvnode.storage.records import HardStateRecord, NodeRecord
 from kvnode.storage.store import Row, Store
 from kvnode.storage.table import Table
-from kvnode.types import Hlc, Shard
+from kvnode.types import Hlc, Index, Shard
 
 COMMIT_SIZE_BYTES = 8 * 1024 * 1024
-AHEAD_MS_MAX = 60_000
-"""How far a backup's clock may be ahead of this host's."""
 TERM = 1
 
 
-def check(config: Config, header: BackupHeader, now_ms: int) -> None:
-    """Raises `ConfigError` where the backup must not be restored so."""
+def barred_nodes(config: Config, header: BackupHeader) -> list[str]:
+    """Return the configured nodes that had been removed, and whose certificates would be valid again if they were members."""
+    return [name for name in config.cluster.members if name in header.removed_nodes] if config.security.credentials else []
+
+
+def check(config: Config, header: BackupHeader) -> None:
+    """Raise `ConfigError` if the backup must not be restored with this configuration."""
     if config.cluster.id == header.cluster_id:
         why = f"is {header.cluster_id!r}, as that of the backup; a restored cluster is another one, and old nodes must not fit"
         raise ConfigError([f'cluster.id {why}. Set it to "{header.cluster_id[:61]}-2", say, in the files of all nodes'])
-    if (ahead_ms := max(header.hlc >> 16, max(header.cut, default=0) // 1000) - now_ms) > AHEAD_MS_MAX:
-        raise ConfigError([f"the backup is {ahead_ms // 1000:,} s ahead of this host's clock, on which revisions rest: set it"])
+    if config.node.name in barred_nodes(config, header):
+        why = (
+            f"is {config.node.name}, which was removed from {header.cluster_id}; its old certificate would be a member's again"
+        )
+        raise ConfigError([f"node.name {why}. Restore on another node, or give this one a new name and certificate"])
 
 
-def first_map(config: Config, header: BackupHeader, uid: str, history: int, now_ms: int, serves_alone: bool) -> ClusterMap:
-    """With the backup's users and roles; `history`: 64 random bits."""
+def first_map(
+    config: Config, header: BackupHeader, uid: str, history: int, now_ms: int, serves_alone: bool, trust_users: bool
+) -> ClusterMap:
+    """Return the map of the restored cluster, which has invited the other configured nodes. `history` is 64 random bits."""
     cluster_map = found_alone(config, uid, history)
+    barred = barred_nodes(config, header)
     for name, address in sorted(config.cluster.members.items()):
-        if name != config.node.name:
+        if name != config.node.name and name not in barred:
             cluster_map.members.add(name=name, address=address)
             take_name(cluster_map, name)
+    for name in header.nodes:  # A name that is taken and is no member's counts as removed.
+        take_name(cluster_map, name)
+    cluster_map.restored_members.extend(member.name for member in cluster_map.members)
     cluster_map.epoch = now_ms  # Clients take it for newer than theirs.
-    cluster_map.access.CopyFrom(header.access)
+    cluster_map.access.CopyFrom(generation.inherited_rules(header.access, trust_users))
     cluster_map.restoring = not serves_alone and len(cluster_map.members) > 1
     return cluster_map
 
@@ -76,12 +90,14 @@ def restore(
     store.add_checksums()
     tables = [Table(shard, store) for shard in shards]
     states = [State(table) for table in tables]
-    clock = max(now_ms << 16, header.hlc, _fill(store, states, chunks)) + 1
-    index = max(now_ms * 1000, max(header.cut, default=0) + 1)
+    index = generation.first_index(max(header.cut, default=0), header.taken_ms, now_ms)
+    history = max(now_ms << 16, header.hlc) + 1
+    clock = max(history, _fill(store, states, chunks, history, index) + 1)
     for state in states:
         state.applied, state.applied_term, state.horizon = index, TERM, index
         state.clients.horizon = clock  # A write that was begun before may be in the backup: it is not executed again.
-        state.table.put(HISTORY, clock.to_bytes(8, "big"))
+        state.clients.time = clock  # Clients take their time from this node, which may be ahead of the other leaders.
+        state.table.put(HISTORY, history.to_bytes(8, "big"))
         state.place.configure(Configuration((me.name,)).to_command())
         state.before_freeze()
     states[0].place.change_map(ClusterCommand(map=cluster_map))
@@ -91,20 +107,39 @@ def restore(
     log.close()
 
 
-def _fill(store: Store, states: list[State], chunks: Iterable[BackupChunk]) -> Hlc:
-    """Stores and counts the keys; answers their latest stamp."""
+def _fill(store: Store, states: list[State], chunks: Iterable[BackupChunk], history: Hlc, first_index: Index) -> Hlc:
+    """Store and count the keys. Return their latest stamp.
+
+    Each lease is replaced by one with a new id in every shard that has keys of it. Its holder cannot renew that one, and an
+    operator can revoke it.
+    """
     rows: dict[Shard, list[Row]] = defaultdict(list)
+    new_leases: dict[tuple[int, Shard], int] = {}
     latest = size = 0
     for chunk in chunks:
         columns = chunk.keys, chunk.values, chunk.revisions, chunk.create_revisions, chunk.versions, chunk.hlcs, chunk.ttls_ms
-        for key, value, revision, created, number, hlc, ttl_ms in zip(*columns, strict=True):
-            shard, expires = shard_of(key, len(states)), expiry(0, ttl_ms) if ttl_ms else 0
-            rows[shard].append((DATA + key, encode_version(revision, created, number, hlc, revision, "", 0, value, expires)))
-            states[shard].keys += 1
-            if expires:
+        old_leases = chunk.leases or [0] * len(chunk.keys)
+        for key, value, revision, created, number, hlc, ttl_ms, old_lease in zip(*columns, old_leases, strict=True):
+            shard = shard_of(key, len(states))
+            state = states[shard]
+            expires = lease = 0
+            if old_lease:
+                if (old_lease, shard) not in new_leases:
+                    # No grant of this history has an index that is not above the first.
+                    granted = lease_id(history, first_index - len(new_leases), shard, old_lease >> OWNER_SHIFT)
+                    new_leases[old_lease, shard] = granted
+                    state.expiry.leases.grant(granted, ttl_ms, 0)
+                lease = new_leases[old_lease, shard]
+                rows[shard].append((LEASED + lease.to_bytes(8, "big") + key, b""))
+            elif ttl_ms:
+                expires = expiry(0, ttl_ms)
                 rows[shard].append((EXPIRING + expires.to_bytes(8, "big") + key, b""))
-                states[shard].expiry.keys += 1
-        latest, size = max(latest, max(chunk.hlcs, default=0)), size + chunk.ByteSize()
+                state.expiry.keys += 1
+            row = encode_version(revision, created, number, hlc, revision, "", 0, value, expires, lease)
+            rows[shard].append((DATA + key, row))
+            state.keys += 1
+        latest = max(latest, max(chunk.hlcs, default=0))
+        size += chunk.ByteSize()
         if size >= COMMIT_SIZE_BYTES:
             store.commit(rows)
             rows, size = defaultdict(list), 0

@@ -17,6 +17,7 @@ from kvnode.backup.backups import header_of
 from kvnode.backup.view import View
 from kvnode.errors import Corrupt, UnusableDirectory
 from kvnode.invariant import InvariantViolated
+from kvnode.protocol.clock import BOUND_AHEAD_MS
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
 from kvnode.protocol.two_phase_commit.participant import State
@@ -93,8 +94,9 @@ class Salvage:
         if 0 in self._shards and (logged := self._shards[0].machine.place.cluster_map) and logged.epoch > self._map.epoch:
             self._map = logged
         self._commits = {txn: end for one in self._shards.values() for txn, end in one.ends.items() if end.committed}
-        clock = max([*(one.recovered.alive_ms << 16 for one in remains), *(one.hlc for one in self._shards.values())])
-        self.header: BackupHeader = header_of(remains[0].identity.cluster_id, self._map, clock)
+        alive_ms = max(one.recovered.alive_ms for one in remains)
+        clock = max([alive_ms << 16, *(one.hlc for one in self._shards.values())])
+        self.header: BackupHeader = header_of(remains[0].identity.cluster_id, self._map, clock, alive_ms)
         self.header.cut.extend(self._shards[shard].machine.applied if shard in self._shards else 0 for shard in numbers)
         self.header.losses.extend(self._losses())
 
@@ -138,7 +140,9 @@ class Salvage:
             if one is None:
                 yield f"Shard {shard}: ALL ITS KEYS ARE LOST. It was on {', '.join(place.now.voters)}."
                 continue
-            written = f"; its last entry is of {_time(one.hlc >> 16)}" if one.hlc else ""
+            # A stamp is a date only if no clock has ever been ahead.
+            is_date = 0 < one.hlc >> 16 <= one.source.recovered.alive_ms + BOUND_AHEAD_MS
+            written = f"; its last entry is of {_time(one.hlc >> 16)}" if is_date else ""
             ran = _time(one.source.recovered.alive_ms)
             yield f"Shard {shard}: from {one.source.identity.node}, which ran until {ran}{written}."
             if others := len(one.source.damaged.get(shard, ())) - len(one.lost):

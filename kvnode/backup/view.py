@@ -79,6 +79,7 @@ class View:
         if not keys:
             return BackupChunk()
         self._count(len(keys))
+        leases = [one.lease for one in versions]
         return BackupChunk(
             keys=keys,
             values=[one.value or b"" for one in versions],
@@ -87,10 +88,11 @@ class View:
             versions=[one.version for one in versions],
             hlcs=[one.hlc for one in versions],
             ttls_ms=[self._ttl_ms(one) for one in versions],
+            leases=leases if any(leases) else [],
         )
 
     def _ttl_ms(self, version: Version) -> int:
-        """No lease outlives a restore; its keys stay for as long as its holder may still count on it."""
+        """Return the time left. A leased key gets its lease's whole TTL, because the holder may count on it for so long."""
         if version.lease:
             return self._leases[version.lease].ttl_ms if version.lease in self._leases else 1
         return max(1, version.expires - 1 - self._age_ms) if version.expires else 0

@@ -7,11 +7,13 @@ nodes, should they turn up again, are refused. Other nodes then join as empty on
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from kvapi.v1 import members_pb2, replication_pb2
 from kvnode import level
 from kvnode.errors import UnusableDirectory
+from kvnode.members import generation
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, successor
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.role import ENTRY_COMMAND
@@ -22,7 +24,8 @@ from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.log import Log
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord, Record
 from kvnode.storage.store import Store
-from kvnode.types import Index, NodeName, Shard, Term
+from kvnode.storage.table import Change, Table
+from kvnode.types import Entry, Index, NodeName, Shard, Term
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,24 +69,63 @@ def examine(log: Log, store: Store, where: str) -> Survivor:
     return Survivor(me, recovered.identity.cluster_id, latest, recovered, ends)
 
 
-def go_on_alone(survivor: Survivor, log: Log, history: int) -> None:
-    """Writes, in one batch, that this node is the whole cluster from now on; `history`: 64 random bits."""
+def go_on_alone(survivor: Survivor, log: Log, store: Store, history: int, now_ms: int, trust_users: bool) -> None:
+    """Make this node the whole cluster. After a crash or an error it may be repeated.
+
+    Args:
+        survivor: What `examine` has found.
+        log: The node's log, which has been read.
+        store: The node's store.
+        history: 64 random bits.
+        now_ms: This host's time in Unix milliseconds.
+        trust_users: See `generation.inherited_rules`.
+
+    Raises:
+        Corrupt: A shard's log cannot be applied. Nothing has been written then.
+    """
     new_map = _map_of_one(survivor, history)
+    if new_map.HasField("access"):
+        new_map.access.CopyFrom(generation.inherited_rules(new_map.access, trust_users))
     records: list[Record] = [NodeRecord(MAP_RECORD, new_map.SerializeToString())]
-    hlc = survivor.recovered.clock_bound
-    for shard, (last_term, last) in survivor.ends.items():
-        term = max(survivor.recovered.shard(shard).hard_state.term, last_term) + 1
-        configure = replication_pb2.Command(hlc=hlc, configure=Configuration((survivor.me,)).to_command())
-        configure.begins_history = new_map.level >= level.EXPIRY  # Tokens and lease ids of what is lost name nothing new.
-        records.append(EntryRecord(shard, last + 1, term, ENTRY_CONFIGURATION, configure.SerializeToString()))
-        last += 1
-        if shard == 0:
-            # (Whatever map the log comes to before: this one replaces it.)
-            change = replication_pb2.Command(hlc=hlc, cluster=members_pb2.ClusterCommand(expected_epoch=0, map=new_map))
-            records.append(EntryRecord(shard, last + 1, term, ENTRY_COMMAND, change.SerializeToString()))
-            last += 1
-        records.append(HardStateRecord(shard, term, survivor.me, last))
+    rows: dict[Shard, Iterable[Change]] = {}
+    for shard in survivor.ends:
+        entries = _last_entries(survivor, shard, new_map)
+        records += [EntryRecord(shard, one.index, one.term, one.kind, one.data) for one in entries]
+        records.append(HardStateRecord(shard, entries[-1].term, survivor.me, entries[-1].index))
+        index = generation.first_index(entries[-1].index, survivor.recovered.alive_ms, now_ms)
+        rows[shard] = _rows_at(index, survivor, shard, store, entries)
+    # One batch switches to the new generation. The store then jumps over the indexes that the lost nodes may have used.
     log.write(records)
+    store.commit(rows)
+
+
+def _last_entries(survivor: Survivor, shard: Shard, new_map: ClusterMap) -> list[Entry]:
+    """Return the entries that end the shard's log in the old generation."""
+    last_term, last = survivor.ends[shard]
+    term = max(survivor.recovered.shard(shard).hard_state.term, last_term) + 1
+    hlc = survivor.recovered.clock_bound
+    configure = replication_pb2.Command(hlc=hlc, configure=Configuration((survivor.me,)).to_command())
+    configure.begins_history = new_map.level >= level.EXPIRY  # Tokens and lease ids of what is lost name nothing new.
+    entries = [Entry(last + 1, term, ENTRY_CONFIGURATION, configure.SerializeToString())]
+    if shard == 0:
+        # This map replaces whichever one the log has come to.
+        change = replication_pb2.Command(hlc=hlc, cluster=members_pb2.ClusterCommand(expected_epoch=0, map=new_map))
+        entries.append(Entry(last + 2, term, ENTRY_COMMAND, change.SerializeToString()))
+    return entries
+
+
+def _rows_at(index: Index, survivor: Survivor, shard: Shard, store: Store, last_entries: list[Entry]) -> Iterable[Change]:
+    """Apply the shard's whole log in memory. Return the changed rows, with `index` as the applied index."""
+    table = Table(shard, store)
+    machine = StateMachine(table)
+    raft_log = survivor.recovered.shard(shard).log(shard, machine.applied, machine.applied_term, 1 << 62)
+    unapplied = [raft_log.entry(at) for at in range(machine.applied + 1, raft_log.last_index + 1)]
+    for entry in unapplied + last_entries:
+        machine.apply(entry)
+        machine.events.reset(entry.index)
+    machine.applied = index
+    machine.before_freeze()
+    return table.freeze().items()
 
 
 def _map_of_one(survivor: Survivor, history: int) -> ClusterMap:

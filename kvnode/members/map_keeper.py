@@ -77,6 +77,8 @@ class MapKeeper:
         self._changing = asyncio.Lock()
         self.prepare_level: Callable[[int], bool] = lambda level: True
         """Makes this node's data directory ready for a level; False: it could not."""
+        self.wall_ms: Callable[[], int] = lambda: 0
+        """Returns the date in Unix milliseconds. The hybrid clock is no date: it stays ahead after a wrong one."""
         self.refusing: Callable[[], Collection[NodeName]] = lambda: ()
         """Peers that will not talk to this node, or it to them."""
         self.leaders: ShardLeaders
@@ -313,7 +315,7 @@ class MapKeeper:
         def make(known: ClusterMap) -> ClusterMap:
             rules.check_admin(known.access, request.by)
             following = successor(known)
-            following.access.CopyFrom(rules.changed(known.access, request.access, self._envelopes.clock() >> 16))
+            following.access.CopyFrom(rules.changed(known.access, request.access, self.wall_ms()))
             answer.changed = following.access.epoch != known.access.epoch
             return following  # Through the log in any case: a leader that is cut off must not say that it is so already.
 

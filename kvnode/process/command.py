@@ -66,13 +66,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if options.command == "recover":
         from kvnode.process.recover import recover
 
-        return recover(config, options.yes)
+        return recover(config, options.yes, options.trust_users)
     if options.command == "restore":
         from kvctl.interrupts import interruptible
         from kvnode.process.restore import restore
 
         with interruptible():
-            return restore(config, options.file, options.serve_alone)
+            return restore(config, options.file, options.serve_alone, options.trust_users, options.on_every_node)
     if options.command == "run":
         _load_server()(config, lambda: Config.load(options.config, flags, os.environ, options.preset))
     elif options.action == "check":
@@ -145,9 +145,18 @@ def _parser() -> argparse.ArgumentParser:
         "restore", parents=[source], epilog=_EPILOG, help="make a new cluster of a backup, on one node"
     )
     restore.add_argument("file", metavar="FILE", help="of kvctl backup or kvnode salvage; - is standard input")
+    restore.add_argument("--serve-alone", action="store_true", help="take writes before the other nodes have their copies")
     restore.add_argument(
-        "--serve-alone", action="store_true", help="take strong writes before the other nodes have their copies"
+        "--on-every-node",
+        action="store_true",
+        help="for a script that all nodes run: restore only on the first member by name, and only into an empty directory",
     )
+    for parser_of_command in (recover, restore):
+        parser_of_command.add_argument(
+            "--trust-users",
+            action="store_true",
+            help="do not suspend users: you are sure that none was deleted or restricted in the time that is lost",
+        )
     salvage = commands.add_parser("salvage", help="write a backup to standard output, from the data directories that are left")
     salvage.add_argument("directories", nargs="+", metavar="DIR", help="of nodes that do not run; they are only read")
     salvage.add_argument("--yes", default="", metavar="CLUSTER_ID", help="do it; without this it only says what may be lost")

@@ -13,14 +13,17 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, nullcontext
 from pathlib import Path
 
-from kvapi.v1.backup_pb2 import BackupChunk
+from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
 from kvclient.backup_file import BackupFile, BadBackup, encoded
 from kvnode.backup import restore as restoring
 from kvnode.backup.salvage import Remains, Salvage
 from kvnode.config.fields import MIB
 from kvnode.config.settings import Config, ConfigError
 from kvnode.errors import Corrupt, KvnodeError, UnusableDirectory
+from kvnode.members import generation
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, UNUSABLE_DATA, USAGE, exit_code
+from kvnode.process.recover import LOST_LOCKS, access_advice
+from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.runtime.recovery import replay
 from kvnode.storage import data_format
 from kvnode.storage.directory import STORE_NAME, own_files, take
@@ -32,42 +35,68 @@ from kvnode.storage.store import LmdbStore
 _TROUBLES = (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError)
 
 
-def restore(config: Config, file: str, serves_alone: bool) -> int:
-    """Runs the command and returns its exit code; `file` "-": standard input."""
+def restore(config: Config, file: str, serves_alone: bool, trust_users: bool, on_every_node: bool) -> int:
+    """Run the command and return its exit code. The file "-" is standard input; the flags are those of the command line."""
+    if on_every_node and (reason := _why_not_here(config)):
+        print(f"Nothing to do: {reason}.")
+        return OK
     began = time.monotonic()
+    now_ms = time.time_ns() // 1_000_000
     try:
         with nullcontext(sys.stdin.buffer) if file == "-" else open(file, "rb") as source:
             backup = BackupFile(source)
-            _restore(config, backup, serves_alone)
+            header = backup.header
+            restoring.check(config, header)
+            history = random.getrandbits(64) or 1
+            cluster_map = restoring.first_map(config, header, uuid.uuid4().hex, history, now_ms, serves_alone, trust_users)
+            _restore(config, backup, cluster_map, now_ms)
     except BadBackup as bad:
         return _fail(f"{'the input' if file == '-' else file} {bad}. Nothing was restored", UNUSABLE_DATA)
     except ConfigError as error:
         return _fail(error.problems[0], UNUSABLE_CONFIG)
     except _TROUBLES as error:
         return _fail(f"{error}. Nothing was restored", exit_code(error))
-    header, others = backup.header, ", ".join(name for name in config.cluster.members if name != config.node.name)
-    taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime((header.hlc >> 16) / 1000))
+    taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(header.taken_ms / 1000))
     print(f"Restored {backup.keys:,} keys of {header.cluster_id}, as of {taken}, in {time.monotonic() - began:.1f} s.")
-    print(
-        f"Start {config.node.name}" + (f"; and {others} with empty data directories: restore nothing there." if others else ".")
-    )
-    if others and not serves_alone:
-        print("Strong writes are taken once all copies are there; kvctl node list shows how far that is.")
-    if header.access.epoch:
-        print("Users and roles are those of that time, and tokens are gone: see kvctl user list, and kvctl token new.")
+    print(*_next_steps(config, header, cluster_map, now_ms), sep="\n")
     return OK
 
 
-def _restore(config: Config, backup: BackupFile, serves_alone: bool) -> None:
-    directory, now_ms = Path(config.node.data_dir), time.time_ns() // 1_000_000
-    restoring.check(config, backup.header, now_ms)
+def _why_not_here(config: Config) -> str:
+    """Return why this node does nothing when all nodes run the same command; empty if it is the one to restore."""
+    first = min(config.cluster.members)
+    if config.node.name != first:
+        return f"{first} restores the backup, and {config.node.name} gets its copy from there when both run"
+    directory = Path(config.node.data_dir)
+    return f"{directory} has data already" if directory.is_dir() and _has_data(directory) else ""
+
+
+def _has_data(directory: Path) -> bool:
+    return any(Path(path).name != data_format.FORMAT_NAME for path, _ in own_files(str(directory)))
+
+
+def _next_steps(config: Config, header: BackupHeader, cluster_map: ClusterMap, now_ms: int) -> Iterator[str]:
+    others = ", ".join(cluster_map.restored_members[1:])
+    yield f"Start {config.node.name}" + (
+        f"; and {others} with empty data directories: restore nothing there." if others else "."
+    )
+    if cluster_map.restoring:
+        yield "Writes are taken once all copies are there; kvctl node list shows how far that is."
+    yield LOST_LOCKS
+    if barred := ", ".join(restoring.barred_nodes(config, header)):
+        yield f"Not invited, because they had been removed: {barred}. To take one in again: kvctl node add."
+    if header.access.epoch:
+        yield access_advice(cluster_map.access)
+    if generation.is_clock_behind(header.taken_ms, now_ms):
+        yield "Warning: the backup's date is ahead of this host's clock. If this clock is wrong, set it and restore again."
+
+
+def _restore(config: Config, backup: BackupFile, cluster_map: ClusterMap, now_ms: int) -> None:
+    directory = Path(config.node.data_dir)
     with ExitStack() as stack:
         stack.callback(os.close, take(directory))
-        if any(Path(path).name != data_format.FORMAT_NAME for path, _ in own_files(str(directory))):
+        if _has_data(directory):
             raise UnusableDirectory(f"{directory} is not empty: move it aside, since it may be worth something")
-        cluster_map = restoring.first_map(
-            config, backup.header, uuid.uuid4().hex, random.getrandbits(64) or 1, now_ms, serves_alone
-        )
         try:
             disk = RealDisk(directory, config.storage.quota_bytes, 0)
             with closing(LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max)) as store:

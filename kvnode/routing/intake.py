@@ -23,7 +23,7 @@ from kvnode.shard.replica import Replica
 from kvnode.types import Change, Hlc, Index, NodeName, Shard
 
 RESTORING: Final = (
-    "the cluster was restored, and takes strong writes when all copies are there: start the other nodes with empty data "
+    "the cluster was restored, and takes writes when all copies are there: start the other nodes with empty data "
     "directories, or remove those that will not come; see kvctl node list"
 )
 
@@ -36,6 +36,8 @@ class Intake:
         self.proposed_size_bytes = 0
         """Of the proposals of all shards whose fate is not known yet."""
         self.serving = True
+        self.refusal = ""
+        """Why no request for keys may be served now; see `members.split_restore`."""
         self.is_rejected: Callable[[], bool] = lambda: False
         self.damaged: dict[Shard, str] = {}
         """See `Store.damaged`."""
@@ -119,6 +121,8 @@ class Intake:
     ) -> None:
         """Accepts an eventual write, which goes to `token` once it is durable here. Raises why it cannot be accepted."""
         self.check_writable()
+        if self._map.is_restoring:
+            raise Unavailable(RESTORING)
         replicas = len(replica.raft.configuration.replicas)
         if acks > replicas:
             raise InvalidRequest("acks", f"{acks}, shard {replica.shard} has {replicas} replicas")
@@ -146,7 +150,13 @@ def _look_at_keys(replica: Replica, command: replication_pb2.Command) -> None:
     """Raises `DamagedRow` for a write that this replica could not apply: it may be the only one."""
     if key := command.put.key or command.delete.key:
         replica.machine.version(key)
+        if command.put.sequential:
+            replica.machine.sequences.next_number(key, replica.applied + 1)
         return
-    locks = locks_of(command.transact.part if command.HasField("transact") else command.prepare.part)
+    part = command.transact.part if command.HasField("transact") else command.prepare.part
+    for operation in (*part.then, *part.otherwise):
+        if operation.put.sequential:
+            replica.machine.sequences.next_number(operation.put.key, replica.applied + 1)
+    locks = locks_of(part)
     for key in (*locks.writes, *locks.reads):
         replica.machine.version(key)

@@ -59,6 +59,7 @@ class LocalShards:
         """`replicas` are those that may serve."""
         self.driver, self.replicas = driver, replicas
         self._me, self._transport = me, transport
+        self.map = shard_map
         self._times = driver.times
         self._loop = driver.loop
         self.intake = Intake(me, driver, clock, shard_map)
@@ -219,7 +220,7 @@ class LocalShards:
             f"shard {replica.shard}: the write is durable on {held} replicas, not yet on {acks}; it goes on spreading",
             shard=replica.shard,
             acks=held,
-            operation_id=operation_id(replica.shard, replica.me, sequence),
+            operation_id=operation_id(replica.shard, replica.me, sequence) + self.map.operation_suffix,
         )
 
     def on_held(self, shard: Shard) -> None:
@@ -243,9 +244,21 @@ class LocalShards:
             raise NoLeader(f"shard {shard} has moved away from {self._me}; try again", shard=shard)
         return self.replicas[shard]
 
-    def check_session(self, token: bytes) -> None:
-        """Raises `SessionLost` for a token of another history, before anything is done with the request."""
-        for seen in session.decode(token).positions if token else ():
+    def check_generation(self, token: bytes) -> None:
+        """Check that a request with this session token, which may be empty, would be served from the right data.
+
+        Raises:
+            SessionLost: The token is from another generation of the cluster.
+            Unavailable: Another cluster may have the same id (`members.split_restore`).
+        """
+        if self.intake.refusal:
+            raise Unavailable(self.intake.refusal)
+        if not token:
+            return
+        decoded = session.decode(token)
+        if session.is_of_other_generation(decoded, self.map.generation):
+            raise session.session_lost()
+        for seen in decoded.positions:  # Tokens of the previous release name only their shard's history.
             if (replica := self.replicas.get(seen.shard)) is not None:
                 session.check_history(replica, seen)
 

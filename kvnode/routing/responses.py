@@ -18,6 +18,7 @@ from kvnode.routing.seen import look
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.replica import Replica
+from kvnode.shard.sequences import sequential_key
 from kvnode.shard.superseded import operation_id
 from kvnode.types import Hlc, Index, NodeName, Origin, Seconds
 
@@ -58,22 +59,25 @@ class Responses:
             wire.number(out, 7, 0, optional=True)
         elif (staleness := replica.staleness(self._time())) is not None:
             wire.number(out, 7, int(staleness * 1000) + 1)
-        wire.blob(out, 8, session.advance(token, replica, applied if revision is None else revision, writes, hlc))
+        seen = applied if revision is None else revision
+        wire.blob(out, 8, session.advance(token, replica, self._map.generation, seen, writes, hlc))
         wire.number(out, 9, self._map.epoch)
         return out.getvalue()
 
-    def written(self, replica: Replica, token: bytes, revision: Index, sequential_key: bytes = b"") -> bytes:
-        """The `PutResponse` to a strong put."""
+    def written(self, replica: Replica, token: bytes, result: WriteResult, sequence_prefix: bytes = b"") -> bytes:
+        """Encode the `PutResponse` to a strong put. `sequence_prefix` is the request's key if the put was sequential."""
         out = BytesWriter()
+        revision = result.revision
         wire.number(out, 1, revision)
-        wire.blob(out, 4, sequential_key)
+        if sequence_prefix:
+            wire.blob(out, 4, sequential_key(sequence_prefix, revision + result.sequence_offset))
         wire.nested(out, 15, self.served(replica, STRONG, token, revision))
         return out.getvalue()
 
     def accepted(self, replica: Replica, token: bytes, write: Write, acks: int) -> bytes:
         """The `PutResponse` to an eventual put."""
         out, sequence = BytesWriter(), write.sequence
-        wire.blob(out, 2, operation_id(replica.shard, replica.me, sequence).encode())
+        wire.blob(out, 2, (operation_id(replica.shard, replica.me, sequence) + self._map.operation_suffix).encode())
         wire.number(out, 3, acks)
         wire.nested(out, 15, self.served(replica, EVENTUAL, token, None, {replica.me: sequence}, write.hlc))
         return out.getvalue()

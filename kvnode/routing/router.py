@@ -19,6 +19,7 @@ from kvnode.errors import (
     NoLeader,
     NotLeader,
     OutcomeUnknown,
+    SessionLost,
     Unavailable,
 )
 from kvnode.observe.part import Part
@@ -34,7 +35,7 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.transport import PeerUnreachable, Transport
 from kvnode.runtime.waiting import wait_for_news
 from kvnode.shard.client_sessions import WriteResult
-from kvnode.shard.evaluate import keeps_ttl, sequential_key
+from kvnode.shard.evaluate import keeps_ttl
 from kvnode.shard.numbers import number_of
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import parse_operation_id
@@ -177,7 +178,8 @@ class Router:
             ttl = NO_TTL if value is None else Ttl(request.ttl_ms, request.keep_ttl)
             write, acks = await self.local.accept(replica, request.key, value, request.acks, request.session, context, ttl)
             return response(**self.accepted(replica, request, write, acks))
-        wanted = Locks(writes=(request.key,))
+        is_sequential = value is not None and request.sequential
+        wanted = Locks(writes=(request.key + replica.machine.sequence_suffix if is_sequential else request.key,))
         result = await self.local.execute(replica, self.command(request, value), wanted, context)
         return self._written(replica, request, value, write_result(result))
 
@@ -245,8 +247,8 @@ class Router:
         if value is None:
             served = self.local.served(replica, STRONG, request.session, revision=result.revision)
             return kv_pb2.DeleteResponse(revision=result.revision, served=served, found=result.existed)
-        key = sequential_key(request.key, result.revision) if request.sequential else b""
-        return kv_pb2.PutResponse.FromString(self.local.responses.written(replica, request.session, result.revision, key))
+        prefix = request.key if request.sequential else b""
+        return kv_pb2.PutResponse.FromString(self.local.responses.written(replica, request.session, result, prefix))
 
     # ---- reads ------------------------------------------------------------------------------------------------------
 
@@ -373,6 +375,11 @@ class Router:
                 "operation_id",
                 f"{request.operation_id[:200]!r} is not an operation id; expected SHARD.NODE.INCARNATION.SEQUENCE",
             ) from error
+        _, at_sign, generation = request.operation_id.partition("@")
+        if at_sign + generation != self.map.operation_suffix:
+            raise SessionLost(
+                f"operation {request.operation_id[:200]} is from another cluster, or from before a restore; read the key"
+            )
         if not 0 <= shard < self.map.shards:
             raise InvalidRequest("operation_id", f"there is no shard {shard}, the cluster has {self.map.shards}")
         replica = self.local.replicas.get(shard)

@@ -59,6 +59,7 @@ def _most(said: list[kv_pb2.SessionPosition]) -> kv_pb2.SessionPosition:
         revision=max(p.revision for p in said),
         hlc=max(p.hlc for p in said),
         history=max(p.history for p in said),
+        generation=max(p.generation for p in said),
     )
     needed: dict[Origin, int] = {}
     for origin in (o for p in said for o in p.origins):
@@ -69,6 +70,19 @@ def _most(said: list[kv_pb2.SessionPosition]) -> kv_pb2.SessionPosition:
     return merged
 
 
+def is_of_other_generation(token: kv_pb2.SessionToken, generation: int) -> bool:
+    """Return True if any position is from another cluster, whose shard numbers and log indexes mean nothing here."""
+    return any(one.generation not in (0, generation) for one in token.positions)
+
+
+def session_lost() -> SessionLost:
+    """Return the error for a token of another generation."""
+    return SessionLost(
+        "this session belongs to a cluster that no longer exists, or to another one, or to the time before a restore: "
+        "what it saw is not here; begin a new session"
+    )
+
+
 def check_history(replica: Replica, seen: kv_pb2.SessionPosition) -> None:
     """Raises `SessionLost` if what the session has seen is no place in the history of the replica's shard.
 
@@ -76,11 +90,7 @@ def check_history(replica: Replica, seen: kv_pb2.SessionPosition) -> None:
     history would reach some day.
     """
     if seen.history and replica.machine.history and seen.history != replica.machine.history:
-        raise SessionLost(
-            "this session belongs to a cluster that no longer exists, or to another one, or to the time before a restore: "
-            "what it saw is not here; begin a new session",
-            shard=replica.shard,
-        )
+        raise session_lost()
 
 
 def is_served_by(replica: Replica, seen: kv_pb2.SessionPosition | None) -> bool:
@@ -96,18 +106,20 @@ def _has(replica: Replica, origin: Origin, sequence: int) -> bool:
     return replica.machine.sequenced[origin] >= sequence or replica.holder.shown(origin) >= sequence
 
 
-def advance(token: bytes, replica: Replica, revision: Index, writes: dict[Origin, int] | None, hlc: Hlc) -> bytes:
+def advance(
+    token: bytes, replica: Replica, generation: int, revision: Index, writes: dict[Origin, int] | None, hlc: Hlc
+) -> bytes:
     """The token after an operation on the replica's shard that saw `revision`, eventual `writes` without a place yet, and a
     version stamped `hlc`."""
     if not token:
-        return _encode(replica, revision, writes, hlc)
+        return _encode(replica, generation, revision, writes, hlc)
     known = _by_shard(decode(token))
     seen = known.pop(replica.shard, None) or kv_pb2.SessionPosition()
     needed = {Origin(o.node, o.incarnation): o.sequence for o in seen.origins}
     for origin, sequence in (writes or {}).items():
         needed[origin] = max(needed.get(origin, 0), sequence)
     others: bytes = kv_pb2.SessionToken(positions=known.values()).SerializeToString() if known else b""
-    return others + _encode(replica, max(seen.revision, revision), needed, max(seen.hlc, hlc))
+    return others + _encode(replica, generation, max(seen.revision, revision), needed, max(seen.hlc, hlc))
 
 
 def joined(tokens: Iterable[bytes]) -> bytes:
@@ -116,7 +128,7 @@ def joined(tokens: Iterable[bytes]) -> bytes:
     return kv_pb2.SessionToken(positions=_by_shard(whole).values()).SerializeToString()
 
 
-def _encode(replica: Replica, revision: Index, needed: dict[Origin, int] | None, hlc: Hlc) -> bytes:
+def _encode(replica: Replica, generation: int, revision: Index, needed: dict[Origin, int] | None, hlc: Hlc) -> bytes:
     """A token of one position."""
     origins: list[bytes] = []
     if needed is not None:
@@ -133,6 +145,7 @@ def _encode(replica: Replica, revision: Index, needed: dict[Origin, int] | None,
         wire.nested(seen, 3, encoded)
     wire.fixed(seen, 4, hlc)
     wire.fixed(seen, 5, replica.machine.history)
+    wire.number(seen, 8, generation)
     wire.nested(token, 1, seen.getvalue())
     return token.getvalue()
 

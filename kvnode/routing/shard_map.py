@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from kvclient.hashing import KEY_HASH, shard_of
 from kvnode.level import NEWEST
@@ -12,6 +13,9 @@ from kvnode.protocol.placement.dealing import deal
 from kvnode.types import NodeName, Shard
 
 __all__ = ["KEY_HASH", "ShardMap", "make_shard_map"]
+
+GENERATION_MAX: Final = (1 << 28) - 1
+"""It takes four bytes in each position of a token."""
 
 
 @dataclass(slots=True)
@@ -24,6 +28,10 @@ class ShardMap:
     replicas: tuple[tuple[NodeName, ...], ...]
     level: int = NEWEST
     is_restoring: bool = False
+    generation: int = 0
+    """Short for `ClusterMap.history`. Every session and watch token carries it."""
+    operation_suffix: str = ""
+    """Ends the ids of eventual writes in a restored cluster, whose nodes count from 1 again."""
 
     @classmethod
     def of(cls, cluster_map: ClusterMap) -> ShardMap:
@@ -35,6 +43,8 @@ class ShardMap:
     def follow(self, cluster_map: ClusterMap) -> None:
         """Becomes what a newer map says. Nodes that do not serve a shard yet are left out."""
         self.epoch, self.level, self.is_restoring = cluster_map.epoch, cluster_map.level, cluster_map.restoring
+        self.generation = cluster_map.history % GENERATION_MAX + 1
+        self.operation_suffix = f"@{self.generation:x}" if cluster_map.restored_members else ""
         self.members = {member.name: member.address for member in cluster_map.members}
         self.replicas = tuple((*shard.now.voters, *shard.now.followers) for shard in cluster_map.shards)
 

@@ -137,6 +137,11 @@ class Guard:
         user = user_of(self.rules, name)
         if user is None:
             raise Unauthenticated(f"the cluster has no user {name}; an admin makes it: kvctl user set {name} ROLE")
+        if user.suspended and not token:
+            raise Unauthenticated(
+                f"user {name} is suspended since the cluster was restored; an admin checks its roles and runs: kvctl user "
+                f"resume {name}"
+            )
         return Caller("user", name, rights_of(self.rules, user), credential, expires, token, user.number)
 
     def _check_informed(self) -> None:

@@ -6,7 +6,7 @@ import re
 from operator import attrgetter
 from typing import Any
 
-from kvapi.v1.access_pb2 import AccessRole, AccessRules, AccessToken, AccessUser, ChangeAccessRequest
+from kvapi.v1.access_pb2 import AccessRole, AccessRules, AccessToken, AccessUser, ChangeAccessRequest, UserNames
 from kvclient.lease_rules import OWNER_MAX
 from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied
@@ -19,7 +19,7 @@ USERS_MAX = 1_000
 SIZE_BYTES_MAX = 256 * 1024
 """Of all rules: they are part of the map, which is replaced whole."""
 EXPIRED_KEPT_MS = 30 * 86_400_000
-"""So long the holder of a token is told that it has expired, and not that it is unknown."""
+"""At least so long the holder of a token is told that it has expired, and not that it is unknown."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}")
 _YEAR_9000_MS = 221_845_392_000_000
 
@@ -57,8 +57,10 @@ def changed(rules: AccessRules, request: ChangeAccessRequest, now_ms: int) -> Ac
     _CHANGES[kind](following, getattr(request, kind))
     if following == rules:
         return rules
-    for token in [token.id for token in following.tokens if token.expires_ms + EXPIRED_KEPT_MS < now_ms]:
-        _revoke_token(following, token)
+    # A wrong clock must not cost tokens, so expired ones stay until their room is needed.
+    if following.ByteSize() > SIZE_BYTES_MAX // 2:
+        for token in [token.id for token in following.tokens if token.expires_ms + EXPIRED_KEPT_MS < now_ms]:
+            _revoke_token(following, token)
     if len(following.users) > USERS_MAX or following.ByteSize() > max(SIZE_BYTES_MAX, rules.ByteSize()):
         raise ChangeRefused(f"there are at most {USERS_MAX} users, and {SIZE_BYTES_MAX} bytes of rules: delete some first")
     for user in following.users:
@@ -94,6 +96,12 @@ def _set_user(rules: AccessRules, user: AccessUser) -> None:
     known = user_of(rules, user.name)
     number = _next_number(rules) if known is None else known.number
     _replace(rules.users, "name", user.name, AccessUser(name=user.name, roles=sorted(set(user.roles)), number=number))
+
+
+def _resume_users(rules: AccessRules, users: UserNames) -> None:
+    for user in rules.users:
+        if user.name in users.names:
+            user.suspended = False
 
 
 def _next_number(rules: AccessRules) -> int:
@@ -144,6 +152,7 @@ _CHANGES: dict[str, Any] = {
     "set_role": _set_role,
     "delete_role": _delete_role,
     "set_user": _set_user,
+    "resume_users": _resume_users,
     "delete_user": _delete_user,
     "add_token": _add_token,
     "revoke_token": _revoke_token,

@@ -31,14 +31,16 @@ IDLE: Hlc = limits.CLIENT_SESSION_IDLE_MS_MAX << 16
 class WriteResult(Value):
     """A strong write took effect."""
 
-    __slots__ = ("existed", "revision")
+    __slots__ = ("existed", "revision", "sequence_offset")
 
-    def __init__(self, revision: Index, existed: bool) -> None:
+    def __init__(self, revision: Index, existed: bool, sequence_offset: int = 0) -> None:
         self.revision = revision
         self.existed = existed
+        self.sequence_offset = sequence_offset
+        """For a sequential put, its sequence number minus its revision."""
 
     def _fields(self) -> tuple[object, ...]:
-        return self.revision, self.existed
+        return self.revision, self.existed, self.sequence_offset
 
 
 class ComparedInVain(NamedTuple):
@@ -201,7 +203,9 @@ def _encode(name: bytes, session: _Session) -> bytes:
         elif isinstance(result, ComparedInVain):
             stored.compare_failed, stored.message = result
         else:
-            stored.revision, stored.existed = result
+            stored.revision = result.revision
+            stored.existed = result.existed
+            stored.sequence_offset = result.sequence_offset
     return row.SerializeToString()
 
 
@@ -209,5 +213,5 @@ def _decode_result(stored: replication_pb2.ClientSession.Result) -> Result:
     if stored.HasField("compare_failed"):
         return ComparedInVain(stored.compare_failed, stored.message)
     if stored.revision:
-        return WriteResult(stored.revision, stored.existed)
+        return WriteResult(stored.revision, stored.existed, stored.sequence_offset)
     return stored.response

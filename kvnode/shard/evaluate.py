@@ -41,12 +41,12 @@ def prefix_interval(prefix: bytes) -> Interval:
     return Interval(prefix, stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None)
 
 
-def written_keys(operations: Operations) -> Iterator[bytes]:
-    """The keys that the operations may write."""
+def written_keys(operations: Operations, sequence_suffix: bytes = b"") -> Iterator[bytes]:
+    """Yield the keys that the operations may write, with `sequence_suffix` appended to those of sequential puts."""
     for operation in operations:
         which = operation.WhichOneof("operation")
         if which == "put":
-            yield operation.put.key
+            yield operation.put.key + sequence_suffix if operation.put.sequential else operation.put.key
         elif which == "delete":
             yield operation.delete.key
         elif which == "increment":
@@ -86,19 +86,6 @@ def keeps_ttl(increment: kv_pb2.IncrementRequest) -> bool:
     return increment.keep_ttl or not increment.HasField("keep_ttl")
 
 
-def sequential_key(key: bytes, revision: Index) -> bytes:
-    """See `PutRequest.sequential`."""
-    return key + f"{(1 << 64) - 1 - revision:016x}".encode()
-
-
-def name_sequential(part: two_phase_commit_pb2.TransactionPart, revision: Index) -> None:
-    """Gives the part's sequential puts their whole keys."""
-    for operations in (part.then, part.otherwise):
-        for operation in operations:
-            if operation.put.sequential:
-                operation.put.key = sequential_key(operation.put.key, revision)
-
-
 def check_puts(operations: Operations, state: State) -> None:
     """What only its entry can tell of a branch. Raises `LeaseEnded`, and `InvalidRequest` where a sequential key has become one
     that the branch writes besides."""
@@ -109,8 +96,11 @@ def check_puts(operations: Operations, state: State) -> None:
             raise InvalidRequest("then", f"key {put.key!r} is written twice in one branch, once as a sequential one")
 
 
-def locks_of(part: two_phase_commit_pb2.TransactionPart) -> Locks:
-    """What the part needs, whichever branch is taken."""
+def locks_of(part: two_phase_commit_pb2.TransactionPart, sequence_suffix: bytes = b"") -> Locks:
+    """Return the locks that the part needs, whichever branch is taken.
+
+    Before the part is applied, its sequential puts lack their digits. Pass `State.sequence_suffix` then.
+    """
     writes: dict[bytes, None] = {}
     reads: dict[bytes, None] = {compare.key: None for compare in part.compare}
     ranges: dict[Interval, None] = {}
@@ -121,7 +111,7 @@ def locks_of(part: two_phase_commit_pb2.TransactionPart) -> Locks:
                 reads[operation.get.key] = None
             elif which == "range":
                 ranges[prefix_interval(operation.range.prefix)] = None
-        writes.update(dict.fromkeys(written_keys(operations)))
+        writes.update(dict.fromkeys(written_keys(operations, sequence_suffix)))
     return Locks(tuple(writes), tuple(key for key in reads if key not in writes), tuple(ranges))
 
 

@@ -9,6 +9,7 @@ Invariant: every event of every entry above `floor` is here, in order.
 from __future__ import annotations
 
 from bisect import bisect_right
+from collections import Counter
 from typing import Any, Final
 
 from librt.strings import BytesWriter, read_f64_le, write_f64_le
@@ -101,24 +102,32 @@ class Events:
     def add(self, place: Index, key: bytes, row: bytes, old: Version | None, lost: Superseded | None = None) -> None:
         """The next event of the entry that is being applied."""
         self._last = max(self._last, behind(place, 0)) + 1
-        out, source = BytesWriter(), self.source
-        wire.nested(out, 1, row)
-        if old is not None:
-            wire.nested(out, 2, row_of(old))
-        wire.number(out, 3, source.cause)
-        if source.name or source.traceparent:
-            wire.blob(out, 4, source.name.encode())
-            wire.blob(out, 5, source.traceparent.encode())
-        wire.blob(out, 6, source.writer)
-        if lost is not None:
-            wire.number(out, 7, lost.reason)
-            wire.fixed(out, 8, lost.by)
-        write_f64_le(out, self.now)
-        packed = out.getvalue()
+        packed = _pack(row, old, self.source, lost, self.now)
         self.positions.append(self._last)
         self.keys.append(key)
         self._packed.append(packed)
         self.size_bytes += EVENT_OVERHEAD_BYTES + len(key) + len(packed)
+
+    def separate_revisions(self, first: int) -> list[Index]:
+        """Renumber the events from the column `first` on, so that the writes of each key count up to the entry's index.
+
+        Returns:
+            The revisions of the writes that took effect, in order.
+        """
+        writes = [(at, event) for at in range(first, len(self.keys)) if (event := self.event(at)).lost is None]
+        later_writes = Counter([event.key for _, event in writes])
+        previous: dict[bytes, Version] = {}
+        revisions: list[Index] = []
+        for at, event in writes:
+            later_writes[event.key] -= 1
+            version = decode_version(event.row)
+            version.revision -= later_writes[event.key]
+            version.create_revision = min(version.create_revision, version.revision)
+            old = None if event.old is None else previous.get(event.key, event.old)
+            self._packed[at] = _pack(row_of(version), old, event.source, None, event.at)  # Its size does not change.
+            previous[event.key] = version
+            revisions.append(version.revision)
+        return revisions
 
     def event(self, at: int) -> Event:
         """The one at that index of the columns."""
@@ -154,3 +163,20 @@ class Events:
 
     def _drop(self, count: int) -> None:
         del self.positions[:count], self.keys[:count], self._packed[:count]
+
+
+def _pack(row: bytes, old: Version | None, source: Source, lost: Superseded | None, applied_at: float) -> bytes:
+    out = BytesWriter()
+    wire.nested(out, 1, row)
+    if old is not None:
+        wire.nested(out, 2, row_of(old))
+    wire.number(out, 3, source.cause)
+    if source.name or source.traceparent:
+        wire.blob(out, 4, source.name.encode())
+        wire.blob(out, 5, source.traceparent.encode())
+    wire.blob(out, 6, source.writer)
+    if lost is not None:
+        wire.number(out, 7, lost.reason)
+        wire.fixed(out, 8, lost.by)
+    write_f64_le(out, applied_at)
+    return out.getvalue()

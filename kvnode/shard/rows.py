@@ -110,7 +110,7 @@ def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
         return len(rest) == _NUMBER.size and len(row) > 0 and len(row) % LEASE_FIELDS.size == 0
     if space == b"a":
         return not rest and len(row) == AGE_FIELDS.size
-    if space == b"h":
+    if space in (b"h", b"o"):
         return not rest and len(row) == _NUMBER.size
     if space == b"n":
         return not rest and len(row) == HORIZON_FIELDS.size

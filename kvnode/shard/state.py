@@ -13,6 +13,7 @@ Rows, by the first byte of their key:
   x + age (8 bytes) + key       a key that expires then (`expiry.py`)
   k + lease (8 bytes) + key     a key of that lease
   q + number (8 bytes)          leases (`leases.py`)
+  o                             the offset of sequential keys, once it is not 0 (`sequences.py`)
   a                             the shard's age, and counters of expiry
   m                             applied index and term, hash, counters, watermarks
   n                             horizons and counters of transactions and clients
@@ -41,6 +42,7 @@ from kvnode.shard.events import Events
 from kvnode.shard.expiry import Expiry
 from kvnode.shard.place import Place, Table
 from kvnode.shard.rows import HORIZON_FIELDS, META_FIELDS, readable
+from kvnode.shard.sequences import Sequences, sequential_key
 from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
 from kvnode.shard.transaction_table import TransactionTable
 from kvnode.shard.version import Version, decode_version, encode_version
@@ -99,6 +101,7 @@ class State:
         """The same on all replicas for ever, and another one in a cluster that is made anew; 0: nothing is applied yet."""
         self.place = Place(self.table)
         self.expiry = Expiry(self.table)
+        self.sequences = Sequences(self.table, DATA)
         self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
         self.placed: deque[tuple[Origin, int, Index, bytes]] = deque()
         """Where the latest eventual writes took effect, and on which key; not part of the state: it only answers questions."""
@@ -157,6 +160,11 @@ class State:
             if placed[1] == sequence and placed[0] == origin:
                 return placed[2], placed[3]
         return 0, b""
+
+    @property
+    def sequence_suffix(self) -> bytes:
+        """The digits that a sequential put would probably get if it were proposed now."""
+        return sequential_key(b"", self.applied + 1 + self.sequences.offset)
 
     def version(self, key: bytes) -> Version | None:
         """The key's version, a tombstone too; None where nothing is remembered."""

@@ -19,7 +19,7 @@ from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing,
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.client_sessions import ComparedInVain, RequestId, Result, WriteResult
-from kvnode.shard.evaluate import Operations, Reading, check_puts, effects_of, locks_of, name_sequential, sequential_key
+from kvnode.shard.evaluate import Operations, Reading, check_puts, effects_of, locks_of
 from kvnode.shard.events import Source
 from kvnode.shard.expiry import Due
 from kvnode.shard.leases import lease_id
@@ -92,8 +92,11 @@ class StateMachine(State):
         if operation == "put":
             put = command.put
             expected = put.if_revision if put.HasField("if_revision") else None
-            key = sequential_key(put.key, index) if put.sequential else put.key
-            return self._strong(index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease, put.keep_ttl)
+            key = self.sequences.allocate(put.key, index) if put.sequential else put.key
+            result = self._strong(index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease, put.keep_ttl)
+            if put.sequential and isinstance(result, WriteResult):
+                result.sequence_offset = self.sequences.offset
+            return result
         if operation == "delete":
             delete = command.delete
             expected = delete.if_revision if delete.HasField("if_revision") else None
@@ -213,7 +216,7 @@ class StateMachine(State):
 
     def _transact(self, index: Index, hlc: Hlc, part: two_phase_commit_pb2.TransactionPart) -> bytes | Locked | KvnodeError:
         """A transaction inside this shard."""
-        name_sequential(part, index)
+        self.sequences.allocate_all(part, index)
         locked = self._locked(locks_of(part))
         if locked is not None:
             return locked
@@ -240,7 +243,10 @@ class StateMachine(State):
         end = transactions.end_of(txn)
         if end is not None:
             return Ended(end, transactions.horizon)
-        name_sequential(part, index if known is None else known.index)
+        if known is None:
+            self.sequences.allocate_all(part, index)
+        else:
+            part = known.command.part  # Its sequential keys have their names already.
         wanted = locks_of(part)
         locked = self._locked(wanted) if known is None else None
         if locked is not None:
@@ -300,9 +306,25 @@ class StateMachine(State):
             self.events.source = Source(TRANSACTION, str(txn_of(transaction)), part.traceparent, part.writer)
             self._take_effect(part.then if end.succeeded else part.otherwise, prepared.index, index, end.committed_at)
         released = locks_of(prepared.command.part) if self.waiting else Locks()
-        for number, write in self.waiting.take_unlocked(released, self.transactions.locks.is_locked):
+        first_event = len(self.events.keys)
+        unlocked = self.waiting.take_unlocked(released, self.transactions.locks.is_locked)
+        for number, write in unlocked:
             self.table.delete(WAITING + _U64.pack(number))
             self._eventual(index, now, write)
+        if len(unlocked) > 1:
+            self._separate_revisions(first_event)
+
+    def _separate_revisions(self, first_event: int) -> None:
+        """Give each value its own revision where this entry has applied several eventual writes to one key (invariant 30).
+
+        The last value keeps the entry's index, which is the stored revision. The values before it exist only in events and in
+        the answers of `KV.Operation`, and get the indexes just below. Those are unused for the key, because each of the writes
+        was sequenced by an entry of its own while the key was locked.
+        """
+        revisions = self.events.separate_revisions(first_event)
+        for back in range(1, min(len(revisions), len(self.placed)) + 1):
+            origin, sequence, _, key = self.placed[-back]
+            self.placed[-back] = (origin, sequence, revisions[-back], key)
 
     # ---- eventual writes --------------------------------------------------------------------------------------------
 

@@ -61,7 +61,8 @@ def operation_id(shard: int, origin: Origin, sequence: int) -> str:
 
 
 def parse_operation_id(text: str) -> tuple[int, Origin, int]:
-    """The reverse. Raises ValueError for anything else."""
+    """Return the shard, origin and sequence, ignoring `ShardMap.operation_suffix`. Raises ValueError for other text."""
+    text = text.partition("@")[0]
     shard, rest = text.split(".", 1)
     node, incarnation, sequence = rest.rsplit(".", 2)
     parsed = int(shard), Origin(node, int(incarnation)), int(sequence)

@@ -43,7 +43,7 @@ def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResp
         transaction=request.transaction, anchor=request.anchor, participants=request.participants, part=request.part
     )
     while result is None or isinstance(result, Locked):
-        yield locks_of(request.part)
+        yield locks_of(request.part, machine.sequence_suffix)
         transactions = machine.transactions
         end = transactions.end_of(txn)
         if end is not None:

@@ -147,7 +147,8 @@ class Coordinators:
         """Waits for the anchor's locks first, while nothing is locked elsewhere: transactions that meet on their first key go
         one after the other, and whoever has lost by then costs nobody a vote."""
         replica, part, locks = self._local.replica(parts.anchor), parts.parts[parts.anchor], self._local.locks
-        wanted, until = locks_of(part), context.deadline - SPARE_PACES * locks.pace
+        wanted = locks_of(part, replica.machine.sequence_suffix)
+        until = context.deadline - SPARE_PACES * locks.pace
         locks.check_time(replica, wanted, until)
         await locks.until_free(replica, wanted, replace(context, deadline=until), txn, txn)
         began = self._loop.time()

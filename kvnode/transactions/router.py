@@ -64,7 +64,7 @@ class TransactionRouter:
         command = replication_pb2.Command(transact=replication_pb2.TransactCommand(part=part))
         if request.HasField("request"):
             command.request.CopyFrom(request.request)
-        result = await self._local.execute(replica, command, locks_of(part), context)
+        result = await self._local.execute(replica, command, locks_of(part, replica.machine.sequence_suffix), context)
         if not isinstance(result, bytes):
             raise InvalidRequest("request", "this id belongs to another request, which was not a transaction")
         response = kv_pb2.TxnResponse.FromString(result)

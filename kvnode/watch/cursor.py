@@ -244,7 +244,7 @@ class Cursor:
         replica, times, first = self._audience.replica, self._local.driver.times, events[0]
         response = kv_pb2.WatchResponse(state=EVENTS)
         for event, after in zip(events, [*events[1:], following], strict=True):
-            shown = self._group.filter.show_event(response, replica.shard, event)
+            shown = self._group.filter.show_event(response, replica.shard, event, self._local.map.operation_suffix)
             if after is not None:
                 shown.more, shown.token = after.place == event.place, self._token(_between(event, after))
         if (write := times.write_of(replica.shard, first.place)) is not None:
@@ -274,7 +274,8 @@ class Cursor:
                 row = encode_version(0, 0, 0, write.hlc, 0, "", 0, None if write.change is None else write.value)
                 event = Event(0, write.key, row, None, source_of(write), None, 0.0)
                 if wanted.wants(event):
-                    wanted.show_event(response, replica.shard, event).token = self._token(self.position)
+                    shown = wanted.show_event(response, replica.shard, event, self._local.map.operation_suffix)
+                    shown.token = self._token(self.position)
                     budget.left_us -= ENCODE_US
         return self._page(response, self.position) if response.events else None
 
@@ -295,6 +296,7 @@ class Cursor:
             revision=position >> ORDINAL_BITS,
             ordinal=(position & WHOLE) % WHOLE,
             history=replica.machine.history,
+            generation=self._local.map.generation,
         )
         if self._scan is not None:
             at.synced = self._scan.known

@@ -64,7 +64,7 @@ class Filter:
             return self.tentative and event.source.cause == EVENTUAL
         return not self.not_writer or _writer_of(event.source) != self.not_writer
 
-    def show_event(self, into: kv_pb2.WatchResponse, shard: Shard, event: Event) -> kv_pb2.WatchEvent:
+    def show_event(self, into: kv_pb2.WatchResponse, shard: Shard, event: Event, operation_suffix: str) -> kv_pb2.WatchEvent:
         """Adds an event to a response; one without a position is tentative."""
         source = event.source
         shown = into.events.add(
@@ -77,7 +77,8 @@ class Filter:
         )
         self._show(shown.item, event.key, decode_version(event.row))
         if source.cause == EVENTUAL:
-            shown.operation_id, shown.item.tentative = f"{shard}.{source.name}", not event.position
+            shown.operation_id = f"{shard}.{source.name}{operation_suffix}"
+            shown.item.tentative = not event.position
         elif source.name:
             shown.transaction_id = source.name
         if event.lost is not None:

@@ -14,19 +14,17 @@ from kvnode.watch.audience import Audience
 from kvnode.watch.cursor import Cursor, position_of, staleness_max
 from kvnode.watch.filter import Filter
 
-RESTORED_INDEX_MIN = 1 << 50
-"""Only a restore brings a log so far; all shards have the same history then."""
-
 
 async def open_cursor(
     router: Router, audience: Audience, request: kv_pb2.WatchRequest, wake: Callable[[], None], context: RequestContext
 ) -> Cursor:
     """For a checked request. Raises what a strong read does, `Compacted`, `SessionLost`."""
     replica, wanted, now = audience.replica, Filter.of(request), router.local.driver.loop.time()
-    positions = session.decode(request.resume).positions
-    said = [one for one in positions if one.shard == replica.shard]
-    if not said and replica.applied >= RESTORED_INDEX_MIN:  # The token may be of a time with fewer shards.
-        said = [one for one in positions if one.history != replica.machine.history]
+    router.local.check_generation(request.session if request.consistency == SESSION else b"")
+    resume = session.decode(request.resume)
+    # The other generation may have had other shards, so any of its positions concerns this shard.
+    is_other_generation = session.is_of_other_generation(resume, router.map.generation)
+    said = [one for one in resume.positions if one.shard == replica.shard and not is_other_generation]
     token = max(reversed(said), key=lambda one: (one.history, position_of(one)), default=None)
     seen = session.position(session.decode(request.session), replica.shard) if request.consistency == SESSION else None
     least = token or seen
@@ -41,7 +39,9 @@ async def open_cursor(
         if seen is not None:
             session.check_history(replica, seen)
     # What is ahead of the leader's commit index is of another history, too (an old copy was restored): it will never come.
-    is_foreign = least is not None and (least.revision > replica.applied or least.history not in (0, replica.machine.history))
+    is_foreign = is_other_generation or (
+        least is not None and (least.revision > replica.applied or least.history not in (0, replica.machine.history))
+    )
     if is_foreign and not request.resync:
         raise Compacted(
             f"shard {replica.shard}: the token is of another cluster, or of changes that this one has lost; resume with resync",

@@ -19,9 +19,9 @@ def kvnode(*arguments: object, exit_code: int = 0) -> subprocess.CompletedProces
     return done
 
 
-def restore(file: Path, cluster: Playground, *more: str, exit_code: int = 0) -> str:
-    """On n1; answers what it complains of."""
-    node = cluster.node("n1")
+def restore(file: Path, cluster: Playground, *more: str, exit_code: int = 0, on: str = "n1") -> str:
+    """Restore on one node, and return the command's standard error."""
+    node = cluster.node(on)
     return kvnode(
         "restore", file, "--config", node.config_path, "--node.data_dir", node.data_path, *more, exit_code=exit_code
     ).stderr.decode()

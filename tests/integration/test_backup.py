@@ -17,7 +17,7 @@ from kvclient.backup_file import BackupFile
 from kvctl.playground.cluster import Playground
 from tests.integration import harness
 from tests.integration.restored import everything, in_place_of, kvnode, restore
-from tests.integration.secured import kvctl
+from tests.integration.secured import SETTINGS, as_admin, certify, kvctl
 from tests.sim.backups import contents
 
 ACCOUNTS = [f"account/{number}" for number in range(12)]
@@ -131,6 +131,52 @@ def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_pat
             assert new.cluster_id in harness.await_log(old, "n2", "heartbeat refused")
         finally:
             new.down()
+
+
+def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) -> None:
+    """That takes --on-every-node, and may be repeated. Without it, `kvctl health` says what has happened."""
+    file = tmp_path / "backup"
+    with harness.playground(2, directory=tmp_path, shards=1) as old:
+        kvctl(old, "put", "k", "v")
+        kvctl(old, "backup", file)
+    new = in_place_of(old, "new", 1)
+    for name in (*new.names, "n1"):
+        restore(file, new, "--on-every-node", "--serve-alone", on=name)
+    with new:
+        kvctl(new, "health", "--wait", 60)
+        assert kvctl(new, "get", "k")["value"] == "v"
+    split = in_place_of(old, "split", 1)
+    for name in split.names:
+        restore(file, split, "--serve-alone", on=name)
+    try:
+        for name in split.names:
+            split.start(name)
+        harness.await_log(split, "n1", "several clusters have the same id")
+        assert "are separate clusters with the same id" in kvctl(split, "health", exit_code=4)["problems"][0]
+    finally:
+        split.down()
+
+
+def test_certificate_of_a_user_is_refused_after_a_restore_until_an_admin_resumes_it(tmp_path: Path) -> None:
+    """The user was deleted after the backup."""
+    file = tmp_path / "backup"
+    old = harness.create(tmp_path / "old", 1, 1, SETTINGS)
+    authority = certify(old)
+    alice = ("--credentials", authority.issue("user", "alice"))
+    with as_admin(authority):
+        with old:
+            kvctl(old, "user", "set", "alice", "admin")
+            kvctl(old, "backup", file)
+            kvctl(old, "user", "delete", "alice")
+        new = harness.create(tmp_path / "new", 1, 1, SETTINGS)
+        new.node("n1").config_path.with_name("credentials").symlink_to(authority.directory / "n1")
+        restore(file, new)
+        with new:
+            assert "kvctl user resume alice" in kvctl(new, "put", "k", "v", *alice, exit_code=6)["error"]["message"]
+            assert kvctl(new, "user", "list")["users"][1] == {"name": "alice", "roles": ["admin"], "suspended": True}
+            kvctl(new, "user", "resume", "alice", "bob", exit_code=1)
+            kvctl(new, "user", "resume", "alice")
+            kvctl(new, "put", "k", "v", *alice)
 
 
 def flip(cluster: Playground, name: str) -> None:

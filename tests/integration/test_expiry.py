@@ -83,6 +83,24 @@ def test_kvctl_gives_keys_a_time_and_shows_it(cluster: Playground, sync_client: 
         assert sorted(watch.next(timeout=10).cause for _ in range(3)) == ["expired", "write", "write"]
 
 
+def test_export_and_import_leave_leases_locks_and_barriers_alone(cluster: Playground, sync_client: kvclient.Client) -> None:
+    """An import of an older file, which has a lock's ticket, does not take the ticket from its lease either."""
+    kv = sync_client
+    kv.barrier("exported", 1)
+    with kv.lease() as lease, kv.lock("exported"):
+        kv.put("exported/worker", "alive", lease=lease)
+        kv.put("exported/plain", "1")
+        (ticket,) = kv.range(prefix="lock/{exported}/")
+        exported = run(cluster, "export")
+        assert [key for line in exported.stdout.splitlines() if "exported" in (key := json.loads(line)["key"])] == [
+            "exported/plain"
+        ]
+        assert "keys of leases, locks or barriers" in exported.stderr
+        older = json.dumps({"key": ticket.key.decode(), "value": "", "ttl": 0.1})
+        assert "left out: 1 key of locks or barriers" in run(cluster, "import", "-", text=older).stdout
+        assert kv.get(ticket.key).lease == ticket.lease
+
+
 def test_blocking_client_keeps_ttls_and_orders_the_writes_of_a_key(sync_client: kvclient.Client) -> None:
     """The puts take the fast path of real nodes, strong and eventual."""
     kv = sync_client

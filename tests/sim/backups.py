@@ -25,6 +25,9 @@ from .transactions import TransactionWorkload
 from .wire import SimulatedChannel
 from .world import World
 
+CLOCK_STROBE_MS_MAX = 60_000
+"""A clock may be so far off for a moment without being seen."""
+
 
 def backup_stub(world: World, node: str) -> Any:
     """`Backup` of one node."""
@@ -95,8 +98,12 @@ class Backups:
 
     async def _take(self, stub: Any) -> None:
         before = self._acknowledged
+        clocks = [machine.wall_ms() for machine in self._world.nodes.values()]
         begun = await stub.BeginBackup(backup_pb2.BeginBackupRequest(hold_ms=self._rng.choice((5, 50, 300))), timeout=5)
         after = self._acknowledged + 1
+        clocks += [machine.wall_ms() for machine in self._world.nodes.values()]
+        if not min(clocks) - CLOCK_STROBE_MS_MAX <= begun.header.taken_ms <= max(clocks) + CLOCK_STROBE_MS_MAX:
+            self._world.violate("a backup has a wall clock's date", f"{begun.header.taken_ms}, while clocks showed {clocks}")
         await self._world.sleep(0.6 * (self._rng.random() < 0.03))
         found = contents(await read_backup(stub, begun))
         chain = sorted(int(key[5:]) for key in found if key.startswith(b"chain"))

@@ -44,7 +44,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "members": (*MEMBERS, *PROCESS, *NETWORK),
     "watches": (*MEMBERS[:3], *PROCESS, *NETWORK),
     "expiry": (*PROCESS, *NETWORK, *CLOCK),
-    "backup": (*PROCESS, *NETWORK),
+    "backup": (*PROCESS, *NETWORK, "clock jumps"),
     "levels": (*PROCESS, *NETWORK),
     "founding": ("disk wiped", "old copy", *PROCESS, *NETWORK),
 }

@@ -6,6 +6,7 @@ that.
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from kvapi.v1 import kv_pb2
@@ -46,7 +47,7 @@ async def check_outcomes(world: World, workload: Workload) -> None:
                 await world.sleep(0.1)
                 continue
             world.counts[f"operations told {STATES.get(answer.state, 'unknown')}"] += 1
-            if wrong := contradiction(answer, workload.outcome_of(write)):
+            if wrong := contradiction(answer, _expected(world, workload.outcome_of(write))):
                 world.violate(wrong.rule, f"{node}: {wrong.message}")
             break
 
@@ -59,9 +60,13 @@ def check_fates(world: World, workload: Workload) -> list[Violation]:
         if STATES.get(told.state) in (None, EventualState.PENDING) or write.operation_id.split(".")[1] in lost:
             continue
         world.counts["fates told"] += 1
-        if wrong := contradiction(told, workload.outcome_of(write)):
+        if wrong := contradiction(told, _expected(world, workload.outcome_of(write))):
             found.append(wrong)
     return found
+
+
+def _expected(world: World, outcome: EventualWrite) -> EventualWrite:
+    return replace(outcome, revision=world.witness.lowered_revisions.get(outcome.operation_id, outcome.revision))
 
 
 def contradiction(answer: kv_pb2.OperationResponse, known: EventualWrite) -> Violation | None:

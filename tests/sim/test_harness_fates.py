@@ -22,6 +22,7 @@ def _check(told: int, revision: int, truth: EventualState, lost: bool = False) -
     outcome = EventualWrite("0.n1.1.1", b"k", True, truth, 7)
     workload: Any = SimpleNamespace(fates=[(SimpleNamespace(operation_id="0.n1.1.1"), answer)], outcome_of=lambda _: outcome)
     world: Any = SimpleNamespace(nodes={"n1": SimpleNamespace(name="n1", lost=lost)}, counts=Counter())
+    world.witness = SimpleNamespace(lowered_revisions={})
     return check_fates(world, workload)
 
 

@@ -14,12 +14,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvapi.v1 import election_pb2, replication_pb2
+from kvapi.v1 import election_pb2, kv_pb2, replication_pb2
 from kvnode.limits import CLOCK_SKEW_MS_MAX
 from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.raft.role import Role
 from kvnode.shard.superseded import operation_id
-from kvnode.shard.version import Version
+from kvnode.shard.version import Version, decode_version
 from kvnode.types import Entry, Hlc, Index, NodeName, Origin, Shard, Term
 
 from .bounds_promises import BoundsPromises
@@ -77,12 +77,15 @@ class Witness:
         """The place of every eventual put that took effect, by its (unique) value."""
         self.places: dict[str, Index] = {}
         """The place of every eventual write that took effect, by its operation's id."""
+        self.lowered_revisions: dict[str, Index] = {}
+        """The revisions of eventual writes that were replaced within their entry, by operation id."""
         self.horizons: dict[Shard, dict[Index, None]] = {}
         self.superseded: dict[str, tuple[Index, int]] = {}
         self.operation_ids: dict[bytes, str] = {}
         """Of eventual writes that have their place, by value."""
         self.stamps: dict[str, Stamped] = {}
         """The clocks of each eventual write that got its place, whether it took effect or not."""
+        self._revisions: dict[bytes, Index] = {}
         self._token_cut_down: dict[str, None] = {}
         self.leaders: dict[tuple[Shard, Term], tuple[NodeName, int]] = {}
         self.leading: dict[Shard, tuple[NodeName, Term]] = {}
@@ -140,9 +143,11 @@ class Witness:
 
         def apply_and_check(entry: Entry) -> Any:
             self._check_committed(sim, replica, entry)
+            first_event = len(machine.events.keys)
             result = apply(entry)
             self._world.counts["applied"] += 1
-            self._check_hash(sim, replica)
+            if self._check_hash(sim, replica):
+                self._check_revisions(replica, first_event)
             return result
 
         def ready_and_check(now: float) -> Any:
@@ -199,6 +204,18 @@ class Witness:
         if not could_commit(replica.raft, entry.index, holders):
             message = f"{sim.name} applies entry {entry.index} of shard {shard}, term {entry.term}; durable only on {holders}"
             self._world.violate("committed means durable on a majority", message)
+
+    def _check_revisions(self, replica: Replica, first_event: int) -> None:
+        """Check that each write of the last entry shows a higher revision than the key's write before (invariant 30)."""
+        events = replica.machine.events
+        for event in map(events.event, range(first_event, len(events.keys))):
+            if event.lost is None:
+                revision = decode_version(event.row).revision
+                if revision <= self._revisions.get(event.key, 0):
+                    self._world.violate("one revision, one value", f"key {event.key!r} has revision {revision} again")
+                self._revisions[event.key] = revision
+                if revision != event.place and event.source.cause == kv_pb2.EVENT_CAUSE_EVENTUAL:
+                    self.lowered_revisions[f"{replica.shard}.{event.source.name}"] = revision
 
     def _check_hash(self, sim: SimNode, replica: Replica) -> bool:
         """True if this is the first replica at its applied index."""

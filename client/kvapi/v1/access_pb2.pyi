@@ -21,14 +21,16 @@ class AccessRole(_message.Message):
     def __init__(self, name: _Optional[str] = ..., read: _Optional[_Iterable[bytes]] = ..., write: _Optional[_Iterable[bytes]] = ..., operate: bool = ..., admin: bool = ...) -> None: ...
 
 class AccessUser(_message.Message):
-    __slots__ = ("name", "roles", "number")
+    __slots__ = ("name", "roles", "number", "suspended")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ROLES_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
+    SUSPENDED_FIELD_NUMBER: _ClassVar[int]
     name: str
     roles: _containers.RepeatedScalarFieldContainer[str]
     number: int
-    def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., number: _Optional[int] = ...) -> None: ...
+    suspended: bool
+    def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., number: _Optional[int] = ..., suspended: bool = ...) -> None: ...
 
 class AccessToken(_message.Message):
     __slots__ = ("id", "user", "sha256", "expires_ms")
@@ -83,20 +85,28 @@ class ListAccessResponse(_message.Message):
     def __init__(self, rules: _Optional[_Union[AccessRules, _Mapping]] = ...) -> None: ...
 
 class ChangeAccessRequest(_message.Message):
-    __slots__ = ("set_role", "delete_role", "set_user", "delete_user", "add_token", "revoke_token")
+    __slots__ = ("set_role", "delete_role", "set_user", "delete_user", "add_token", "revoke_token", "resume_users")
     SET_ROLE_FIELD_NUMBER: _ClassVar[int]
     DELETE_ROLE_FIELD_NUMBER: _ClassVar[int]
     SET_USER_FIELD_NUMBER: _ClassVar[int]
     DELETE_USER_FIELD_NUMBER: _ClassVar[int]
     ADD_TOKEN_FIELD_NUMBER: _ClassVar[int]
     REVOKE_TOKEN_FIELD_NUMBER: _ClassVar[int]
+    RESUME_USERS_FIELD_NUMBER: _ClassVar[int]
     set_role: AccessRole
     delete_role: str
     set_user: AccessUser
     delete_user: str
     add_token: AccessToken
     revoke_token: str
-    def __init__(self, set_role: _Optional[_Union[AccessRole, _Mapping]] = ..., delete_role: _Optional[str] = ..., set_user: _Optional[_Union[AccessUser, _Mapping]] = ..., delete_user: _Optional[str] = ..., add_token: _Optional[_Union[AccessToken, _Mapping]] = ..., revoke_token: _Optional[str] = ...) -> None: ...
+    resume_users: UserNames
+    def __init__(self, set_role: _Optional[_Union[AccessRole, _Mapping]] = ..., delete_role: _Optional[str] = ..., set_user: _Optional[_Union[AccessUser, _Mapping]] = ..., delete_user: _Optional[str] = ..., add_token: _Optional[_Union[AccessToken, _Mapping]] = ..., revoke_token: _Optional[str] = ..., resume_users: _Optional[_Union[UserNames, _Mapping]] = ...) -> None: ...
+
+class UserNames(_message.Message):
+    __slots__ = ("names",)
+    NAMES_FIELD_NUMBER: _ClassVar[int]
+    names: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, names: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ChangeAccessResponse(_message.Message):
     __slots__ = ("changed", "untold")

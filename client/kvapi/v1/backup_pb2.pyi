@@ -64,7 +64,7 @@ class EndBackupResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class BackupHeader(_message.Message):
-    __slots__ = ("release", "cluster_id", "hlc", "cut", "access", "pending_eventual", "losses")
+    __slots__ = ("release", "cluster_id", "hlc", "cut", "access", "pending_eventual", "losses", "taken_ms", "nodes", "removed_nodes")
     RELEASE_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     HLC_FIELD_NUMBER: _ClassVar[int]
@@ -72,6 +72,9 @@ class BackupHeader(_message.Message):
     ACCESS_FIELD_NUMBER: _ClassVar[int]
     PENDING_EVENTUAL_FIELD_NUMBER: _ClassVar[int]
     LOSSES_FIELD_NUMBER: _ClassVar[int]
+    TAKEN_MS_FIELD_NUMBER: _ClassVar[int]
+    NODES_FIELD_NUMBER: _ClassVar[int]
+    REMOVED_NODES_FIELD_NUMBER: _ClassVar[int]
     release: str
     cluster_id: str
     hlc: int
@@ -79,10 +82,13 @@ class BackupHeader(_message.Message):
     access: _access_pb2.AccessRules
     pending_eventual: int
     losses: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, release: _Optional[str] = ..., cluster_id: _Optional[str] = ..., hlc: _Optional[int] = ..., cut: _Optional[_Iterable[int]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., pending_eventual: _Optional[int] = ..., losses: _Optional[_Iterable[str]] = ...) -> None: ...
+    taken_ms: int
+    nodes: _containers.RepeatedScalarFieldContainer[str]
+    removed_nodes: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, release: _Optional[str] = ..., cluster_id: _Optional[str] = ..., hlc: _Optional[int] = ..., cut: _Optional[_Iterable[int]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., pending_eventual: _Optional[int] = ..., losses: _Optional[_Iterable[str]] = ..., taken_ms: _Optional[int] = ..., nodes: _Optional[_Iterable[str]] = ..., removed_nodes: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class BackupChunk(_message.Message):
-    __slots__ = ("keys", "values", "revisions", "create_revisions", "versions", "hlcs", "ttls_ms")
+    __slots__ = ("keys", "values", "revisions", "create_revisions", "versions", "hlcs", "ttls_ms", "leases")
     KEYS_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     REVISIONS_FIELD_NUMBER: _ClassVar[int]
@@ -90,6 +96,7 @@ class BackupChunk(_message.Message):
     VERSIONS_FIELD_NUMBER: _ClassVar[int]
     HLCS_FIELD_NUMBER: _ClassVar[int]
     TTLS_MS_FIELD_NUMBER: _ClassVar[int]
+    LEASES_FIELD_NUMBER: _ClassVar[int]
     keys: _containers.RepeatedScalarFieldContainer[bytes]
     values: _containers.RepeatedScalarFieldContainer[bytes]
     revisions: _containers.RepeatedScalarFieldContainer[int]
@@ -97,7 +104,8 @@ class BackupChunk(_message.Message):
     versions: _containers.RepeatedScalarFieldContainer[int]
     hlcs: _containers.RepeatedScalarFieldContainer[int]
     ttls_ms: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., revisions: _Optional[_Iterable[int]] = ..., create_revisions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., hlcs: _Optional[_Iterable[int]] = ..., ttls_ms: _Optional[_Iterable[int]] = ...) -> None: ...
+    leases: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, keys: _Optional[_Iterable[bytes]] = ..., values: _Optional[_Iterable[bytes]] = ..., revisions: _Optional[_Iterable[int]] = ..., create_revisions: _Optional[_Iterable[int]] = ..., versions: _Optional[_Iterable[int]] = ..., hlcs: _Optional[_Iterable[int]] = ..., ttls_ms: _Optional[_Iterable[int]] = ..., leases: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class BackupTrailer(_message.Message):
     __slots__ = ("keys", "sha256")

@@ -391,20 +391,22 @@ class EndedTransaction(_message.Message):
 class ClientSession(_message.Message):
     __slots__ = ("session", "forgotten", "results", "active_at", "active_index", "after")
     class Result(_message.Message):
-        __slots__ = ("sequence", "revision", "existed", "compare_failed", "message", "response")
+        __slots__ = ("sequence", "revision", "existed", "compare_failed", "message", "response", "sequence_offset")
         SEQUENCE_FIELD_NUMBER: _ClassVar[int]
         REVISION_FIELD_NUMBER: _ClassVar[int]
         EXISTED_FIELD_NUMBER: _ClassVar[int]
         COMPARE_FAILED_FIELD_NUMBER: _ClassVar[int]
         MESSAGE_FIELD_NUMBER: _ClassVar[int]
         RESPONSE_FIELD_NUMBER: _ClassVar[int]
+        SEQUENCE_OFFSET_FIELD_NUMBER: _ClassVar[int]
         sequence: int
         revision: int
         existed: bool
         compare_failed: int
         message: str
         response: bytes
-        def __init__(self, sequence: _Optional[int] = ..., revision: _Optional[int] = ..., existed: bool = ..., compare_failed: _Optional[int] = ..., message: _Optional[str] = ..., response: _Optional[bytes] = ...) -> None: ...
+        sequence_offset: int
+        def __init__(self, sequence: _Optional[int] = ..., revision: _Optional[int] = ..., existed: bool = ..., compare_failed: _Optional[int] = ..., message: _Optional[str] = ..., response: _Optional[bytes] = ..., sequence_offset: _Optional[int] = ...) -> None: ...
     SESSION_FIELD_NUMBER: _ClassVar[int]
     FORGOTTEN_FIELD_NUMBER: _ClassVar[int]
     RESULTS_FIELD_NUMBER: _ClassVar[int]

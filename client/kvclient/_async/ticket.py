@@ -278,5 +278,7 @@ def _is_transient(error: KvError) -> bool:
 def token_at(token: bytes, revision: int) -> bytes:
     """Return the token of one shard, moved to the log entry `revision`."""
     position = kv_pb2.SessionToken.FromString(token).positions[0]
-    moved = kv_pb2.SessionPosition(shard=position.shard, revision=revision, history=position.history)
+    moved = kv_pb2.SessionPosition(
+        shard=position.shard, revision=revision, history=position.history, generation=position.generation
+    )
     return kv_pb2.SessionToken(positions=[moved]).SerializeToString()

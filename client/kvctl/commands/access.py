@@ -11,7 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from kvctl.command import SECURITY, Call, app, command
-from kvctl.failures import ExitCode
+from kvctl.failures import ExitCode, Failure
 from kvctl.output import Answer, Note, Part
 from kvctl.table import Table
 from kvctl.text import time_text
@@ -116,12 +116,25 @@ def delete_user(call: Call, name: Name) -> Answer:
     return _change(call, "deleted", f"there is no user {name}", delete_user=name)
 
 
+@command(users, "resume")
+def resume_users(
+    call: Call, names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Users whose roles you have checked.")]
+) -> Answer:
+    """Accept the certificates of users again that a restore has suspended. Exit code 1 if one of them does not exist."""
+    known = {user.name for user in _ask(call, "ListAccess").rules.users}
+    if unknown := [name for name in names if name not in known]:
+        raise Failure(ExitCode.NOT_FOUND, "NOT_FOUND", f"there is no user {unknown[0]}", "kvctl user list shows the users")
+    return _change(call, f"resumed {', '.join(names)}", resume_users={"names": names})
+
+
 @command(users, "list", "ls")
 def list_users(call: Call) -> Answer:
     """Show the users."""
     found = _ask(call, "ListAccess").rules.users
-    table = Table(["user", "roles"], [[user.name, " ".join(user.roles)] for user in found])
-    return Answer({"users": [{"name": user.name, "roles": list(user.roles)} for user in found]}, [table])
+    parts: list[Part] = [Table(["user", "roles"], [[user.name, " ".join(user.roles)] for user in found])]
+    if suspended := " ".join(user.name for user in found if user.suspended):
+        parts.append(f"suspended since a restore; check their roles, then: kvctl user resume {suspended}")
+    return Answer({"users": [{"name": one.name, "roles": list(one.roles), "suspended": one.suspended} for one in found]}, parts)
 
 
 @command(tokens, "new")

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 SYNCED_BYTES = 512 * 1024
 """At a time: the log of a node on the same disk would wait behind all of the file."""
+CLOCK_TOLERANCE_S = 60
 StepTimeout = Annotated[
     float | None,
     typer.Option("--timeout", "-t", min=0.001, metavar="SECONDS", help="For each step (default: 30).", rich_help_panel=OPTIONS),
@@ -61,6 +62,7 @@ def _save(call: Call, file: str, rate: float, hold_ms: int) -> Answer:
         Cut(call, b"", rate * 1024 * 1024, hold_ms) as cut,
         pace("Saving", "key", call.as_json) as done,
     ):
+        cut.begun.header.taken_ms = int(time.time() * 1000)  # This host usually verifies the age, too.
         for part in encoded(cut.begun.header, _counted(cut, done)):
             target.write(part)
             size += len(part)
@@ -83,7 +85,11 @@ def _verify(call: Call, file: str, max_age: float | None) -> Answer:
     except BadBackup as bad:
         name = "the input" if file == "-" else file
         raise Failure(ExitCode.INTERNAL, "CORRUPT", f"{name} {bad}", "it cannot be restored; take another one") from None
-    age_s = max(0.0, time.time() - (found.header.hlc >> 16) / 1000)
+    age_s = time.time() - found.header.taken_ms / 1000
+    if max_age is not None and age_s < -CLOCK_TOLERANCE_S:
+        ahead = f"{file} is whole, but its age is unknown: its date is {duration_text(-age_s)} ahead of this host's clock"
+        raise Failure(ExitCode.NOT_FOUND, "AGE_UNKNOWN", ahead, "check the clocks of this host and of the one that took it")
+    age_s = max(0.0, age_s)
     if max_age is not None and age_s > max_age * 3600:
         raise Failure(
             ExitCode.NOT_FOUND, "TOO_OLD", f"{file} is whole, and {duration_text(age_s)} old", "do backups still run?"
@@ -102,7 +108,7 @@ def _counted(chunks: Iterable[BackupChunk], done: Pace) -> Iterator[BackupChunk]
 
 def _described(header: BackupHeader) -> Iterator[str]:
     counts = (len(header.cut), "shard"), (len(header.access.users), "user"), (len(header.access.roles), "role")
-    yield f"{header.cluster_id} as of {time_text(header.hlc >> 16)}: {', '.join(count_text(*count) for count in counts)}"
+    yield f"{header.cluster_id} as of {time_text(header.taken_ms)}: {', '.join(count_text(*count) for count in counts)}"
     if header.pending_eventual:
         yield f"not in it: {count_text(header.pending_eventual, 'eventual write')} without effect by then"
     if header.losses:
@@ -114,7 +120,7 @@ def _facts(file: str, header: BackupHeader, keys: int, size_bytes: int) -> dict[
         "file": file,
         "cluster_id": header.cluster_id,
         "release": header.release,
-        "taken_ms": header.hlc >> 16,
+        "taken_ms": header.taken_ms,
         "cut": list(header.cut),
         "keys": keys,
         "size_bytes": size_bytes,

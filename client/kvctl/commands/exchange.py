@@ -8,7 +8,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Generator, Iterator
 from contextlib import closing
-from itertools import islice
+from itertools import islice, repeat
 from typing import Annotated
 
 import typer
@@ -17,10 +17,11 @@ from kvctl.command import KEYS, Call, OperationTimeout, app, command
 from kvctl.etcd_keys import lines_of_etcd
 from kvctl.failures import ExitCode, Failure, usage
 from kvctl.files import output_name, reading, writing
-from kvctl.key_lines import Item, Lines, WrongLine, encoded
+from kvctl.key_lines import Item, Lines, WrongLine, encoded, is_coordination_key
 from kvctl.output import Answer, Note, note
 from kvctl.pace import pace
 from kvctl.store import failure_of, open_client
+from kvctl.text import count_text
 
 WITHOUT_CUT = {"PERMISSION_DENIED": "a role that reads all keys"} | dict.fromkeys(
     ("UNSUPPORTED", "UNIMPLEMENTED"), "an upgrade"
@@ -39,23 +40,29 @@ def export(
 ) -> Answer:
     """Write keys and their values as lines of JSON, one a key, in byte order.
 
-    They are of one moment, as in a backup. FILE appears when all of it is written. kvctl import reads it.
+    They are of one moment, as in a backup. Keys of leases, locks and barriers are left out and counted. FILE
+    appears when all of it is written. kvctl import reads it.
     """
     file = output_name(file)
     items = _items(call, call.encoding.decode(prefix, "PREFIX"), hold_ms)
+    left_out = 0
     with writing(file) as target, closing(items), pace("Exporting", "key", call.as_json) as done:
-        for item in items:
-            target.write(encoded(*item))
-            done.reach(done.number + 1)
+        for item, lease in items:
+            if lease or is_coordination_key(item.key):
+                left_out += 1
+            else:
+                target.write(encoded(*item))
+                done.reach(done.number + 1)
+    said = [f"left out: {count_text(left_out, 'key')} of leases, locks or barriers"] if left_out else []
     if file != "-":
-        return Answer({"keys": done.number, "file": file}, [f"exported  {done}"])
-    notes = [Note(f"exported  {done}", aside=True)]
-    if prefix and not done.number:
-        notes = [Note(f"no key begins with '{prefix}'; all keys into a file: kvctl export '' FILE")]
-    return Answer(parts=notes)
+        return Answer({"keys": done.number, "left_out": left_out, "file": file}, [*said, f"exported  {done}"])
+    if prefix and not done.number and not left_out:
+        return Answer(parts=[Note(f"no key begins with '{prefix}'; all keys into a file: kvctl export '' FILE")])
+    return Answer(parts=[*map(Note, said), Note(f"exported  {done}", aside=True)])
 
 
-def _items(call: Call, prefix: bytes, hold_ms: int) -> Generator[Item, None, None]:
+def _items(call: Call, prefix: bytes, hold_ms: int) -> Generator[tuple[Item, int], None, None]:
+    """Yield the keys in order, each with its lease or 0."""
     from kvctl.cut import Cut
 
     try:
@@ -64,13 +71,14 @@ def _items(call: Call, prefix: bytes, hold_ms: int) -> Generator[Item, None, Non
         if failure.reason not in WITHOUT_CUT:
             raise
         with open_client(call) as client:
-            yield from (Item(one.key, one.value, one.ttl) for one in client.range(prefix=prefix))
+            yield from ((Item(one.key, one.value, one.ttl), one.lease or 0) for one in client.range(prefix=prefix))
         note(f"read page by page, and so not of one moment: that takes {WITHOUT_CUT[failure.reason]}")
         return
 
-    def of_shard(shard: int) -> Iterator[Item]:
+    def of_shard(shard: int) -> Iterator[tuple[Item, int]]:
         for chunk in cut.of_shard(shard):
-            yield from map(Item, chunk.keys, chunk.values, (ttl_ms / 1000 or None for ttl_ms in chunk.ttls_ms))
+            items = map(Item, chunk.keys, chunk.values, (ttl_ms / 1000 or None for ttl_ms in chunk.ttls_ms))
+            yield from zip(items, chunk.leases or repeat(0), strict=False)
 
     with cut:
         yield from heapq.merge(*map(of_shard, cut.shards))
@@ -110,7 +118,8 @@ def import_(
         except BaseException:  # Ctrl-C, or a file that cannot be read further.
             note(_going_on(lines.settled + 1))
             raise
-    return Answer({"keys": done.number}, [f"imported  {done}"])
+    said = [f"left out: {count_text(lines.left_out, 'key')} of locks or barriers"] if lines.left_out else []
+    return Answer({"keys": done.number, "left_out": lines.left_out}, [*said, f"imported  {done}"])
 
 
 def _next_part(items: Iterator[Item]) -> Iterator[Item]:

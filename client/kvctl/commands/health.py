@@ -126,8 +126,11 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
         for number, lag in lags.items():
             if lag > LAG_ENTRIES_MAX:
                 problems.append(f"{name} is {lag:,} entries behind the leader of shard {number}")
-    if any(not isinstance(answer, Failure) and answer.restoring for answer in answers.values()):
-        problems.append("it was restored, and takes strong writes when all copies are there: kvctl node list")
+    statuses = [answer for answer in answers.values() if not isinstance(answer, Failure)]
+    if split := next((status.split_restore for status in statuses if status.split_restore), ""):
+        problems = [split]  # The nodes' answers are about different clusters, so the other findings would mislead.
+    elif any(status.restoring for status in statuses):
+        problems.append("it was restored, and takes writes when all copies are there: kvctl node list")
     if alone := [place.shard for place in shape.shards if place.shard not in leaders]:
         problems.append(f"shard{'s' * (len(alone) > 1)} {numbers_text(alone)} {'have' if len(alone) > 1 else 'has'} no leader")
     return Health(nodes, problems, all(len(place.replicas) >= SPARING_MIN for place in shape.shards))

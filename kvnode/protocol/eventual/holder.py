@@ -310,11 +310,10 @@ class Holder:
     def next_to_sequence(self, sequenced: Watermarks, writes_max: int, size_bytes_max: int) -> list[Write]:
         """The next writes for the log, each origin's in order without gaps.
 
-        A key comes once an entry, so that a revision names one version of a key; only increments of it may come together: the
-        version is their sum.
+        An entry writes a key at most once, so that a revision names one value of a key (invariant 30).
         """
         chosen: list[Write] = []
-        keys: dict[bytes, bool] = {}
+        keys: dict[bytes, None] = {}
         size = 0
         # Another origin comes first each time: one that always fills the entry must not starve the others.
         origins = list(self._queues)
@@ -325,12 +324,12 @@ class Holder:
             queue.proposed = max(queue.proposed, sequenced[origin])
             for at in range(queue.behind(queue.proposed), len(queue.writes)):
                 write = queue.writes[at].write
-                if write.sequence != queue.proposed + 1 or (write.key in keys and not (write.adds and keys[write.key])):
+                if write.sequence != queue.proposed + 1 or write.key in keys:
                     break
                 size += write.size_bytes
                 if chosen and (len(chosen) >= writes_max or size > size_bytes_max):
                     return chosen
-                keys[write.key] = write.adds
+                keys[write.key] = None
                 chosen.append(write)
                 queue.proposed = write.sequence
         return chosen

@@ -41,6 +41,13 @@ MUTANTS = (
         "",
     ),
     _mutant(
+        "backup-dated-by-hybrid-clock",
+        "A clock that was once ahead dates all later backups.",
+        "kvnode.backup.backups",
+        "node.map, hlc, node.ports.wall_ms())",
+        "node.map, hlc, hlc >> 16)",
+    ),
+    _mutant(
         "backup-misses-flush",
         "What is being flushed is neither in memory nor in the store.",
         "kvnode.storage.table",

@@ -202,6 +202,18 @@ MUTANTS = (
         ),
     ),
     Mutant(
+        "increments-share-a-revision",
+        "One log entry applies several eventual increments of a key.",
+        ("counters", "hot"),
+        (Change("kvnode.protocol.eventual.holder", "or write.key in keys:", "or (write.key in keys and not write.adds):"),),
+    ),
+    Mutant(
+        "released-writes-share-a-revision",
+        "Eventual writes that have waited for a transaction all get the index of its end.",
+        ("counters", "transactions", "mixed"),
+        (Change(MACHINE, "if len(unlocked) > 1:", "if False:"),),
+    ),
+    Mutant(
         "session-token-ignored",
         "Any replica serves a session's read, whatever the session has seen (MongoDB's causal sessions, Jepsen 2018).",
         ("calm", "partitions", "mixed"),

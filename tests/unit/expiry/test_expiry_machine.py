@@ -12,8 +12,8 @@ from kvapi.v1.replication_pb2 import Command
 from kvnode import limits
 from kvnode.backup.view import View
 from kvnode.errors import InvalidRequest, LeaseEnded
-from kvnode.shard.evaluate import sequential_key
 from kvnode.shard.rows import checked
+from kvnode.shard.sequences import sequential_key
 from kvnode.shard.state import Position
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memory_store import MemoryStore

@@ -24,7 +24,7 @@ def test_export_writes_a_line_a_key_in_their_order(run: Run, cluster: AdminClust
     file = tmp_path / "all.jsonl"
     assert run("export", "", str(file)).out.startswith("exported  3 keys in ")
     assert file.read_text().splitlines() == lines
-    assert run("export", "a", str(file), "-o", "json").json == {"keys": 2, "file": str(file)}
+    assert run("export", "a", str(file), "-o", "json").json == {"keys": 2, "left_out": 0, "file": str(file)}
 
 
 def test_export_that_fails_leaves_the_file_that_was_there(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:

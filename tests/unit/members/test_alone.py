@@ -75,7 +75,7 @@ def test_survivor_serves_all_that_it_has_as_a_cluster_of_one() -> None:
         lost = nodes.nodes["n2"]
         log, survivor = opened(lost)
         assert (survivor.me, survivor.cluster_id, survivor.others, survivor.missing) == ("n2", "unit", ["n1", "n3"], [])
-        go_on_alone(survivor, log, NEW_HISTORY)
+        go_on_alone(survivor, log, lost.store, NEW_HISTORY, lost.ports.wall_ms(), False)
         log.close()
         nodes.cut_off = {"n1", "n3"}
         alone = await started(lost)
@@ -109,7 +109,7 @@ def test_map_of_one_replaces_every_map_that_the_lost_nodes_know() -> None:
         node = nodes.nodes["n3"]
         log, before = opened(node)
         assert before.cluster_map.history == HISTORY
-        go_on_alone(before, log, NEW_HISTORY)
+        go_on_alone(before, log, node.store, NEW_HISTORY, node.ports.wall_ms(), False)
         log.close()
         _, after = opened(node)
         assert after.cluster_map.epoch > before.cluster_map.epoch + 100
@@ -118,9 +118,30 @@ def test_map_of_one_replaces_every_map_that_the_lost_nodes_know() -> None:
         assert [list(shard.now.voters) for shard in after.cluster_map.shards] == [["n3"]] * SHARDS
         for shard, (term, index) in before.ends.items():
             assert after.ends[shard][0] > term, "else it might vote again where the lost ones have voted"
-            assert after.ends[shard][1] > index
+            assert after.ends[shard][1] > index + 1_000_000, "else it would give out revisions of the lost time again"
             hard = after.recovered.shard(shard).hard_state
-            assert (hard.term, hard.vote, hard.commit) == (after.ends[shard][0], "n3", after.ends[shard][1])
+            assert (hard.term, hard.vote) == (after.ends[shard][0], "n3")
+
+    in_virtual_time(test)
+
+
+def test_survivor_that_missed_a_revocation_does_not_revive_the_token() -> None:
+    """It cannot know what it has missed, so all tokens go and all users are suspended."""
+
+    async def test(loop: SimulatedLoop) -> None:
+        nodes = WholeNodes(loop)
+        await nodes.led()
+        await nodes.stop()
+        node = nodes.nodes["n3"]
+        log, survivor = opened(node)
+        survivor.cluster_map.access.users.add(name="alice")
+        survivor.cluster_map.access.tokens.add(id="a" * 12, user="alice")
+        go_on_alone(survivor, log, node.store, NEW_HISTORY, node.ports.wall_ms(), False)
+        log.close()
+        nodes.cut_off = {"n1", "n2"}
+        alone = await started(node)
+        assert (list(alone.map.access.tokens), alone.map.access.users[0].suspended) == ([], True)
+        await alone.stop()
 
     in_virtual_time(test)
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from kvapi.v1.replication_pb2 import Command
 from kvnode.config.settings import Config
 from kvnode.process import recover as command
 from kvnode.process.exit_codes import FAILED, OK, UNUSABLE_DATA, USAGE
@@ -28,7 +29,8 @@ def _directory_is_free_afterwards(monkeypatch: pytest.MonkeyPatch) -> None:
 def node_with(directory: Path, shards: int) -> Config:
     """A stopped node that has entries of so many of the cluster's shards."""
     config = make_config(directory)
-    entries = [EntryRecord(shard, 1, 1, ENTRY_COMMAND, b"") for shard in range(shards)]
+    term_start = Command(hlc=1, term_start={}).SerializeToString()
+    entries = [EntryRecord(shard, 1, 1, ENTRY_COMMAND, term_start) for shard in range(shards)]
     stopped_node(directory, [NodeRecord(MAP_RECORD, founded(config).SerializeToString()), *entries])
     return config
 
@@ -43,13 +45,13 @@ def test_recover_changes_nothing_until_the_clusters_id_is_typed(tmp_path: Path, 
     config = node_with(tmp_path, SHARDS)
     before = log_of(tmp_path)
     for typed, code in (("", OK), ("play", USAGE)):
-        assert recover(config, typed) == code
+        assert recover(config, typed, False) == code
         said = capsys.readouterr().out
         assert "n1 would go on alone with what it has: 8 of 8 shards" in said
         assert "n2, n3 are no members any more" in said
         assert "Nothing was changed. To do it: kvnode recover … --yes orders" in said
         assert log_of(tmp_path) == before
-    assert recover(config, "orders") == OK
+    assert recover(config, "orders", False) == OK
     assert "Done. Start n1 as ever" in capsys.readouterr().out
     assert log_of(tmp_path) != before
 
@@ -58,16 +60,16 @@ def test_recover_refuses_to_lose_a_whole_shard(tmp_path: Path, capsys: pytest.Ca
     """Whatever is typed; another node may have them all."""
     config = node_with(tmp_path, SHARDS - 2)
     before = log_of(tmp_path)
-    assert recover(config, "orders") == FAILED
+    assert recover(config, "orders", False) == FAILED
     assert "Shards 6, 7 have no copy here, so this cannot be done" in capsys.readouterr().out
     assert log_of(tmp_path) == before
 
 
 def test_recover_without_data_says_so(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """No directory, and one that belongs to no cluster; none is made."""
-    assert recover(make_config(tmp_path / "none"), "orders") == UNUSABLE_DATA
+    assert recover(make_config(tmp_path / "none"), "orders", False) == UNUSABLE_DATA
     assert not (tmp_path / "none").exists()
-    assert recover(make_config(tmp_path), "orders") == UNUSABLE_DATA
+    assert recover(make_config(tmp_path), "orders", False) == UNUSABLE_DATA
     first, second = capsys.readouterr().err.splitlines()
     assert "there is no data directory" in first
     assert "belongs to no cluster: there is nothing to recover from" in second

@@ -64,16 +64,19 @@ def test_token_advanced_keeps_the_most_of_everything(replica: Replica) -> None:
     """Other shards' positions stay; what the replica has applied needs no origin any more."""
     replica.machine.sequenced[Origin("3", 1)] = 5
     before = kv_pb2.SessionToken(positions=[position(revision=7, n3=5, n2=4), position(shard=3, revision=9)])
-    after = session.decode(session.advance(before.SerializeToString(), replica, 2, {Origin("2", 1): 3, Origin("1", 1): 1}, 7))
+    after = session.decode(
+        session.advance(before.SerializeToString(), replica, 1, 2, {Origin("2", 1): 3, Origin("1", 1): 1}, 7)
+    )
     expected = position(revision=7, n2=4, n1=1)
     expected.hlc, expected.history = 7, replica.machine.history
+    expected.generation = 1
     assert session.position(after, 0) == expected
     assert session.position(after, 3) == position(shard=3, revision=9)
 
 
 def test_token_of_a_plain_operation_is_its_revision(replica: Replica) -> None:
     """The common case."""
-    token = session.decode(session.advance(b"", replica, 5, {}, 0))
+    token = session.decode(session.advance(b"", replica, 1, 5, {}, 0))
     (seen,) = token.positions
     assert (seen.revision, seen.history, list(seen.origins)) == (5, replica.machine.history, [])
 
@@ -123,5 +126,5 @@ def test_tokens_that_name_very_many_shards_are_read_in_one_pass(replica: Replica
     token = kv_pb2.SessionToken(positions=[{"shard": n, "revision": n} for n in range(7_000)]).SerializeToString()
     started = time.process_time()
     assert len(session.decode(session.joined([token])).positions) == 7_000
-    assert len(session.decode(session.advance(token, replica, 1, {}, 0)).positions) == 7_000
+    assert len(session.decode(session.advance(token, replica, 1, 1, {}, 0)).positions) == 7_000
     assert time.process_time() - started < 1.0

@@ -1,0 +1,132 @@
+"""Detects that a backup was restored on several nodes, which makes several clusters with one id (invariant 25).
+
+A restored node invites the other nodes of its configuration, which should start with empty data directories. Until they have
+joined, it asks them whether they belong to another cluster of the same id. If one does, clients that know both addresses would
+see two stores. A cluster in which a majority of the members answers goes on, because at most one can have that. Any
+other refuses all requests for keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from enum import Enum, auto
+
+import structlog
+
+from kvapi.v1 import members_pb2
+from kvnode.errors import KvnodeError
+from kvnode.protocol.placement.cluster_map import ClusterMap
+from kvnode.runtime.envelope import OTHER_HISTORY
+from kvnode.runtime.tasks import BackgroundTasks
+from kvnode.runtime.transport import PeerUnreachable, Transport
+from kvnode.types import NodeName, Seconds
+
+logger = structlog.get_logger(__name__)
+
+PROBE_INTERVAL: Seconds = 0.5
+PROBE_TIMEOUT: Seconds = 1.0
+
+
+class _Answer(Enum):
+    THIS_CLUSTER = auto()
+    OTHER_CLUSTER = auto()
+    NEITHER = auto()
+
+
+def awaited_members(cluster_map: ClusterMap) -> dict[NodeName, str]:
+    """Return the addresses of the members that a restore has invited and that have not joined yet."""
+    return {one.name: one.address for one in cluster_map.members if not one.uid and one.name in cluster_map.restored_members}
+
+
+class SplitRestoreDetector:
+    """Probes the awaited members of a restored cluster. Call `step` regularly.
+
+    Args:
+        me: This node's name.
+        cluster_map: The map at the start.
+        transport: Can call the awaited members.
+        loop: The event loop.
+        on_refusal: Receives the reason why requests must be refused, or an empty string when they may be served.
+        on_fatal: Receives an unexpected exception.
+    """
+
+    def __init__(
+        self,
+        me: NodeName,
+        cluster_map: ClusterMap,
+        transport: Transport,
+        loop: asyncio.AbstractEventLoop,
+        on_refusal: Callable[[str], None],
+        on_fatal: Callable[[BaseException], None],
+    ) -> None:
+        self._me = me
+        self._map = cluster_map
+        self._transport = transport
+        self._loop = loop
+        self._on_refusal = on_refusal
+        self._tasks = BackgroundTasks(loop, on_fatal)
+        self._probe_at: Seconds = 0.0
+        self._has_probed = False
+        self._has_majority = False
+        self.conflicting: list[NodeName] = []
+        """The members that belong to another cluster with this id."""
+        self._publish()
+
+    def step(self, cluster_map: ClusterMap) -> None:
+        """Follow the map, and start a round of probes if one is due."""
+        if cluster_map is not self._map:
+            self._map = cluster_map
+            self._publish()
+        if cluster_map.restored_members and self._loop.time() >= self._probe_at and awaited_members(cluster_map):
+            self._probe_at = float("inf")
+            self._tasks.start(self._probe_all(), "probe awaited members")
+
+    async def stop(self) -> None:
+        """Cancel the probes in flight."""
+        await self._tasks.stop()
+
+    async def _probe_all(self) -> None:
+        # Members that have been admitted are asked too: an empty node is admitted by every restored cluster that it reaches.
+        names = [member.name for member in self._map.members if member.name != self._me]
+        answers = await asyncio.gather(*map(self._probe, names))
+        conflicting = [name for name, answer in zip(names, answers, strict=True) if answer is _Answer.OTHER_CLUSTER]
+        self._has_majority = 2 * (1 + answers.count(_Answer.THIS_CLUSTER)) > 1 + len(names)
+        is_news = bool(conflicting) and conflicting != self.conflicting
+        self.conflicting = conflicting
+        self._has_probed = True
+        self._probe_at = self._loop.time() + PROBE_INTERVAL
+        self._publish()
+        if is_news:
+            logger.error("several clusters have the same id", problem=self.problem)
+
+    async def _probe(self, name: NodeName) -> _Answer:
+        try:
+            await self._transport.call(name, members_pb2.IntroduceRequest(), PROBE_TIMEOUT)
+        except PeerUnreachable:
+            return _Answer.OTHER_CLUSTER if name in self.conflicting else _Answer.NEITHER  # It may only be restarting.
+        except KvnodeError as error:
+            return _Answer.OTHER_CLUSTER if OTHER_HISTORY in error.metadata else _Answer.NEITHER
+        return _Answer.THIS_CLUSTER
+
+    @property
+    def problem(self) -> str:
+        """What is wrong and how to repair it; empty if nothing is."""
+        if not self.conflicting:
+            return ""
+        return (
+            f"{self._me} and {', '.join(self.conflicting)} are separate clusters with the same id, probably because the backup "
+            "was restored on each. Keep the data directory of one node (the one that has taken writes, if any), and restart "
+            "the others with empty ones"
+        )
+
+    def _publish(self) -> None:
+        awaited = awaited_members(self._map)
+        members = [member.name for member in self._map.members]
+        self.conflicting = [name for name in self.conflicting if awaited and name in members]
+        if not awaited or self._has_majority:
+            self._on_refusal("")
+        elif not self._has_probed:
+            self._on_refusal(f"{self._me} is checking that it is the only restored node; try again")
+        else:
+            self._on_refusal(self.problem)

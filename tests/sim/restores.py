@@ -1,0 +1,88 @@
+"""Restores backups into simulated machines, and starts new clusters from them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, NamedTuple
+
+from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BeginBackupRequest
+from kvclient import AsyncClient
+from kvnode.backup import restore
+from tests.loggers import forget_configured_loggers
+
+from .backups import backup_stub, read_backup
+from .loop import SimulatedLoop
+from .machine import EPOCH_MS
+from .sdk_client import simulated_sdk
+from .stand import Stand, standing
+from .trace import Trace
+from .unwitnessed import unwitnessed
+from .world import log_to
+
+LATER_MS = 3_600_000
+"""The time between the start of the lost cluster and the restore."""
+
+
+class Backup(NamedTuple):
+    """The contents of a backup file."""
+
+    header: BackupHeader
+    chunks: list[BackupChunk]
+
+
+async def take_backup(stand: Stand, node: str = "n1") -> Backup:
+    """Back up the cluster through one node."""
+    stub = backup_stub(stand, node)
+    file = await read_backup(stub, await stub.BeginBackup(BeginBackupRequest(hold_ms=300), timeout=5))
+    return Backup(file.header, list(file))
+
+
+def in_cluster(work: Callable[[Stand, AsyncClient], Awaitable[Any]], nodes: int = 1, shards: int = 1) -> Any:
+    """Run `work` in a new cluster, which is lost afterwards. Return its result."""
+
+    async def main() -> Any:
+        async with await stand.client() as kv:
+            return await work(stand, kv)
+
+    with standing(nodes, shards) as stand:
+        return stand.loop.run_until_complete(main())
+
+
+def in_restored_cluster(
+    backup: Backup,
+    work: Callable[[Stand], Awaitable[Any]],
+    nodes: int = 1,
+    shards: int = 1,
+    on: Sequence[str] = ("n1",),
+    serves_alone: bool = False,
+) -> Any:
+    """Restore the backup on the nodes `on`, start these, and return the result of `work`. The other nodes are empty."""
+    loop = SimulatedLoop("restored")
+    loop.until = 3_600.0
+    stand = Stand(loop, Trace(lambda: loop.now), nodes=nodes, shards=shards, replication_factor=min(3, nodes), is_founded=False)
+    log_to(stand)
+
+    async def main() -> Any:
+        for machine in stand.nodes.values():
+            machine.clock_offset_ms = LATER_MS
+        for history, name in enumerate(on, 1_000):
+            machine = stand.nodes[name]
+            config = stand.config_of(name)
+            now_ms = EPOCH_MS + LATER_MS
+            cluster_map = restore.first_map(config, backup.header, f"{name}-restored", history, now_ms, serves_alone, False)
+            restore.restore(config, cluster_map, backup.header, backup.chunks, machine.disk, machine.store, now_ms)
+            machine.start()
+        await asyncio.sleep(0)
+        return await work(stand)
+
+    with simulated_sdk(stand), unwitnessed():  # The witness knows only logs that it has seen from their first entry.
+        try:
+            result = loop.run_until_complete(main())
+            assert not loop.unhandled, loop.unhandled
+            assert not any(machine.failed for machine in stand.nodes.values())
+            return result
+        finally:
+            stand.over = True
+            loop.shut_down()
+            forget_configured_loggers()
