@@ -1,6 +1,6 @@
 """From a backup to the data directory of a cluster of one, which has invited the other nodes of its configuration.
 
-Invariant 25: no revision, clock or fencing token goes back. Keys keep their revisions, and every log goes on at
+Invariant 25: no revision, clock or fencing token goes back. Keys keep their revisions, and every log continues at
 `generation.first_index`. The logs begin behind the data, so a node that joins receives a snapshot.
 """
 

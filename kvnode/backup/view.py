@@ -92,7 +92,7 @@ class View:
         )
 
     def _ttl_ms(self, version: Version) -> int:
-        """Return the time left. A leased key gets its lease's whole TTL, because the holder may count on it for so long."""
+        """Return the time left. A leased key gets its lease's whole TTL, because the holder may count on that."""
         if version.lease:
             return self._leases[version.lease].ttl_ms if version.lease in self._leases else 1
         return max(1, version.expires - 1 - self._age_ms) if version.expires else 0

@@ -2,7 +2,7 @@
 
 A restored node invites the other nodes of its configuration, which should start with empty data directories. Until they have
 joined, it asks them whether they belong to another cluster of the same id. If one does, clients that know both addresses would
-see two stores. A cluster in which a majority of the members answers goes on, because at most one can have that. Any
+see two stores. A cluster in which a majority of the members answers keeps serving, as at most one can have that. Any
 other refuses all requests for keys.
 """
 
@@ -111,7 +111,7 @@ class SplitRestoreDetector:
 
     @property
     def problem(self) -> str:
-        """What is wrong and how to repair it; empty if nothing is."""
+        """A description of the conflict and its repair; empty if there is none."""
         if not self.conflicting:
             return ""
         return (

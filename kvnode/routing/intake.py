@@ -37,7 +37,7 @@ class Intake:
         """Of the proposals of all shards whose fate is not known yet."""
         self.serving = True
         self.refusal = ""
-        """Why no request for keys may be served now; see `members.split_restore`."""
+        """The reason for refusing all requests for keys, if any; see `members.split_restore`."""
         self.is_rejected: Callable[[], bool] = lambda: False
         self.damaged: dict[Shard, str] = {}
         """See `Store.damaged`."""

@@ -19,7 +19,7 @@ USERS_MAX = 1_000
 SIZE_BYTES_MAX = 256 * 1024
 """Of all rules: they are part of the map, which is replaced whole."""
 EXPIRED_KEPT_MS = 30 * 86_400_000
-"""At least so long the holder of a token is told that it has expired, and not that it is unknown."""
+"""An expired token is kept at least this long, so that the error can say "expired" instead of "unknown"."""
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,62}")
 _YEAR_9000_MS = 221_845_392_000_000
 

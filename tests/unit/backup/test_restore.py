@@ -149,7 +149,7 @@ def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_empti
 
 
 def test_majority_of_a_restored_cluster_goes_on_beside_a_stray_restore() -> None:
-    """Only the stray node refuses requests, so that nobody reads its stale keys. Both clusters admit the empty n2."""
+    """Only the stray node refuses requests, so that no client reads its stale keys. Both clusters admit the empty n2."""
     backup = in_cluster(filled_backup)
 
     async def after(stand: Stand) -> None:

@@ -20,7 +20,7 @@ SEQUENTIAL_PUT = Operation(put=kv_pb2.PutRequest(key=PREFIX, value=b"new", seque
 
 
 def put_sequentially(machine: Machine, **more: Any) -> bytes:
-    """Apply a sequential put, and return the name that its client is told."""
+    """Apply a sequential put, and return the name in the response."""
     result: Any = machine.do(Command(put=replication_pb2.PutCommand(key=PREFIX, value=b"new", sequential=True)), **more)
     return sequential_key(PREFIX, result.revision + result.sequence_offset)
 
