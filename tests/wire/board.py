@@ -109,6 +109,8 @@ async def posted(wire: Wire) -> AsyncIterator[Process]:
         env={"PYTHONPATH": f"{ROOT}:{ROOT / 'client'}", "PATH": "/usr/bin:/bin"},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
+        # The kernel sends SIGHUP and SIGCONT to a process group that has a stopped member when the group's shell exits.
+        process_group=0,
     )
     started: Process | None = None
     try:
