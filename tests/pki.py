@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -28,8 +29,13 @@ KEYS: dict[str, Callable[[], Any]] = {
 }
 
 
+def bundle(*authorities: Issued) -> bytes:
+    """Return a ca.crt with these authorities."""
+    return b"".join(one.pem for one in authorities)
+
+
 class Issued:
-    """A key and its certificate. Without an issuer, it is a certificate authority."""
+    """A key and its certificate. Without an issuer, it is a root authority."""
 
     def __init__(
         self,
@@ -38,8 +44,11 @@ class Issued:
         key_type: str = "ECDSA P-256",
         begins: timedelta = -DAY,
         ends: timedelta = 365 * DAY,
+        *,
+        is_intermediate: bool = False,
+        trust_domain: str = "",
     ) -> None:
-        """Issue the certificate of the node "n1" or of a user. `begins` and `ends` are relative to now."""
+        """Issue the certificate of the node "n1" or "n2", of a user, or of an authority. The times are relative to now."""
         self.key = KEYS[key_type]()
         self.issuer = issuer or self
         self.subject = x509.Name.from_rfc4514_string(f"CN={name}")
@@ -47,24 +56,31 @@ class Issued:
         draft = x509.CertificateBuilder(
             self.issuer.subject, self.subject, self.key.public_key(), x509.random_serial_number(), now + begins, now + ends
         )
-        draft = draft.add_extension(x509.BasicConstraints(ca=issuer is None, path_length=None), critical=True)
-        if issuer is not None:
-            names = alternative_names("node" if name == "n1" else "user", name, ())
+        is_authority = issuer is None or is_intermediate
+        draft = draft.add_extension(x509.BasicConstraints(ca=is_authority, path_length=None), critical=True)
+        self.key_id = x509.SubjectKeyIdentifier(os.urandom(8))  # RFC 5280 leaves the method to the authority.
+        draft = draft.add_extension(self.key_id, critical=False)
+        issuer_key_id = x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(self.issuer.key_id)
+        draft = draft.add_extension(issuer_key_id, critical=False)
+        if not is_authority:
+            names = alternative_names("node" if name in ("n1", "n2") else "user", name, (), trust_domain)
             draft = draft.add_extension(x509.SubjectAlternativeName(names), critical=False)
         is_edwards = isinstance(self.issuer.key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey)
         self.certificate = draft.sign(self.issuer.key, None if is_edwards else hashes.SHA256())
         self.pem = self.certificate.public_bytes(Encoding.PEM)
+        self.chain: bytes = self.pem + issuer.chain if issuer else b""
+        """The certificate and the intermediate authorities above it, as in tls.crt."""
         self.key_pem: bytes = self.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
-    def credentials(self, trusted: Issued | None = None) -> Credentials:
-        """Return credentials that trust the authority `trusted`, by default the issuer."""
-        return Credentials((trusted or self.issuer).pem, self.pem, self.key_pem)
+    def credentials(self, *trusted: Issued) -> Credentials:
+        """Return credentials that trust the given authorities, by default the issuer."""
+        return Credentials(bundle(*trusted or [self.issuer]), self.chain, self.key_pem)
 
-    def write(self, directory: Path, trusted: Issued | None = None) -> Path:
+    def write(self, directory: Path, *trusted: Issued) -> Path:
         """Write the same credentials into `directory`, and return it."""
         directory.mkdir(exist_ok=True)
-        (directory / "ca.crt").write_bytes((trusted or self.issuer).pem)
-        (directory / "tls.crt").write_bytes(self.pem)
+        (directory / "ca.crt").write_bytes(bundle(*trusted or [self.issuer]))
+        (directory / "tls.crt").write_bytes(self.chain)
         (directory / "tls.key").write_bytes(self.key_pem)
         (directory / "tls.key").chmod(0o600)
         return directory

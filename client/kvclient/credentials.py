@@ -1,6 +1,7 @@
 """By what a client or a node shows who it is, and whom it trusts.
 
 On disk that is a directory with the names that Kubernetes gives these things: `ca.crt`; `tls.crt` and `tls.key`; `token`.
+A client without a certificate may also have the file `trust_domain`.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -20,8 +21,23 @@ FILES = AUTHORITIES, CERTIFICATE, KEY, TOKEN = "ca.crt", "tls.crt", "tls.key", "
 DIRECTORY_VARIABLE, TOKEN_VARIABLE = "KVCLIENT_CREDENTIALS", "KVCLIENT_TOKEN"
 ANY_NODE = "node.kvnode"
 """The DNS name in every node's certificate, for which clients ask whatever the address; n1 also has n1.node.kvnode."""
+TRUST_DOMAIN = "trust_domain"
+TRUST_DOMAIN_FORM = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+"""A trust domain is one DNS label, so that no node's name in one domain equals a name in another."""
+TRUST_DOMAIN_URI = "kvnode:domain:"
 TOKEN_FORM = re.compile(r"kvt_([0-9a-f]{12})_[0-9a-f]{64}")
 """Its id, and 256 random bits."""
+
+
+def node_dns_name(node: str = "", trust_domain: str = "") -> str:
+    """Return the DNS name that the certificate of `node`, or of any node, has in `trust_domain` or without one."""
+    any_node = f"{trust_domain}.domain.kvnode" if trust_domain else ANY_NODE
+    return f"{node}.{any_node}" if node else any_node
+
+
+def trust_domains(uris: Iterable[str]) -> list[str]:
+    """Return the trust domains that the URIs of a certificate name."""
+    return [uri.removeprefix(TRUST_DOMAIN_URI) for uri in uris if uri.startswith(TRUST_DOMAIN_URI)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,8 +51,12 @@ class Credentials:
     token: str = field(default="", repr=False)
     directory: Path | None = None
     """Where they were read; a client follows what changes there."""
+    trust_domain: str = ""
+    """The trust domain that nodes must prove. By default it is the one that a user's certificate names, if any."""
 
     def __post_init__(self) -> None:
+        if self.trust_domain and not TRUST_DOMAIN_FORM.fullmatch(self.trust_domain):
+            raise _unusable(self.directory, f"{TRUST_DOMAIN} must be one name of up to 63 lowercase letters, digits and '-'")
         if self.token and not TOKEN_FORM.fullmatch(self.token):
             raise _unusable(self.directory, "the token is not one as `kvctl token new` prints it")
         texts = _normalize(self.directory, self.authorities, self.certificate, self.key)
@@ -47,6 +67,14 @@ class Credentials:
             raise _unusable(self.directory, f"{CERTIFICATE} has a key of type {key_type}; the supported types are {supported}")
         if self.authorities:
             self._check_loadable()
+
+    @property
+    def required_trust_domain(self) -> str:
+        """The trust domain that nodes must prove to the holder of these credentials, or "" if there is none."""
+        uris = describe_certificates(self.certificate)[0].uris if self.certificate else ()
+        # Nodes get their new certificates one at a time, so they require a domain of their peers only by their settings.
+        is_user = any(uri.startswith("kvnode:user:") for uri in uris)
+        return self.trust_domain or (next(iter(trust_domains(uris)), "") if is_user else "")
 
     def _check_loadable(self) -> None:
         import kvwire
@@ -91,8 +119,9 @@ class Credentials:
             raise _unusable(self.directory, f"{CERTIFICATE if authorities else AUTHORITIES} is missing; `kvctl cert` writes it")
         texts = _normalize(self.directory, authorities, certificate, key)
         found = *texts, token.decode("utf-8-sig", "replace").strip() or self.token
-        is_same = found == (self.authorities, self.certificate, self.key, self.token)
-        return self if is_same else Credentials(*found, self.directory)
+        trust_domain = _content(self.directory, TRUST_DOMAIN).decode("utf-8-sig", "replace").strip() or self.trust_domain
+        is_same = (*found, trust_domain) == (self.authorities, self.certificate, self.key, self.token, self.trust_domain)
+        return self if is_same else Credentials(*found, self.directory, trust_domain)
 
 
 def _normalize(directory: Path | None, authorities: bytes, certificate: bytes, key: bytes) -> tuple[bytes, bytes, bytes]:

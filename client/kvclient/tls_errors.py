@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+from kvclient.chains import cluster_authorities
 from kvclient.credentials import ANY_NODE, AUTHORITIES, CERTIFICATE, DIRECTORY_VARIABLE, Credentials
 from kvclient.x509 import GRPCIO_KEY_TYPES, chain_with_root, describe_certificates
 
@@ -24,6 +25,18 @@ NO_TLS = TlsProblem(
     "the server does not speak TLS, but the client has credentials",
     f"check the address; for a cluster without TLS, give no credentials and unset {DIRECTORY_VARIABLE}",
 )
+_WRONG_NAME = TlsProblem(
+    f"the server's certificate is not that of the expected node: it lacks the name {ANY_NODE} or NODE.{ANY_NODE}",
+    "check the address, and run `kvnode doctor` on the node",
+)
+_UNTRUSTED = TlsProblem(
+    f"the node's certificate is not trusted: no authority in the client's {AUTHORITIES} has issued it",
+    f"use the {AUTHORITIES} of this cluster, and check that the address belongs to it",
+)
+_OTHER_CLUSTER = TlsProblem(
+    "the node's certificate is not trusted: no authority of this cluster has issued it, and a shared root is not enough",
+    f"check that the address belongs to this cluster; if it does, add the node's issuer to the client's {AUTHORITIES}",
+)
 _BY_MESSAGE = {
     r"WRONG_VERSION_NUMBER|RECORD_LAYER_FAILURE|PACKET_LENGTH_TOO_LONG": NO_TLS,
     r"CERTIFICATE_VERIFY_FAILED.*has expired": TlsProblem(
@@ -33,20 +46,15 @@ _BY_MESSAGE = {
     r"CERTIFICATE_VERIFY_FAILED.*not yet valid": TlsProblem(
         "the node's certificate, or that of its authority, is not yet valid", "check the clocks of this host and of the node"
     ),
-    r"Hostname mismatch|Hostname Verification Check failed": TlsProblem(
-        f"the server's certificate is not that of the expected node: it lacks the name {ANY_NODE} or NODE.{ANY_NODE}",
-        "check the address, and run `kvnode doctor` on the node",
-    ),
+    r"Hostname mismatch|Hostname Verification Check failed": _WRONG_NAME,
+    r"unlisted intermediate authority": _OTHER_CLUSTER,
     r"key too weak": TlsProblem(
         "the node's certificate, or that of its authority, has a key that is too small", "issue it with an ECDSA P-256 key"
     ),
     r"PUBLIC_KEY_DECODE_ERROR": TlsProblem(
         "grpcio does not support the key type of the node's certificate authority", "use transport=kvwire"
     ),
-    r"CERTIFICATE_VERIFY_FAILED": TlsProblem(
-        f"the node's certificate is not trusted: no authority in the client's {AUTHORITIES} has issued it",
-        f"use the {AUTHORITIES} of this cluster, and check that the address belongs to it",
-    ),
+    r"CERTIFICATE_VERIFY_FAILED": _UNTRUSTED,
     r"OPENSSL_internal:\w+_ALERT_HANDSHAKE_FAILURE": TlsProblem(
         "the TLS handshake failed, probably because the node's certificate has an Ed25519, ECDSA P-521 or RSA-PSS key, "
         "which grpcio does not support",
@@ -77,11 +85,24 @@ def explain_tls_failure(message: str, credentials: Credentials) -> TlsProblem | 
         return None
     for pattern, problem in _BY_MESSAGE.items():
         if re.search(pattern, message):
-            return problem
+            return _refine(problem, credentials)
     is_rejected = bool(_REJECTED.search(message))
     if not is_rejected and (not _CLOSED.search(message) or _IN_HANDSHAKE.search(message)):
         return None
     return _explain_rejection(message, credentials, is_rejected)
+
+
+def _refine(problem: TlsProblem, credentials: Credentials) -> TlsProblem:
+    """Name the binding to a cluster as the cause if the client has applied it."""
+    if trust_domain := credentials.required_trust_domain:
+        wrong_domain = TlsProblem(
+            f"the server's certificate is not that of the expected node in the trust domain {trust_domain}",
+            "check that the address belongs to this cluster, and that its nodes have certificates with this trust domain",
+        )
+        return wrong_domain if problem is _WRONG_NAME else problem
+    anchors = describe_certificates(credentials.authorities)
+    is_narrowed = not set(anchors) <= set(cluster_authorities(describe_certificates(credentials.certificate), anchors))
+    return _OTHER_CLUSTER if problem is _UNTRUSTED and is_narrowed else problem
 
 
 def _explain_rejection(message: str, credentials: Credentials, is_rejected: bool) -> TlsProblem:

@@ -6,20 +6,24 @@ has grpc.aio's interface, so that nobody else can tell which one it has.
 
 from __future__ import annotations
 
+import ssl
 import sys
 from collections.abc import Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, cast
 
 import grpc
 import grpc.aio
 
 from kvclient.addresses import as_target
-from kvclient.credentials import ANY_NODE, PLAIN, Credentials
+from kvclient.chains import cluster_authorities, own_authorities
+from kvclient.credentials import PLAIN, Credentials, node_dns_name
 from kvclient.errors import InvalidArgument
+from kvclient.x509 import describe_certificates
 
 TRANSPORTS = ("kvwire", "grpcio")
 TRANSPORT_DEFAULT = "kvwire"
+UNLISTED_ISSUER = "CERTIFICATE_VERIFY_FAILED: an unlisted intermediate authority has issued the node's certificate"
 
 STRAIGHT: tuple[tuple[str, Any], ...] = (
     # Never through a proxy: http_proxy and its kin, which grpcio obeys, name the way to the web, and nodes are on a private
@@ -67,12 +71,31 @@ def _open(channels: Any, tls: Any, target: str, options: Sequence[tuple[str, Any
     target, options = as_target(target), (*STRAIGHT, *options)
     if not credentials.authorities:
         return channels.insecure_channel(target, options=options)
-    name = ("grpc.ssl_target_name_override", f"{node}.{ANY_NODE}" if node else ANY_NODE)
-    return channels.secure_channel(target, _loaded(tls, credentials), options=(*options, name))
+    name = ("grpc.ssl_target_name_override", node_dns_name(node, credentials.required_trust_domain))
+    return channels.secure_channel(target, channel_credentials(tls, credentials), options=(*options, name))
 
 
 @lru_cache(maxsize=8)
-def _loaded(tls: Any, credentials: Credentials) -> Any:
-    """Once: that takes a millisecond and a file descriptor, and a node must be able to connect again without either."""
+def channel_credentials(tls: Any, credentials: Credentials) -> Any:
+    """Return the channel credentials of the module `tls`, grpc or kvwire, which accept only nodes of the holder's cluster.
+
+    The result is cached: loading takes a file descriptor, and a node must be able to reconnect without a spare one.
+    """
     credentials.check_transport("grpcio" if tls is grpc else "kvwire")
-    return tls.ssl_channel_credentials(credentials.authorities, credentials.key or None, credentials.certificate or None)
+    own = credentials.key or None, credentials.certificate or None
+    if credentials.required_trust_domain:  # The server name identifies the cluster.
+        return tls.ssl_channel_credentials(credentials.authorities, *own)
+    chain = describe_certificates(credentials.certificate)
+    anchors = describe_certificates(credentials.authorities)
+    # grpcio has no callback for the server's certificate, but it obeys a shorter list of trust anchors.
+    trusted = "".join(ssl.DER_cert_to_PEM_cert(one.der) for one in cluster_authorities(chain, anchors))
+    loaded = tls.ssl_channel_credentials(trusted.encode(), *own)
+    if tls is not grpc and (issuers := own_authorities(chain, anchors)):
+        loaded.check_chain = partial(_reject_subordinates, issuers[0].der)
+    return loaded
+
+
+def _reject_subordinates(own_issuer: bytes, verified: Sequence[bytes]) -> None:
+    """Reject a node whose authority is below the client's own. If that is a company's root, the node is another cluster's."""
+    if own_issuer in verified[2:]:
+        raise ssl.SSLCertVerificationError(ssl.SSL_ERROR_SSL, UNLISTED_ISSUER)

@@ -1,4 +1,4 @@
-"""Reads the validity period, the issuer and the key type of certificates, without the `cryptography` package.
+"""Reads the validity period, the issuer, the URIs and the key type of certificates, without the `cryptography` package.
 
 The results only choose between the client's own files and explain failures. OpenSSL or BoringSSL verifies every certificate.
 """
@@ -8,6 +8,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from functools import lru_cache
 from typing import NamedTuple
+
+from kvclient.chains import trust_path
 
 GRPCIO_KEY_TYPES = ("RSA", "ECDSA P-256", "ECDSA P-384")
 """The keys with which grpcio completes a handshake, as a client or as a server."""
@@ -29,6 +31,12 @@ _CURVES = {
 }
 _VERSION_TAG = 0xA0
 _UTC_TIME_TAG = 0x17
+_EXTENSIONS_TAG = 0xA3
+_KEY_ID_TAG = 0x80
+_URI_TAG = 0x86
+_SUBJECT_KEY_ID = "551d0e"
+_ALTERNATIVE_NAMES = "551d11"
+_AUTHORITY_KEY_ID = "551d23"
 
 
 class CertificateInfo(NamedTuple):
@@ -39,6 +47,25 @@ class CertificateInfo(NamedTuple):
     not_before: datetime
     not_after: datetime
     key_type: str
+    key_id: bytes
+    issuer_key_id: bytes
+    uris: tuple[str, ...]
+    der: bytes
+
+    @property
+    def begins(self) -> float:
+        """The start of its validity, in Unix seconds."""
+        return self.not_before.timestamp()
+
+    @property
+    def expires(self) -> float:
+        """The end of its validity, in Unix seconds."""
+        return self.not_after.timestamp()
+
+    def is_issued_by(self, authority: CertificateInfo) -> bool:
+        """Return True if it names `authority` as its issuer. The signature is not checked."""
+        is_other_key = self.issuer_key_id and authority.key_id and self.issuer_key_id != authority.key_id
+        return self.issuer == authority.subject and not is_other_key
 
     def validity_problem(self) -> str:
         """Return why the certificate is not valid now, as a predicate of a sentence, or "" if it is valid."""
@@ -65,13 +92,8 @@ def describe_certificates(text: bytes) -> tuple[CertificateInfo, ...]:
 
 
 def chain_with_root(chain: bytes, authorities: bytes) -> tuple[CertificateInfo, ...]:
-    """Describe the certificates of `chain`, followed by its root if `authorities` has it. Both arguments are PEM texts.
-
-    Of several roots with the issuer's name, a valid one is preferred.
-    """
-    described = describe_certificates(chain)
-    roots = [root for root in describe_certificates(authorities) if described and root.subject == described[-1].issuer]
-    return (*described, *sorted(roots, key=lambda root: root.validity_problem())[:1])
+    """Describe the certificates on the path from `chain` to its anchor in `authorities`. Both arguments are PEM texts."""
+    return tuple(trust_path(describe_certificates(chain), describe_certificates(authorities)))
 
 
 def issuer_key_types(chain: bytes, authorities: bytes) -> list[str]:
@@ -87,7 +109,26 @@ def _describe(der: bytes) -> CertificateInfo:
         del fields[0]
     issuer, validity, subject, public_key = (content for _, content in fields[2:6])
     not_before, not_after = (_time(tag, content.decode()) for tag, content in _elements(validity))
-    return CertificateInfo(issuer, subject, not_before, not_after, _key_type(public_key))
+    extensions = _extensions(dict(fields[6:]).get(_EXTENSIONS_TAG, b""))
+    return CertificateInfo(
+        issuer,
+        subject,
+        not_before,
+        not_after,
+        _key_type(public_key),
+        key_id=extensions.get(_SUBJECT_KEY_ID, b""),
+        issuer_key_id=dict(_elements(extensions.get(_AUTHORITY_KEY_ID, b""))).get(_KEY_ID_TAG, b""),
+        uris=tuple(
+            name.decode("latin-1") for tag, name in _elements(extensions.get(_ALTERNATIVE_NAMES, b"")) if tag == _URI_TAG
+        ),
+        der=der,
+    )
+
+
+def _extensions(der: bytes) -> dict[str, bytes]:
+    """Return the contents of the extensions that this module reads, by their object identifiers."""
+    found = {parts[0].hex(): parts[-1] for parts in map(_contents, _contents(_contents(der)[0]))} if der else {}
+    return {oid: _contents(found[oid])[0] for oid in (_SUBJECT_KEY_ID, _ALTERNATIVE_NAMES, _AUTHORITY_KEY_ID) if oid in found}
 
 
 def _time(tag: int, text: str) -> datetime:

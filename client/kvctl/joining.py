@@ -8,7 +8,13 @@ from pathlib import Path
 
 
 def config_of(
-    name: str, cluster_id: str, shards: int, members: Mapping[str, str], has_tls: bool, home: Path | None = None
+    name: str,
+    cluster_id: str,
+    shards: int,
+    members: Mapping[str, str],
+    has_tls: bool,
+    home: Path | None = None,
+    trust_domain: str = "",
 ) -> str:
     """Return the configuration as TOML, for `kvnode run --config`.
 
@@ -20,6 +26,8 @@ def config_of(
     credentials = home / name if home else f"/etc/kvnode/{name}"
     data_dir = home / "data" / name if home else f"/var/lib/kvnode/{name}"
     security = f"credentials = {_quoted(credentials)}" if has_tls else "open_to_everyone = true  # as the other nodes are"
+    if trust_domain:
+        security += f"\ntrust_domain = {json.dumps(trust_domain)}"
     lines = [
         f"# {name}, a member of {cluster_id}; written by kvctl.",
         "",

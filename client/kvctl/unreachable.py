@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from kvclient.credentials import ANY_NODE, Credentials
+from kvclient.credentials import Credentials, node_dns_name
 from kvclient.tls_errors import CLOSED_AFTER_HANDSHAKE, NO_TLS, TlsProblem, explain_tls_failure
 from kvctl.failures import ExitCode, Failure
 
@@ -88,11 +88,12 @@ def look_at(endpoint: str) -> str | TlsProblem:
 def _look_with_credentials(endpoint: str, own: Credentials) -> str | TlsProblem | None:
     """Do the same over TLS. Return None if the server does not speak TLS. Raises OSError without a connection."""
     import kvwire
+    from kvclient.transport import channel_credentials
 
-    context = kvwire.ssl_channel_credentials(own.authorities, own.key or None, own.certificate or None).context
+    loaded = channel_credentials(kvwire, own)
     with _connect(endpoint) as connection:
         try:
-            secure = context.wrap_socket(connection, server_hostname=ANY_NODE)
+            secure = loaded.context.wrap_socket(connection, server_hostname=node_dns_name("", own.required_trust_domain))
         except TimeoutError:
             return SILENT
         except OSError as error:
@@ -100,6 +101,7 @@ def _look_with_credentials(endpoint: str, own: Credentials) -> str | TlsProblem 
             return None if problem is NO_TLS else problem
     with secure:
         try:  # In TLS 1.3, the server checks the client's certificate after the client has finished its handshake.
+            loaded.check_server(secure)
             secure.sendall(HTTP_2)
             return "" if secure.recv(1) else explain_tls_failure(CLOSED_AFTER_HANDSHAKE, own)
         except TimeoutError:

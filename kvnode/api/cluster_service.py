@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
+from kvclient.expiry import Urgency
 from kvnode import __version__
 from kvnode.api.members_admin import MembersAdmin
 from kvnode.api.observation import Observation
@@ -196,6 +197,8 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         """This node."""
         node = self._node
         tls = guard.tls if (guard := node.metrics.sources.guard) else None
+        now = time.time()
+        urgency, warning = tls.expiry_warning(now) if tls else (Urgency.OK, None)
         return cluster_pb2.StatusResponse(
             node=self._own_member(),
             version=__version__,
@@ -210,7 +213,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
             damaged_shards=node.repairs.damaged,
             restoring=node.map.restoring,
             split_restore=node.split_restore.problem,
-            certificate_expires_s=int(min(tls.expires.values()) - time.time()) if tls else None,
+            certificate_expires_s=int(min(one.expires for one in tls.path) - now) if tls else None,
+            certificate_warning=warning,
+            certificate_critical=urgency is Urgency.CRITICAL,
         )
 
     def _shard_status(self, replica: Replica) -> cluster_pb2.ShardStatus:

@@ -121,6 +121,11 @@ class Security(Section):
 
     credentials: str = ""
     """Directory with ca.crt, tls.crt and tls.key, as `kvctl cert` writes it; read again when they change. Empty: no TLS."""
+    trust_domain: str = Field(default="", pattern=r"^([a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?)?$")
+    """For an authority that signs for several clusters: the name, one lowercase DNS label, that certificates of this cluster
+    have as `URI:kvnode:domain:NAME`. Empty: a certificate counts if the cluster's own authority has issued it directly."""
+    trust_domain_required: bool = True
+    """False while a running cluster adopts `trust_domain`: certificates that name no domain then count as they did before."""
     plain: Literal["refuse", "accept", "use"] = "refuse"
     """What a node with `credentials` does about connections without TLS; whoever is let in so may do everything. A running
     cluster goes from "use" (it calls its peers so) by "accept" to "refuse"."""

@@ -7,14 +7,14 @@ import time
 
 from kvclient.credentials import AUTHORITIES, CERTIFICATE, KEY, PLAIN, Credentials
 from kvclient.errors import InvalidArgument
+from kvclient.expiry import Urgency
 from kvclient.x509 import GRPCIO_ISSUER_KEY_TYPES, GRPCIO_KEY_TYPES, describe_certificates, issuer_key_types
-from kvnode.config.settings import Config, ConfigError
+from kvnode.config.settings import Config, ConfigError, Security
 from kvnode.doctor.finding import Finding, ok, problem, warning
 from kvnode.doctor.subject import Subject, as_user
-from kvnode.security.tls import Tls
+from kvnode.security.tls import Tls, peer_credentials
 
 NAME = "certificates"
-WARNING_DAYS, PROBLEM_DAYS = 30, 7
 
 
 def credentials_of(config: Config) -> Credentials:
@@ -25,7 +25,7 @@ def credentials_of(config: Config) -> Credentials:
         credentials.check_transport(config.node.transport)
     except InvalidArgument:
         return PLAIN
-    return credentials
+    return peer_credentials(credentials, security) if credentials.authorities else PLAIN
 
 
 def check_certificates(subject: Subject) -> list[Finding]:
@@ -39,11 +39,13 @@ def check_certificates(subject: Subject) -> list[Finding]:
         found, _, advice = error.problems[0].partition(". For ")
         return [problem(NAME, found, f"For {advice}" if advice else "Copy the node's directory of kvctl cert there, whole")]
     findings = []
-    cures = {"node": f"renew {config.cluster.id} {config.node.name}", "authority": f"rotate {config.cluster.id} trust"}
-    for whose, expires in tls.expires.items():
-        days = (expires - time.time()) / 86_400
-        found, judge = f"that of the {whose} ends in {days:.0f} days", problem if days < PROBLEM_DAYS else warning
-        findings.append(ok(NAME, found) if days >= WARNING_DAYS else judge(NAME, found, f"Run: kvctl cert {cures[whose]}"))
+    now = time.time()
+    for whose, expiry in tls.expiries(now).items():
+        found = f"that of the {whose} {expiry.describe(now)}"
+        urgency = expiry.urgency(now)
+        judge = problem if urgency is Urgency.CRITICAL else warning
+        findings.append(judge(NAME, found, f"Run: {tls.cure(whose)}") if urgency else ok(NAME, found))
+    findings += _check_trust(tls, config.security)
     findings += _check_key_types(tls.credentials)
     files = [path for name in (AUTHORITIES, CERTIFICATE, KEY) if os.path.exists(path := os.path.join(directory, name))]
     cure = f"As root: chgrp -R {subject.user} {directory} && chmod -R u=rwX,g=rX,o= {directory}"
@@ -54,6 +56,30 @@ def check_certificates(subject: Subject) -> list[Finding]:
     if config.security.plain != "refuse":
         found = f"security.plain is {config.security.plain!r}: whoever calls without TLS may do everything"
         findings.append(warning(NAME, found, "Go on to 'refuse', as docs/security.md says"))
+    return findings
+
+
+def _check_trust(tls: Tls, security: Security) -> list[Finding]:
+    """Warn if ca.crt or the settings let in more than this cluster's own certificates."""
+    findings = []
+    issuer = tls.issuers[0]
+    if above := [one for one in tls.authorities if one not in tls.issuers]:
+        found = f"{AUTHORITIES} contains {above[0].subject!r}, which may also vouch for other clusters: "
+        if security.trust_domain:
+            found += f"every authority below it can issue certificates for the trust domain {security.trust_domain}"
+        else:
+            found += "this node refuses their certificates, but a client that trusts only it cannot tell their nodes from ours"
+        findings.append(warning(NAME, found, f"Give nodes and clients a {AUTHORITIES} with {issuer.subject!r} in its place"))
+    siblings = [one for one in tls.issuers[1:] if not one.is_issued_by(one) and not tls.path[0].is_issued_by(one)]
+    if siblings := [one for one in siblings if one.expires > time.time()]:
+        found = f"{AUTHORITIES} contains another intermediate authority, {siblings[0].subject!r}, whose certificates count here"
+        findings.append(warning(NAME, found, "Remove it, unless it issues certificates for this cluster only"))
+    if security.trust_domain and not security.trust_domain_required:
+        found = "security.trust_domain_required is false: certificates that name no trust domain still count"
+        findings.append(warning(NAME, found, f"Remove that setting when all certificates name {security.trust_domain}"))
+    elif not security.trust_domain and (named := tls.path[0].trust_domains):
+        found = f"{CERTIFICATE} names the trust domain {named[0]}, but certificates that name none also count"
+        findings.append(warning(NAME, found, f'Set security.trust_domain = "{named[0]}"'))
     return findings
 
 

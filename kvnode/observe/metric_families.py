@@ -191,6 +191,11 @@ CERTIFICATE_EXPIRES = _gauge(
     'Until the end of the certificate of kind "node" or "authority", or of a "user" or "token" used in the last ten minutes.',
     *("kind", "user"),
 )
+CERTIFICATE_WARNING = _gauge(
+    "kvnode_certificate_warning_seconds",
+    "How long before that end a renewal is overdue: a fifth of the lifetime, and at most 30 days.",
+    *("kind", "user"),
+)
 PLAIN_CALLS = _counter("kvnode_plain_admissions", "Grows while anybody is let in without TLS by a node that has certificates.")
 AUDIT = _counter("kvnode_audit_events", 'Events of the audit log, as "refused" or "change".', "event")
 AUDIT_LOST = _counter("kvnode_audit_lost", "Those of them that came too fast to be written.", "event")

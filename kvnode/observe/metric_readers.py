@@ -7,6 +7,7 @@ nothing else runs meanwhile either: values are copied here, and made into text e
 from __future__ import annotations
 
 import platform
+import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -267,8 +268,10 @@ def _expiry(node: Node) -> Iterator[Reading]:
 
 
 def _security(guard: Guard) -> Iterator[Reading]:
-    for whose, seconds in guard.seconds_left().items():
-        yield Reading(families.CERTIFICATE_EXPIRES, whose, seconds)
+    now = time.time()
+    for whose, expiry in guard.expiries(now).items():
+        yield Reading(families.CERTIFICATE_EXPIRES, whose, expiry.ends - now)
+        yield Reading(families.CERTIFICATE_WARNING, whose, expiry.warning_s)
     yield Reading(families.PLAIN_CALLS, (), guard.plain_calls)
     for family, counts in ((families.AUDIT, guard.audit.counts), (families.AUDIT_LOST, guard.audit.lost)):
         for event, count in counts.items():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -10,6 +11,7 @@ import structlog
 
 from kvclient.credentials import PLAIN, Credentials
 from kvclient.errors import InvalidArgument
+from kvclient.expiry import Urgency
 from kvnode.config.settings import Config, ConfigError
 from kvnode.security.guard import Guard
 from kvnode.types import Seconds
@@ -37,7 +39,8 @@ class Certificates:
     def __init__(self, config: Config, guard: Guard, on_change: Callable[[], None]) -> None:
         """Raises `ConfigError`."""
         self._config, self._guard, self._on_change = config, guard, on_change
-        guard.tls = load_tls(config)
+        guard.configure(config.security, load_tls(config))
+        self._logged_urgency = Urgency.OK
         self.can_change = config.node.transport == "kvwire"
         """grpcio's asyncio server keeps what it was started with."""
 
@@ -45,14 +48,19 @@ class Certificates:
     def for_peers(self) -> Credentials:
         """With which this node calls others."""
         tls = self._guard.tls
-        return PLAIN if tls is None or self._guard.settings.plain == "use" else tls.credentials
+        return PLAIN if tls is None or self._guard.settings.plain == "use" else tls.for_peers
 
     def configure(self, config: Config) -> None:
         """Takes `security`, and the files that it names. Raises `ConfigError`."""
         self._take(config, load_tls(config))
 
     def _take(self, config: Config, tls: Tls | None) -> None:
-        self._config, self._guard.settings, self._guard.tls = config, config.security, tls
+        before = self._guard.tls
+        if before and tls and (why := before.why_foreign(tls.path[0])):
+            advice = "give all nodes and clients the new authority or trust domain first (docs/security.md)"
+            logger.warning("peers with this node's previous files will refuse its new certificate", why=why, advice=advice)
+        self._config = config
+        self._guard.configure(config.security, tls)
         self._on_change()
 
     async def follow_files(self) -> None:
@@ -65,6 +73,16 @@ class Certificates:
                 if told := trouble:
                     logger.error("certificates not reloaded: those before stay in use", why=trouble)
             before = trouble
+            self.log_expiry(time.time())
+
+    def log_expiry(self, now: float) -> None:
+        """Log once when the node's certificate or an issuer becomes due, and once more when that becomes critical."""
+        tls = self._guard.tls
+        urgency, warning = tls.expiry_warning(now) if tls else (Urgency.OK, "")
+        if urgency > self._logged_urgency:
+            log = logger.error if urgency is Urgency.CRITICAL else logger.warning
+            log("a certificate is near its end", why=warning)
+        self._logged_urgency = urgency
 
     async def _look(self) -> str:
         config, tls = self._config, self._guard.tls

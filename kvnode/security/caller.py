@@ -6,6 +6,7 @@ import math
 from contextvars import ContextVar
 from dataclasses import dataclass
 
+from kvclient.expiry import Expiry
 from kvnode.shard.evaluate import prefix_interval
 
 ALL = (b"",)
@@ -46,6 +47,8 @@ class Caller:
     """Its id."""
     number: int = 0
     """Of a user: the ids of its leases begin with it."""
+    expiries: tuple[Expiry, ...] = ()
+    """The expiry of a user's token, or those of its certificate and its issuers. `expires` is the earliest end."""
 
     def __str__(self) -> str:
         return f"{self.kind} {self.name}" if self.kind else "anybody"

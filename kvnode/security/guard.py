@@ -16,6 +16,7 @@ from urllib.parse import unquote
 from kvapi.v1.access_pb2 import AccessRules, AccessToken
 from kvclient.addresses import is_loopback
 from kvclient.credentials import TOKEN_FORM
+from kvclient.expiry import Expiry, most_urgent
 from kvnode.config.settings import Security
 from kvnode.errors import PermissionDenied, Unauthenticated, Unavailable
 from kvnode.observe.calls import ACCESS_EPOCH, HOPS
@@ -48,6 +49,12 @@ class Guard:
         self._tokens: dict[str, AccessToken] = {}
         self._known: dict[str | bytes, Caller] = {}
         self._used: dict[str, tuple[Caller, float]] = {}
+
+    def configure(self, settings: Security, tls: Tls | None) -> None:
+        """Apply new settings and certificates, from the next call on and also on open connections."""
+        self.settings = settings
+        self.tls = tls
+        self._known.clear()
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Its rules count from the next call on."""
@@ -112,7 +119,8 @@ class Guard:
         known = self._tokens.get(form[1])
         if known is None or not hmac.compare_digest(known.sha256, hashlib.sha256(token.encode()).digest()):
             raise Unauthenticated(f"token {form[1]} is not known: it is wrong, revoked, or of another cluster")
-        return self._user(known.user, f"token {known.id}", known.expires_ms / 1000, known.id)
+        expiry = Expiry(known.expires_ms / 1000, (known.expires_ms - known.created_ms) / 1000)
+        return self._user(known.user, f"token {known.id}", [expiry], known.id)
 
     def _by_certificate(self, pem: bytes) -> Caller:
         from kvclient.certificates import read_certificates  # (A node without TLS starts without `cryptography`.)
@@ -122,18 +130,24 @@ class Guard:
         except ValueError:
             raise Unauthenticated("the certificate cannot be read") from None
         name, credential = certificate.name, f"certificate {certificate.parsed.serial_number:x}"
+        tls = self.tls
+        if tls is None:
+            raise Unauthenticated("this node does not use TLS any more; connect again without credentials")
+        if name and (why := tls.why_foreign(certificate)):
+            raise Unauthenticated(f"{credential} of {certificate.kind} {name} does not belong to this cluster: {why}")
+        expiries = tls.expiries_of(certificate)
         if certificate.kind == "node":
             keys = ALL if member_of(self.map, name) is not None else ()
             return Caller(
-                "node", name, Rights(keys, keys, operate=name not in self.former, peer=True), credential, certificate.expires
+                "node", name, Rights(keys, keys, operate=name not in self.former, peer=True), credential, min(expiries).ends
             )
         if not name:
             raise Unauthenticated("the certificate does not say whose it is, by one alternative name URI:kvnode:user:NAME")
         if name != ADMIN:
             self._check_informed()
-        return self._user(name, credential, certificate.expires, "")
+        return self._user(name, credential, expiries, "")
 
-    def _user(self, name: str, credential: str, expires: float, token: str) -> Caller:
+    def _user(self, name: str, credential: str, expiries: list[Expiry], token: str) -> Caller:
         user = user_of(self.rules, name)
         if user is None:
             raise Unauthenticated(f"the cluster has no user {name}; an admin makes it: kvctl user set {name} ROLE")
@@ -142,7 +156,9 @@ class Guard:
                 f"user {name} is suspended since the cluster was restored; an admin checks its roles and runs: kvctl user "
                 f"resume {name}"
             )
-        return Caller("user", name, rights_of(self.rules, user), credential, expires, token, user.number)
+        return Caller(
+            "user", name, rights_of(self.rules, user), credential, min(expiries).ends, token, user.number, tuple(expiries)
+        )
 
     def _check_informed(self) -> None:
         if not self.is_informed:
@@ -155,12 +171,15 @@ class Guard:
             self.audit.note(FIRST_USE, caller=str(caller), credential=caller.credential, peer=peer)
         self._used[credential] = caller, now
 
-    def seconds_left(self) -> dict[tuple[str, str], float]:
-        """Of this node's certificate and its authority, and of what users have called with lately, by kind and user."""
-        now = time.time()
-        left = {(kind, ""): expires - now for kind, expires in self.tls.expires.items()} if self.tls else {}
+    def expiries(self, now: float) -> dict[tuple[str, str], Expiry]:
+        """Return the expiries of this node and its authority, and each recent user's most urgent one, by kind and user."""
+        found = {(kind, ""): expiry for kind, expiry in self.tls.expiries(now).items()} if self.tls else {}
         for caller, used in self._used.values():
-            if caller.kind == "user" and now < used + IN_USE_S:
-                whose = "token" if caller.token else "user", caller.name
-                left[whose] = min(left.get(whose, caller.expires), caller.expires - now)
-        return left
+            if caller.kind != "user" or now >= used + IN_USE_S:
+                continue
+            # A short-lived certificate that was replaced in time becomes due while it is still remembered here.
+            if most_urgent(caller.expiries, now).urgency(now) and not most_urgent(caller.expiries, used).urgency(used):
+                continue
+            whose = "token" if caller.token else "user", caller.name
+            found[whose] = most_urgent([found.get(whose, caller.expiries[0]), *caller.expiries], now)
+        return found

@@ -1,4 +1,4 @@
-"""A node's own certificate: read, tried as its peers and clients will try it, and how long it lasts."""
+"""A node's TLS: its own certificate, verified as its peers will do it, and which certificates belong to its cluster."""
 
 from __future__ import annotations
 
@@ -6,13 +6,24 @@ import contextlib
 import re
 import ssl
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 import kvwire
 from kvclient.certificates import Certificate, read_certificates
-from kvclient.credentials import ANY_NODE, CERTIFICATE, Credentials
+from kvclient.chains import cluster_authorities, expiries, own_authorities, trust_path
+from kvclient.credentials import ANY_NODE, AUTHORITIES, CERTIFICATE, TRUST_DOMAIN_URI, Credentials, node_dns_name
 from kvclient.errors import InvalidArgument
+from kvclient.expiry import Expiry, Urgency, most_urgent
 from kvclient.x509 import GRPCIO_ISSUER_KEY_TYPES, RSA_BITS_MIN, issuer_key_types
-from kvnode.config.settings import Config, ConfigError
+from kvnode.config.settings import Config, ConfigError, Security
+
+NAME_SIZE_MAX = 200
+"""The number of characters that a refusal quotes from a caller's certificate."""
+
+
+def peer_credentials(own: Credentials, settings: Security) -> Credentials:
+    """Return the credentials with which a node calls its peers. Only the settings decide on the trust domain."""
+    return replace(own, trust_domain=settings.trust_domain if settings.trust_domain_required else "")
 
 
 class Tls:
@@ -21,6 +32,11 @@ class Tls:
     def __init__(self, config: Config) -> None:
         """From `security.credentials`. Raises `ConfigError`."""
         directory, name = config.security.credentials, config.node.name
+        self._settings = config.security
+        self._cures = {
+            "node": f"kvctl cert renew {config.cluster.id} {name}",
+            "authority": f"kvctl cert rotate {config.cluster.id} trust",
+        }
         try:
             own = self.credentials = Credentials.read(directory)
             if not own.certificate:
@@ -29,6 +45,8 @@ class Tls:
             _check_issuer_keys(own, config.node.transport)
             self._chain, self.authorities = read_certificates(own.certificate), read_certificates(own.authorities)
             _check_names(self._chain[0], name)
+            self.for_peers = peer_credentials(own, config.security)
+            _check_trust_domain(self._chain[0], name, config.security)
             context = kvwire.ssl_server_credentials([(own.key, own.certificate)], own.authorities).context
             assert context is not None
             # Who has a token needs no certificate. And no session is resumed: that would skip the look at its certificate.
@@ -37,16 +55,58 @@ class Tls:
             self.context = context
             for asked in (ANY_NODE, f"{name}.{ANY_NODE}"):
                 self._shake_hands(asked)
+            if not own_authorities(self._chain, self.authorities):
+                raise ValueError(f"has no chain of verifiable signatures to an authority in {AUTHORITIES}")
         except InvalidArgument as error:
             raise ConfigError([f"security.{error.message}"]) from None
         except (ValueError, ssl.SSLError) as error:
             why = f"would be refused: {getattr(error, 'verify_message', error)}" if isinstance(error, ssl.SSLError) else error
             said = f"security.credentials in {directory}: {CERTIFICATE} {why}"
             raise ConfigError([f"{said}. For one that fits: kvctl cert node {config.cluster.id} {name}"]) from None
-        issuers = [one for one in self.authorities if self._chain[-1].is_issued_by(one)] or self.authorities
-        self.expires = {"node": min(one.expires for one in self._chain), "authority": max(one.expires for one in issuers)}
-        """Unix seconds."""
+        self.path = trust_path(self._chain, self.authorities)
+        """The node's certificate and its issuers, up to the trust anchor."""
+        self.issuers = cluster_authorities(self._chain, self.authorities)
+        """The authorities whose certificates count without naming a trust domain. The first is the node's own issuer."""
         self._doubted: dict[bytes, bool] = {}
+
+    def expiries(self, now: float) -> dict[str, Expiry]:
+        """Return the expiry of the "node", and that of the most urgent "authority" on its path. `now` is in Unix seconds."""
+        own, *authorities = expiries(self.path)
+        return {"node": own, "authority": most_urgent(authorities, now)}
+
+    def cure(self, whose: str) -> str:
+        """Return the command that renews the certificate of the "node" or of the "authority"."""
+        return self._cures[whose]
+
+    def expiry_warning(self, now: float) -> tuple[Urgency, str]:
+        """Return the highest urgency on the node's path, and a sentence about it, which is empty if nothing is due."""
+        by_holder = self.expiries(now)
+        expiry = most_urgent(by_holder.values(), now)
+        whose = "authority" if expiry == by_holder["authority"] else "node"
+        urgency = expiry.urgency(now)
+        return urgency, f"the certificate of the {whose} {expiry.describe(now)}: {self.cure(whose)}" if urgency else ""
+
+    def expiries_of(self, certificate: Certificate) -> list[Expiry]:
+        """Return the expiries of a caller's certificate and of those of its issuers that this node knows."""
+        return expiries(trust_path([certificate, *self.path[1:]], self.authorities))
+
+    def why_foreign(self, certificate: Certificate) -> str:
+        """Return why a certificate that TLS has verified does not belong to this cluster, or "" if it does (invariant 27)."""
+        configured = self._settings.trust_domain
+        own = [configured] if configured else self._chain[0].trust_domains
+        if certificate.trust_domains and certificate.trust_domains != own:
+            here = f"that of this node is {own[0]}" if own else "this node has no security.trust_domain"
+            return f"it names the trust domain {', '.join(certificate.trust_domains)[:NAME_SIZE_MAX]!r}, but {here}"
+        if configured and certificate.trust_domains:
+            return ""
+        if configured and self._settings.trust_domain_required:
+            return f"it names no trust domain, and this node requires URI:{TRUST_DOMAIN_URI}{configured}"
+        if any(map(certificate.is_issued_by, self.issuers)):
+            return ""
+        return (
+            f"its issuer {certificate.parsed.issuer.rfc4514_string()[:NAME_SIZE_MAX]!r} is not an authority of this cluster, "
+            f"and a shared root is not enough; use a certificate from {self.issuers[0].subject!r}"
+        )
 
     def _shake_hands(self, asked: str) -> None:
         """With itself, in memory, as client and as server. Raises `ssl.SSLError`."""
@@ -78,6 +138,19 @@ def _check_issuer_keys(own: Credentials, transport: str) -> None:
             raise ValueError(f"is from an authority with a key of type {key_type}, but RSA needs {RSA_BITS_MIN} bits or more")
         if transport == "grpcio" and key_type not in GRPCIO_ISSUER_KEY_TYPES:
             raise ValueError(f"is from an authority with a key of type {key_type}, which the transport grpcio does not support")
+
+
+def _check_trust_domain(certificate: Certificate, name: str, settings: Security) -> None:
+    named = certificate.trust_domains
+    if not named and not (settings.trust_domain and settings.trust_domain_required):
+        return
+    domain = settings.trust_domain or named[0]
+    hosts = node_dns_name(name, domain), node_dns_name("", domain)
+    if named != [domain] or not {host.lower() for host in hosts} <= {str(one.value).lower() for one in certificate.names}:
+        raise ValueError(
+            f"does not fit the trust domain {domain}: it needs URI:{TRUST_DOMAIN_URI}{domain}, DNS:{hosts[0]} and "
+            f"DNS:{hosts[1]}, and no other domain (`kvctl cert renew --trust-domain {domain}` adds them)"
+        )
 
 
 def _check_names(certificate: Certificate, name: str) -> None:

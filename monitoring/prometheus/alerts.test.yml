@@ -140,8 +140,12 @@ tests:
     input_series:
       - series: kvnode_certificate_expires_seconds{instance="a"}
         values: "86400x170"
-      - series: kvnode_certificate_expires_seconds{instance="b"}
-        values: "8640000x170"
+      - series: kvnode_certificate_warning_seconds{instance="a"}
+        values: "2592000x170"
+      - series: kvnode_certificate_expires_seconds{instance="b"}  # A one-day certificate with a third of its life left.
+        values: "28800x170"
+      - series: kvnode_certificate_warning_seconds{instance="b"}
+        values: "17280x170"
       - series: kvnode_repairs_total{instance="b"}
         values: "0x6 1x164"
       - series: kvnode_node_info{instance="a"}

@@ -255,7 +255,7 @@ groups:
           runbook: docs/operations.md#a-limit-of-the-transport-refuses
 
       - alert: KvnodeCertificateExpires
-        expr: kvnode_certificate_expires_seconds < 30 * 86400
+        expr: kvnode_certificate_expires_seconds < kvnode_certificate_warning_seconds
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: {{ $labels.kind }} {{ $labels.user }} ends in {{ $value | humanizeDuration }}"

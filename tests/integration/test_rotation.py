@@ -21,7 +21,7 @@ from kvclient.authenticated import LOOK_INTERVAL_S
 from kvclient.transport import async_channel, blocking_channel
 from kvctl.playground.cluster import Playground
 from tests.integration import harness
-from tests.integration.secured import SETTINGS, as_admin, certify, kvctl, secured
+from tests.integration.secured import SETTINGS, certify, kvctl, secured
 
 
 async def await_line(cluster: Playground, names: list[str], text: str, cause: Callable[[], object]) -> None:
@@ -76,9 +76,6 @@ async def test_cluster_under_load_gets_tls_and_another_authority_without_a_faile
             for name, writers in (("plain", before), ("secure", after)):
                 assert writers.ledger.errors == []
                 await harness.verify(kv, writers.ledger, name)
-        await await_line(cluster, ["n1"], "certificates reloaded", partial(authority.issue, "node", "n1", days=3))
-        with as_admin(authority):
-            assert "kvctl cert renew CLUSTER n1" in " ".join(kvctl(cluster, "health", exit_code=4)["problems"])
 
 
 def test_node_that_was_removed_gets_nothing_for_its_certificate(tmp_path: Path) -> None:

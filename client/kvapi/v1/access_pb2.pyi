@@ -33,16 +33,18 @@ class AccessUser(_message.Message):
     def __init__(self, name: _Optional[str] = ..., roles: _Optional[_Iterable[str]] = ..., number: _Optional[int] = ..., suspended: bool = ...) -> None: ...
 
 class AccessToken(_message.Message):
-    __slots__ = ("id", "user", "sha256", "expires_ms")
+    __slots__ = ("id", "user", "sha256", "expires_ms", "created_ms")
     ID_FIELD_NUMBER: _ClassVar[int]
     USER_FIELD_NUMBER: _ClassVar[int]
     SHA256_FIELD_NUMBER: _ClassVar[int]
     EXPIRES_MS_FIELD_NUMBER: _ClassVar[int]
+    CREATED_MS_FIELD_NUMBER: _ClassVar[int]
     id: str
     user: str
     sha256: bytes
     expires_ms: int
-    def __init__(self, id: _Optional[str] = ..., user: _Optional[str] = ..., sha256: _Optional[bytes] = ..., expires_ms: _Optional[int] = ...) -> None: ...
+    created_ms: int
+    def __init__(self, id: _Optional[str] = ..., user: _Optional[str] = ..., sha256: _Optional[bytes] = ..., expires_ms: _Optional[int] = ..., created_ms: _Optional[int] = ...) -> None: ...
 
 class AccessRules(_message.Message):
     __slots__ = ("epoch", "roles", "users", "tokens", "last_number")

@@ -159,7 +159,7 @@ class ShardStatus(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., role: _Optional[_Union[_kv_pb2.Role, str]] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., flushed_index: _Optional[int] = ..., first_index: _Optional[int] = ..., state_hash: _Optional[int] = ..., pending_eventual: _Optional[int] = ..., superseded: _Optional[int] = ..., keys: _Optional[int] = ..., lag: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("node", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore")
+    __slots__ = ("node", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical")
     NODE_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     UPTIME_MS_FIELD_NUMBER: _ClassVar[int]
@@ -174,6 +174,8 @@ class StatusResponse(_message.Message):
     DAMAGED_SHARDS_FIELD_NUMBER: _ClassVar[int]
     RESTORING_FIELD_NUMBER: _ClassVar[int]
     SPLIT_RESTORE_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_WARNING_FIELD_NUMBER: _ClassVar[int]
+    CERTIFICATE_CRITICAL_FIELD_NUMBER: _ClassVar[int]
     node: Member
     version: str
     uptime_ms: int
@@ -188,7 +190,9 @@ class StatusResponse(_message.Message):
     damaged_shards: _containers.RepeatedScalarFieldContainer[int]
     restoring: bool
     split_restore: str
-    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ...) -> None: ...
+    certificate_warning: str
+    certificate_critical: bool
+    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ...) -> None: ...
 
 class TransferLeadershipRequest(_message.Message):
     __slots__ = ("shard", "to")

@@ -146,7 +146,8 @@ def new_token(
     """Make a token, and print it: this once. The cluster keeps only its hash."""
     name = secrets.token_hex(6)
     token = f"kvt_{name}_{secrets.token_hex(32)}"
-    known = {"id": name, "user": user, "expires_ms": int((time.time() + days * 86_400) * 1000)}
+    now_ms = int(time.time() * 1000)
+    known = {"id": name, "user": user, "created_ms": now_ms, "expires_ms": now_ms + days * 86_400_000}
     answer = _change(call, token, add_token={**known, "sha256": hashlib.sha256(token.encode()).digest()})
     return Answer({**answer.data, **known, "token": token}, answer.parts)
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvclient.expiry import DAY_S, most_urgent
 from kvctl.command import SECURITY, Call, app, command, parse_endpoints
 from kvctl.failures import check_name, usage
 from kvctl.interrupts import uninterrupted
@@ -27,6 +28,20 @@ Place = Annotated[Path, typer.Argument(metavar="CLUSTER", help="The directory of
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Who it is for.")]
 Hosts = Annotated[list[str] | None, typer.Option("--host", help="Another name or address of a node, for tools as grpcurl.")]
 Days = Annotated[int, typer.Option("--days", min=0, max=3650, show_default=False, help="How long it lasts (default: a year).")]
+IssuerFile = Annotated[
+    Path | None,
+    typer.Option(
+        "--issuer",
+        metavar="FILE",
+        exists=True,
+        dir_okay=False,
+        help="Sign with an existing authority: a PEM file with its certificate, any issuers above it, and its key.",
+    ),
+]
+TrustDomain = Annotated[
+    str,
+    typer.Option("--trust-domain", metavar="NAME", help="Name this trust domain in these and all later certificates."),
+]
 HAND_OUT = "bring each directory to its holder; nodes and clients that run take new files within a second or two"
 
 group = typer.Typer(no_args_is_help=True, help="Make and renew the certificates of nodes and users.")
@@ -48,14 +63,24 @@ def _open(place: Path) -> Authority:
 
 
 def _listed(authority: Authority, names: list[str] | None, *notes: str) -> Answer:
-    found = [*(("authority", one) for one in authority.trusted), *authority.issued.items()]
-    rows: list[list[object]] = [
-        [name, one.kind or "authority", int((one.expires - time.time()) // 86_400), str(authority.directory / name)]
-        for name, one in found
-        if not names or name in names
-    ]
-    data = [dict(zip(("name", "kind", "days_left", "directory"), row, strict=True)) for row in rows]
-    return Answer({"certificates": data}, [Table(["name", "kind", "days left", "directory"], rows), *map(Note, notes)])
+    now = time.time()
+    rows: list[list[object]] = []
+    data = []
+    for name, kind, expiries in authority.expiries():
+        if names and name not in names:
+            continue
+        earliest = min(expiries)
+        left_s = int(earliest.ends - now)
+        state = most_urgent(expiries, now).urgency(now).name.lower()
+        directory = str(authority.directory / name)
+        rows.append([name, kind, earliest.describe(now), state, directory])
+        left = {"days_left": left_s // DAY_S, "seconds_left": left_s}
+        data.append({"name": name, "kind": kind, **left, "state": state, "directory": directory})
+    if authority.shortened:
+        cure = f"replace it in time: kvctl cert rotate {authority.directory} trust"
+        notes = (f"shortened to the end of the authority's chain: {', '.join(authority.shortened)}; {cure}", *notes)
+    table = Table(["name", "kind", "validity", "state", "directory"], rows)
+    return Answer({"certificates": data, "shortened": authority.shortened}, [table, *map(Note, notes)])
 
 
 @command(group, "new")
@@ -65,6 +90,8 @@ def new(
     nodes: Annotated[list[str], typer.Argument(metavar="NODE=HOST:PORT...", help="Each node, and where it listens.")],
     hosts: Hosts = None,
     shards: Annotated[int, typer.Option("--shards", min=1, max=1024, help="For the nodes' configurations.")] = 8,
+    issuer: IssuerFile = None,
+    trust_domain: TrustDomain = "",
 ) -> Answer:
     """Write all that a secure cluster needs: an authority, the user admin, and each node's configuration and certificate."""
     from kvclient.addresses import is_loopback
@@ -81,10 +108,11 @@ def new(
     # A cluster on loopback addresses runs on this machine only, so its files are used where they are written.
     home = place.resolve() if all(map(is_loopback, members.values())) else None
     with uninterrupted(), _emptied_on_error(place):
-        authority = Authority.create(place)
+        authority = Authority.create(place, issuer, trust_domain)
         for name, address in members.items():
             authority.issue("node", name, [address.rpartition(":")[0], *(hosts or ())])
-            (place / f"{name}.toml").write_text(config_of(name, cluster_id, shards, members, has_tls=True, home=home), "utf-8")
+            config = config_of(name, cluster_id, shards, members, has_tls=True, home=home, trust_domain=trust_domain)
+            (place / f"{name}.toml").write_text(config, "utf-8")
     first = next(iter(members))
     if home:
         start = f"start each node on this machine, for example: kvnode run --config {place / first}.toml"
@@ -119,21 +147,32 @@ def renew(
     place: Place,
     names: Annotated[list[str] | None, typer.Argument(metavar="[NAME]...", help="Whose; by default everybody's.")] = None,
     days: Days = 0,
+    trust_domain: TrustDomain = "",
 ) -> Answer:
     """Write new certificates, with new keys. The old ones count until their end."""
     issued = (authority := _open(place)).issued
     for name in names or ():
         check_name("certificate", name, issued)
+    if trust_domain:
+        authority.set_trust_domain(trust_domain)
     for name in names or issued:
         authority.issue(issued[name].kind, name, days=days)
     return _listed(authority, names, HAND_OUT)
 
 
 @command(group, "rotate")
-def rotate(call: Call, place: Place, step: Annotated[Step, typer.Argument(help="In this order.")]) -> Answer:
+def rotate(
+    call: Call, place: Place, step: Annotated[Step, typer.Argument(help="In this order.")], issuer: IssuerFile = None
+) -> Answer:
     """Replace the authority, in three steps. Everybody must have the files of one before the next."""
+    if issuer and step is not Step.TRUST:
+        raise usage(f"--issuer does not apply to the step {step}", f"kvctl cert rotate {place} trust --issuer {issuer}")
+    authority = _open(place)
     with uninterrupted():
-        getattr(authority := _open(place), step)()
+        if step is Step.TRUST:
+            authority.trust(issuer)
+        else:
+            getattr(authority, step)()
     following = {Step.TRUST: Step.SIGN, Step.SIGN: Step.RETIRE}.get(step)
     then = f"when all have them: kvctl cert rotate {place} {following}" if following else "then no older certificate counts"
     return _listed(authority, None, HAND_OUT, then)

@@ -6,11 +6,12 @@ Owns the judgement, as a function of what the nodes say about themselves, and ho
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
+from kvclient.expiry import Expiry
 from kvctl.command import CLUSTER, Call, app, command
 from kvctl.failures import ExitCode, Failure
 from kvctl.output import Answer, Part, spinner
@@ -24,7 +25,6 @@ LAG_ENTRIES_MAX = 1_000
 """A follower may be so many entries behind its leader and count as caught up: under load some are always on their way."""
 SPARING_MIN = 3
 """Replicas of a shard of which any one may be stopped."""
-CERTIFICATE_DAYS_MIN = 7
 POLL_INTERVAL_S = 0.2
 
 
@@ -38,6 +38,8 @@ class Health(NamedTuple):
     """Sentences; none: healthy."""
     can_spare_a_node: bool = False
     """Whether the others are a majority in every shard while one node is stopped, as far as the number of replicas goes."""
+    warnings: Sequence[str] = ()
+    """Sentences about what needs attention, but does not endanger a rolling restart."""
 
 
 @command(app, "health", panel=CLUSTER)
@@ -56,7 +58,7 @@ def health(
             while found.problems and time.monotonic() < until:
                 time.sleep(POLL_INTERVAL_S)
                 found = ask(call)
-    data = {"healthy": not found.problems, "problems": found.problems, "nodes": found.nodes}
+    data = {"healthy": not found.problems, "problems": found.problems, "warnings": list(found.warnings), "nodes": found.nodes}
     return Answer(data, parts_of(found), ExitCode.UNAVAILABLE if found.problems else ExitCode.OK)
 
 
@@ -97,6 +99,7 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
             if shard.role == kv_pb2.ROLE_LEADER and shard.term >= leaders.get(shard.shard, (0, "", {}))[0]:
                 leaders[shard.shard] = (shard.term, name, shard.lag)
     problems: list[str] = []
+    warnings: list[str] = []
     nodes: list[dict[str, Any]] = []
     for name, answer in answers.items():
         lags = {number: lag[name] for number, (_, _, lag) in leaders.items() if name in lag}
@@ -111,10 +114,9 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
         nodes[-1].update(state=state, leads=leads, shards=len(answer.shards))
         # (Where nothing is written nobody falls behind, also who is cut off.)
         astray = [one.shard for one in answer.shards if one.shard in leaders and one.leader != leaders[one.shard][1]]
-        if answer.HasField("certificate_expires_s") and (days := answer.certificate_expires_s / 86_400) < CERTIFICATE_DAYS_MIN:
-            problems.append(
-                f"the certificate of {name} ends in {days:.1f} days: kvctl cert renew CLUSTER {name.partition('~')[0]}"
-            )
+        if warning := _certificate_warning(answer):
+            is_critical = answer.certificate_critical or answer.certificate_expires_s <= 0
+            (problems if is_critical else warnings).append(f"{name}: {warning}")
         if answer.damaged_shards:
             problems.append(f"{name} has damaged rows in shard {numbers_text(answer.damaged_shards)}: see its log")
         elif answer.out_of_space:
@@ -133,7 +135,15 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
         problems.append("it was restored, and takes writes when all copies are there: kvctl node list")
     if alone := [place.shard for place in shape.shards if place.shard not in leaders]:
         problems.append(f"shard{'s' * (len(alone) > 1)} {numbers_text(alone)} {'have' if len(alone) > 1 else 'has'} no leader")
-    return Health(nodes, problems, all(len(place.replicas) >= SPARING_MIN for place in shape.shards))
+    return Health(nodes, problems, all(len(place.replicas) >= SPARING_MIN for place in shape.shards), warnings)
+
+
+def _certificate_warning(answer: cluster_pb2.StatusResponse) -> str:
+    """Return what a node says about its certificates. A node of an older release reports only the seconds that are left."""
+    if answer.HasField("certificate_warning") or not answer.HasField("certificate_expires_s"):
+        return answer.certificate_warning
+    expiry = Expiry(answer.certificate_expires_s)
+    return f"its certificate {expiry.describe(now=0)}" if expiry.urgency(now=0) else ""
 
 
 def parts_of(found: Health) -> list[Part]:
@@ -145,6 +155,7 @@ def parts_of(found: Health) -> list[Part]:
             leads = f"{node['leads']}/{node['shards']}" if node["state"] else ""
             rows.append([node["name"], node["address"], node["state"] or node["failure"], leads, f"{node['behind']:,}"])
         parts.append(Table(["node", "address", "state", "leads", "behind"], rows, right="leads behind"))
+    parts += [f"warning: {warning}" for warning in found.warnings]
     if not found.problems:
         spare = ": one node may be stopped without an outage"
         few = f"; but a shard has fewer than {SPARING_MIN} replicas: it stops while one of their nodes is stopped"

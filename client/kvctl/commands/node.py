@@ -175,8 +175,10 @@ def add(
         with call.admin() as admin:
             shape = admin.topology()
         members = {member.name.partition("~")[0]: member.address for member in shape.members} | {name: address}
-        has_tls = bool(Credentials.of_environment().authorities)
-        config.write_text(config_of(name, shape.cluster_id, len(shape.shards), members, has_tls))
+        own = Credentials.of_environment()
+        has_tls = bool(own.authorities)
+        text = config_of(name, shape.cluster_id, len(shape.shards), members, has_tls, trust_domain=own.required_trust_domain)
+        config.write_text(text)
     request = cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name=name, address=address))
     return _change(call, request, wait, _is_settled(name))
 

@@ -221,12 +221,12 @@ class Subchannel:
             await self._loop.create_unix_connection(lambda: secure or link, address.path)
         else:
             await self._loop.create_connection(lambda: secure or link, address.host, address.port)
-        if secure is not None:
+        if secure is not None and credentials is not None:
             if self.state is TRANSIENT_FAILURE:
                 # No call is kept waiting by this attempt. It may be one of a crowd, which only grows if each begins anew.
                 crowded = self._options.handshake_patience * random.uniform(1 - BACKOFF_JITTER, 1)
                 limit.reschedule(max(limit.when() or 0.0, self._loop.time() + crowded))
-            await secure.shake_hands()
+            await secure.shake_hands(check=credentials.check_server)
             secure.carry(link)
         tls = None if secure is None else secure.get_extra_info("ssl_object")
         try:

@@ -6,7 +6,7 @@ import asyncio
 import os
 import ssl
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +29,14 @@ class ChannelCredentials:
 
     def __init__(self, context: ssl.SSLContext) -> None:
         self.context = context
+        self.check_chain: Callable[[Sequence[bytes]], None] | None = None
+        """Receives the server's verified chain in DER, its own certificate first, and raises OSError to reject it."""
+
+    def check_server(self, tls: ssl.SSLObject | ssl.SSLSocket) -> None:
+        """Apply `check_chain` to a completed handshake. Raises OSError if it rejects the server."""
+        if self.check_chain is not None:
+            chain = tls._sslobj.get_verified_chain()  # type: ignore[union-attr]  # It is public only from Python 3.13 on.
+            self.check_chain([ssl.PEM_cert_to_DER_cert(one.public_bytes()) for one in chain])
 
 
 def ssl_server_credentials(
@@ -91,6 +99,8 @@ def _harden(context: ssl.SSLContext) -> None:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_alpn_protocols(ALPN)
     context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_RENEGOTIATION
+    # As in grpcio and Go, every trusted certificate is a trust anchor, even if it is not self-signed.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
 
 
 def _load(context: ssl.SSLContext, key: bytes, chain: bytes) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 import time
+from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import suppress
 from typing import Any, cast
@@ -36,8 +37,11 @@ class Tls(asyncio.Protocol, asyncio.Transport):
         self.handshake_s = 0.0
         """Processor time."""
 
-    async def shake_hands(self, executor: Executor | None = None) -> None:
-        """Computed there, if one is given. Raises OSError, such as `ssl.SSLError`; the socket is closed then."""
+    async def shake_hands(self, executor: Executor | None = None, check: Callable[[ssl.SSLObject], None] | None = None) -> None:
+        """Perform the handshake, in `executor` if one is given. `check` may then reject the peer by raising OSError.
+
+        Raises OSError, such as `ssl.SSLError`; the socket is closed then.
+        """
         loop = asyncio.get_running_loop()
         try:
             if self._tls.server_side:
@@ -45,6 +49,8 @@ class Tls(asyncio.Protocol, asyncio.Transport):
             while not (await loop.run_in_executor(executor, self._step) if executor else self._step()):
                 self._send()
                 await self._receive()
+            if check is not None:
+                check(self._tls)
             self._send()
             self._check_open()
         except ssl.SSLError:

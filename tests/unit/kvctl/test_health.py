@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import grpc
 import pytest
 
@@ -152,3 +154,26 @@ def test_node_that_alone_denies_access_is_shown_as_such(run: Run, cluster: Admin
     assert result.out.count("ACTIVE") == 2
     assert "access denied" in result.out
     assert "n3: user ann may not do this" in result.out + result.err
+
+
+@pytest.mark.parametrize(
+    ("fields", "problems", "warnings"),
+    [
+        ({"certificate_warning": ""}, [], []),
+        ({"certificate_warning": "due"}, [], ["n2: due"]),
+        ({"certificate_warning": "due", "certificate_critical": True}, ["n2: due"], []),
+        ({}, [], ["n2: its certificate ends in 5 hours"]),
+        ({"certificate_expires_s": -7200}, ["n2: its certificate expired 2 hours ago"], []),
+    ],
+)
+def test_certificate_blocks_a_rolling_restart_only_when_it_is_critical(
+    fields: dict[str, Any], problems: list[str], warnings: list[str]
+) -> None:
+    """The last two answers are those of an older release, which reports no lifetime and must still be upgradable."""
+    answers = statuses()
+    answer = answers["n2"]
+    assert not isinstance(answer, Failure)
+    answer.MergeFrom(cluster_pb2.StatusResponse(**{"certificate_expires_s": 5 * 3600, **fields}))
+    found = judge(shape(), answers)
+    assert (found.problems, found.warnings) == (problems, warnings)
+    assert all(f"warning: {warning}" in parts_of(found) for warning in warnings)

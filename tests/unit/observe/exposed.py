@@ -11,6 +11,7 @@ from prometheus_client import Metric
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from kvapi.v1 import kv_pb2
+from kvclient.expiry import Expiry
 from kvclient.histogram import Histogram
 from kvnode.node import Node
 from kvnode.observe.gc_pauses import GcPauses
@@ -60,7 +61,7 @@ def metrics_of(node: Node) -> Metrics:
     metrics = Metrics(node, recorded, recorded)
     metrics.sources.wire, metrics.sources.gc_pauses = wire, GcPauses()
     metrics.sources.guard = Guard(node.config.security, Audit(node.loop))
-    metrics.sources.guard.tls = SimpleNamespace(expires={"node": 4e9})
+    metrics.sources.guard.tls = SimpleNamespace(expiries=lambda now: {"node": Expiry(4e9)})
     metrics.sources.loop_lag = LoopLag(asyncio.get_running_loop())
     return metrics
 

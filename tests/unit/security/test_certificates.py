@@ -68,17 +68,6 @@ def test_steps_of_a_rotation_out_of_order_are_refused(authority: Authority) -> N
     assert len(authority.trusted) == 1
 
 
-@pytest.mark.parametrize(
-    ("days", "words"),
-    [(20, "warning: that of the node ends in 20 days"), (3, "problem: that of the node"), (-0.01, "has expired")],
-)
-def test_certificate_near_its_end_is_told_by_the_doctor(authority: Authority, days: float, words: str) -> None:
-    """With the command that helps."""
-    found = diagnosis(authority.issue("node", "n1", days=days))
-    assert words in found
-    assert "kvctl cert" in found
-
-
 def test_files_that_do_not_fit_are_named(authority: Authority, tmp_path: Path) -> None:
     """Another node's, another authority's, another key."""
     own = authority.directory / "n1"

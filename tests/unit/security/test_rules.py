@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from kvapi.v1 import access_pb2, kv_pb2
 from kvapi.v1.members_pb2 import ClusterMap
+from kvclient.expiry import DAY_S, Urgency
 from kvclient.lease_rules import OWNER_MAX
 from kvnode.api.permissions import OPERATIONS
 from kvnode.config.settings import Security
@@ -103,11 +104,33 @@ async def test_token_without_tls_counts_on_loopback_and_only_while_it_lasts() ->
         guard.identify({}, SHOWN, HERE)
     guard.is_informed = True
     assert (guard.identify({}, SHOWN, HERE).name, guard.identify({}, [], HERE)) == ("alice", ANYBODY)
-    assert 50 < guard.seconds_left()["token", "alice"] <= 60
+    assert 50 < guard.expiries(time.time())["token", "alice"].ends - time.time() <= 60
     with pytest.raises(Unauthenticated, match="in the clear"):
         guard.identify({}, SHOWN, "ipv4:10.0.0.9:5000")
     with pytest.raises(Unauthenticated, match="has expired: kvctl token new alice"):
         guard_of(with_token(-1)).identify({}, SHOWN, HERE)
+
+
+@pytest.mark.parametrize(("age_s", "urgency"), [(0, Urgency.OK), (9 * DAY_S, Urgency.WARNING), (None, Urgency.CRITICAL)])
+async def test_token_is_judged_by_a_share_of_its_lifetime(age_s: int | None, urgency: Urgency) -> None:
+    """Each token has one day left. One that an older kvctl made has no known age, and counts as long-lived."""
+    now = time.time()
+    known = with_token(DAY_S)
+    known.tokens[0].created_ms = 0 if age_s is None else int((now - age_s) * 1000)
+    guard = guard_of(known)
+    guard.identify({}, SHOWN, HERE)
+    assert guard.expiries(now)["token", "alice"].urgency(now) is urgency
+
+
+async def test_credential_that_was_not_due_at_its_last_use_raises_no_alert() -> None:
+    """A one-hour credential that is replaced in time becomes due within the ten minutes for which it is remembered."""
+    now = time.time()
+    known = with_token(15 * 60)
+    known.tokens[0].created_ms = int((now - 45 * 60) * 1000)
+    guard = guard_of(known)
+    guard.identify({}, SHOWN, HERE)
+    assert ("token", "alice") in guard.expiries(now)
+    assert guard.expiries(now + 9 * 60) == {}
 
 
 _keys = st.lists(st.sampled_from([0, 97, 98, 255]), max_size=3).map(bytes)

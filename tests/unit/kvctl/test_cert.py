@@ -1,0 +1,100 @@
+"""`kvctl cert` respects the chain and the lifetime of the authority that it signs with."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvclient.certificates import read_certificates
+from kvctl.authority import Authority
+from kvctl.failures import Failure
+from kvnode.config.settings import Config
+from kvnode.security.tls import Tls
+from tests.pki import DAY, Issued
+from tests.unit.kvctl.conftest import Run
+from tests.unit.security.test_certificates import diagnosis
+
+ROOT = Issued("root", ends=3650 * DAY)
+
+
+def issuer_file(directory: Path, authority: Issued, root: Issued = ROOT) -> Path:
+    """Write the file that `--issuer` takes."""
+    path = directory / "issuer.pem"
+    path.write_bytes(authority.chain + root.pem + authority.key_pem)
+    return path
+
+
+def cert(run: Run, *arguments: object) -> Any:
+    """Run `kvctl cert`, and return its answer."""
+    done = run("cert", *map(str, arguments), "-o", "json")
+    assert done.code == 0, done.err
+    return done.json
+
+
+@pytest.mark.parametrize("key_type", ["ECDSA P-256", "RSA-2048", "Ed25519"])
+def test_kvctl_issues_with_an_intermediate(key_type: str, run: Run, tmp_path: Path) -> None:
+    """tls.crt has the chain, ca.crt has only the intermediate, and the configuration requires the trust domain."""
+    own = Issued("orders", ROOT, key_type, ends=900 * DAY, is_intermediate=True)
+    place = tmp_path / "orders"
+    made = cert(run, "new", place, "n1=127.0.0.1:7401", "--issuer", issuer_file(tmp_path, own), "--trust-domain", "orders")
+    assert made["shortened"] == []
+    assert (place / "n1/ca.crt").read_bytes() == own.pem
+    assert read_certificates((place / "n1/tls.crt").read_bytes())[1:] == read_certificates(own.pem)
+    assert Tls(Config.load(place / "n1.toml", {}, {}, "local")).for_peers.trust_domain == "orders"
+
+
+def test_kvctl_says_when_the_chain_shortens_a_certificate(run: Run, tmp_path: Path) -> None:
+    """The root ends first here. The list then reports the certificate, although it is new."""
+    root = Issued("root", begins=-900 * DAY, ends=10 * DAY)
+    place = tmp_path / "orders"
+    Authority.create(place, issuer_file(tmp_path, Issued("orders", root, is_intermediate=True), root))
+    assert cert(run, "user", place, "alice", "--days", 1)["shortened"] == []
+    renewed = cert(run, "renew", place, "admin")
+    assert renewed["shortened"] == ["admin"]
+    assert [(one["days_left"], one["state"]) for one in renewed["certificates"]] == [(9, "warning")]
+    assert Authority(place).issued["admin"].parsed.not_valid_after_utc == root.certificate.not_valid_after_utc
+
+
+def test_expired_authority_issues_nothing_and_can_be_replaced(run: Run, tmp_path: Path) -> None:
+    """The replacement is an intermediate too."""
+    authority = Authority.create(tmp_path / "orders")
+    authority.issue("node", "n1")
+    expired = issuer_file(tmp_path, Issued("expired", ROOT, begins=-9 * DAY, ends=-3 * DAY, is_intermediate=True))
+    (authority.directory / "authority/current.pem").write_bytes(expired.read_bytes())
+    for refused in (lambda: authority.issue("user", "admin"), lambda: authority.trust(expired)):
+        with pytest.raises(Failure, match="expired 3 days ago; nothing was issued"):
+            refused()
+    following = Issued("next", ROOT, ends=900 * DAY, is_intermediate=True)
+    cert(run, "rotate", authority.directory, "trust", "--issuer", issuer_file(tmp_path, following))
+    authority.sign()
+    authority.retire()
+    assert (authority.directory / "n1/ca.crt").read_bytes() == following.pem
+    assert diagnosis(authority.directory / "n1") == ""
+
+
+def test_file_that_is_no_authority_is_refused(tmp_path: Path) -> None:
+    """Nothing is written."""
+    user = Issued("admin", ROOT)
+    for text, words in (
+        (ROOT.pem, "no PEM private key"),
+        (ROOT.pem + user.key_pem, "does not belong"),
+        (user.pem + user.key_pem, "not that of an authority"),
+    ):
+        (tmp_path / "issuer.pem").write_bytes(text)
+        with pytest.raises(Failure, match=words):
+            Authority.create(tmp_path / "orders", tmp_path / "issuer.pem")
+    assert not (tmp_path / "orders").exists()
+
+
+def test_nodes_are_staggered_by_a_share_and_a_rotation_keeps_the_validity(tmp_path: Path) -> None:
+    """One-day certificates end about half an hour apart."""
+    authority = Authority.create(tmp_path / "orders")
+    for name in ("n1", "n2"):
+        authority.issue("node", name, days=1)
+    before = {name: (one.begins, one.expires) for name, one in authority.issued.items()}
+    assert 25 * 60 < before["n2"][1] - before["n1"][1] < 35 * 60
+    authority.trust()
+    authority.sign()
+    assert {name: (one.begins, one.expires) for name, one in authority.issued.items()} == before

@@ -1,0 +1,70 @@
+"""Certificates are judged by a share of their lifetime and along their whole chain."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import structlog
+
+from kvnode.process.certificates import Certificates
+from kvnode.security.audit import Audit
+from kvnode.security.guard import Guard
+from tests.pki import DAY, Issued
+from tests.unit.security.test_certificates import config_with, diagnosis
+
+HOUR = timedelta(hours=1)
+ROOT = Issued("root", ends=3650 * DAY)
+
+
+@pytest.mark.parametrize(
+    ("lifetime", "left", "words"),
+    [
+        (HOUR, HOUR, ""),
+        (HOUR, HOUR / 3, ""),
+        (HOUR, HOUR / 6, "warning: that of the node ends in 10 minutes Run: kvctl cert renew"),
+        (DAY, DAY / 3, ""),
+        (DAY, 3 * HOUR, "warning: that of the node ends in 3 hours"),
+        (DAY, HOUR, "problem: that of the node ends in 60 minutes"),
+        (365 * DAY, 31 * DAY, ""),
+        (365 * DAY, 20 * DAY, "warning: that of the node ends in 20 days"),
+        (365 * DAY, DAY, "problem: that of the node ends in 24 hours"),
+        (DAY, -HOUR, "has expired"),
+    ],
+)
+def test_doctor_judges_a_certificate_by_its_lifetime(lifetime: timedelta, left: timedelta, words: str, tmp_path: Path) -> None:
+    """A certificate that a daemon renews at two thirds of its life is never reported."""
+    found = diagnosis(Issued("n1", ROOT, begins=left - lifetime, ends=left).write(tmp_path))
+    assert words in found
+    assert bool(found) == bool(words)
+
+
+@pytest.mark.parametrize("age", [HOUR, 900 * DAY])
+@pytest.mark.parametrize("is_anchor", [False, True])
+def test_intermediate_that_ends_before_the_node_is_reported(age: timedelta, is_anchor: bool, tmp_path: Path) -> None:
+    """That is so even if the intermediate itself is fresh."""
+    ending = Issued("ending", ROOT, begins=-age, ends=DAY, is_intermediate=True)
+    found = diagnosis(Issued("n1", ending).write(tmp_path, ending if is_anchor else ROOT))
+    assert "problem: that of the authority ends in 24 hours" in found
+
+
+def test_authorities_outside_the_path_are_not_judged(tmp_path: Path) -> None:
+    """One has expired and has the name of the root; another is about to end."""
+    unused = Issued("root", begins=-9 * DAY, ends=-DAY), Issued("other", begins=-900 * DAY, ends=HOUR)
+    assert diagnosis(Issued("n1", ROOT).write(tmp_path, *unused, ROOT)) == ""
+
+
+async def test_node_logs_each_level_of_urgency_once(tmp_path: Path) -> None:
+    """The check runs every second."""
+    config = config_with(Issued("n1", ROOT, begins=-HOUR, ends=23 * HOUR).write(tmp_path))
+    certificates = Certificates(config, Guard(config.security, Audit(asyncio.get_running_loop())), lambda: None)
+    with structlog.testing.capture_logs() as lines:
+        for hours in (0, 16, 20, 21, 22.5, 22.6):
+            certificates.log_expiry(time.time() + hours * 3600)
+    assert [(line["log_level"], line["why"].partition(":")[0]) for line in lines] == [
+        ("warning", "the certificate of the node ends in 3 hours"),
+        ("error", "the certificate of the node ends in 30 minutes"),
+    ]
