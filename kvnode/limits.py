@@ -77,7 +77,13 @@ PENDING_EVENTUAL_PER_SHARD_MAX = 65_536
 """Eventual writes held without a place in the log; a node cut off from the others fills this, then says OVERLOADED."""
 DEADLINE_S_MAX: Final = 3_600.0
 """A caller that would wait for longer is treated as one without a deadline."""
+REQUEST_WAIT_S_MAX: Final = 30.0
+"""A request waits on a node for at most this long, whatever its deadline. The SDK then sends it again."""
+PARKED_MAX = 32_768
+"""Operations of all callers that wait on one node for a session, a lock or a turn. Beyond: OVERLOADED."""
 FORWARDS_IN_FLIGHT_MAX = 4_096
+SESSION_FORWARDS_PER_PEER_MAX = 768
+"""Forwarded session reads can wait for long, and a connection carries 1,024 calls. The rest is kept for other requests."""
 REQUEST_TIMEOUT_S_DEFAULT: Final = 10.0
 """For callers that set no deadline."""
 
@@ -131,6 +137,8 @@ WATCHES_MAX = 100_000
 """Of one node; a watch counts once for each of its shards. Beyond: OVERLOADED."""
 WATCH_REQUESTS_SIZE_BYTES_MAX = 64 * 1024 * 1024
 """Of all of them: they are kept."""
+WATCHES_RESERVED_PER_USER = 100
+"""A user with fewer watches may exceed the two limits above by a tenth, so that one user cannot lock the others out."""
 WATCH_FILTERS_ALIKE_MAX = 1_024
 """Different filters in one shard for the same key, or whose bounds begin alike: a write there looks at all of them."""
 WATCH_PAGE_EVENTS_MAX = 256
@@ -146,8 +154,12 @@ LEASE_TTL_MS_MIN, LEASE_TTL_MS_MAX = 5_000, 86_400_000
 """An election must fit between two renewals."""
 LEASE_TTL_MS_DEFAULT: Final = 15_000
 LEASES_PER_SHARD_MAX: Final = 200_000
-"""They are in memory. Beyond: OVERLOADED; so it is with more renewals than this that wait for one entry."""
+"""They are in memory. Beyond: OVERLOADED."""
 RENEW_LEASES_MAX: Final = 10_000
+RENEWALS_PER_CALLER_MAX = 250_000
+"""Lease ids in the renewals in flight of one user, or of one connection without a user. Beyond: OVERLOADED."""
+RENEW_CALL_WEIGHT: Final = 100
+"""A renewal counts as this many more ids for each shard that it concerns."""
 LEASES_PAGE_MAX = 256
 EXPIRE_MAX = 256
 """Leases that one entry ends, and keys that it deletes: bounds the work of its apply."""

@@ -20,6 +20,7 @@ from kvapi.v1 import failure_detection_pb2, gossip_pb2, members_pb2, message_pb2
 from kvnode import level, limits
 from kvnode.api.check_peer import PeerChecks
 from kvnode.api.kv_service import KvService
+from kvnode.api.overload import Overload
 from kvnode.backup.backups import Backups
 from kvnode.config.settings import Config
 from kvnode.errors import DamagedRow
@@ -286,6 +287,8 @@ class Node:
         )
         self.keeper.wall_ms = ports.wall_ms
         self.keeper.refusing = lambda: self.heartbeats.refusing
+        self.heartbeats.on_response = self.keeper.on_heartbeat_response
+        self.transport.fetch_map = self.keeper.fetch
         change: dict[type, Callable[[Any, Seconds], Awaitable[Any]]] = {members_pb2.ChangeRequest: self.keeper.on_change}
         self.keeper.leaders = ShardLeaders(
             self.me.node, self.shard_map, self.router.leader_of, change, self.transport, self.loop, rng
@@ -299,7 +302,8 @@ class Node:
         self.watches.on_traced = episodes.on_delivered
         self.timekeeper = Timekeeper(self.local, ports.monotonic or self.loop.time)
         leases = LeaseRouter(self.router, self.timekeeper, config.election.clock_drift_max)
-        self.kv = KvService(self.router, self.two_phase.router, leases, self.watches, self.calls)
+        overload = Overload(self.me.node, lambda: self.config.security.waiting_per_user_max)
+        self.kv = KvService(self.router, self.two_phase.router, leases, self.watches, self.calls, overload)
         self.backups, self.repairs, self.local.intake.damaged = Backups(self), Repairs(self), self.store.damaged
         parts = self.heartbeats, self.membership, self.snapshots
         others = {

@@ -11,6 +11,7 @@ import kvwire
 from kvapi.v1 import kv_pb2
 from kvnode import limits, wire
 from kvnode.api.kv_service import KvService
+from kvnode.api.overload import Admitted
 from kvnode.error_status import finish, to_operation_error
 from kvnode.errors import KvnodeError
 from kvnode.observe.stages import REPLY, Timeline
@@ -25,7 +26,8 @@ GET: Final = 2
 class Caller:
     """A call."""
 
-    def __init__(self, call: kvwire.ServerCall, until: Seconds, arrived: float = 0.0) -> None:
+    def __init__(self, call: kvwire.ServerCall, until: Seconds, user: str, arrived: float = 0.0) -> None:
+        self.user = user
         self.call, self.until, self.arrived = call, until, arrived
         """`arrived`: of a request that had to wait for its turn, by the clock of its stages."""
 
@@ -46,7 +48,7 @@ class Part(Caller):
     """The same for one operation of a batch."""
 
     def __init__(self, batch: Batch, operation: kv_pb2.BatchOperation, number: int) -> None:
-        super().__init__(batch.caller.call, batch.caller.until)
+        super().__init__(batch.caller.call, batch.caller.until, batch.caller.user)
         self.batch, self.operation, self.number = batch, operation, number
         reader = wire.Reader(operation.SerializeToString())
         self.put, self.get = reader.nested(PUT), reader.nested(GET)
@@ -64,7 +66,7 @@ class Part(Caller):
 
     def serve(self) -> None:
         """See `Caller`."""
-        context = RequestContext(self.until, 0, self.batch.timeline)
+        context = RequestContext(self.until, 0, self.batch.timeline, self.batch.admitted)
         self.batch.service.start(self.operation, context, self.number, self.call, self._take)
 
     def _take(self, result: kv_pb2.BatchResult) -> None:
@@ -78,7 +80,7 @@ class Batch:
         self.service, self.caller, self.timeline = service, caller, timeline
         self._results = [b""] * count
         self._missing = count
-        service.overload.begin()
+        self.admitted = Admitted(service.overload, caller.user)
         caller.call.add_done_callback(self._on_call_over)
         if not count:
             self._answer()
@@ -91,7 +93,7 @@ class Batch:
             self._answer()
 
     def _answer(self) -> None:
-        self.service.overload.end()
+        self.admitted.end()
         self.timeline.enter(REPLY)
         out = BytesWriter()
         if sum(len(result) for result in self._results) > limits.BATCH_RESPONSE_SIZE_BYTES_MAX:
@@ -104,6 +106,6 @@ class Batch:
 
     def _on_call_over(self, _: object) -> None:
         if self._missing:
-            self.service.overload.end()
+            self.admitted.end()
             self._missing = -1  # Whatever still comes is of no use.
             self.service.calls.end(self.timeline, self.service.cause(asyncio.CancelledError(), self.caller.until))

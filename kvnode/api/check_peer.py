@@ -111,6 +111,8 @@ class PeerChecks:
             replica = self._replicas.get(ack.shard)
             if replica is not None and (why := validation.why_not_term(replica.raft, ack.term)):
                 raise InvalidRequest(f"acks[{number}].term", why)
+        if answer.HasField("map") and (why := why_not_map(answer.map, self._map.shards)):
+            raise InvalidRequest("map", why)
 
     def _appended(self, answer: replication_pb2.AppendResponse) -> None:
         for number, result in enumerate(answer.results[:]):

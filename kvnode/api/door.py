@@ -1,11 +1,12 @@
 """What every call passes before its service sees it, with either transport: who calls, and whether they may (`permissions`).
 
-Services know nothing of that. A stream is judged again with each of its messages, both ways, so that it does not outlive a
-token.
+Services know nothing of that. A call is authorized again when the rules change or its credential expires, and a stream also
+with each of its messages, so that no answer leaves for a caller who has lost the right to it.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from functools import partial
 from itertools import chain, islice
@@ -24,7 +25,7 @@ from kvnode.api.judge import Judge, Prompt, gate
 from kvnode.api.permissions import key_of
 from kvnode.api.watch_call import RefusedWatch
 from kvnode.error_status import abort, to_operation_error
-from kvnode.errors import KvnodeError, Unauthenticated, Unavailable
+from kvnode.errors import KvnodeError
 from kvnode.security.caller import ANYBODY, CALLER, Caller
 from kvnode.security.guard import Guard
 
@@ -82,12 +83,12 @@ class _Method:
             CALLER.set(caller := admit())
             if self._inner.request_streaming:
                 return await self._serve(self._checked(request, admit, peer), context)
-            if type(request) is kv_pb2.BatchRequest:
-                return await self._batch(caller, request, context)
-            if type(request) is kv_pb2.RenewRequest and len(request.leases) <= limits.RENEW_LEASES_MAX:
-                return await self._renew(caller, request, context)
-            self._judge.check(caller, request)
-            response = await self._audited(caller, request, context)
+            if self._judge.runs_to_completion:
+                return await self._unary(caller, request, context)
+            call = _TaskCall(self._guard, self._judge, caller, context, request)
+            with call:
+                response = await self._unary(caller, request, context)
+            caller = call.caller
             if type(response) is kv_pb2.OperationResponse and response.key and not response.key.startswith(caller.rights.read):
                 raise permissions.denied(caller, "ask about this operation, which is of another's key")
             if type(response) is members_pb2.IntroduceResponse and caller.name in self._guard.former:
@@ -95,6 +96,14 @@ class _Method:
             return response
         except KvnodeError as error:
             await abort(context, self._judge.refused(error, peer))
+
+    async def _unary(self, caller: Caller, request: Any, context: Any) -> Any:
+        if type(request) is kv_pb2.BatchRequest:
+            return await self._batch(caller, request, context)
+        if type(request) is kv_pb2.RenewRequest and len(request.leases) <= limits.RENEW_LEASES_MAX:
+            return await self._renew(caller, request, context)
+        self._judge.check(caller, request)
+        return await self._audited(caller, request, context)
 
     async def _batch(self, caller: Caller, request: kv_pb2.BatchRequest, context: Any) -> Any:
         """Each operation by itself: an SDK puts those of many callers into one."""
@@ -143,28 +152,21 @@ class _Method:
             )
 
     async def _streamed(self, request: Any, context: Any) -> AsyncIterator[Any]:
-        peer, connection, metadata = context.peer(), context.auth_context(), context.invocation_metadata() or ()
-        before: Caller | None = None
-
-        def admit() -> Caller:
-            nonlocal before
-            try:
-                caller = self._judge.admit(connection, metadata, peer)
-            except Unauthenticated as error:  # Its caller may have renewed what the stream began with.
-                raise error if before is None else Unavailable(f"{error.message}; resume with what you have now") from None
-            if before is not None and caller is not before and not caller.rights.reads_all_of(before.rights):
-                raise Unavailable(f"{caller} may read less than when this stream began; resume its watches")
-            before = caller
-            return caller
-
+        peer = context.peer()
         try:
-            caller = admit()
+            caller = self._judge.admit(context.auth_context(), context.invocation_metadata() or (), peer)
+            CALLER.set(caller)
+            call = _TaskCall(self._guard, self._judge, caller, context, None)
             if self._inner.request_streaming:
-                request = self._checked(request, admit, peer)
+                request = self._checked(request, call.check, peer)
             else:
                 self._judge.check(caller, request)
-            async for response in self._serve(request, context):
-                admit()
+            responses = self._serve(request, context)
+            while True:
+                with call:
+                    response = await anext(responses, None)
+                if response is None:
+                    return
                 yield response
         except KvnodeError as error:
             await abort(context, self._judge.refused(error, peer))
@@ -180,6 +182,70 @@ class _Method:
                     raise
                 request = RefusedWatch(request.watch, error)
             yield request
+
+
+class _TaskCall:
+    """An `ActiveCall` that a task serves. If the caller has lost its right, a `with` block raises the reason.
+
+    A user's block is cancelled as soon as the right is lost. Other callers are checked when the block ends. `request` is None
+    for a stream.
+    """
+
+    def __init__(self, guard: Guard, judge: Judge, caller: Caller, context: Any, request: Any) -> None:
+        self.caller = caller
+        self.expires = caller.expires
+        self._guard = guard
+        self._judge = judge
+        self._context = context
+        self._request = request
+        self._map = guard.map
+        self._error: KvnodeError | None = None
+        self._task: asyncio.Task[Any] | None = None
+        self._is_cancelled = False
+
+    def __enter__(self) -> None:
+        if self.caller.user:
+            self._check_if_outdated()  # A stream is not tracked while it sends a response.
+            self._task = asyncio.current_task()
+            self._guard.active_calls.add(self)
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._guard.active_calls.remove(self)
+        task = self._task
+        self._task = None
+        if self._is_cancelled and task is not None and task.uncancel():
+            return  # The transport has cancelled the call too.
+        if kind is None and self._request is None:
+            self.check()  # This also ends a stream without TLS once the node refuses such connections.
+        elif kind is None or (self._is_cancelled and kind is asyncio.CancelledError):
+            self._check_if_outdated()
+
+    def check(self) -> Caller:
+        """Return the caller with its current rights. Raises the error that ends the call."""
+        self.reauthorize()
+        if self._error is not None:
+            raise self._error
+        return self.caller
+
+    def _check_if_outdated(self) -> None:
+        if self._error is not None or self._guard.map is not self._map or self._guard.wall_clock() >= self.expires:
+            self.check()
+
+    def reauthorize(self) -> None:
+        """Cancel the block if the caller has lost its right."""
+        context = self._context
+        if self._error is not None or context.done():
+            return
+        if not self.caller.user and permissions.may_write(self._request):
+            return  # The entry node decides about the answer to a forwarded write. Only that node knows the user.
+        self._map = self._guard.map
+        metadata = context.invocation_metadata() or ()
+        try:
+            self.caller = self._judge.readmit(self.caller, context.auth_context(), metadata, context.peer(), self._request)
+        except KvnodeError as error:
+            self._error = error
+            if self._task is not None and self._task is not asyncio.current_task():
+                self._is_cancelled = self._task.cancel()
 
 
 def _described(request: Any) -> str | None:

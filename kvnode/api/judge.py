@@ -12,13 +12,15 @@ from kvnode.api import permissions
 from kvnode.api.decoding import Unreadable
 from kvnode.api.permissions import NOBODY, TABLE
 from kvnode.error_status import finish
-from kvnode.errors import KvnodeError, PermissionDenied, Unauthenticated
+from kvnode.errors import KvnodeError, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
+from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import CHANGE, REFUSED, WRITE
 from kvnode.security.caller import ANYBODY, Caller
 from kvnode.security.guard import Guard
 
-Prompt = Callable[[kvwire.ServerCall, Any], bool]
-"""Takes a message's bytes; that of a stream also the request, where that is parsed already."""
+Prompt = Callable[..., bool]
+"""Takes the call and a message's bytes. That of a stream also takes a parsed request. That of a unary method takes the name of
+the user as a third argument, if the caller is a user."""
 PUT: Final = "/kvapi.v1.KV/Put"
 GET: Final = "/kvapi.v1.KV/Get"
 STRANGER_SIZE_BYTES_MAX: Final = 1_024
@@ -32,6 +34,8 @@ class Judge:
         self._guard, self.path, self.row = guard, path, TABLE.get(path, NOBODY)
         self._parse = handler.request_deserializer
         self._is_stream: bool = handler.request_streaming
+        self.runs_to_completion = bool(self.row.right) and self.row.audited == CHANGE
+        """Operators' changes are not authorized again. Their answers hold no data, and an admin may revoke its own token."""
         self._last: tuple[object, object, float, object, Caller] = (None, None, 0.0, None, ANYBODY)
 
     def admit(self, connection: Any, metadata: Any, peer: str) -> Caller:
@@ -60,6 +64,27 @@ class Judge:
         if type(request) is members_pb2.IntroduceRequest and caller.name in self._guard.former:
             if request.map.epoch > self._guard.map.epoch or request.prepare_level:
                 raise PermissionDenied(f"{caller} was removed, and may not say who is a member")
+
+    def readmit(self, before: Caller, connection: Any, metadata: Any, peer: str, request: Any) -> Caller:
+        """Authorize a call in flight again, and return its caller with the current rights. Raises the error that ends the call.
+
+        `before` is the caller as it was last admitted. `request` is the parsed request or its bytes, or None for a stream.
+        """
+        try:
+            caller = self.admit(connection, metadata, peer)
+            if request is not None and caller != before:
+                self.check(caller, self._parsed(request))
+        except KvnodeError as refusal:
+            error = _interruption(refusal, self._parsed(request))
+            if error is not refusal:  # A refusal that the client receives is audited when it is sent.
+                self.refused(refusal, peer)
+            raise error from None
+        if request is None and caller is not before and not caller.rights.reads_all_of(before.rights):
+            raise Unavailable(f"{caller} may read less than when this stream began; resume its watches")
+        return caller
+
+    def _parsed(self, request: Any) -> Any:
+        return self._parse(request) if isinstance(request, bytes) else request
 
     def refused(self, error: KvnodeError, peer: str) -> KvnodeError:
         """The same error, once the audit log has it."""
@@ -95,7 +120,55 @@ class Judge:
             if self._is_stream:
                 finish(call, self.refused(error, call.link.peer))
             return call.is_over  # Else the handler refuses it.
-        return not self.is_audited(caller) and inner(call, passed)
+        if self.is_audited(caller):
+            return False
+        if caller.kind != "user":
+            return inner(call, passed)
+        if not inner(call, passed, caller.name):
+            return False
+        if not call.is_over:
+            active = _PromptedCall(self, self._guard.active_calls, caller, call, passed)
+            self._guard.active_calls.add(active)
+            call.add_done_callback(active.on_done)
+        return True
+
+
+class _PromptedCall:
+    """An `ActiveCall` on the fast path. Once the call is finished, the fast path drops its answer and begins no more work."""
+
+    def __init__(self, judge: Judge, calls: ActiveCalls, caller: Caller, call: kvwire.ServerCall, message: bytes) -> None:
+        self.expires = caller.expires
+        self._judge = judge
+        self._calls = calls
+        self._caller = caller
+        self._call = call
+        self._message = message
+
+    def reauthorize(self) -> None:
+        """Finish the call if its user has lost the right to make it."""
+        call = self._call
+        if call.is_over or call.task is not None:  # A task that has taken the call over is authorized by itself.
+            return
+        link = call.link
+        try:
+            self._judge.readmit(self._caller, link.auth_context, call.head.metadata, link.peer, self._message)
+        except KvnodeError as error:
+            finish(call, self._judge.refused(error, link.peer))
+
+    def on_done(self, _: object) -> None:
+        """Stop tracking the call."""
+        self._calls.remove(self)
+
+
+def _interruption(refusal: KvnodeError, request: Any) -> KvnodeError:
+    """Return the error for a call that was admitted and would be refused now. `request` is None for a stream."""
+    if permissions.may_write(request):  # Clients treat a refusal as definite, but the write may be in a log already.
+        return OutcomeUnknown(f"the caller lost its right; the write may or may not take effect: {refusal.message}")
+    if request is None and isinstance(refusal, Unauthenticated):  # The client may have newer credentials by now.
+        return Unavailable(f"{refusal.message}; resume with what you have now")
+    if isinstance(request, kv_pb2.BatchRequest) and isinstance(refusal, PermissionDenied):
+        return Unavailable(f"{refusal.message}; send the batch again for the results of its other operations")
+    return refusal
 
 
 def gate(judges: dict[str, Judge], call: kvwire.ServerCall) -> bool:

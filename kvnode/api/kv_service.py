@@ -4,24 +4,27 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from functools import partial
 from typing import Any, TypeVar
 
 import grpc
 
 import kvwire
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
+from kvclient.lease_rules import shard_of_lease
 from kvnode import limits
 from kvnode.api import check_expiry, check_txn, convert
-from kvnode.api.overload import Overload
+from kvnode.api.overload import Admitted, Overload
 from kvnode.api.watch_call import serve_watches
 from kvnode.error_status import abort, to_operation_error
 from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, Overloaded
 from kvnode.invariant import InvariantViolated
 from kvnode.observe.calls import Calls, Headers, headers_of
 from kvnode.observe.stages import OPERATIONS, REPLY, Timeline
-from kvnode.routing.context import HOPS_MAX, RequestContext, time_to_serve
+from kvnode.routing.context import HOPS_MAX, UNACCOUNTED, Parking, RequestContext, time_to_serve
 from kvnode.routing.lease_router import LeaseRouter
 from kvnode.routing.router import Router
+from kvnode.security.caller import CALLER
 from kvnode.transactions.router import TransactionRouter
 from kvnode.types import Seconds
 from kvnode.watch.watches import Watches
@@ -47,12 +50,18 @@ class KvService(kv_pb2_grpc.KVServicer):
     """The servicer, for any transport that has grpc.aio's interface."""
 
     def __init__(
-        self, router: Router, transactions: TransactionRouter, leases: LeaseRouter, watches: Watches, calls: Calls
+        self,
+        router: Router,
+        transactions: TransactionRouter,
+        leases: LeaseRouter,
+        watches: Watches,
+        calls: Calls,
+        overload: Overload,
     ) -> None:
         self.router, self._transactions, self.calls = router, transactions, calls
         self._leases, self._watches = leases, watches
         self._loop = router.local.driver.loop
-        self.overload = Overload(router.me)
+        self.overload = overload
 
     @property
     def in_flight(self) -> int:
@@ -97,7 +106,22 @@ class KvService(kv_pb2_grpc.KVServicer):
 
     async def Renew(self, request: kv_pb2.RenewRequest, context: Any) -> kv_pb2.RenewResponse:
         """Renews leases."""
-        return await self._serve("renew", STRONG, self.renew, request, context)
+        return await self._serve("renew", STRONG, partial(self._renew_for, context.peer()), request, context)
+
+    async def _renew_for(self, peer: str, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
+        """Serve a renewal within its caller's own limit. The load of other callers never rejects it (invariant 21)."""
+        if context.hops:  # The entry node has counted it.
+            return await self.renew(request, context)
+        user = CALLER.get().user
+        caller = f"user {user}" if user else f"the connection from {peer}"
+        leases = request.leases[: limits.RENEW_LEASES_MAX]  # Validation rejects a longer list.
+        shards = min(len(set(map(shard_of_lease, leases))), self.router.map.shards)
+        weight = 1 + len(leases) + limits.RENEW_CALL_WEIGHT * shards
+        self.overload.begin_renewal(caller, weight)
+        try:
+            return await self.renew(request, context)
+        finally:
+            self.overload.end_renewal(caller, weight)
 
     async def Revoke(self, request: kv_pb2.RevokeRequest, context: Any) -> kv_pb2.RevokeResponse:
         """Ends a lease."""
@@ -109,7 +133,7 @@ class KvService(kv_pb2_grpc.KVServicer):
 
     def Watch(self, requests: AsyncIterator[kv_pb2.WatchRequest], context: Any) -> AsyncIterator[Any]:
         """Follows keys."""
-        return serve_watches(self._watches, self.router.map.shards, requests, context)
+        return serve_watches(self._watches, self.router.map.shards, requests, context, CALLER.get().user)
 
     async def _serve(
         self,
@@ -119,13 +143,15 @@ class KvService(kv_pb2_grpc.KVServicer):
         request: Request,
         call: grpc.aio.ServicerContext[Any, Any],
     ) -> Response:
-        if name != "renew" and self.overload.refuses(self._loop.time()):
+        user = CALLER.get().user
+        is_renewal = name == "renew"
+        if not is_renewal and self.overload.refuses(self._loop.time(), user=user):
             self.calls.refuse(name, self.overload.error)
             await abort(call, self.overload.error)
         headers = headers_of(call.invocation_metadata())  # type: ignore[arg-type]
         timeline = self.calls.arrive(name, consistency, headers, call)
-        context = self._context_of(headers, timeline, call)
-        self.overload.begin()
+        admitted = None if is_renewal else Admitted(self.overload, user)
+        context = self._context_of(headers, timeline, call, admitted or UNACCOUNTED)
         try:
             response = await operation(request, context)
         except KvnodeError as error:
@@ -137,7 +163,8 @@ class KvService(kv_pb2_grpc.KVServicer):
             self.calls.leave(timeline, self.cause(error, context.deadline), headers)
             raise
         finally:
-            self.overload.end()
+            if admitted is not None:
+                admitted.end()
         if trailing := self.calls.leave(timeline, None, headers):
             call.set_trailing_metadata(trailing)
         return response
@@ -148,7 +175,7 @@ class KvService(kv_pb2_grpc.KVServicer):
             return DeadlineExpired("the deadline passed")
         return error
 
-    def _context_of(self, headers: Headers, timeline: Timeline, call: Any) -> RequestContext:
+    def _context_of(self, headers: Headers, timeline: Timeline, call: Any, parked: Parking) -> RequestContext:
         remaining = call.time_remaining()
         if remaining is None or remaining > limits.DEADLINE_S_MAX:
             remaining = limits.REQUEST_TIMEOUT_S_DEFAULT
@@ -156,7 +183,9 @@ class KvService(kv_pb2_grpc.KVServicer):
         if hops:
             timeline.hops = hops
             timeline.describe("kvnode.hops", hops)
-        return RequestContext(self._loop.time() + time_to_serve(remaining), hops, timeline)
+        now = self._loop.time()
+        deadline = now + time_to_serve(remaining)
+        return RequestContext(min(deadline, now + limits.REQUEST_WAIT_S_MAX), hops, timeline, parked, deadline)
 
     # ---- the operations, as the simulator calls them too ------------------------------------------------------------
 
@@ -283,7 +312,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         consistency = getattr(operation, which).consistency or STRONG
         timeline = self.calls.operation(which, consistency, context.timeline, operation.traceparent, number)
         try:
-            result = await self._run(which, operation, RequestContext(context.deadline, context.hops, timeline))
+            result = await self._run(which, operation, context.with_timeline(timeline))
         except BaseException as error:
             self.calls.fail(timeline, self.cause(error, context.deadline))
             raise

@@ -24,6 +24,10 @@ from kvnode.security.caller import Caller
 Rule = Callable[[Caller, Any], None]
 """Raises `PermissionDenied`."""
 WRITES = ("put", "delete", "increment")
+WRITE_REQUESTS = (
+    *(kv_pb2.PutRequest, kv_pb2.DeleteRequest, kv_pb2.IncrementRequest),
+    *(kv_pb2.GrantRequest, kv_pb2.RenewRequest, kv_pb2.RevokeRequest),
+)
 SHOWN_SIZE_BYTES_MAX = limits.KEY_SIZE_BYTES_MAX
 
 
@@ -87,6 +91,15 @@ def operation(caller: Caller, one: kv_pb2.BatchOperation) -> None:
     """The rule of a part of a batch or a transaction."""
     if (which := one.WhichOneof("operation")) is not None:
         OPERATIONS[which](caller, getattr(one, which))
+
+
+def may_write(request: Any) -> bool:
+    """Return True if a request of the service `KV` can change data."""
+    if isinstance(request, kv_pb2.BatchRequest):
+        return any(one.WhichOneof("operation") in WRITES for one in request.operations)
+    if isinstance(request, kv_pb2.TxnRequest):
+        return any(one.WhichOneof("operation") in WRITES for one in (*request.then, *request.otherwise))
+    return isinstance(request, WRITE_REQUESTS)
 
 
 def _batch(caller: Caller, request: kv_pb2.BatchRequest) -> None:

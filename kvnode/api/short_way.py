@@ -63,27 +63,27 @@ class ShortWay:
         self._queue: deque[tuple[str, Caller, bytes]] = deque()
         self._begun_in_turn = 0
 
-    def prompts(self) -> dict[str, Callable[[kvwire.ServerCall, bytes], bool]]:
+    def prompts(self) -> dict[str, Callable[..., bool]]:
         """By method."""
         return {"Put": self.put, "Get": self.get, "Batch": self.batch}
 
-    def put(self, call: kvwire.ServerCall, message: bytes) -> bool:
+    def put(self, call: kvwire.ServerCall, message: bytes, user: str = "") -> bool:
         """Serves a strong put, if this node leads the key's shard, and an eventual one; answers whether it does."""
-        return self._take("put", call, message)
+        return self._take("put", call, message, user)
 
-    def get(self, call: kvwire.ServerCall, message: bytes) -> bool:
+    def get(self, call: kvwire.ServerCall, message: bytes, user: str = "") -> bool:
         """Serves an eventual get from this node's replica, and a strong one if it leads; answers whether it does."""
-        return self._take("get", call, message)
+        return self._take("get", call, message, user)
 
-    def batch(self, call: kvwire.ServerCall, message: bytes) -> bool:
+    def batch(self, call: kvwire.ServerCall, message: bytes, user: str = "") -> bool:
         """Serves the puts and gets of a batch likewise, and has the ordinary way serve the others."""
-        return self._take("batch", call, message)
+        return self._take("batch", call, message, user)
 
-    def _take(self, name: str, call: kvwire.ServerCall, message: bytes) -> bool:
+    def _take(self, name: str, call: kvwire.ServerCall, message: bytes, user: str) -> bool:
         """Begins with a request now, or behind those that wait: the event loop reads on meanwhile, since what it does not read
         cannot be refused."""
         now = self._driver.time()
-        if self._overload.refuses(now, len(self._queue)):
+        if self._overload.refuses(now, len(self._queue), user=user):
             error = self._overload.error
             call.finish(error.code, error.message, self._overload.trailers)
             if self._calls.is_plain(call.head.metadata):  # (A peer forwards for all its callers on one connection.)
@@ -97,8 +97,9 @@ class ShortWay:
             self._driver.loop.call_soon(self._turn)
         self._begun_in_turn += 1
         if self._begun_in_turn <= BEGUN_PER_TURN:
-            return self._begin(name, Caller(call, until), message)
-        self._queue.append((name, Caller(call, until, self.times.clock()), message))
+            return self._begin(name, Caller(call, until, user), message)
+        self._overload.count_queued(user, 1)
+        self._queue.append((name, Caller(call, until, user, self.times.clock()), message))
         return True
 
     def _sheds(self, name: str, now: Seconds) -> bool:
@@ -114,6 +115,7 @@ class ShortWay:
             self._driver.loop.call_soon(self._turn)
         for _ in range(self._begun_in_turn):
             name, caller, message = self._queue.popleft()
+            self._overload.count_queued(caller.user, -1)
             if not caller.call.is_over and not self._begin(name, caller, message):
                 caller.serve()
 
@@ -234,14 +236,16 @@ class ShortWay:
         if not self._calls.is_plain(call.head.metadata):
             return None
         remaining = limits.REQUEST_TIMEOUT_S_DEFAULT if call.deadline is None else call.deadline - now
-        return now + time_to_serve(remaining) if REMAINING_MIN <= remaining <= limits.DEADLINE_S_MAX else None
+        if not REMAINING_MIN <= remaining <= limits.DEADLINE_S_MAX:
+            return None
+        return now + min(time_to_serve(remaining), limits.REQUEST_WAIT_S_MAX)
 
     # ---- waiting ----------------------------------------------------------------------------------------------------
 
     def _wait(self, request: _Request) -> None:
         if not request.is_answered:
             if not isinstance(request.caller, Part):  # (A batch counts as one.)
-                self._overload.begin()
+                self._overload.begin(request.caller.user)
             self._waiting[request] = None
             if not self._is_looking:
                 self._is_looking = True
@@ -266,7 +270,7 @@ class ShortWay:
         if request in self._waiting:
             del self._waiting[request]
             if not isinstance(request.caller, Part):
-                self._overload.end()
+                self._overload.end(request.caller.user)
 
     def end(self, request: _Request, response: bytes, error: KvnodeError | None) -> None:
         """Answers a request."""

@@ -26,11 +26,11 @@ class RefusedWatch(NamedTuple):
 
 
 async def serve_watches(
-    watches: Watches, shards: int, requests: AsyncIterator[kv_pb2.WatchRequest], call: Any
+    watches: Watches, shards: int, requests: AsyncIterator[kv_pb2.WatchRequest], call: Any, user: str
 ) -> AsyncGenerator[bytes, None]:
-    """The responses, serialized. `shards`: how many the cluster has."""
+    """The responses, serialized. `shards`: how many the cluster has. `user` is empty if the caller is no user."""
     try:
-        stream = watches.stream()
+        stream = watches.stream(user)
     except KvnodeError as error:
         await abort(call, error)
         return

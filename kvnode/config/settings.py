@@ -133,6 +133,9 @@ class Security(Section):
     """Take plain connections beyond loopback: whoever reaches the port may read, change and delete everything."""
     audit_writes: bool = False
     """Have the keys of writes in the audit log, up to 200 lines a second. Writes then cost a task each."""
+    waiting_per_user_max: int = Field(default=2_048, ge=1)
+    """Operations of one user that may wait on this node for a session, a lock or a turn. More are rejected with OVERLOADED.
+    Operations that the node is working on do not count, so this does not limit throughput."""
 
 
 class FailureDetection(Section):

@@ -1,21 +1,22 @@
 """Knows the cluster's map, keeps it on this node's disk, and, on the leader of shard 0, changes it and tells everybody.
 
 The truth about the map is the log of shard 0: `_change` puts the next one there, and whoever made another one first wins. All
-else is spreading: the leader of shard 0 sends the map to each member until that one has it, strangers get it as the answer to
-their introduction, and each node keeps the latest on its disk, so that it can start alone. Without a majority for shard 0
-nothing about the cluster changes, and the data go on.
+else is spreading: the leader of shard 0 sends the map to each member until that one has it, any two nodes that exchange a
+heartbeat pass the newer map on, non-members get it as the answer to their introduction, and each node keeps the latest on its
+disk, so that it can start alone. Without a majority for shard 0 nothing about the cluster changes, and data is still served.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
 
 import structlog
 
-from kvapi.v1 import access_pb2, cluster_pb2, members_pb2, message_pb2, replication_pb2
+from kvapi.v1 import access_pb2, cluster_pb2, failure_detection_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import level
 from kvnode.errors import ChangeRefused, KvnodeError, NoLeader, NotLeader, Unavailable
 from kvnode.protocol.failure_detection import FailureDetector
@@ -74,7 +75,10 @@ class MapKeeper:
         self._tell_at: dict[NodeName, Seconds] = {}
         self._waiting: dict[str, tuple[Newcomer, Seconds]] = {}
         self._reporting: dict[object, None] = {}
+        self._written: asyncio.Future[None] | None = None
+        """Done when the latest adopted map is on the disk."""
         self._changing = asyncio.Lock()
+        self._fetching: defaultdict[NodeName, asyncio.Lock] = defaultdict(asyncio.Lock)
         self.prepare_level: Callable[[int], bool] = lambda level: True
         """Makes this node's data directory ready for a level; False: it could not."""
         self.wall_ms: Callable[[], int] = lambda: 0
@@ -90,16 +94,15 @@ class MapKeeper:
 
     # ---- following --------------------------------------------------------------------------------------------------
 
-    def adopt(self, cluster_map: ClusterMap) -> asyncio.Future[None] | None:
-        """A newer map: follows it; the future is done when it is on the disk. None: it is not newer."""
+    def adopt(self, cluster_map: ClusterMap) -> None:
+        """Follow a map if it is newer, and begin to write it to the disk."""
         if cluster_map.epoch <= self.map.epoch:
-            return None
+            return
         self.map = cluster_map
         self.waiting()  # Who is a member by now waits no more, not even when it has been removed again.
-        written = self._driver.write_node_record(NodeRecord(MAP_RECORD, cluster_map.SerializeToString()))
+        self._written = self._driver.write_node_record(NodeRecord(MAP_RECORD, cluster_map.SerializeToString()))
         self._envelopes.lives.forget_others([member.uid for member in cluster_map.members])
         self._on_map(cluster_map)
-        return written
 
     def _follow(self, replica: Replica) -> None:
         """What shard 0 has applied here counts."""
@@ -168,15 +171,31 @@ class MapKeeper:
     # ---- telling ----------------------------------------------------------------------------------------------------
 
     def _tell_all(self) -> None:
-        now = self._loop.time()
         for member in self.map.members:
-            name = member.name
-            if name == self._envelopes.me or not member.uid or self._told.get(name) == self.map.epoch:
-                continue
-            if name not in self._telling and now >= self._tell_at.get(name, 0.0):
-                self._tell_at[name] = now + TELL_PAUSE
-                self._telling[name] = None
-                self._tasks.start(self._tell_once(name), f"tell {name} the map")
+            if member.name != self._envelopes.me and member.uid and self._told.get(member.name) != self.map.epoch:
+                self._maybe_tell(member.name)
+
+    def _maybe_tell(self, name: NodeName) -> None:
+        now = self._loop.time()
+        if name not in self._telling and now >= self._tell_at.get(name, 0.0):
+            self._tell_at[name] = now + TELL_PAUSE
+            self._telling[name] = None
+            self._tasks.start(self._tell_once(name), f"tell {name} the map")
+
+    def on_heartbeat_response(self, peer: NodeName, response: failure_detection_pb2.HeartbeatResponse) -> None:
+        """Adopt the peer's map if it is newer. Send this node's if that is newer, because the peer may be unable to call."""
+        if response.HasField("map") and response.map.history == self.map.history:
+            self.adopt(response.map)
+        elif 0 < response.message.map_epoch < self.map.epoch:
+            self._maybe_tell(peer)
+
+    async def fetch(self, peer: NodeName, epoch: int) -> None:
+        """Adopt a map of at least that epoch from a peer. Raises `PeerUnreachable`."""
+        async with self._fetching[peer]:  # Many reads may wait for the same map.
+            if self.map.epoch < epoch:
+                await self._tell(peer)
+        if self.map.epoch < epoch:
+            raise PeerUnreachable(f"{peer} has a newer cluster map, and did not send it")
 
     async def _tell_once(self, name: NodeName) -> None:
         try:
@@ -205,8 +224,11 @@ class MapKeeper:
         """Somebody tells who it is, and what map it knows: whoever knows the later one tells the other."""
         envelope = request.message
         if request.HasField("map"):
-            if request.map.history == self.map.history and (written := self.adopt(request.map)) is not None:
-                await written
+            if request.map.history == self.map.history and request.map.epoch >= self.map.epoch:
+                self.adopt(request.map)
+                # The answer confirms a revocation, so the map must be durable, even if a heartbeat brought it first.
+                if self._written is not None and not self._driver.out_of_space:
+                    await asyncio.shield(self._written)
         elif member_with(self.map, envelope.from_uid) is None:
             newcomer = Newcomer(envelope.from_uid, request.address, request.zone)
             self._waiting[envelope.from_node] = newcomer, self._loop.time()

@@ -20,6 +20,22 @@ def time_to_serve(remaining: Seconds) -> Seconds:
     return remaining - min(ANSWER_S_MAX, ANSWER_SHARE * max(0.0, remaining))
 
 
+class Parking:
+    """A `with` block around a wait that may be long: for a session, a lock or a turn. This base class accounts for nothing.
+
+    Entering the block raises `Overloaded` if too many operations wait already.
+    """
+
+    def __enter__(self) -> None:
+        """Begin to wait."""
+
+    def __exit__(self, kind: object, error: object, traceback: object) -> None:
+        """End the wait."""
+
+
+UNACCOUNTED: Final = Parking()
+
+
 @dataclass(frozen=True, slots=True)
 class RequestContext:
     """When the answer must leave, how often the request was forwarded, and its stages."""
@@ -29,10 +45,17 @@ class RequestContext:
     hops: int = 0
     timeline: Timeline = UNTIMED
     """Where its time goes."""
+    parked: Parking = UNACCOUNTED
+    caller_deadline: Seconds = 0.0
+    """The caller's own deadline, if that is later than `deadline`. Only work may take that long, not waiting."""
 
     def untimed(self) -> RequestContext:
         """The same for a part of the request that runs beside others: its stages are not the request's."""
-        return RequestContext(self.deadline, self.hops)
+        return self.with_timeline(UNTIMED)
+
+    def with_timeline(self, timeline: Timeline) -> RequestContext:
+        """Return the context of a part of the request that has its own timeline."""
+        return RequestContext(self.deadline, self.hops, timeline, self.parked, self.caller_deadline)
 
     @property
     def may_forward(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -59,19 +59,38 @@ class LeaseRouter:
     async def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
         """In each shard with the next entry of its `Timekeeper`."""
         parts: dict[Shard, list[int]] = {}
-        for lease in request.leases:
+        for lease in dict.fromkeys(request.leases):
             parts.setdefault(shard_of_lease(lease), []).append(lease)
         requests = {shard: kv_pb2.RenewRequest(leases=leases) for shard, leases in parts.items()}
         answers = await self._at_leaders(requests, self._renew, context)
         return kv_pb2.RenewResponse(ended=[lease for answer in answers for lease in answer.ended], served=answers[0].served)
 
     async def _renew(self, replica: Replica, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
-        context.timeline.enter(LOG_QUEUE)
-        renewed = self._timekeeper.renew(replica.shard, request.leases)
-        outcome = await wait_for_outcome(renewed, context.deadline, lambda: self._local.late_write(replica))
-        context.timeline.enter(REPLY)
-        ended = [lease for lease in request.leases if lease in outcome.unknown]
+        """Put only living leases into the log, so that invented ids take no room there (invariant 21).
+
+        A new or deposed leader may lack a grant. So a lease counts as ended only if it is unknown after an entry or a ReadIndex
+        round that began after the request arrived.
+        """
+        renewed = await self._renew_living(replica, request.leases, context)
+        if renewed is None:
+            await self._router.read_index(replica, context)
+            renewed = set()
+        rest = [lease for lease in request.leases if lease not in renewed]
+        renewed |= await self._renew_living(replica, rest, context) or set()
+        ended = [lease for lease in rest if lease not in renewed]
         return kv_pb2.RenewResponse(ended=ended, served=self._local.served(replica, STRONG, b""))
+
+    async def _renew_living(self, replica: Replica, leases: Sequence[int], context: RequestContext) -> set[int] | None:
+        """Return the leases that were renewed, or None if the replica knows none of them and has written no entry."""
+        living = replica.machine.expiry.leases.living
+        known = [lease for lease in leases if lease in living]
+        if not known:
+            return None
+        context.timeline.enter(LOG_QUEUE)
+        applied = self._timekeeper.renew(replica.shard, known)
+        outcome = await wait_for_outcome(applied, context.deadline, lambda: self._local.late_write(replica))
+        context.timeline.enter(REPLY)
+        return {lease for lease in known if lease not in outcome.unknown}
 
     async def revoke(self, request: kv_pb2.RevokeRequest, context: RequestContext) -> kv_pb2.RevokeResponse:
         """As many entries as its keys take."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import nullcontext
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode import limits
@@ -16,9 +17,10 @@ from kvnode.errors import (
     NoLeader,
     NotLeader,
     OutcomeUnknown,
+    Overloaded,
     Unavailable,
 )
-from kvnode.observe.stages import ACKS, READ_INDEX, REPLY, SESSION_WAIT, UNTIMED, Timeline
+from kvnode.observe.stages import ACKS, READ_INDEX, REPLY, SESSION_WAIT
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
@@ -29,8 +31,9 @@ from kvnode.routing.responses import Responses
 from kvnode.routing.shard_map import ShardMap
 from kvnode.routing.turns import Turns
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.tokens import deliver
 from kvnode.runtime.transport import PeerUnreachable, Transport
-from kvnode.runtime.waiting import wait_for_news, wait_for_outcome
+from kvnode.runtime.waiting import Timer, wait_for_news, wait_for_outcome
 from kvnode.shard.outcomes import Applied
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id
@@ -40,6 +43,11 @@ from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
 
 FATE_WAIT_MAX: Seconds = 0.7
 """How long a node that has said that it stops waits for the fate of its writes; less than its server's time of grace."""
+ACKS_PARKED_AFTER: Seconds = 0.5
+"""An eventual write that has waited this long for other replicas no longer counts against admission."""
+SESSION_POLLED_AFTER: Seconds = 0.5
+SESSION_POLL_INTERVAL_MAX: Seconds = 0.5
+"""A session read that has waited this long polls. If each write woke it, many such reads would slow all writes down."""
 SCAN_ROWS_PER_TURN = 2_000
 """Rows counted in one turn of the event loop."""
 
@@ -211,8 +219,16 @@ class LocalShards:
         self.on_held(replica.shard)
         if self.driver.outbox:
             self.driver.outbox.want_eventual(at_once=True)
-        # (Not counted anew: the shard may have left and come back, to another holder.)
-        return await wait_for_outcome(future, context.deadline, lambda: self._late_acks(replica, sequence, acks))
+        try:
+            # The replicas are not counted again: the shard may have left and come back, to another holder.
+            with Timer(self._loop, context.deadline, lambda: deliver(future, self._late_acks(replica, sequence, acks))):
+                await asyncio.wait((future,), timeout=ACKS_PARKED_AFTER)
+                with nullcontext() if future.done() else context.parked:
+                    return await future
+        except Overloaded:  # That error is definite, but the write is stored.
+            raise self._late_acks(replica, sequence, acks) from None
+        finally:
+            future.cancel()
 
     def _late_acks(self, replica: Replica, sequence: int, acks: int) -> KvnodeError:
         held = replica.holder.replicas_holding(sequence)
@@ -241,8 +257,16 @@ class LocalShards:
     def replica(self, shard: Shard) -> Replica:
         """For a request that found it here before it waited. Raises `NoLeader`."""
         if shard not in self.replicas:
-            raise NoLeader(f"shard {shard} has moved away from {self._me}; try again", shard=shard)
+            raise self._moved(shard)
         return self.replicas[shard]
+
+    def check_holds(self, replica: Replica) -> None:
+        """Raise `NoLeader` if this node has given the replica up. Its rows may be deleted, even if the shard has come back."""
+        if self.replicas.get(replica.shard) is not replica:
+            raise self._moved(replica.shard)
+
+    def _moved(self, shard: Shard) -> NoLeader:
+        return NoLeader(f"shard {shard} has moved away from {self._me}; try again", shard=shard)
 
     def check_generation(self, token: bytes) -> None:
         """Check that a request with this session token, which may be empty, would be served from the right data.
@@ -263,21 +287,28 @@ class LocalShards:
                 session.check_history(replica, seen)
 
     async def wait_session(
-        self, replica: Replica, seen: kv_pb2.SessionPosition | None, until: Seconds, timeline: Timeline = UNTIMED
+        self, replica: Replica, seen: kv_pb2.SessionPosition | None, until: Seconds, context: RequestContext
     ) -> bool:
         """Waits until the replica has what the session has seen; False when it has not by `until`. Raises `SessionLost` as soon
         as its first entry shows that it never will."""
         if session.is_served_by(replica, seen):
             return True
-        timeline.enter(SESSION_WAIT)
-        while not session.is_served_by(replica, seen):
-            self.intake.check_serving()
-            if self._loop.time() >= until:
-                return False
-            await wait_for_news(self._loop.create_future(), until, [replica.waits], Waits.for_change)
-            if seen is not None:
-                session.check_history(replica, seen)
-        timeline.enter(REPLY)
+        context.timeline.enter(SESSION_WAIT)
+        began = self._loop.time()
+        with context.parked:
+            while not session.is_served_by(replica, seen):
+                self.intake.check_serving()
+                now = self._loop.time()
+                if now >= until:
+                    return False
+                if now < began + SESSION_POLLED_AFTER:
+                    wake_at, news = began + SESSION_POLLED_AFTER, Waits.for_change
+                else:
+                    wake_at, news = now + min(SESSION_POLL_INTERVAL_MAX, (now - began) / 4), Waits.for_leader
+                await wait_for_news(self._loop.create_future(), min(until, wake_at), [replica.waits], news)
+                if seen is not None:
+                    session.check_history(replica, seen)
+        context.timeline.enter(REPLY)
         return True
 
     # ---- what was served --------------------------------------------------------------------------------------------

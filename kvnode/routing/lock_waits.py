@@ -176,8 +176,9 @@ class LockWaits:
                 for holder in wounded_by(me, line.conflicts(wanted, me)):
                     self.push(replica.shard, holder)
             until = wound_at if me is not None and now < wound_at else latest
-            if await self._is_next(line, age, wanted, me, min(until, latest)):
-                break
+            with context.parked:
+                if await self._is_next(line, age, wanted, me, min(until, latest)):
+                    break
         context.timeline.enter(ADMISSION)
 
     def give_back(self, replica: Replica, me: Txn) -> None:
@@ -201,7 +202,8 @@ class LockWaits:
         while blocking := self._blocking(replica, what, index):
             if self._loop.time() >= latest:
                 raise DeadlineExpired(self._late(replica, blocking))
-            await self._until_release(replica, latest)
+            with context.parked:
+                await self._until_release(replica, latest)
         context.timeline.enter(REPLY)
 
     def blocks(self, replica: Replica, what: bytes | Interval, index: Index) -> bool:

@@ -10,6 +10,7 @@ import heapq
 import itertools
 import operator
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import kv_pb2
@@ -152,7 +153,9 @@ class RangeRouter:
         part = kv_pb2.RangeRequest()
         part.CopyFrom(request)
         part.shard = shard
-        response: kv_pb2.RangeResponse = await self._router.forward(forward_to, part, context, is_write=False)
+        if request.count_only:  # Counting a large shard may take longer than a request may wait.
+            context = replace(context, deadline=max(context.deadline, context.caller_deadline))
+        response: kv_pb2.RangeResponse = await self._router.forward_read(forward_to, part, context)
         if response.reverse != request.reverse:
             raise Unavailable(f"{forward_to} has an older version, which cannot read a range backwards; upgrade it first")
         return response

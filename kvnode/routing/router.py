@@ -7,6 +7,7 @@ cannot serve it waits, then forwards, then says so.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -65,6 +66,7 @@ class Router:
         self._transport, self._healthy = transport, healthy
         self._loop = local.driver.loop
         self._forwards = self._leader_waits = 0
+        self._session_forwards: Counter[NodeName] = Counter()
         self.ranges = RangeRouter(self)
         self.range = self.ranges.range
 
@@ -156,6 +158,19 @@ class Router:
             raise NoLeader(f"{self.me} cannot forward the request to {to}: {error}; try again", node=to) from error
         finally:
             self._forwards -= 1
+
+    async def forward_read(self, to: NodeName, request: Any, context: RequestContext) -> Any:
+        """Forward a get or a range. A session read is parked meanwhile, because it may wait on the other node."""
+        if request.consistency != SESSION:
+            return await self.forward(to, request, context, is_write=False)
+        count = self._session_forwards[to] + 1
+        limits.admit(count, limits.SESSION_FORWARDS_PER_PEER_MAX, f"session reads are forwarded to {to}", node=self.me)
+        with context.parked:
+            self._session_forwards[to] += 1
+            try:
+                return await self.forward(to, request, context, is_write=False)
+            finally:
+                self._session_forwards[to] -= 1
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
@@ -260,7 +275,7 @@ class Router:
         replica = self.local.replicas.get(shard)
         forward_to = await self.prepare_read(shard, replica, request, request.key, context)
         if forward_to or replica is None:
-            response: kv_pb2.GetResponse = await self.forward(forward_to, request, context, is_write=False)
+            response: kv_pb2.GetResponse = await self.forward_read(forward_to, request, context)
             return response
         return self.shown(replica, request)
 
@@ -349,7 +364,7 @@ class Router:
         # The leader has nobody to forward to: what it does not hold it waits for.
         share = SESSION_WAIT_SHARE if context.may_forward and not replica.is_leader else 1.0
         until = now + (context.deadline - now) * share
-        if not await self.local.wait_session(replica, seen, until, context.timeline):
+        if not await self.local.wait_session(replica, seen, until, context):
             return None
         return seen.revision if seen else 0
 

@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from kvapi.v1 import replication_pb2
-from kvnode import limits
 from kvnode.errors import DamagedRow, KvnodeError, NoLeader
 from kvnode.routing.local import LocalShards
 from kvnode.runtime.tokens import deliver
@@ -27,7 +26,7 @@ class Tick:
     """The renewals of one entry, and who waits for it; as a token it hears what became of it."""
 
     def __init__(self) -> None:
-        self.leases: list[int] = []
+        self.leases: dict[int, None] = {}
         self.waiting: list[asyncio.Future[Expired]] = []
         self.is_over = False
         self.on_full: Callable[[], None] = lambda: None
@@ -56,11 +55,10 @@ class Timekeeper:
         self._last: dict[Shard, Tick] = {}
 
     def renew(self, shard: Shard, leases: Sequence[int]) -> asyncio.Future[Expired]:
-        """With the shard's next entry. Raises why this node cannot write."""
+        """Renew living leases with the shard's next entry, which names each of them once. Raises why this node cannot write."""
         self._local.intake.check_writable()
         tick = self._next.setdefault(shard, Tick())
-        limits.admit(len(tick.leases) + len(leases), limits.LEASES_PER_SHARD_MAX, "renewals are waiting", shard=shard)
-        tick.leases += leases
+        tick.leases.update(dict.fromkeys(leases))
         tick.waiting.append(self._loop.create_future())
         return tick.waiting[-1]
 
@@ -90,7 +88,7 @@ class Timekeeper:
     def _propose(self, replica: Replica, age_ms: int) -> None:
         tick = self._last[replica.shard] = self._next.pop(replica.shard, Tick())
         tick.on_full = lambda: self._step(replica.shard)
-        expire = replication_pb2.ExpireCommand(renew=tick.leases)
+        expire = replication_pb2.ExpireCommand(renew=list(tick.leases))
         command = replication_pb2.Command(hlc=replica.clock(), age_ms=age_ms, expire=expire)
         replica.propose([(tick, command.SerializeToString())], self._loop.time())
         self._local.driver.wake(replica.shard)

@@ -91,7 +91,8 @@ class Turns:
                 raise self._conflict(replica, key)
             context.timeline.enter(LOCK_WAIT)
             context.timeline.wait_for_key(key, len(line.places))
-            await self._stand(line, replica, key, turn, context)
+            with context.parked:
+                await self._stand(line, replica, key, turn, context)
             context.timeline.enter(ADMISSION)
         elif turn.wait:
             if line is None:

@@ -47,6 +47,7 @@ class Envelopes:
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Who is a member from now on."""
+        self.map = cluster_map
         self.level, self.history = cluster_map.level, cluster_map.history
         self._sealed: dict[tuple[NodeName, type], bytes] = {}
         """What all envelopes of a kind for a member have in common."""
@@ -72,6 +73,7 @@ class Envelopes:
         envelope = message_pb2.Message(from_node=self.me, to_node=to, type=kind, history=self.history)
         envelope.cluster_id, envelope.protocol_version = self.cluster_id, self.level
         envelope.from_incarnation, envelope.from_uid = self.incarnation, self.uid
+        envelope.map_epoch = self.map.epoch
         return envelope.SerializeToString()
 
     def check_stranger(self, message: Any) -> None:

@@ -86,6 +86,8 @@ class Heartbeats:
         """Peers that have not heard this node's greeting yet, or its goodbye."""
         self._all_heard = asyncio.Event()
         self._stopped = False
+        self.on_response: Callable[[NodeName, failure_detection_pb2.HeartbeatResponse], None] = lambda peer, response: None
+        """Receives each answer before it confirms a read, so that newer access rules in it apply to that read."""
 
     def start(self) -> None:
         """Begins to beat: greets every peer."""
@@ -202,6 +204,8 @@ class Heartbeats:
 
     def _on_answer(self, peer: NodeName, told: message_pb2.NodeState, sent_at: Seconds, answer: Any) -> None:
         """The last heartbeat to the peer, sent at `sent_at`, is over; `told`: this node's state as it said."""
+        if not self._stopped and not isinstance(answer, Exception):
+            self.on_response(peer, answer)
         if self._stopped or peer not in self._due:
             return
         if isinstance(answer, Exception):
@@ -279,6 +283,8 @@ class Heartbeats:
         )
         if sender not in self._introduced:
             response.lives.extend(self._marks)
+        if 0 < request.message.map_epoch < self._envelopes.map.epoch:
+            response.map.CopyFrom(self._envelopes.map)
         heard_after = self._time_of(request.echo)
         if heard_after is not None and heard_after > now:
             heard_after = None  # A time to come was given out by nobody.

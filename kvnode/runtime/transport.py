@@ -8,14 +8,17 @@ says nothing about whether the peer acted.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any, Protocol
 
-from kvapi.v1 import replication_pb2
+from kvapi.v1 import cuts_pb2, replication_pb2, two_phase_commit_pb2
 from kvclient.feeds import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
 from kvnode.runtime.envelope import Envelopes
 from kvnode.types import NodeName, Seconds
+
+READ_RESPONSES = (replication_pb2.ReadIndexResponse, two_phase_commit_pb2.CollectResponse, cuts_pb2.ReadCutResponse)
+"""The peers' answers from which a node serves a client's read."""
 
 
 class PeerUnreachable(Exception):
@@ -98,6 +101,8 @@ class CheckedTransport:
 
     def __init__(self, transport: Transport, envelopes: Envelopes, check_answer: Callable[[Any], None]) -> None:
         self._transport, self._envelopes, self._check_answer = transport, envelopes, check_answer
+        self.fetch_map: Callable[[NodeName, int], Awaitable[None]]
+        """Fetches a peer's map of at least that epoch; set when the node is wired."""
 
     def post(self, to: NodeName, request: Any, timeout: Seconds, answered: Answered) -> None:
         """See `Transport.post`."""
@@ -115,9 +120,17 @@ class CheckedTransport:
 
     async def call(self, to: NodeName, request: Any, timeout: Seconds) -> Any:
         """See `Transport.call`."""
+        until = asyncio.get_running_loop().time() + timeout
         response = await self._transport.call(to, self._envelopes.seal(to, request), timeout)
         self._envelopes.check(response)
         self._check_answer(response)
+        if type(response) in READ_RESPONSES and response.message.map_epoch > self._envelopes.map.epoch:
+            # Invariant 27: the read is authorized by rules that are at least as new as those of the peer.
+            try:
+                async with asyncio.timeout_at(until):
+                    await self.fetch_map(to, response.message.map_epoch)
+            except TimeoutError:
+                raise PeerUnreachable(f"{to} has a newer cluster map, and did not send it in time") from None
         return response
 
     async def install_snapshot(

@@ -50,6 +50,11 @@ class Caller:
     expiries: tuple[Expiry, ...] = ()
     """The expiry of a user's token, or those of its certificate and its issuers. `expires` is the earliest end."""
 
+    @property
+    def user(self) -> str:
+        """The name of a user; empty for a node and for an anonymous caller."""
+        return self.name if self.kind == "user" else ""
+
     def __str__(self) -> str:
         return f"{self.kind} {self.name}" if self.kind else "anybody"
 
@@ -57,4 +62,4 @@ class Caller:
 ANYBODY = Caller("", "", Rights(ALL, ALL, operate=True, admin=True, peer=True), "no credentials")
 """On a plain connection, where those are taken."""
 CALLER: ContextVar[Caller] = ContextVar("caller", default=ANYBODY)
-"""Of the unary call that this task serves."""
+"""The caller of the call that this task serves."""

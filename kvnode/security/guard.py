@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import hmac
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
@@ -21,6 +21,7 @@ from kvnode.config.settings import Security
 from kvnode.errors import PermissionDenied, Unauthenticated, Unavailable
 from kvnode.observe.calls import ACCESS_EPOCH, HOPS
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, node_of
+from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import FIRST_USE, Audit
 from kvnode.security.caller import ALL, ANYBODY, Caller, Rights
 from kvnode.security.rules import ADMIN, rights_of, user_of
@@ -34,10 +35,12 @@ IN_USE_S: Final = 600.0
 
 
 class Guard:
-    """Of one process."""
+    """Identifies the callers of one process. `wall_clock` returns the Unix time in seconds."""
 
-    def __init__(self, settings: Security, audit: Audit) -> None:
+    def __init__(self, settings: Security, audit: Audit, wall_clock: Callable[[], float] = time.time) -> None:
         self.settings, self.audit = settings, audit
+        self.wall_clock = wall_clock
+        self.active_calls = ActiveCalls(wall_clock)
         self.tls: Tls | None = None
         self.map, self.rules = ClusterMap(), AccessRules()
         self.former: frozenset[str] = frozenset()
@@ -57,11 +60,14 @@ class Guard:
         self._known.clear()
 
     def follow(self, cluster_map: ClusterMap) -> None:
-        """Its rules count from the next call on."""
+        """Apply the rules of a newer map, also to the calls in flight."""
+        has_new_rules = cluster_map.access.epoch != self.rules.epoch
         self.map, self.rules = cluster_map, cluster_map.access
         self.former = frozenset(map(node_of, cluster_map.taken)) - {node_of(one.name) for one in cluster_map.members}
         self._tokens = {token.id: token for token in self.rules.tokens}
         self._known.clear()
+        if has_new_rules:
+            self.active_calls.reauthorize_all()
 
     def identify(self, connection: Mapping[str, Sequence[bytes]], metadata: Iterable[tuple[str, Any]], peer: str) -> Caller:
         """`connection` and `peer` as grpc's `auth_context()` and `peer()`. Raises `Unauthenticated`; `PermissionDenied` for
@@ -75,19 +81,24 @@ class Guard:
             elif key == ACCESS_EPOCH:
                 epoch = value
         if self.tls is None and "kvt_" not in authorization:
-            return ANYBODY
-        if b"ssl" not in connection.get("transport_security_type", ()) and self._is_anybody(authorization, peer):
-            return ANYBODY
+            caller = ANYBODY
+        elif b"ssl" not in connection.get("transport_security_type", ()) and self._is_anybody(authorization, peer):
+            caller = ANYBODY
+        else:
+            caller = self._authenticate(connection, authorization, peer)
+        if is_forwarded and not caller.rights.peer:
+            raise PermissionDenied(f"{caller} may not send {HOPS}: only nodes forward")
+        if is_forwarded and epoch.isdecimal() and int(epoch[:20]) < self.rules.epoch:
+            raise Unavailable("the node that forwarded the request authorized it by rules that have changed since; try again")
+        return caller
+
+    def _authenticate(self, connection: Mapping[str, Sequence[bytes]], authorization: str, peer: str) -> Caller:
         shown = authorization or connection.get("x509_pem_cert", (b"",))[0]
-        caller, now = self._known.get(shown) or self._recognise(shown), time.time()
+        caller, now = self._known.get(shown) or self._recognise(shown), self.wall_clock()
         if now >= caller.expires:
             cure = f"kvctl token new {caller.name}" if caller.token else f"kvctl cert renew CLUSTER {caller.name}"
             raise Unauthenticated(f"{caller.credential} of {caller} has expired: {cure}")
         self._use(caller.credential, caller, peer, now)
-        if is_forwarded and not caller.rights.peer:
-            raise PermissionDenied(f"{caller} may not send {HOPS}: only nodes forward")
-        if is_forwarded and epoch.isdecimal() and int(epoch[:20]) < self.rules.epoch:
-            raise Unavailable(f"{caller} has let the request in by permissions that have changed since; try again")
         return caller
 
     def _is_anybody(self, authorization: str, peer: str) -> bool:

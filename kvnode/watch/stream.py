@@ -52,8 +52,9 @@ class Subscription:
 class Stream:
     """Feed with `begin`, `grant` and `end`; drain with `responses`."""
 
-    def __init__(self, watches: Watches) -> None:
+    def __init__(self, watches: Watches, user: str) -> None:
         self._watches = watches
+        self.user = user
         self.running: dict[int, dict[Shard, Subscription]] = {}
         """By the numbers of their watches."""
         self.error: KvnodeError | None = None
@@ -70,7 +71,7 @@ class Stream:
 
     def begin(self, request: kv_pb2.WatchRequest) -> None:
         """A checked watch, with a number that is free. Raises `Overloaded`, `Unavailable`."""
-        shards, data = self._watches.admit(request), request.SerializeToString()
+        shards, data = self._watches.admit(request, self.user), request.SerializeToString()
         request = kv_pb2.WatchRequest.FromString(data)  # (A parsed message keeps the memory of fields that were replaced.)
         parts = {shard: Subscription(self, request, shard, len(data) // len(shards)) for shard in shards}
         self.running[request.watch], interval = parts, request.mark_ms

@@ -61,6 +61,7 @@ class Watches:
         self._audiences: dict[Shard, Audience] = {}
         self._ready: OrderedDict[Stream, None] = OrderedDict()
         self._requests_size_bytes = 0
+        self._count_by_user = Counter[str]()
         self._is_scheduled = False
         self._context = contextvars.copy_context()
         self._tasks = BackgroundTasks(self.loop, self._driver.fatal)
@@ -68,10 +69,10 @@ class Watches:
         self._feeds = Feeds(transport.watch, self._other_replicas, self.loop.time, rng)
         self._driver.on_watched = self._on_watched
 
-    def stream(self) -> Stream:
+    def stream(self, user: str = "") -> Stream:
         """For a call. Raises `Unavailable`."""
         self._local.intake.check_serving()
-        stream = Stream(self)
+        stream = Stream(self, user)
         self.streams[stream] = None
         return stream
 
@@ -88,7 +89,7 @@ class Watches:
 
     # ---- who feeds a watch ------------------------------------------------------------------------------------------
 
-    def admit(self, request: kv_pb2.WatchRequest) -> Sequence[Shard]:
+    def admit(self, request: kv_pb2.WatchRequest, user: str) -> Sequence[Shard]:
         """The shards of a watch. Raises `Overloaded`, `Unavailable`."""
         self._local.intake.check_serving()
         shard_map = self._router.map
@@ -96,20 +97,27 @@ class Watches:
             shards = [request.shard]
         else:
             shards = [shard_map.shard_of(request.key)] if request.key else shards_of_prefix(request.prefix, shard_map.shards)
-        limits.admit(self.count + len(shards), limits.WATCHES_MAX, "watches of shards run", node=self._router.me)
+        count_max = limits.WATCHES_MAX
+        size_max = limits.WATCH_REQUESTS_SIZE_BYTES_MAX
+        if user and self._count_by_user[user] < limits.WATCHES_RESERVED_PER_USER:
+            count_max += count_max // 10
+            size_max += size_max // 10
+        limits.admit(self.count + len(shards), count_max, "watches of shards run", node=self._router.me)
         size = self._requests_size_bytes + request.ByteSize()
-        limits.admit(size, limits.WATCH_REQUESTS_SIZE_BYTES_MAX, "bytes are in the requests of watches", node=self._router.me)
+        limits.admit(size, size_max, "bytes are in the requests of watches", node=self._router.me)
         return shards
 
     def open(self, part: Subscription) -> None:
         """Finds it a reader, or ends its watch."""
         self.count += 1
+        self._count_by_user[part.stream.user] += 1
         self._requests_size_bytes += part.size_bytes
         part.opening = self._tasks.start(self._open(part), "open a watch")
 
     def close(self, part: Subscription) -> None:
         """The reverse."""
         self.count -= 1
+        self._count_by_user[part.stream.user] -= 1
         self._requests_size_bytes -= part.size_bytes
         if part.opening is not None:
             part.opening.cancel()

@@ -24,7 +24,7 @@ from hypothesis import strategies as st
 
 import kvapi.v1
 import kvclient
-from kvapi.v1 import kv_pb2
+from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient import Credentials, errors
 from kvclient.credentials import PLAIN
 from kvclient.transport import TRANSPORTS, async_channel, blocking_channel
@@ -35,6 +35,7 @@ from tests.fuzz.messages import messages
 from tests.fuzz.profile import fuzz
 from tests.integration import harness
 from tests.integration.secured import kvctl, secured
+from tests.sim.access import SESSION, session_ahead
 from tests.wire.frames import message
 from tests.wire.test_interop_programs import run
 
@@ -289,6 +290,29 @@ async def test_right_that_is_taken_away_is_gone_at_once_also_for_a_running_watch
         house.call("admin", "KV.Put", {"key": b"shop/taken"})
         with pytest.raises(errors.PermissionDenied):
             await changes.next(20)
+
+
+async def test_calls_that_wait_end_when_their_token_is_revoked(house: House) -> None:
+    """A get and a batch wait for a session, and a watch is idle. With kvwire the batch is on the fast path."""
+    house.change(set_user={"name": "waiter", "roles": ["writer"]})
+    shown = house.token("waiter")
+    seen = house.call("admin", "KV.Put", {"key": b"shop/waited"}).served
+    get = kv_pb2.GetRequest(key=b"shop/waited", consistency=SESSION, session=session_ahead(seen.session, 1_000_000))
+    batch = kv_pb2.BatchRequest(operations=[{"get": get}, {"put": {"key": b"shop/waited"}}])
+    async with async_channel("grpcio", house.addresses[seen.node], (), replace(shown, token="")) as channel:
+        stub: Any = kv_pb2_grpc.KVStub(channel)
+        options = {"metadata": [("authorization", f"Bearer {shown.token}")], "timeout": 600}
+        watch = stub.Watch(**options)
+        await watch.write(kv_pb2.WatchRequest(watch=1, key=b"shop/idle"))
+        await watch.read()
+        calls = [stub.Get(get, **options), stub.Batch(batch, **options)]
+        while (await stub.Get(kv_pb2.GetRequest(key=b"shop/waited"), **options)).revision == seen.revision:
+            await asyncio.sleep(0.05)
+        await asyncio.to_thread(house.change, revoke_token=shown.token[4:16])
+        async with asyncio.timeout(20):
+            errors_seen = await asyncio.gather(*calls, watch.read(), return_exceptions=True)
+    reasons = [harness.error_info(error)[1].reason for error in errors_seen]  # type: ignore[arg-type]
+    assert reasons == ["UNAUTHENTICATED", "OUTCOME_UNKNOWN", "UNAVAILABLE"]
 
 
 async def test_watch_goes_on_when_its_token_is_replaced_and_then_revoked(house: House, tmp_path: Path) -> None:

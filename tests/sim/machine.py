@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import kv_pb2, members_pb2
+from kvnode.api.door import Door
 from kvnode.api.peer_service import PeerService
 from kvnode.api.server import CLOSE_MAX, add_services
 from kvnode.errors import Corrupt, NotAMember, OldCopy, WrongCluster
@@ -21,6 +22,8 @@ from kvnode.members.newcomer import Newcomer, NoCluster
 from kvnode.node import Node, Ports
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.routing.context import RequestContext, time_to_serve
+from kvnode.security.audit import Audit
+from kvnode.security.guard import Guard
 from kvnode.shard.held_rows import LOCAL
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.storage.disk import DiskFailed, OutOfSpace
@@ -194,9 +197,17 @@ class SimNode:
         world.witness.watch(self, node)
         node.start()
         self.server = SimulatedServer(world.network, self._watch_request)
-        add_services(self.server, node, PeerService(node.endpoint))
+        add_services(Door(self.server, self._guard_of(node)), node, PeerService(node.endpoint))
         world.network.register(self.name, self._handle, node.endpoint.install_snapshot, self._forward, self.server)
         world.note(self.name, f"started, life {self.life}")
+
+    def _guard_of(self, node: Node) -> Guard:
+        """Return a guard without TLS, so only tokens identify users. It starts from the rules on the disk."""
+        guard = Guard(node.config.security, Audit(node.loop), lambda: self.wall_ms() / 1000)
+        guard.follow(node.map)
+        guard.is_informed = True
+        node.on_map = guard.follow
+        return guard
 
     def _wait(self, ports: Ports, uid: str) -> None:
         """Its data directory is empty: it asks until the cluster has taken it in."""

@@ -76,6 +76,12 @@ class Stand(DefaultWorld):
         replicas = [one for sim in self.live() if (one := self.node(sim.name).replicas.get(shard)) and one.is_leader]
         return self.nodes[max(replicas, key=lambda one: one.raft.term).me.node]
 
+    async def transfer(self, shard: int, to: str) -> None:
+        """Hand the leadership of a shard to a node, and wait until all its replicas know that."""
+        leader.start_transfer(self.node(self.leader(shard).name).replicas[shard].raft, to, self.loop.now)
+        replicas = [one for sim in self.live() if (one := self.node(sim.name).replicas.get(shard))]
+        await self.until(lambda: all(replica.raft.leader == to for replica in replicas))
+
     def cut_off(self, name: str) -> None:
         """From the other nodes; clients reach it."""
         self.network.partition([name], [other for other in self.nodes if other != name])

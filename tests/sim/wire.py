@@ -25,6 +25,8 @@ from typing import Any, NamedTuple, NoReturn
 import grpc
 import grpc.aio
 
+from kvnode.error_status import DETAILS_KEY, to_status
+from kvnode.errors import Overloaded
 from kvnode.runtime.rpcs import FORWARDED_RPCS
 from kvnode.runtime.transport import PeerUnreachable
 
@@ -92,6 +94,14 @@ class ServerContext:
         """Who asks."""
         return self._peer
 
+    def auth_context(self) -> dict[str, list[bytes]]:
+        """Return nothing, because simulated connections have no TLS."""
+        return {}
+
+    def done(self) -> bool:
+        """Return True if the handler has aborted the call."""
+        return self.aborted is not None
+
     def set_code(self, code: grpc.StatusCode) -> None:
         """The status that the call ends with."""
         self._code = code
@@ -149,7 +159,9 @@ class PromptedCall:
 
     def __init__(self, network: Network, call: _ServerCall, peer: str) -> None:
         self.head = SimpleNamespace(metadata=call.metadata)
-        self.link = SimpleNamespace(peer=peer)
+        self.link = SimpleNamespace(peer=peer, auth_context={})
+        self.task = None
+        self.connection = SimpleNamespace(received_at=network._loop.now)
         self.deadline = None if call.timeout == math.inf else network._loop.now + call.timeout
         self.status: asyncio.Future[Status | None] = network._loop.create_future()
         """How the call ends; None: its handler shall serve it."""
@@ -163,8 +175,10 @@ class PromptedCall:
         """The response, with OK."""
         self._end(Status(Code.OK, response=data))
 
-    def finish(self, code: int, details: str = "", metadata: Pairs = ()) -> None:
-        """Another status."""
+    def finish(self, code: int, details: str = "", metadata: Pairs | bytes = ()) -> None:
+        """Another status. Only admission control passes trailers that are encoded already."""
+        if isinstance(metadata, bytes):
+            metadata = ((DETAILS_KEY, to_status(Overloaded(details)).SerializeToString()),)
         self._end(Status(next(one for one in Code if one.value[0] == code), details, checked(metadata)))
 
     def shed_alike(self, ending: bytes, is_wanted: Callable[[float], bool]) -> None:
@@ -261,7 +275,7 @@ class SimulatedServer:
             return
         request = handler.request_deserializer(data)
         watched = self._watch(request) if self._watch is not None else None
-        peer = f"simulated:{call.connection.source}"
+        peer = call.connection.peer
         prompted = PromptedCall(self._network, call, peer)
         if call.path in self._prompts and self._prompts[call.path](prompted, data):
             status = await prompted.status
@@ -288,7 +302,7 @@ class SimulatedServer:
     async def _serve_stream(self, call: _ServerCall, handler: Any, requests: Pipe, responses: Pipe) -> None:
         responses.on_dead = call.cancel
         ends: list[Status] = []
-        context = ServerContext(self._network, call.metadata, call.timeout, ends.append, f"simulated:{call.connection.source}")
+        context = ServerContext(self._network, call.metadata, call.timeout, ends.append, call.connection.peer)
         with contextlib.suppress(grpc.aio.AbortError):
             async for response in handler.stream_stream(requests.messages(handler.request_deserializer), context):
                 await responses.write(handler.response_serializer(response))
@@ -320,6 +334,8 @@ class _Connection:
         """Begins to connect. Raises PeerUnreachable if this side is gone."""
         self.network, self.source, self.target = channel.network, channel.endpoint.name, channel.target
         self._channel, self._endpoint = channel, channel.endpoint
+        self.peer = f"ipv4:127.0.0.1:{self.source}"
+        """The caller's address as the server sees it. Nodes accept a token without TLS only from loopback."""
         self.calls: dict[int, SimulatedCall] = {}
         self.pipes: dict[int, tuple[Pipe, Pipe]] = {}
         """Of streams that are on their way to the server."""
@@ -540,12 +556,12 @@ class SimulatedChannel:
         request_serializer: Callable[[Any], bytes],
         response_deserializer: Callable[[bytes], Any],
         _registered_method: bool | None = False,
-    ) -> Callable[[], SimulatedStream]:
+    ) -> Callable[..., SimulatedStream]:
         """A stub's method."""
 
-        def call() -> SimulatedStream:
+        def call(*, metadata: Iterable[tuple[str, str | bytes]] | None = None) -> SimulatedStream:
             self._number += 1
-            made = SimulatedStream(self, self._number, method, request_serializer, response_deserializer)
+            made = SimulatedStream(self, self._number, method, request_serializer, response_deserializer, checked(metadata))
             self._calls[made] = None
             self.network._loop.call_soon(self._begin, made)
             return made
@@ -723,8 +739,9 @@ class SimulatedStream(SimulatedCall):
         path: str,
         serialize: Callable[[Any], bytes],
         parse: Callable[[bytes], Any],
+        metadata: Pairs,
     ) -> None:
-        super().__init__(channel, number, path, b"", None, math.inf, ())
+        super().__init__(channel, number, path, b"", None, math.inf, metadata)
         self._serialize, self._parse = serialize, parse
         self.requests = Pipe(channel.network, channel.endpoint.name, channel.target)
         self.responses = Pipe(channel.network, channel.target, channel.endpoint.name)

@@ -1,3 +1,4 @@
+from kvapi.v1 import members_pb2 as _members_pb2
 from kvapi.v1 import message_pb2 as _message_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
@@ -62,7 +63,7 @@ class ShardAck(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., accepted: bool = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("message", "round", "acks", "stamp", "progress", "state", "lives")
+    __slots__ = ("message", "round", "acks", "stamp", "progress", "state", "lives", "map")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
@@ -70,6 +71,7 @@ class HeartbeatResponse(_message.Message):
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     LIVES_FIELD_NUMBER: _ClassVar[int]
+    MAP_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     round: int
     acks: _containers.RepeatedCompositeFieldContainer[ShardAck]
@@ -77,7 +79,8 @@ class HeartbeatResponse(_message.Message):
     progress: Progress
     state: _message_pb2.NodeState
     lives: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[ShardAck, _Mapping]]] = ..., stamp: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ...) -> None: ...
+    map: _members_pb2.ClusterMap
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[ShardAck, _Mapping]]] = ..., stamp: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., map: _Optional[_Union[_members_pb2.ClusterMap, _Mapping]] = ...) -> None: ...
 
 class ProbeRequest(_message.Message):
     __slots__ = ("message", "target")

@@ -39,7 +39,8 @@ def _change(call: Call, said: str, missing: str = "", **change: Any) -> Answer:
     is_missing = bool(missing) and not done.changed
     parts: list[Part] = [missing if is_missing else said]
     if done.untold:
-        parts.append(Note(f"{', '.join(done.untold)} could not be told: the rules before count there until that is possible"))
+        consequence = "the old rules apply there until any node with the new ones is in reach"
+        parts.append(Note(f"{', '.join(done.untold)} did not confirm the change: {consequence}"))
     return Answer(
         {"changed": done.changed, "untold": list(done.untold)}, parts, ExitCode.NOT_FOUND if is_missing else ExitCode.OK
     )

@@ -255,7 +255,7 @@ async def test_peer_that_was_refused_is_not_taken_for_a_flood(nodes: WholeNodes)
 
 def test_overloaded_node_refuses_what_it_could_not_answer_in_time() -> None:
     """As many as it gets done in a while may wait, and some in any case."""
-    overload = Overload("n1")
+    overload = Overload("n1", lambda: 1)
     for _ in range(UNDER_WAY_MIN):
         assert not overload.refuses(0.0)
         overload.begin()
