@@ -88,6 +88,8 @@ class RangeRouter:
         all the time, that shard's part is read in turn with them: it moves from `local` to `remote`."""
         tentative = request.consistency in (EVENTUAL, SESSION)
         for attempt in itertools.count(1):
+            for replica in local:
+                self._local.check_holds(replica)
             cut = [part for part in remote if part.next_page_token]
             rows: list[Iterator[tuple[bytes, Any]]] = [scan(replica, *wanted, tentative, request.reverse) for replica in local]
             rows.extend(iter([(item.key, item) for item in part.items]) for part in remote)
@@ -163,6 +165,7 @@ class RangeRouter:
     async def _count(self, replica: Replica, start: bytes, end: bytes | None, tentative: bool) -> int:
         total = 0
         while True:
+            self._local.check_holds(replica)
             scanned = 0
             for key, seen in scan(replica, start, end, tentative):
                 scanned, total, last = scanned + 1, total + (seen is not None), key
