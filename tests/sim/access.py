@@ -1,7 +1,7 @@
 """Tokens that are revoked under faults while their holders read and write (invariant 27).
 
 After a revocation the admin writes a secret. The secret must not reach the token's holder through a node that knows the new
-rules, and a node that has just exchanged a heartbeat with a peer must know the rules which that peer knew.
+rules, nor by a strong read through a node that has missed them.
 """
 
 from __future__ import annotations
@@ -106,7 +106,7 @@ class Revocations:
         while self._running:
             await self._world.sleep(self._rng.uniform(0.0, 0.3))
             self._admin.node = self._rng.choice(self._world.founders)
-            with contextlib.suppress(grpc.RpcError), self._maybe_cut_link():
+            with contextlib.suppress(grpc.RpcError):
                 await self._revoke_one()
 
     @contextlib.contextmanager
@@ -137,13 +137,16 @@ class Revocations:
         untold = list(self._stubs)
         reads = [self._world.loop.create_task(self._read(name, waiting, token, untold)) for name in self._stubs]
         try:
-            untold[:] = await self._admin.change(revoke_token=token.id)
-            self._world.counts["revocations"] += 1
-            await writer.Put(kv_pb2.PutRequest(key=key, value=b"secret " + key), timeout=2)
-            # A strong read consults a majority of its shard, which includes a node that knows if too few are uninformed.
-            majority = self._world.config.cluster.replication_factor // 2 + 1
-            exempt = untold if len(untold) >= majority or self._world.config.election.leader_lease else []
-            await asyncio.gather(*(self._read(name, kv_pb2.GetRequest(key=key), token, exempt) for name in untold))
+            with self._maybe_cut_link():
+                untold[:] = await self._admin.change(revoke_token=token.id)
+                self._world.counts["revocations"] += 1
+                writer = self._stubs[self._rng.choice(self._world.founders)]
+                await writer.Put(kv_pb2.PutRequest(key=key, value=b"secret " + key), timeout=2)
+                # A strong read consults a majority of its shard, so an informed node takes part unless too many are uninformed.
+                config = self._world.config
+                is_promised = 2 * len(untold) < config.cluster.replication_factor and not config.election.leader_lease
+                strong = kv_pb2.GetRequest(key=key)
+                await asyncio.gather(*(self._read(name, strong, token, []) for name in untold if is_promised))
         finally:
             await asyncio.gather(*reads)
 

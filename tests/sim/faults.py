@@ -13,7 +13,7 @@ from .loop import SimulatedWorker
 from .machine import SimNode
 from .network import LinkQuality
 from .operators import Operators
-from .places import COMMON, OF_BACKUPS
+from .places import COMMON, OF_ACCESS, OF_BACKUPS
 from .world import World
 
 PROCESS = ("kill", "power loss", "die within a sync", "die at a place", "pause", "SIGTERM", "power loss of all")
@@ -45,6 +45,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "watches": (*MEMBERS[:3], *PROCESS, *NETWORK),
     "expiry": (*PROCESS, *NETWORK, *CLOCK),
     "backup": (*PROCESS, *NETWORK, "clock jumps"),
+    "access": (*PROCESS, *NETWORK),
     "levels": (*PROCESS, *NETWORK),
     "founding": ("disk wiped", "old copy", *PROCESS, *NETWORK),
 }
@@ -60,7 +61,7 @@ class Faults:
         self.kinds = [kind for kind in dict.fromkeys(SCENARIOS[scenario]) if self.rng.random() < 0.5 or kind in ALWAYS]
         self.kinds += 2 * [kind for kind in self.kinds if kind in MEMBERS]  # (They must come about between the others.)
         self._interval_s_mean, self._without = interval_s_mean, without
-        self._places = COMMON + 5 * OF_BACKUPS if scenario == "backup" else COMMON
+        self._places = COMMON + 5 * {"backup": OF_BACKUPS, "access": OF_ACCESS}.get(scenario, ())
         self.directories = Directories(world, lambda: self.running)
         self.operators = Operators(world, lambda: self.running)
         self._actions: dict[str, Callable[[SimNode], Awaitable[None]]] = {

@@ -134,6 +134,7 @@ def _messages(between_nodes: Iterable[str], from_clients: Iterable[str]) -> tupl
 
 
 OF_BACKUPS = _messages(("Hold", "Release", "ReadCut", "KeepCut"), ("BeginBackup", "ReadBackup", "KeepBackup", "EndBackup"))
+OF_ACCESS = _messages((), ("ChangeAccess",))
 COMMON = (
     *_messages(BETWEEN_NODES, FROM_CLIENTS),
     *_both(f"logging of {name}" for name in RECORDS),
@@ -142,7 +143,7 @@ COMMON = (
     *_both(STEPS),
     *ROLES,
 )
-PLACES = (*COMMON, *OF_BACKUPS)
+PLACES = (*COMMON, *OF_BACKUPS, *OF_ACCESS)
 """All names. A run that reaches another one fails."""
 
 

@@ -19,6 +19,7 @@ from typing import TextIO
 from kvnode.protocol.raft import leader
 from tests.loggers import forget_configured_loggers
 
+from .access import Revocations
 from .agreement import demand_progress, disagreement
 from .backups import Backups
 from .bounds import small_bounds
@@ -118,6 +119,7 @@ class Simulation:
         self.watchers = Watchers(self.world, clients=5 * (scenario == "watches"))
         self.holders = Holders(self.world, clients=4 * (scenario == "expiry"))
         self.backups = Backups(self.world, self.transactions)
+        self.revocations = Revocations(self.world, lambda: self.faults.running)
         self.releases = Releases(self.world, self.faults.operators)
         self.fault_time = rng.uniform(5.0, 20.0) + 10.0 * (scenario == "expiry")
         election_s = self.world.config.election.timeout_ms_max / 1000
@@ -145,6 +147,8 @@ class Simulation:
         self.holders.start()
         if self.scenario == "backup":
             self.backups.start()
+        elif self.scenario == "access":
+            self.revocations.start()
         elif self.scenario == "levels":
             self.releases.start()
         faults = self.loop.create_task(self.faults.run(), name="faults")
@@ -166,6 +170,7 @@ class Simulation:
             await self.releases.finish(self.progress_bound)
         await self._demand_progress("with all healed", [])
         await self.backups.stop()
+        await self.revocations.stop()
         await self.workload.stop()
         await self.sdk.stop(self.progress_bound)
         await self.transactions.stop()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from . import backups, commits, disks, elections, eventual, expiry, members, replication, requests, watches
+from . import access, backups, commits, disks, elections, eventual, expiry, members, replication, requests, watches
 from .mutant import Mutant
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -16,6 +16,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *watches.MUTANTS,
     *expiry.MUTANTS,
     *backups.MUTANTS,
+    *access.MUTANTS,
 )
 
 
