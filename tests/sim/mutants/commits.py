@@ -139,8 +139,8 @@ MUTANTS = (
             ),
             Change(
                 "kvnode.routing.router",
-                "        wanted = Locks(writes=(request.key,))\n",
-                "        wanted = Locks()\n",
+                "self.command(request, value), wanted, context)",
+                "self.command(request, value), Locks(), context)",
             ),
         ),
     ),

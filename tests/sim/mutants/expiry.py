@@ -36,9 +36,9 @@ MUTANTS = (
     _mutant(
         "ticket-named-by-session",
         "etcd #22082: the name of a ticket is used again.",
-        "kvnode.shard.evaluate",
-        "- 1 - revision:016x",
-        "- 1 - revision % 16:016x",
+        "kvnode.shard.sequences",
+        "        number = self.next_number(key, revision)\n",
+        "        return sequential_key(key, revision % 16)\n",
     ),
     _mutant(
         "expiry-ignores-locks", "A key expires while a transaction rests on it.", EXPIRY, "if not is_locked(key):", "if True:"

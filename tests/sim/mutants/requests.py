@@ -26,10 +26,8 @@ MUTANTS = (
         (
             Change(
                 "kvnode.routing.router",
-                "        wanted = Locks(writes=(request.key,))\n",
-                "        wanted = Locks(writes=(request.key,))\n"
-                "        if context.hops:\n"
-                '            request.ClearField("request")\n',
+                "        is_sequential = value",
+                '        if context.hops:\n            request.ClearField("request")\n        is_sequential = value',
             ),
         ),
     ),
