@@ -240,7 +240,7 @@ class SimNode:
     def _on_removed(self) -> None:
         """The cluster has let it go: it ends by itself."""
         assert self.node is not None
-        if any(replica.holder.size for replica in self.node.replicas.values()):
+        if any(replica.holder.size for replica in self.node.holdings.stored.values()):
             self.lost = True  # It was forgotten while it was dead: what only it held is lost.
         self.belongs = False
         self.world.outside(0.0, self.kill, "removed")

@@ -267,7 +267,7 @@ class Simulation:
             outcome = workload.outcome_of(write)
             operation = write.operation
             # The node that lost its disk begins to count anew: its writes' ids name others', and one alone had them.
-            doubtful = write.operation_id.split(".")[1:2] == lost
+            doubtful = any(name in lost for name in write.operation_id.split(".")[1:2])
             if not doubtful:
                 outcomes.setdefault(operation.shard, []).append(outcome)
             if operation.outcome == "pending":
