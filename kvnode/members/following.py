@@ -41,8 +41,12 @@ def follow(node: Node, cluster_map: ClusterMap) -> None:
     node.shard_map.follow(cluster_map)
     node.outbox.set_peers(peers)
     node.heartbeats.set_peers(peers)
+    node.snapshots.set_peers(peers)
+    node.endpoint.inbound.set_peers(peers)
+    node.observer.times.set_peers(peers)
     hold_what_the_map_says(node)
     for replica in node.replicas.values():
+        replica.holder.set_peers(peers)
         node.holdings.serve_if_due(replica)
     node.log.level = node.holdings.level = cluster_map.level
 

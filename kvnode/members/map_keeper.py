@@ -98,6 +98,9 @@ class MapKeeper:
         self.waiting()  # Who is a member by now waits no more, not even when it has been removed again.
         written = self._driver.write_node_record(NodeRecord(MAP_RECORD, cluster_map.SerializeToString()))
         self._envelopes.lives.forget_others([member.uid for member in cluster_map.members])
+        names = [member.name for member in cluster_map.members]
+        self._told = {name: epoch for name, epoch in self._told.items() if name in names}
+        self._tell_at = {name: at for name, at in self._tell_at.items() if name in names}
         self._on_map(cluster_map)
         return written
 

@@ -7,6 +7,7 @@ anything: a moment that is forgotten only makes a timeline coarser. Invariant: o
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from kvapi.v1 import replication_pb2
@@ -144,6 +145,10 @@ class LogTimes:
         if memory is None:
             memory = self._appends[shard, peer] = _Memory()
         memory.add(index, FollowerAppend(index, sent, self.clock(), timing))
+
+    def set_peers(self, peers: Collection[NodeName]) -> None:
+        """Forget the appends of removed members."""
+        self._appends = {key: memory for key, memory in self._appends.items() if key[1] in peers}
 
     # ---- what requests ask -------------------------------------------------------------------------------------------
 

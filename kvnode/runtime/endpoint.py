@@ -17,6 +17,7 @@ from kvnode.errors import NotLeader, StaleShardMap, Unavailable
 from kvnode.invariant import InvariantViolated, invariant
 from kvnode.observe.log_times import LogTimes
 from kvnode.observe.tracing import context_of, span_context_of
+from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.envelope import Envelopes
 from kvnode.runtime.heartbeats import Heartbeats
@@ -102,6 +103,17 @@ class Endpoint:
             raise StaleShardMap(f"{self._envelopes.me} holds no replica of shard {shard}", shard=shard)
         return replica
 
+    def _voters_of(self, replica: Replica) -> Configuration:
+        """Return the voters in the replica's log, or those in the cluster map if the log names a removed member.
+
+        Such a log is behind, and the removed member will never answer. The shard may need this replica's vote to elect the
+        leader that would bring the log up to date.
+        """
+        logged = replica.raft.configuration
+        if all(name in self._envelopes.uids for name in logged.electorate):
+            return logged
+        return Configuration(tuple(self._envelopes.map.shards[replica.shard].now.voters))
+
     async def _heartbeat(self, request: failure_detection_pb2.HeartbeatRequest) -> failure_detection_pb2.HeartbeatResponse:
         return self._heartbeats.on_heartbeat(request)
 
@@ -110,7 +122,7 @@ class Endpoint:
 
     async def _request_vote(self, request: election_pb2.RequestVoteRequest) -> election_pb2.RequestVoteResponse:
         replica, future = self._replica(request.shard), self._driver.loop.create_future()
-        if not self._heartbeats.is_introduced_to(replica.raft.configuration):
+        if not self._heartbeats.is_introduced_to(self._voters_of(replica)):
             raise Unavailable(f"{self._envelopes.me} has just started: it votes when a majority knows that it is no old copy")
         replica.raft.on_request_vote(request, future, self._driver.loop.time())
         self._driver.wake(request.shard)

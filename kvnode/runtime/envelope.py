@@ -47,6 +47,7 @@ class Envelopes:
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Who is a member from now on."""
+        self.map = cluster_map
         self.level, self.history = cluster_map.level, cluster_map.history
         self._sealed: dict[tuple[NodeName, type], bytes] = {}
         """What all envelopes of a kind for a member have in common."""

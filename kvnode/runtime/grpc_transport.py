@@ -356,7 +356,7 @@ class GrpcTransport:
 
 
 def _stranger(name: NodeName) -> PeerUnreachable:
-    return PeerUnreachable(f"{name} is no member of the cluster, as far as this node knows")
+    return PeerUnreachable(f"{name} is no member of the cluster, as far as this node knows", refused=True)
 
 
 def _settle(future: asyncio.Future[Any], answer: Any) -> None:

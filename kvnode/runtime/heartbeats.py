@@ -103,7 +103,8 @@ class Heartbeats:
             self._note_heard(peer)
             for known in (self._sent_round, self._echoes, self._unheard, self._back, self._refusals, self._reached):
                 known.pop(peer, None)
-            self._introduced.pop(peer, None)
+            for known in (self._introduced, self._known, self._refusals_said):
+                known.pop(peer, None)
         for peer in [peer for peer in now if peer not in self._due]:
             self._due[peer], self._sent_round[peer] = None, 0
             if not self._stopped:

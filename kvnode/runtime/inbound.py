@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
 import structlog
@@ -44,6 +44,10 @@ class Inbound:
         self._driver, self._replicas, self._envelopes, self._heartbeats = driver, replicas, envelopes, heartbeats
         self._times, self._check = times, check
         self._refusal_logged: dict[NodeName, Seconds] = {}
+
+    def set_peers(self, peers: Collection[NodeName]) -> None:
+        """Forget when the invalid messages of removed members were logged."""
+        self._refusal_logged = {name: at for name, at in self._refusal_logged.items() if name in peers}
 
     def take(self, request: Any, answered: Callable[[Any], None]) -> None:
         """As `Endpoint.handle`, for heartbeats and appends, which are most of what comes; without a task: `answered` gets the

@@ -12,7 +12,7 @@ outrun each of the same pace.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 
 import google_crc32c
@@ -83,6 +83,11 @@ class Snapshots:
         self._installs = BackgroundTasks(driver.loop, self._on_install_failed)
         self.on_sent: Callable[[Shard, NodeName, Index, bool, Seconds], None] = lambda *sent: None
         self.on_installed: Callable[[Shard, NodeName, Index, Seconds], None] = lambda *installed: None
+
+    def set_peers(self, peers: Collection[NodeName]) -> None:
+        """Forget the snapshots that were sent to removed members."""
+        self._told = {key: why for key, why in self._told.items() if key[0] in peers}
+        self._brought = {key: index for key, index in self._brought.items() if key[0] in peers}
 
     async def send(self, to: NodeName, shard: Shard) -> None:
         """Brings a peer the shard as the last flush left it."""

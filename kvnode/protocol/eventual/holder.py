@@ -11,7 +11,7 @@ without gaps, so that a watermark is enough to apply each exactly once (invarian
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from operator import attrgetter
 from typing import Final
 
@@ -272,6 +272,10 @@ class Holder:
         known = self._peer_holds.get((peer, origin), -1)
         self._peer_holds[peer, origin] = held
         return held > known
+
+    def set_peers(self, peers: Collection[NodeName]) -> None:
+        """Forget what removed members held, so that their copies no longer count towards `acks`."""
+        self._peer_holds = {key: held for key, held in self._peer_holds.items() if key[0] in peers}
 
     def is_covered_by(self, peer: NodeName) -> bool:
         """Whether the peer is known to hold everything that is held here. (Its own writes it has had first.)"""

@@ -91,6 +91,8 @@ class Gossip:
         for known in (self._records, self._pushes_left, self._replies_due, self._shown, self._sent):
             for name in [name for name in known if name not in stay]:
                 del known[name]
+        for wanted in self._replies_due.values():
+            wanted[:] = [name for name in wanted if name in stay]
         self._untried = [name for name in self._untried if name in stay]
         self._mark_news(self._me)
 

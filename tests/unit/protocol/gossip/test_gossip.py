@@ -245,3 +245,13 @@ def test_gossip_without_peers_has_no_deadline() -> None:
     actions = n1.step(0.0)
     assert (actions.exchange, actions.deadline) == ((), None)
     assert n1.converged
+
+
+def test_a_record_that_a_peer_asked_for_is_not_sent_after_its_member_is_removed() -> None:
+    """The member is removed between the peer's request for its record and the step that would send the record."""
+    n1, n3 = node("n1"), node("n3")
+    exchange(n1, "n1", n3, "n3", now=0.0)
+    n1.on_exchange_response("n2", ExchangeResponse(wanted=["n3", "n1"]), 0.0)
+    n1.set_peers(["n2"])
+    [(peer, request)] = n1.step(0.0).exchange
+    assert (peer, [record.name for record in request.records]) == ("n2", ["n1"])
