@@ -23,13 +23,14 @@ from kvnode.api.kv_service import KvService
 from kvnode.backup.backups import Backups
 from kvnode.config.settings import Config
 from kvnode.errors import DamagedRow
+from kvnode.members.addresses import Addresses
 from kvnode.members.following import follow, hold_what_the_map_says, peers_in
 from kvnode.members.holdings import Holdings
 from kvnode.members.identity import known_map, next_life
 from kvnode.members.map_keeper import MapKeeper
 from kvnode.members.moves import Moves
 from kvnode.members.newcomer import founding
-from kvnode.members.split_restore import SplitRestoreDetector, awaited_members
+from kvnode.members.split_restore import SplitRestoreDetector
 from kvnode.observe.calls import Calls
 from kvnode.observe.episodes import Episodes
 from kvnode.observe.metrics import Metrics
@@ -182,7 +183,6 @@ class Node:
     def _wire(self, recovered: Recovered) -> None:
         config, ports = self.config, self.ports
         peers = peers_in(self.map, self.me.node)
-        ports.transport.set_peers(awaited_members(self.map) | peers)
         self.envelopes = Envelopes(
             me=self.me.node,
             cluster_id=config.cluster.id,
@@ -201,7 +201,7 @@ class Node:
         detector = FailureDetector(self.me.node, list(peers), FailureDetectionSettings(**detection.model_dump()), ports.rng)
         member = gossip_pb2.MemberRecord(
             name=self.me.node,
-            address=self.shard_map.address(self.me.node),
+            address=config.node.advertise,
             uid=self.identity.uid,
             incarnation=self.me.incarnation,
             state=RECOVERING,
@@ -231,6 +231,7 @@ class Node:
             self.membership.step,
             self.identity.marks,
         )
+        self.addresses = Addresses(self)
         self.handover = Handover(self.driver, self.replicas, detector, self.heartbeats)
         self.flusher = Flusher(
             self.driver,
@@ -356,6 +357,7 @@ class Node:
             await asyncio.sleep(TICK)
             self.ticks += 1
             self.membership.step()
+            self.addresses.step()
             self.keeper.step()
             self.split_restore.step(self.map)
             self.moves.step(self.map)
@@ -401,6 +403,7 @@ class Node:
 
     def _every_second(self) -> None:
         now, detector = self.loop.time(), self.membership.detector
+        self.handover.leave_if_unreachable()
         leads, busy = 0, receivers(self.map)  # (Callers would wait for such a leader; nobody waits for one slow follower.)
         for shard, replica in self.replicas.items():
             if replica.is_leader:

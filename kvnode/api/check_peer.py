@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, replication_pb2, two_phase_commit_pb2
+from kvclient.addresses import WrongAddress, host_and_port
 from kvnode import limits
 from kvnode.api import check_expiry, check_txn, convert
 from kvnode.errors import InvalidRequest, StaleShardMap
@@ -80,6 +81,8 @@ class PeerChecks:
 
     def _heartbeat(self, request: failure_detection_pb2.HeartbeatRequest) -> None:
         sender = request.message.from_node
+        if request.lives and request.address:
+            _check_address("address", request.address)
         for number, lead in enumerate(request.leads[:]):
             replica = self._replicas.get(lead.shard)
             if replica is not None and (why := validation.why_not_leader(replica.raft, sender, lead.term)):
@@ -107,6 +110,8 @@ class PeerChecks:
             )
 
     def _acks(self, answer: failure_detection_pb2.HeartbeatResponse) -> None:
+        if answer.lives and answer.address:
+            _check_address("address", answer.address)
         for number, ack in enumerate(answer.acks[:]):
             replica = self._replicas.get(ack.shard)
             if replica is not None and (why := validation.why_not_term(replica.raft, ack.term)):
@@ -133,6 +138,10 @@ class PeerChecks:
             raise InvalidRequest("message.from_node", "no node has such a name")
 
     def _change(self, request: members_pb2.ChangeRequest) -> None:
+        if request.HasField("new_address"):
+            if request.new_address.name != request.message.from_node:
+                raise InvalidRequest("new_address.name", f"{request.message.from_node} may only change its own address")
+            _check_address("new_address.address", request.new_address.address)
         if request.HasField("moved"):
             moved = request.moved
             if moved.shard >= self._map.shards or not moved.replicas.voters:
@@ -237,3 +246,10 @@ def _refuse(field: str, why: str | None) -> None:
 def _check_start(transaction: two_phase_commit_pb2.TransactionId) -> None:
     if transaction.start > NUMBER_MAX:
         raise InvalidRequest("transaction.start", f"{transaction.start} is not a time that a clock of this cluster can show")
+
+
+def _check_address(field: str, address: str) -> None:
+    try:
+        host_and_port(address)
+    except WrongAddress as error:
+        raise InvalidRequest(field, str(error)) from error

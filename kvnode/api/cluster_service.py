@@ -170,11 +170,13 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         node = self._node
         now = node.loop.time()
         members = {node.me.node: self._own_member()}
+        links = node.membership.detector.reachability.links
         for view in node.membership.detector.snapshot(now):
             if view.node != node.me.node:
                 members[view.node] = cluster_pb2.Member(
                     name=view.node,
                     address=node.shard_map.address(view.node),
+                    advertised_address=self._if_not_mapped(view.node, links[view.node].advertised),
                     state=view.state,
                     incarnation=view.incarnation,
                     uid=node.envelopes.uids.get(view.node, ""),
@@ -188,10 +190,23 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         return cluster_pb2.Member(
             name=node.me.node,
             address=node.shard_map.address(node.me.node),
+            advertised_address=self._if_not_mapped(node.me.node, node.config.node.advertise),
             state=node.state,
             incarnation=node.me.incarnation,
             uid=node.identity.uid,
         )
+
+    def _if_not_mapped(self, name: NodeName, address: str) -> str:
+        return "" if address == self._node.shard_map.address(name) else address
+
+    def _unreachable_peers(self) -> dict[NodeName, str]:
+        node = self._node
+        reachability = node.membership.detector.reachability
+        return {
+            name: link.advertised or node.shard_map.address(name)
+            for name, link in reachability.links.items()
+            if reachability.cannot_call(name, node.loop.time())
+        }
 
     async def status(self, request: cluster_pb2.StatusRequest) -> cluster_pb2.StatusResponse:
         """This node."""
@@ -201,6 +216,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         urgency, warning = tls.expiry_warning(now) if tls else (Urgency.OK, None)
         return cluster_pb2.StatusResponse(
             node=self._own_member(),
+            unreachable_peers=self._unreachable_peers(),
             version=__version__,
             uptime_ms=int((node.loop.time() - node.started_at) * 1000),
             shards=[self._shard_status(replica) for replica in node.replicas.values()],
@@ -257,6 +273,12 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         healthy = [peer for peer in replica.raft.progress if node.membership.detector.healthy(peer)]
         to = request.to or leader.most_advanced_follower(replica.raft, healthy) or ""
         now = node.loop.time()
+        reachability = node.membership.detector.reachability
+        if to in reachability.links and (reachability.cannot_call(to, now) or reachability.links[to].avoids_leading):
+            raise InvalidRequest(
+                "to",
+                f"shard {request.shard} is not handed to {to}, which cannot be called at {node.addresses.of(to)}: kvctl health",
+            )
         if to not in replica.raft.progress or not leader.start_transfer(replica.raft, to, now):
             raise InvalidRequest(
                 "to",

@@ -53,6 +53,8 @@ class Answer(NamedTuple):
     """Of its wall clock to ours, wrong by half a round trip at most."""
     invited: frozenset[str] = frozenset()
     """Members that have not come yet: any empty data directory may be theirs."""
+    unreachable: tuple[tuple[str, str], ...] = ()
+    """Name and "host:port" of the nodes that call this one but cannot be called by it."""
 
 
 class Silence(NamedTuple):
@@ -122,6 +124,7 @@ async def _ask_node(address: str, transport: str, wall: Callable[[], Seconds], c
         received - sent,
         (timed.at_ms + 0.5) / 1000 - (sent + received) / 2,
         frozenset(node_of(one.member.name)[:TEXT_MAX] for one in members if one.waits_for),
+        tuple((node_of(name)[:TEXT_MAX], address[:TEXT_MAX]) for name, address in sorted(status.unreachable_peers.items())),
     )
 
 

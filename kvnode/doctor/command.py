@@ -19,7 +19,7 @@ from kvnode.doctor.certificates import check_certificates, credentials_of
 from kvnode.doctor.contents import check_contents
 from kvnode.doctor.finding import Finding, Level, attempt, skipped
 from kvnode.doctor.kernel_clock import check_kernel_clock
-from kvnode.doctor.membership import check_running
+from kvnode.doctor.membership import check_running, judge_reachability
 from kvnode.doctor.peers import cluster_of, is_member, judge_peers
 from kvnode.doctor.place import check_directory, check_file_system, check_space
 from kvnode.doctor.ports import check_ports, reachable
@@ -69,6 +69,7 @@ def check(subject: Subject) -> list[Finding]:
         *here,
         *attempt("data format", check_contents, subject, is_running, cluster),
         *check_running(subject, own, cluster),
+        *judge_reachability(config, {config.node.name: own, **answers}),
         *sync_time,
         *others,
         *check_kernel_clock(config.clock.max_clock_skew_ms),

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from kvnode.doctor.asking import Answer
 from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warning
-from kvnode.doctor.membership import judge_newcomer, judge_way_back, members_of
+from kvnode.doctor.membership import judge_addresses, judge_newcomer, judge_way_back, members_of
 from kvnode.doctor.subject import Subject, holder
 from kvnode.errors import KvnodeError, UnknownFormat
 from kvnode.runtime.recovery import Recovered, replay
@@ -87,6 +87,7 @@ def _check_log(subject: Subject, disk: ReadOnlyDisk, clock: Callable[[], float],
         *_judge_log(subject, log, recovered, budget.exhausted),
         *(judge_newcomer(subject.config, cluster) if is_new else ()),
         *judge_way_back(subject.config, members_of(recovered.cluster_map)),
+        *(judge_addresses(subject.config, members_of(recovered.cluster_map)) if cluster is None else ()),
     ]
 
 

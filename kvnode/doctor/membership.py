@@ -16,14 +16,18 @@ from kvnode.members.following import never_asked
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
 
 MEMBERSHIP = "membership"
+ADDRESSES = "addresses"
 
 
 def check_running(subject: Subject, own: Answer | Silence, cluster: Answer | None) -> list[Finding]:
     """Of a node that runs, by what is said at its port, `own`; of one that does not its data directory tells."""
     config = subject.config
-    if isinstance(own, Silence):
-        return judge_newcomer(config, cluster) if own.is_new and subject.pid else []
-    return judge_way_back(config, own.members) if is_member(config, config.node.name, own) else []
+    if isinstance(own, Answer) and is_member(config, config.node.name, own):
+        return [*judge_way_back(config, own.members), *judge_addresses(config, (cluster or own).members)]
+    findings = judge_addresses(config, cluster.members) if cluster is not None else []
+    if isinstance(own, Silence) and own.is_new and subject.pid:
+        findings += judge_newcomer(config, cluster)
+    return findings
 
 
 def judge_newcomer(config: Config, cluster: Answer | None) -> list[Finding]:
@@ -49,6 +53,38 @@ def judge_way_back(config: Config, members: Mapping[str, str]) -> list[Finding]:
     )
     lines = ", ".join(f'{name} = "{members[name]}"' for name in others)
     return [warning(MEMBERSHIP, found, f"Name the others in [cluster.members], too: {lines}")]
+
+
+def judge_addresses(config: Config, members: Mapping[str, str]) -> list[Finding]:
+    """Compare the addresses in `cluster.members` with `members`, those of the cluster map."""
+    findings = []
+    for name, configured in config.cluster.members.items():
+        if members.get(name, configured) == configured:
+            continue
+        found = f"the cluster map has {name} at {members[name]}, cluster.members.{name} is {configured}"
+        advice = (
+            f"If {name} has moved, the map follows once {name} runs and a peer has called it at {configured}. Otherwise "
+            f"correct cluster.members.{name}"
+        )
+        findings.append(warning(ADDRESSES, found, advice))
+    return findings
+
+
+def judge_reachability(config: Config, answers: Mapping[str, Answer | Silence]) -> list[Finding]:
+    """Report the nodes that run but cannot be called, according to the answers of this node and its peers, by name."""
+    callers: dict[tuple[str, str], list[str]] = {}
+    for name, answer in answers.items():
+        if isinstance(answer, Answer) and is_member(config, name, answer):
+            for peer in answer.unreachable:
+                callers.setdefault(peer, []).append(name)
+    return [
+        problem(
+            ADDRESSES,
+            f"{name} runs, but {', '.join(names)} cannot call it at {address}",
+            f"Check the firewall, the port mapping and node.advertise of {name}",
+        )
+        for (name, address), names in callers.items()
+    ]
 
 
 def members_of(cluster_map: ClusterMap | None) -> dict[str, str]:

@@ -7,7 +7,7 @@ member: who is one is said by the cluster that runs.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 
 from kvnode import __version__
 from kvnode.config.settings import Config
@@ -63,21 +63,13 @@ def judge_peer(config: Config, name: str, answer: Answer | Silence) -> Finding:
     if answer.name != name:
         found = f"{where}answers as {answer.name}"
         return problem(title, found, f"Correct cluster.members.{name}")
-    if differences := list(_differences(config, answer)):
-        return problem(title, f"{where}{'; '.join(differences)}", "Correct [cluster] here")
+    if answer.shards != config.cluster.shards:
+        found = f"{where}the cluster has {answer.shards} shards, cluster.shards is {config.cluster.shards}"
+        return problem(title, found, "Correct [cluster] here")
     what = f"{where}kvnode {answer.version}, answers in {answer.round_trip * 1000:.1f} ms"
     if answer.version != __version__:
         return ok(title, f"{what}; this is {__version__}", "Different releases work together while an upgrade rolls")
     return ok(title, what)
-
-
-def _differences(config: Config, answer: Answer) -> Iterator[str]:
-    """What the cluster that it is of knows otherwise."""
-    for member, ours in config.cluster.members.items():
-        if (theirs := answer.members.get(member, ours)) != ours:
-            yield f"the cluster has {member} at {theirs}, cluster.members.{member} is {ours}"
-    if answer.shards != config.cluster.shards:
-        yield f"the cluster has {answer.shards} shards, cluster.shards is {config.cluster.shards}"
 
 
 def judge_clocks(max_clock_skew_ms: int, answers: Mapping[str, Answer]) -> Finding:

@@ -6,7 +6,6 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 from kvnode.config.settings import Config
-from kvnode.members.split_restore import awaited_members
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with, node_of, replicas_of
 from kvnode.types import NodeName
 
@@ -34,11 +33,11 @@ def follow(node: Node, cluster_map: ClusterMap) -> None:
         node.on_removed()
         return
     peers = peers_in(cluster_map, node.me.node)
-    node.transport.set_peers(awaited_members(cluster_map) | peers)
     node.envelopes.follow(cluster_map)
     node.membership.detector.set_peers(list(peers))
     node.membership.gossip.set_peers(list(peers))
     node.shard_map.follow(cluster_map)
+    node.addresses.follow()
     node.outbox.set_peers(peers)
     node.heartbeats.set_peers(peers)
     node.snapshots.set_peers(peers)

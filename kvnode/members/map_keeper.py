@@ -21,7 +21,7 @@ from kvnode.errors import ChangeRefused, KvnodeError, NoLeader, NotLeader, Unava
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement import changes
 from kvnode.protocol.placement.changes import Newcomer, View
-from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, member_of, member_with, successor
+from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, member_of, member_with, node_of, successor
 from kvnode.protocol.placement.moves import next_moves
 from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.messages import NotAsked
@@ -197,6 +197,8 @@ class MapKeeper:
         request = members_pb2.IntroduceRequest(map=self.map, founding=self._founding)
         try:
             response = await self._transport.call(name, request, TELL_TIMEOUT)
+            if node_of(response.message.from_node) != node_of(name):
+                return False  # Another member has that address now, and any member answers an introduction.
             self._told[name] = response.map.epoch
             if response.HasField("map") and response.map.history == self.map.history:
                 self.adopt(response.map)
@@ -252,6 +254,10 @@ class MapKeeper:
         """A shard that this node leads is where the map wants it, or stays where it is."""
         self._ask(f"shard {moved.shard} has moved", members_pb2.ChangeRequest(moved=moved))
 
+    def report_address(self, new_address: members_pb2.Admission) -> None:
+        """Ask the leader of shard 0 to put this node's new address into the map."""
+        self._ask("new address", members_pb2.ChangeRequest(new_address=new_address))
+
     def _ask(self, what: str, request: members_pb2.ChangeRequest) -> None:
         """Has the leader of shard 0 told, once at a time; who reports will report again."""
         self._start(what, self.leaders.ask(0, request, self._loop.time() + CHANGE_TIMEOUT))
@@ -288,6 +294,8 @@ class MapKeeper:
             if kind == "admission":
                 come = member_with(known, request.admission.uid)
                 return known if come is not None else changes.admitted(known, request.admission)
+            if kind == "new_address":
+                return changes.readdressed(known, request.new_address)
             if kind == "departed":
                 return changes.departed(known, request.departed)
             if request.moved.abandoned:
@@ -346,6 +354,8 @@ class MapKeeper:
                 raise ChangeRefused(
                     f"{name} does not answer ({error}): start it, or remove it, before the upgrade ends"
                 ) from error
+            if node_of(response.message.from_node) != node_of(name):
+                raise ChangeRefused(f"{response.message.from_node} answers at the address of {name}: wait for kvctl health")
             if response.level_max < following:
                 raise ChangeRefused(f"{name} does not run the new release yet: restart it with that first")
         if not self.prepare_level(following):

@@ -43,6 +43,8 @@ class Envelopes:
         self.me, self.cluster_id, self.uid, self.incarnation = me, cluster_id, uid, incarnation
         self.clock, self.observe, self.lives = clock, observe, lives
         self._next_id = 0
+        self.check_start: Callable[[NodeName, int, str], None] = lambda peer, mark, address: None
+        """May refuse a new start of a peer before it is recorded; see `Addresses.check_start`."""
         self.follow(cluster_map)
 
     def follow(self, cluster_map: ClusterMap) -> None:
@@ -117,6 +119,8 @@ class Envelopes:
         ):
             self._refuse(message, known)
         marks = message.lives if type(message) in HEARTBEATS else ()
+        if marks and message.address and self.lives.is_new(envelope.from_uid, envelope.from_incarnation, marks):
+            self.check_start(sender, marks[-1], message.address)
         try:
             self.lives.check(sender, envelope.from_uid, envelope.from_incarnation, marks)
         except Unavailable:

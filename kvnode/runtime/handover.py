@@ -1,4 +1,4 @@
-"""Gives leaderships away: all of them when the node stops, one now and then where its disk is full.
+"""Gives leaderships away: all of them when the node stops, and when its disk is full or a majority cannot call it.
 
 Owns the order in which a node leaves its cluster, and to whom a leadership is offered. Never decides who leads: Raft does, and
 refuses what is not safe. How a node leaves, all within `LEAVE_MAX`:
@@ -14,7 +14,7 @@ refuses what is not safe. How a node leaves, all within `LEAVE_MAX`:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 import structlog
 
@@ -54,11 +54,11 @@ class Handover:
 
     # ---- one leadership ---------------------------------------------------------------------------------------------
 
-    def offer(self, replica: Replica, within: Seconds | None = None) -> bool:
+    def offer(self, replica: Replica, within: Seconds | None = None, among: Collection[NodeName] | None = None) -> bool:
         """Begins to give a leadership to the healthy follower that is closest behind; rather to one that serves already, and,
-        where two are close, to another than last time. False: there is none."""
+        where two are close, to another than last time. `among` limits the choice. False: there is none."""
         raft = replica.raft
-        healthy = [peer for peer in raft.progress if self._detector.healthy(peer)]
+        healthy = [peer for peer in raft.progress if self._detector.healthy(peer) and (among is None or peer in among)]
         ranked = [[peer for peer in healthy if self._detector.state(peer) == state] for state in (ACTIVE, RECOVERING)]
         able = ranked[0] or ranked[1]
         others = [peer for peer in able if peer != self._offered.get(replica.shard) and leader.is_close(raft, peer)]
@@ -78,6 +78,28 @@ class Handover:
         return len(well) > len(replica.raft.voters) // 2
 
     # ---- all of them ------------------------------------------------------------------------------------------------
+
+    def leave_if_unreachable(self) -> None:
+        """Hand over each shard whose majority cannot call this node, and hold back its campaigns. Call this every second."""
+        reachability = self._detector.reachability
+        shards = []
+        for shard, replica in self._replicas.items():
+            successors = reachability.better_leaders(replica.raft.configuration)
+            replica.raft.is_unreachable = bool(successors)
+            if successors:
+                shards.append(shard)
+                if replica.is_leader:
+                    self.offer(replica, among=[name for name in successors if self._detector.state(name) == ACTIVE])
+        if shards and not reachability.avoids_leading:
+            logger.error(
+                "a majority cannot call this node, so it avoids leading: check its firewall, port mapping and node.advertise",
+                address=reachability.address,
+                peers=[name for name, link in reachability.links.items() if link.callable_instead],
+                shards=shards,
+            )
+        elif reachability.avoids_leading and not shards:
+            logger.info("this node no longer avoids leading", address=reachability.address)
+        reachability.avoids_leading = bool(shards)
 
     async def leave(self, on_goodbye: Callable[[], None]) -> None:
         """Leaves, in the order above. `on_goodbye`: from then on the node calls itself INACTIVE."""

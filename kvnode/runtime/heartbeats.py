@@ -65,6 +65,8 @@ class Heartbeats:
         """Peers that have taken this start of the node for what it is."""
         self._known: dict[NodeName, None] = {}
         """Those who ever have."""
+        self._introduction_stamps: dict[NodeName, int] = {}
+        """The stamp of the last answer in which this start introduced itself to each peer."""
         self._round = 0
         self._round_wanted = False
         self._due: dict[NodeName, asyncio.TimerHandle | None] = dict.fromkeys(peers)
@@ -103,8 +105,8 @@ class Heartbeats:
             self._note_heard(peer)
             for known in (self._sent_round, self._echoes, self._unheard, self._back, self._refusals, self._reached):
                 known.pop(peer, None)
-            for known in (self._introduced, self._known, self._refusals_said):
-                known.pop(peer, None)
+            for table in (self._introduced, self._known, self._introduction_stamps, self._refusals_said):
+                table.pop(peer, None)
         for peer in [peer for peer in now if peer not in self._due]:
             self._due[peer], self._sent_round[peer] = None, 0
             if not self._stopped:
@@ -196,6 +198,7 @@ class Heartbeats:
         request = failure_detection_pb2.HeartbeatRequest(
             round=self._round, leads=leads, echo=self._echoes.get(peer, 0), progress=self._progress(), state=self._own_state()
         )
+        self._detector.reachability.fill_request(peer, request)
         if peer not in self._introduced:
             request.lives.extend(self._marks)
         answered = partial(self._driver.run, self._on_answer, peer, request.state, now)
@@ -206,8 +209,10 @@ class Heartbeats:
         if self._stopped or peer not in self._due:
             return
         if isinstance(answer, Exception):
+            self._detector.reachability.on_failure(peer, sent_at)
             self._on_silence(peer, answer)
         else:
+            self._detector.reachability.on_response(peer, answer, sent_at)
             self._on_heard(peer, told, sent_at, answer)
         self._due[peer] = self._loop.call_at(sent_at + self._interval, self._driver.run, self._on_due, peer)
         if peer in self._reached:
@@ -278,8 +283,14 @@ class Heartbeats:
         response = failure_detection_pb2.HeartbeatResponse(
             round=request.round, stamp=self._stamp(now), progress=self._progress(), state=self._own_state()
         )
+        self._detector.reachability.on_request(request, response, now)
         if sender not in self._introduced:
             response.lives.extend(self._marks)
+            # A peer echoes only an answer that it has accepted. Without this, a node could never vote for a peer that it
+            # cannot call.
+            if request.echo == self._introduction_stamps.get(sender):
+                self._known[sender] = None
+            self._introduction_stamps[sender] = response.stamp
         heard_after = self._time_of(request.echo)
         if heard_after is not None and heard_after > now:
             heard_after = None  # A time to come was given out by nobody.

@@ -53,6 +53,11 @@ class Lives:
         self._known[uid] = Life(incarnation, marks[-1])
         self._on_news()
 
+    def is_new(self, uid: str, incarnation: int, marks: Sequence[int]) -> bool:
+        """Return whether `check` would record this as the directory's latest start."""
+        known = self._known.get(uid)
+        return known is None or (incarnation > known.incarnation and known.mark in marks)
+
     def forget_others(self, uids: Sequence[str]) -> None:
         """Only these directories are members' still."""
         for uid in [uid for uid in self._known if uid not in uids]:

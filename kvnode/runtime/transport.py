@@ -8,10 +8,11 @@ says nothing about whether the peer acted.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Collection, Mapping
 from typing import Any, Protocol
 
 from kvapi.v1 import replication_pb2
+from kvclient.errors import Unavailable
 from kvclient.feeds import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
 from kvnode.runtime.envelope import Envelopes
@@ -98,6 +99,9 @@ class CheckedTransport:
 
     def __init__(self, transport: Transport, envelopes: Envelopes, check_answer: Callable[[Any], None]) -> None:
         self._transport, self._envelopes, self._check_answer = transport, envelopes, check_answer
+        self.guessed: Collection[NodeName] = ()
+        """Peers that are being looked for at an address from the configuration file. Clients' requests have no envelope, so
+        they must not go there: the address may belong to another cluster by now."""
 
     def post(self, to: NodeName, request: Any, timeout: Seconds, answered: Answered) -> None:
         """See `Transport.post`."""
@@ -131,10 +135,14 @@ class CheckedTransport:
 
     async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
         """See `Transport.forward`."""
+        if to in self.guessed:
+            raise PeerUnreachable(f"{to} does not answer at its address in the cluster map", refused=True)
         return await self._transport.forward(to, request, timeout, hops)
 
     def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
         """See `Transport.watch`."""
+        if to in self.guessed:
+            raise Unavailable(f"{to} does not answer at its address in the cluster map")
         return self._transport.watch(to, on_response, on_end)
 
     def set_peers(self, addresses: Mapping[NodeName, str]) -> None:

@@ -84,8 +84,10 @@ def test_doctor_with_a_foreign_clusters_node_at_a_peers_address_names_it(cluster
     assert found["peer n2"]["found"].startswith(f"{address}: node n1 of cluster ")
     assert "nodes of two clusters refuse each other" in found["peer n2"]["advice"]
     assert "n2" not in found["clocks of peers"]["found"]
-    assert found["peer n3"]["level"] == "problem", "n3 has n2 at another address than this configuration"
-    assert f"the cluster has n2 at {cluster.node('n2').address}, cluster.members.n2 is {address}" in found["peer n3"]["found"]
+    assert (
+        found["addresses"]["found"]
+        == f"the cluster map has n2 at {cluster.node('n2').address}, cluster.members.n2 is {address}"
+    )
 
 
 def test_doctor_of_a_node_whose_port_is_taken_names_the_process(cluster: Playground) -> None:

@@ -22,7 +22,7 @@ DISK = ("log hangs", "store hangs", "disk slow", "write fails", "sync fails", "c
 CLOCK = ("clock jumps", "clock drifts", "clock strobes")
 LOST = ("disk lost",)
 DAMAGE = ("bits flip",)
-ALWAYS = (*LOST, *DAMAGE, "node joins", "disk wiped", "old copy")
+ALWAYS = (*LOST, *DAMAGE, "node joins", "disk wiped", "old copy", "nodes move")
 """Where a scenario permits these, every run has them; the first two once, and of one node."""
 
 MEMBERS = ("node joins", "node leaves", "node is drained", "node is replaced", "copies change")
@@ -46,6 +46,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "expiry": (*PROCESS, *NETWORK, *CLOCK),
     "backup": (*PROCESS, *NETWORK, "clock jumps"),
     "levels": (*PROCESS, *NETWORK),
+    "addresses": ("cannot be called", "nodes move", *PROCESS, *NETWORK),
     "founding": ("disk wiped", "old copy", *PROCESS, *NETWORK),
 }
 
@@ -78,6 +79,8 @@ class Faults:
             "bad network": self._bad_network,
             "slow link": self._slow_link,
             "bridge": self._bridge,
+            "cannot be called": self._cannot_be_called,
+            "nodes move": self._nodes_move,
             "log hangs": self._log_hangs,
             "store hangs": self._store_hangs,
             "disk slow": self._disk_slow,
@@ -113,6 +116,8 @@ class Faults:
         world.network.heal()
         world.network.set_quality(LinkQuality())
         for node in world.nodes.values():
+            if not world.network.is_callable(node.name):
+                world.network.set_callable(node.name, True)
             node.disk.on_sync = None
             node.disk.capacity_bytes = 2**40
             node.clock_rate = 1.0
@@ -216,6 +221,22 @@ class Faults:
         half = len(others) // 2
         self.world.network.partition(others[:half], others[half:])
         self._later(0.1, 6.0, self.world.network.heal)
+
+    async def _cannot_be_called(self, node: SimNode) -> None:
+        self.world.network.set_callable(node.name, False)
+        self._later(1.0, 12.0, self.world.network.set_callable, node.name, True)
+
+    async def _nodes_move(self, _: SimNode) -> None:
+        """Restart some nodes at each other's addresses; one of them may get an unused address."""
+        world = self.world
+        names = self.rng.sample(list(world.nodes), self.rng.choice((1, 1, 2, len(world.nodes))))
+        addresses = [world.network.addresses[name] for name in (*names[1:], names[0])]
+        if self.rng.random() < 0.7:
+            addresses[0] = f"127.0.0.2:{7400 + world.faults['nodes move']}"
+        for name in names:
+            world.nodes[name].kill("moves")
+            self._later(0.01, 3.0, world.nodes[name].start)
+        world.move(dict(zip(names, addresses, strict=True)))
 
     async def _flap(self, _: SimNode) -> None:
         source, target = self._two()

@@ -17,7 +17,7 @@ import asyncio
 import contextvars
 import random
 from collections import Counter
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any
 
@@ -107,6 +107,8 @@ class _Node:
     forward: ForwardHandler | None = None
     server: SimulatedServer | None = None
     context: contextvars.Context | None = None
+    is_callable: bool = True
+    """False: calls to it fail, while its own calls work."""
 
 
 class _Call:
@@ -147,6 +149,8 @@ class Network:
         self._calls: dict[int, _Call] = {}
         self._call_number = 0
         self._flap_number = 0
+        self.addresses: dict[str, str] = {}
+        """The "host:port" of each node that has one. Nodes without one are called by name."""
 
     # --- nodes ---------------------------------------------------------------------------------------------------------
 
@@ -171,6 +175,10 @@ class Network:
     def endpoint(self, name: str) -> Endpoint:
         """The transport of a node's present life."""
         return Endpoint(self, name, self._node(name).life)
+
+    def node_at(self, address: str) -> str:
+        """Return the name of the node at "host:port", or a name that no node has."""
+        return next((name for name, own in self.addresses.items() if own == address), f"no node at {address}")
 
     def crash(self, name: str) -> None:
         """A node is gone: nothing more leaves it, calls to it are reset or time out, its endpoint is dead.
@@ -215,6 +223,15 @@ class Network:
         self._link(source, target).is_cut = True
         self.faults["cut"] += 1
         self._note("", f"network: cut {source} -> {target}")
+
+    def set_callable(self, name: str, is_callable: bool) -> None:
+        """Block or allow calls to a node, as an inbound firewall rule does. Its own calls and their answers are unaffected."""
+        self._node(name).is_callable = is_callable
+        self._note("", f"network: {name} {'can' if is_callable else 'cannot'} be called")
+
+    def is_callable(self, name: str) -> bool:
+        """Return whether calls to a node are allowed."""
+        return self._node(name).is_callable
 
     def isolate(self, name: str) -> None:
         """Cut a node from all others, both ways."""
@@ -397,7 +414,7 @@ class Network:
     def _deliver(self, call: _Call, request_type: type[Message], data: bytes) -> None:
         """A request arrives."""
         node = self._node(call.target)
-        if node.handler is None or node.context is None:
+        if node.handler is None or node.context is None or not node.is_callable:
             self._refuse(call)
             return
         if self.on_place(call.target, f"{call.name} {ARRIVED}"):
@@ -457,7 +474,7 @@ class Network:
     def _deliver_forward(self, call: _Call, request_type: type[Message], data: bytes, timeout: float, hops: int) -> None:
         node = self._node(call.target)
         forward = node.forward
-        if forward is None or node.context is None:
+        if forward is None or node.context is None or not node.is_callable:
             self._refuse(call)
             return
         if self.on_place(call.target, f"{call.name} {ARRIVED}"):
@@ -531,7 +548,7 @@ class Network:
 
     def _deliver_stream(self, call: _Call, parts: asyncio.Queue[bytes | None]) -> None:
         node = self._node(call.target)
-        if node.install_snapshot is None or node.context is None:
+        if node.install_snapshot is None or node.context is None or not node.is_callable:
             self._refuse(call)
             return
 
@@ -559,11 +576,20 @@ class Endpoint(PostsByCall):
         self.closed = False
         self.calls: dict[int, _Call] = {}
         self._network = network
+        self._addresses: Mapping[str, str] = {}
+
+    def set_peers(self, addresses: Mapping[str, str]) -> None:
+        """Call these peers by address from now on."""
+        self._addresses = addresses
+
+    def _target(self, to: str) -> str:
+        by_address = to in self._addresses and to in self._network.addresses
+        return self._network.node_at(self._addresses[to]) if by_address else to
 
     async def call(self, to: str, request: Any, timeout: float) -> Any:
         """Send a request and return the answer. Raises PeerUnreachable, within `timeout` seconds, or what the handler
         raised (errors of kvnode.errors only)."""
-        return await self._network._call(self, to, request, timeout)
+        return await self._network._call(self, self._target(to), request, timeout)
 
     async def install_snapshot(
         self,
@@ -572,17 +598,18 @@ class Endpoint(PostsByCall):
         timeout: float,
     ) -> InstallSnapshotResponse:
         """Stream a snapshot. Raises PeerUnreachable, within `timeout` seconds."""
-        return await self._network._install_snapshot(self, to, requests, timeout)
+        return await self._network._install_snapshot(self, self._target(to), requests, timeout)
 
     async def forward(self, to: str, request: Any, timeout: float, hops: int) -> Any:
         """Pass a client's request on. Raises PeerUnreachable, or the KvnodeError that the node answered."""
-        return await self._network._forward(self, to, request, timeout, hops)
+        return await self._network._forward(self, self._target(to), request, timeout, hops)
 
     def watch(self, to: str, on_response: OnResponse, on_end: OnEnd) -> AsyncWatchStream:
         """A call of `KV.Watch`."""
         from .wire import SimulatedChannel
 
-        return AsyncWatchStream(SimulatedChannel(self._network, self, to, f"{to}:1"), f"{to}:1", on_response, on_end)
+        channel = SimulatedChannel(self._network, self, self._target(to), f"{to}:1")
+        return AsyncWatchStream(channel, f"{to}:1", on_response, on_end)
 
     async def close(self) -> None:
         """Close: calls that wait fail, and no others begin."""

@@ -198,6 +198,8 @@ def unsettled(world: World) -> str:
     latest = max(maps.values(), key=lambda one: one.epoch)
     if behind := [name for name, known in maps.items() if known.epoch != latest.epoch]:
         return f"{behind} do not know epoch {latest.epoch}"
+    if moved := [one.name for one in latest.members if one.address != world.network.addresses[one.name]]:
+        return f"the map has old addresses of {moved}"
     if moving := [number for number, shard in enumerate(latest.shards) if shard.HasField("next")]:
         return f"shards {moving} are still moving: {latest.shards[moving[0]]}"
     for number, shard in enumerate(latest.shards):

@@ -60,10 +60,9 @@ class _Os:
 @contextmanager
 def simulated_sdk(world: World) -> Iterator[None]:
     """While it lasts the SDK lives in this world: its modules have its clock and randomness, and connect over its network."""
-    names = {address: name for name, address in world.config.cluster.members.items()}
 
     def open_channel(target: str, transport: str, credentials: object) -> Any:
-        return SimulatedChannel(world.network, _asking.get(), names[target], target)
+        return SimulatedChannel(world.network, _asking.get(), "", target)
 
     replaced: list[tuple[Any, str, Any]] = [(backend, "open_channel", backend.open_channel)]
     for name, module in list(sys.modules.items()):

@@ -98,8 +98,9 @@ class SdkWorkload:
         """The cluster is well: whatever the SDK has seen, it must find its way. Its client ends with that."""
         started, last = self.world.loop.time(), ""
         router, nodes = client.kv._router, self.world.config.cluster.members.items()
-        dead = [address for name, address in nodes if self.world.nodes[name].lost or not self.world.nodes[name].belongs]
-        if router.map is None and all(address in dead for address in router.endpoints):
+        alive = [address for name, address in nodes if self.world.nodes[name].belongs and not self.world.nodes[name].lost]
+        has_moved = self.world.faults["nodes move"]
+        if (router.map is None or has_moved) and not any(address in alive for address in router.nodes):
             await client.kv.close()  # It was told of nobody else.
             return
         while self.world.loop.time() - started < bound:

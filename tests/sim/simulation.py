@@ -165,6 +165,8 @@ class Simulation:
         if self.scenario == "levels":
             await self.releases.finish(self.progress_bound)
         await self._demand_progress("with all healed", [])
+        if self.scenario == "addresses":
+            await self._demand_progress_without_calls_to_a_leader()
         await self.backups.stop()
         await self.workload.stop()
         await self.sdk.stop(self.progress_bound)
@@ -206,6 +208,15 @@ class Simulation:
         nodes = self.world.nodes.items()
         through = [name for name, node in nodes if name not in dead and not node.lost and node.belongs]
         await demand_progress(self.world, when, through, self.progress_bound)
+
+    async def _demand_progress_without_calls_to_a_leader(self) -> None:
+        """Block all calls to the leader of shard 0: clients of the other nodes must be served again (invariant 4)."""
+        world = self.world
+        leaders = [sim.name for sim in world.live() if sim.node and (one := sim.node.replicas.get(0)) and one.is_leader]
+        if leaders and not world.violations:
+            world.network.set_callable(leaders[0], False)
+            await self._demand_progress(f"while {leaders[0]} cannot be called", leaders[:1])
+            world.network.set_callable(leaders[0], True)
 
     async def _converge(self) -> None:
         world = self.world

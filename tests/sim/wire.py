@@ -345,7 +345,7 @@ class _Connection:
 
     def _on_syn(self) -> None:
         node = self.network._node(self.target)
-        if node.server is None or node.context is None:
+        if node.server is None or node.context is None or not node.is_callable:
             self.network.faults["nobody there"] += 1
             if self.network._rng.random() < self.network._link(self.target, self.source).quality.reset_probability:
                 self._reply(0, self._on_refused)
@@ -356,7 +356,7 @@ class _Connection:
 
     def _on_request(self, number: int, path: str, data: bytes, metadata: Pairs, timeout: float) -> None:
         node, server = self.network._node(self.target), self._server
-        if node.life != self._life or server is None:
+        if node.life != self._life or server is None or not node.is_callable:
             self._reply(0, self.end, "recvmsg:Connection reset by peer")
             return
         if node.server is None or node.context is None:
@@ -495,10 +495,13 @@ class _Connection:
 
 
 class SimulatedChannel:
-    """`grpc.aio.Channel` as generated stubs use it. `address` is what the server's words name, "host:port"."""
+    """`grpc.aio.Channel` as generated stubs use it. `address` is what the server's words name, "host:port".
+
+    With an empty `target`, each connection goes to the node that has `address` at that time.
+    """
 
     def __init__(self, network: Network, endpoint: Endpoint, target: str, address: str) -> None:
-        self.network, self.endpoint, self.target, self.address = network, endpoint, target, address
+        self.network, self.endpoint, self._target, self.address = network, endpoint, target, address
         self.failed = ""
         """Why there was no connection the last time; empty: there was one, or nobody tried."""
         self.closed = False
@@ -509,6 +512,11 @@ class SimulatedChannel:
         self._retry: asyncio.TimerHandle | None = None
         self._context = contextvars.copy_context()
         """Of the process that it belongs to: when that stands still, so does the channel."""
+
+    @property
+    def target(self) -> str:
+        """The node that a new connection leads to."""
+        return self._target or self.network.node_at(self.address)
 
     def unary_unary(
         self,

@@ -7,10 +7,9 @@ what a node must not do (`witness` does).
 from __future__ import annotations
 
 import asyncio
-import functools
 import traceback
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 import structlog
@@ -69,6 +68,9 @@ class World:
         if leader_lease is not None:
             election = self.config.election.model_copy(update={"leader_lease": leader_lease})
             self.config = self.config.model_copy(update={"election": election})
+        self.network.addresses = dict(self.config.cluster.members)
+        self.listed: dict[NodeName, Mapping[NodeName, str]] = {}
+        """`cluster.members` of the nodes whose files are not kept up to date."""
         self.nodes = {name: SimNode(self, name) for name in self.config.cluster.members}
         self.counts: Counter[str] = Counter()
         self.on_configured: Callable[[SimNode, Replica], None] = lambda sim, replica: None
@@ -96,11 +98,19 @@ class World:
         watch = config.watch.model_copy(update={"history_size_bytes": rng.choice((3, 12, 48, 4096)) * KIB})
         return config.model_copy(update={"storage": storage, "replication": replication, "watch": watch})
 
-    @functools.cache  # noqa: B019
     def config_of(self, name: NodeName) -> Config:
-        """A node's own configuration."""
-        node = NodeConfig(name=name, listen=self.config.cluster.members[name], data_dir="simulated")  # type: ignore[arg-type]
-        return self.config.model_copy(update={"node": node})
+        """Return what a node's configuration file says now."""
+        members = {**self.listed.get(name, self.config.cluster.members), name: self.network.addresses[name]}
+        node = NodeConfig(name=name, listen=members[name], data_dir="simulated")  # type: ignore[arg-type]
+        cluster = self.config.cluster.model_copy(update={"members": members})
+        return self.config.model_copy(update={"node": node, "cluster": cluster})
+
+    def move(self, addresses: Mapping[NodeName, str]) -> None:
+        """Give stopped machines new addresses, and write those into every file that `listed` does not override."""
+        assert not any(self.nodes[name].up for name in addresses)
+        self.network.addresses.update(addresses)
+        cluster = self.config.cluster.model_copy(update={"members": dict(self.network.addresses)})
+        self.config = self.config.model_copy(update={"cluster": cluster})
 
     def monotonic_clock(self, name: NodeName) -> tuple[float, float]:
         """A machine's own: how fast it runs (with leases within what they tolerate), and what it shows at time 0."""

@@ -86,7 +86,7 @@ class TopologyResponse(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., cluster_id: _Optional[str] = ..., members: _Optional[_Iterable[_Union[Member, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardPlacement, _Mapping]]] = ..., key_hash: _Optional[str] = ..., hlc: _Optional[int] = ...) -> None: ...
 
 class Member(_message.Message):
-    __slots__ = ("name", "address", "state", "incarnation", "uid", "phi", "last_heard_ms")
+    __slots__ = ("name", "address", "state", "incarnation", "uid", "phi", "last_heard_ms", "advertised_address")
     NAME_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -94,6 +94,7 @@ class Member(_message.Message):
     UID_FIELD_NUMBER: _ClassVar[int]
     PHI_FIELD_NUMBER: _ClassVar[int]
     LAST_HEARD_MS_FIELD_NUMBER: _ClassVar[int]
+    ADVERTISED_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     name: str
     address: str
     state: _message_pb2.NodeState
@@ -101,7 +102,8 @@ class Member(_message.Message):
     uid: str
     phi: float
     last_heard_ms: int
-    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., incarnation: _Optional[int] = ..., uid: _Optional[str] = ..., phi: _Optional[float] = ..., last_heard_ms: _Optional[int] = ...) -> None: ...
+    advertised_address: str
+    def __init__(self, name: _Optional[str] = ..., address: _Optional[str] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., incarnation: _Optional[int] = ..., uid: _Optional[str] = ..., phi: _Optional[float] = ..., last_heard_ms: _Optional[int] = ..., advertised_address: _Optional[str] = ...) -> None: ...
 
 class MembersRequest(_message.Message):
     __slots__ = ()
@@ -159,8 +161,16 @@ class ShardStatus(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., role: _Optional[_Union[_kv_pb2.Role, str]] = ..., term: _Optional[int] = ..., leader: _Optional[str] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., flushed_index: _Optional[int] = ..., first_index: _Optional[int] = ..., state_hash: _Optional[int] = ..., pending_eventual: _Optional[int] = ..., superseded: _Optional[int] = ..., keys: _Optional[int] = ..., lag: _Optional[_Mapping[str, int]] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("node", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical")
+    __slots__ = ("node", "unreachable_peers", "version", "uptime_ms", "shards", "log_size_bytes", "store_size_bytes", "free_bytes", "memory_bytes", "out_of_space", "transport", "certificate_expires_s", "damaged_shards", "restoring", "split_restore", "certificate_warning", "certificate_critical")
+    class UnreachablePeersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
     NODE_FIELD_NUMBER: _ClassVar[int]
+    UNREACHABLE_PEERS_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     UPTIME_MS_FIELD_NUMBER: _ClassVar[int]
     SHARDS_FIELD_NUMBER: _ClassVar[int]
@@ -177,6 +187,7 @@ class StatusResponse(_message.Message):
     CERTIFICATE_WARNING_FIELD_NUMBER: _ClassVar[int]
     CERTIFICATE_CRITICAL_FIELD_NUMBER: _ClassVar[int]
     node: Member
+    unreachable_peers: _containers.ScalarMap[str, str]
     version: str
     uptime_ms: int
     shards: _containers.RepeatedCompositeFieldContainer[ShardStatus]
@@ -192,7 +203,7 @@ class StatusResponse(_message.Message):
     split_restore: str
     certificate_warning: str
     certificate_critical: bool
-    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ...) -> None: ...
+    def __init__(self, node: _Optional[_Union[Member, _Mapping]] = ..., unreachable_peers: _Optional[_Mapping[str, str]] = ..., version: _Optional[str] = ..., uptime_ms: _Optional[int] = ..., shards: _Optional[_Iterable[_Union[ShardStatus, _Mapping]]] = ..., log_size_bytes: _Optional[int] = ..., store_size_bytes: _Optional[int] = ..., free_bytes: _Optional[int] = ..., memory_bytes: _Optional[int] = ..., out_of_space: bool = ..., transport: _Optional[str] = ..., certificate_expires_s: _Optional[int] = ..., damaged_shards: _Optional[_Iterable[int]] = ..., restoring: bool = ..., split_restore: _Optional[str] = ..., certificate_warning: _Optional[str] = ..., certificate_critical: bool = ...) -> None: ...
 
 class TransferLeadershipRequest(_message.Message):
     __slots__ = ("shard", "to")

@@ -34,7 +34,7 @@ class ShardLead(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., match: _Optional[int] = ..., quorum_age_ms: _Optional[int] = ..., without_lease: bool = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("message", "round", "leads", "echo", "progress", "state", "lives")
+    __slots__ = ("message", "round", "leads", "echo", "progress", "state", "lives", "address", "called_address", "avoids_leading")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEADS_FIELD_NUMBER: _ClassVar[int]
@@ -42,6 +42,9 @@ class HeartbeatRequest(_message.Message):
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     LIVES_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    CALLED_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    AVOIDS_LEADING_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     round: int
     leads: _containers.RepeatedCompositeFieldContainer[ShardLead]
@@ -49,7 +52,10 @@ class HeartbeatRequest(_message.Message):
     progress: Progress
     state: _message_pb2.NodeState
     lives: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., leads: _Optional[_Iterable[_Union[ShardLead, _Mapping]]] = ..., echo: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ...) -> None: ...
+    address: str
+    called_address: str
+    avoids_leading: bool
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., leads: _Optional[_Iterable[_Union[ShardLead, _Mapping]]] = ..., echo: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., called_address: _Optional[str] = ..., avoids_leading: bool = ...) -> None: ...
 
 class ShardAck(_message.Message):
     __slots__ = ("shard", "term", "accepted")
@@ -62,7 +68,7 @@ class ShardAck(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., accepted: bool = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("message", "round", "acks", "stamp", "progress", "state", "lives")
+    __slots__ = ("message", "round", "acks", "stamp", "progress", "state", "lives", "address", "callable_instead")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
@@ -70,6 +76,8 @@ class HeartbeatResponse(_message.Message):
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     LIVES_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    CALLABLE_INSTEAD_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     round: int
     acks: _containers.RepeatedCompositeFieldContainer[ShardAck]
@@ -77,7 +85,9 @@ class HeartbeatResponse(_message.Message):
     progress: Progress
     state: _message_pb2.NodeState
     lives: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[ShardAck, _Mapping]]] = ..., stamp: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ...) -> None: ...
+    address: str
+    callable_instead: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[ShardAck, _Mapping]]] = ..., stamp: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., callable_instead: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ProbeRequest(_message.Message):
     __slots__ = ("message", "target")

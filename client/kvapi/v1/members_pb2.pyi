@@ -124,13 +124,14 @@ class Moved(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., replicas: _Optional[_Union[Replicas, _Mapping]] = ..., abandoned: bool = ...) -> None: ...
 
 class ChangeRequest(_message.Message):
-    __slots__ = ("message", "wish", "admission", "moved", "departed", "access", "by")
+    __slots__ = ("message", "wish", "admission", "moved", "departed", "access", "new_address", "by")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     WISH_FIELD_NUMBER: _ClassVar[int]
     ADMISSION_FIELD_NUMBER: _ClassVar[int]
     MOVED_FIELD_NUMBER: _ClassVar[int]
     DEPARTED_FIELD_NUMBER: _ClassVar[int]
     ACCESS_FIELD_NUMBER: _ClassVar[int]
+    NEW_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     BY_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     wish: _cluster_pb2.ChangeMembersRequest
@@ -138,8 +139,9 @@ class ChangeRequest(_message.Message):
     moved: Moved
     departed: str
     access: _access_pb2.ChangeAccessRequest
+    new_address: Admission
     by: _access_pb2.AccessToken
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., wish: _Optional[_Union[_cluster_pb2.ChangeMembersRequest, _Mapping]] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., departed: _Optional[str] = ..., access: _Optional[_Union[_access_pb2.ChangeAccessRequest, _Mapping]] = ..., by: _Optional[_Union[_access_pb2.AccessToken, _Mapping]] = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., wish: _Optional[_Union[_cluster_pb2.ChangeMembersRequest, _Mapping]] = ..., admission: _Optional[_Union[Admission, _Mapping]] = ..., moved: _Optional[_Union[Moved, _Mapping]] = ..., departed: _Optional[str] = ..., access: _Optional[_Union[_access_pb2.ChangeAccessRequest, _Mapping]] = ..., new_address: _Optional[_Union[Admission, _Mapping]] = ..., by: _Optional[_Union[_access_pb2.AccessToken, _Mapping]] = ...) -> None: ...
 
 class ChangeResponse(_message.Message):
     __slots__ = ("message", "answer", "access")

@@ -82,8 +82,33 @@ def _own(name: str, answer: cluster_pb2.StatusResponse | Failure) -> cluster_pb2
     """A lost node's successor answers at its address, but not for it."""
     if isinstance(answer, Failure) or answer.node.name in ("", name):
         return answer
+    if answer.node.name.partition("~")[0] != name.partition("~")[0]:
+        told = f"{answer.node.name} answers at its address in the cluster map: kvctl node list"
+        return Failure(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", told)
     told = f"is lost, and {answer.node.name} is taking its place: kvctl node list"
     return Failure(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", told)
+
+
+def _address_problems(
+    shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2.StatusResponse | Failure]
+) -> list[str]:
+    """Describe the members whose address in the map is outdated, and those that call their peers but cannot be called."""
+    problems = [
+        f"{member.name} advertises {member.advertised_address}, but the cluster map has {member.address}: the map changes "
+        "once a peer has called it at the new address and shard 0 has a leader"
+        for member in shape.members
+        if member.advertised_address
+    ]
+    callers: dict[tuple[str, str], list[str]] = {}
+    for name, answer in answers.items():
+        for peer in () if isinstance(answer, Failure) else sorted(answer.unreachable_peers.items()):
+            callers.setdefault(peer, []).append(name)
+    for (name, address), names in callers.items():
+        problems.append(
+            f"{name} runs, but {', '.join(names)} cannot call it at {address}: check its firewall, port mapping and "
+            "node.advertise"
+        )
+    return problems
 
 
 def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2.StatusResponse | Failure]) -> Health:
@@ -98,7 +123,7 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
             # (A leader that was cut off may still think that it leads: the later term counts.)
             if shard.role == kv_pb2.ROLE_LEADER and shard.term >= leaders.get(shard.shard, (0, "", {}))[0]:
                 leaders[shard.shard] = (shard.term, name, shard.lag)
-    problems: list[str] = []
+    problems = _address_problems(shape, answers)
     warnings: list[str] = []
     nodes: list[dict[str, Any]] = []
     for name, answer in answers.items():

@@ -35,6 +35,7 @@ from kvnode.protocol.failure_detection.actions import Actions, MemberView, Phase
 from kvnode.protocol.failure_detection.confirmation import Confirmation, Verdict, choose_helpers
 from kvnode.protocol.failure_detection.health import Health, Progress
 from kvnode.protocol.failure_detection.phi import ArrivalWindow, deviations_at, phi
+from kvnode.protocol.failure_detection.reachability import Reachability
 from kvnode.protocol.failure_detection.settings import FailureDetectionSettings
 from kvnode.types import NodeName, Seconds
 
@@ -88,6 +89,7 @@ class FailureDetector:
         self._suspected_deviations = deviations_at(config.phi_suspected)
         self._failed_deviations = deviations_at(config.phi_failed)
         self._peers = {name: _Peer(name, self._new_window(), 0.0) for name in sorted(peers) if name != me}
+        self.reachability = Reachability(me, self._peers, self._interval)
         self._now: Seconds | None = None
         self._deadline: Seconds | None = None
         self._grace_until: Seconds = 0.0
@@ -101,6 +103,7 @@ class FailureDetector:
             for name in sorted(peers)
             if name != self._me
         }
+        self.reachability.set_peers(self._peers)
 
     # Events.
 
@@ -340,16 +343,23 @@ class FailureDetector:
         return known is None or known.phase in (Phase.SUSPECTED, Phase.FAILED) or bool(known.health.why)
 
     def healthy(self, peer: NodeName) -> bool:
-        """Whether its disk and its event loop moved, as far as it said; says nothing about silence."""
+        """Return whether the peer is fit to lead: its disk and event loop move, and it can be called. Silence is ignored."""
         known = self._peers.get(peer)
-        return known is not None and not known.health.why
+        if known is None or known.health.why:
+            return False
+        return not self.reachability.links[peer].avoids_leading and not self._cannot_call(peer)
+
+    def _cannot_call(self, peer: NodeName) -> bool:
+        return self.reachability.cannot_call(peer, self._now or 0.0)
 
     def routable(self, peer: NodeName) -> bool:
-        """Whether to send it requests from here: ACTIVE, healthy, and heard by this very node in time."""
+        """Whether to send it requests from here: ACTIVE, healthy, callable, and heard by this very node in time."""
         if peer == self._me:
             return self._own_state == NODE_STATE_ACTIVE
         known = self._peers.get(peer)
-        return known is not None and known.state == NODE_STATE_ACTIVE and known.phase is Phase.TRUSTED and not known.health.why
+        if known is None or known.health.why or self._cannot_call(peer):
+            return False
+        return known.state == NODE_STATE_ACTIVE and known.phase is Phase.TRUSTED
 
     def why(self, peer: NodeName) -> str:
         """Why it is suspected, vouched for, failed or unhealthy; empty if nothing is wrong."""

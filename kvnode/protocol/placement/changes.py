@@ -88,6 +88,19 @@ def admitted(cluster_map: ClusterMap, come: members_pb2.Admission) -> ClusterMap
     return following
 
 
+def readdressed(cluster_map: ClusterMap, new_address: members_pb2.Admission) -> ClusterMap:
+    """Return the map with a member's new address; the same map if it has that address or does not have that member.
+
+    Two members may have one address for a while, as when nodes swap addresses and report one after the other.
+    """
+    following = successor(cluster_map)
+    for member in following.members:
+        if (member.name, member.uid) == (new_address.name, new_address.uid) and member.address != new_address.address:
+            member.address = new_address.address
+            return following
+    return cluster_map
+
+
 def moved(cluster_map: ClusterMap, shard: int, replicas: members_pb2.Replicas) -> ClusterMap:
     """A shard's log says, committed, who holds it now."""
     following = successor(cluster_map)
@@ -142,7 +155,8 @@ def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: View) -> Decis
     if member is not None and member.plan != REMOVE:
         if add.address not in ("", member.address):
             raise ChangeRefused(
-                f"{member.name} is a member at {member.address} already: remove it first, or choose another name"
+                f"{member.name} is a member at {member.address} already: to move it, restart it with the new node.advertise; "
+                "to add another node, choose another name"
             )
         if member.plan == HOLDS:
             return Decision(cluster_map, f"{member.name} is a member already")

@@ -14,6 +14,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import Final
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, replication_pb2
 from kvnode.invariant import InvariantViolated, invariant
@@ -24,6 +25,10 @@ from kvnode.protocol.raft.progress import Mode, Progress
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Answer, Send
 from kvnode.types import Entry, HardState, Index, NodeName, Seconds, Shard, Term
+
+CAMPAIGNS_SKIPPED_MAX: Final = 4
+"""The election timeouts that a replica lets pass before each campaign while a majority cannot call it. It campaigns in the end,
+because the others may be unable to lead for reasons that it cannot see, such as full disks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +97,9 @@ class Raft:
         self.holds_commit = False
         """As leader it commits nothing for a moment: a backup is cut."""
         self.disk_stalled = self.disk_full = self.leaving = False
+        self.is_unreachable = False
+        """A majority of the voters cannot call this node, and one of them could lead."""
+        self._campaigns_skipped = 0
         self.votes: dict[NodeName, bool] = {}
         self.progress: dict[NodeName, Progress] = {}
         self.reads: list[leader.PendingRead] = []
@@ -224,7 +232,11 @@ class Raft:
         elif now >= self.deadline:
             if not self.may_campaign:
                 self.reset_election_deadline(now)
+            elif self.is_unreachable and self._campaigns_skipped < CAMPAIGNS_SKIPPED_MAX:
+                self._campaigns_skipped += 1
+                self.reset_election_deadline(now)
             else:
+                self._campaigns_skipped = 0
                 candidate.become_pre_candidate(self, now)
                 if now < (usual := self.loyal_until(is_released=False)) and self.role is Role.PRE_CANDIDATE:
                     follower.campaign_early(self, self.last_leader.name, usual)  # Again, should the others not be released.

@@ -187,6 +187,18 @@ MUTANTS = (
         ),
     ),
     Mutant(
+        "unreachable-leader-stays",
+        "A leader that calls its followers but cannot be called keeps its shards, which no request reaches (consul issue 574).",
+        ("addresses",),
+        (Change("kvnode.node", "        self.handover.leave_if_unreachable()\n", ""),),
+    ),
+    Mutant(
+        "addresses-never-change",
+        "Peers call a node at its address in the map only, also after it has moved (consul issue 1580).",
+        ("addresses",),
+        (Change("kvnode.node", "            self.addresses.step()\n", ""),),
+    ),
+    Mutant(
         "old-copies-trusted",
         "Nobody looks whether a node has forgotten starts that others have met: an old copy of its data directory votes again "
         "(Redpanda issue 9766 and CockroachDB issue 29524 are about such disks).",

@@ -10,7 +10,7 @@ import pytest
 from kvnode import __version__
 from kvnode.doctor.asking import Answer, Silence
 from kvnode.doctor.finding import Level
-from kvnode.doctor.membership import check_running, judge_newcomer, judge_way_back, members_of
+from kvnode.doctor.membership import check_running, judge_newcomer, judge_reachability, judge_way_back, members_of
 from tests.founded import founded
 from tests.unit.doctor.subjects import MEMBERS, alone, levels, make_config, make_subject
 
@@ -67,3 +67,21 @@ def test_members_in_a_data_directory_have_the_names_of_their_configurations() ->
     cluster_map.members[2].name = "n3~2"
     assert members_of(cluster_map) == MEMBERS
     assert members_of(None) == {}
+
+
+@pytest.mark.parametrize("own", [CLUSTER._replace(name="n1"), Silence("refuses connections", is_refused=True)])
+@pytest.mark.parametrize("name", ["n1", "n3"])
+def test_an_address_that_differs_from_the_cluster_map_is_reported(tmp_path: Path, own: Answer | Silence, name: str) -> None:
+    """That holds for the node's own address and for a peer's, whether the node runs or not."""
+    cluster = CLUSTER._replace(members={**MEMBERS, name: "10.0.0.9:7401"})
+    [finding] = check_running(make_subject(tmp_path), own, cluster)
+    assert finding.level == Level.WARNING
+    assert finding.found == f"the cluster map has {name} at 10.0.0.9:7401, cluster.members.{name} is {MEMBERS[name]}"
+
+
+def test_a_node_that_cannot_be_called_is_a_problem() -> None:
+    """The peers know it. A node of another cluster has no say."""
+    answer = CLUSTER._replace(unreachable=(("n1", "10.0.0.1:7401"),))
+    answers = {"n2": answer, "n3": answer._replace(name="n3", cluster_id="play")}
+    [finding] = judge_reachability(make_config(), answers)
+    assert (finding.level, finding.found) == (Level.PROBLEM, "n1 runs, but n2 cannot call it at 10.0.0.1:7401")

@@ -25,12 +25,6 @@ GOOD = Answer("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
         (Silence("connected, but", is_other=True), Level.PROBLEM, "connected, but", "See what runs there"),
         (GOOD._replace(cluster_id="play"), Level.PROBLEM, "node n2 of cluster play, not of orders", "refuse each other"),
         (GOOD._replace(name="n3"), Level.PROBLEM, "answers as n3", "Correct cluster.members"),
-        (
-            GOOD._replace(members={**MEMBERS, "n3": "10.0.0.9:7401"}),
-            Level.PROBLEM,
-            "the cluster has n3 at 10.0.0.9:7401, cluster.members.n3 is 10.0.0.3:7401",
-            "Correct [cluster] here",
-        ),
         (GOOD._replace(members=GROWN), Level.OK, f"kvnode {__version__}, answers in 2.0 ms", ""),
         (GOOD._replace(shards=16), Level.PROBLEM, "the cluster has 16 shards, cluster.shards is 8", "Correct [cluster] here"),
         (Silence("serves nothing yet: start n3", is_new=True), Level.OK, "serves nothing yet: start n3", ""),

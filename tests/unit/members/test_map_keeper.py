@@ -34,7 +34,9 @@ class Peers:
 
     async def call(self, to: str, request: members_pb2.IntroduceRequest, timeout: float) -> members_pb2.IntroduceResponse:
         """An introduction."""
-        return members_pb2.IntroduceResponse(map=self.maps[to])
+        response = members_pb2.IntroduceResponse(map=self.maps[to])
+        response.message.from_node = to
+        return response
 
 
 def keeper_of_n3(peers: Peers, followed: list[int]) -> MapKeeper:

@@ -277,6 +277,7 @@ def test_members_that_come_and_go_are_greeted_and_forgotten() -> None:
         peers.answers["n2"].set()
         await asyncio.sleep(0.1)
         assert not greeted.done()
+        peers.detector.set_peers(["n2", "n4"])
         peers.heartbeats.set_peers(["n2", "n4"])
         await asyncio.sleep(0.1)
         assert greeted.done()

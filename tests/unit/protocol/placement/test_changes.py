@@ -67,7 +67,7 @@ def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
 @pytest.mark.parametrize(
     ("nodes", "wanted", "wish", "down", "says"),
     [
-        (3, 3, add("n2", "elsewhere:1"), (), "n2 is a member at h2:1 already: remove it first, or choose another name"),
+        (3, 3, add("n2", "elsewhere:1"), (), "n2 is a member at h2:1 already: to move it, restart it with the new"),
         (3, 3, add("n4", "h2:1"), (), "h2:1 is n2 already"),
         (limits.NODES_MAX, 3, add("new", "h:1"), (), f"the maximum is {limits.NODES_MAX}"),
         (3, 3, replace("n2"), (), "n2 answers and has its data: drain it instead"),

@@ -1,0 +1,181 @@
+"""Chooses the address at which each peer is called, and corrects this node's own address in the cluster map (ADR 23).
+
+A node's `node.advertise` is the authority for where it is. Every heartbeat carries it. A peer is called at the address that it
+advertises; while that fails, the addresses in the map and in `cluster.members` are tried in turn. An address that works is
+kept. Once a peer has called a node at its new address, that node asks the leader of shard 0 to change the map.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import structlog
+
+from kvapi.v1 import members_pb2, message_pb2
+from kvnode.errors import OldCopy, Unavailable
+from kvnode.members.following import peers_in
+from kvnode.members.split_restore import awaited_members
+from kvnode.protocol.failure_detection.reachability import Link
+from kvnode.protocol.placement.cluster_map import node_of
+from kvnode.types import NodeName, Seconds
+
+if TYPE_CHECKING:
+    from kvnode.node import Node
+
+logger = structlog.get_logger(__name__)
+
+
+@dataclass(slots=True)
+class _Route:
+    """The address at which one peer is called, and the state of the search for it."""
+
+    mapped: str
+    """The peer's address in the cluster map."""
+    address: str
+    """The address in use."""
+    kept_until: Seconds
+    """Failures of heartbeats that were sent before this time do not count against `address`."""
+    incarnation: int = 0
+    """The peer's last start whose advertised address has been tried."""
+    claim: tuple[int, Seconds] | None = None
+    """The mark of a start at another address that has not been accepted, and when it was first heard."""
+    is_reported: bool = False
+    """Whether the log has said that the peer cannot be called."""
+
+
+class Addresses:
+    """The addresses of one node and of its peers."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._detector = node.membership.detector
+        self._reachability = self._detector.reachability
+        self._own = self._reachability.address = node.config.node.advertise
+        self._routes: dict[NodeName, _Route] = {}
+        self._mismatches: dict[str, tuple[str, str]] = {}
+        node.envelopes.check_start = self.check_start
+        self.follow()
+
+    def follow(self) -> None:
+        """Adopt the members and addresses of the node's current map."""
+        node = self._node
+        routes = {}
+        for name, mapped in peers_in(node.map, node.me.node).items():
+            known = self._routes.get(name)
+            routes[name] = known if known and known.mapped == mapped else _Route(mapped, mapped, node.loop.time())
+        self._routes = routes
+        self._apply()
+        self._log_mismatches()
+
+    def of(self, peer: NodeName) -> str:
+        """Return the "host:port" at which a peer is called now."""
+        return self._routes[peer].address
+
+    def step(self) -> None:
+        """Try other addresses of peers that do not answer, and report this node's new address. Call this regularly."""
+        node = self._node
+        now = node.loop.time()
+        for name, route in self._routes.items():
+            link = self._reachability.links[name]
+            before = route.address
+            if link.advertised and link.incarnation != route.incarnation:
+                # The peer sends heartbeats a moment before it listens, so the first failures do not count.
+                route.incarnation = link.incarnation
+                route.address = link.advertised
+                route.kept_until = now + self._reachability.patience
+            elif link.is_failing and link.failed_at > route.kept_until and not self._detector.routable(name):
+                route.address = self._next_address(name, route, link)
+                route.kept_until = now
+            if route.address != before:
+                self._apply()
+            self._log_reachability(name, route, now)
+        node.transport.guessed = [name for name in self._routes if self._is_guess(name)]
+        is_confirmed = self._reachability.is_address_confirmed or not self._routes
+        if is_confirmed and node.shard_map.address(node.me.node) != self._own:
+            node.keeper.report_address(members_pb2.Admission(name=node.me.node, uid=node.identity.uid, address=self._own))
+
+    def _next_address(self, name: NodeName, route: _Route, link: Link) -> str:
+        configured = self._node.config.cluster.members.get(node_of(name), "")
+        known = (route.mapped, link.advertised, configured)
+        candidates = [address for address in dict.fromkeys(known) if address not in ("", self._own)]
+        if route.address not in candidates:
+            return candidates[0] if candidates else route.address
+        return candidates[(candidates.index(route.address) + 1) % len(candidates)]
+
+    def _apply(self) -> None:
+        for name, route in self._routes.items():
+            self._reachability.links[name].other_address = "" if route.address == route.mapped else route.address
+        addresses = {name: route.address for name, route in self._routes.items()}
+        self._node.transport.set_peers(awaited_members(self._node.map) | addresses)
+
+    def _is_guess(self, name: NodeName) -> bool:
+        """Return whether only the configuration file suggests the peer's address, and the peer has not answered there."""
+        route = self._routes[name]
+        link = self._reachability.links[name]
+        return route.address not in (route.mapped, link.advertised) and link.answered_at <= route.kept_until
+
+    def check_start(self, peer: NodeName, mark: int, advertised: str) -> None:
+        """Refuse a new start of a peer at another address while its previous start may still run (invariant 22).
+
+        Args:
+            peer: The member.
+            mark: The random mark of the new start; see `runtime.lives`.
+            advertised: The "host:port" of the new start.
+
+        Raises:
+            OldCopy: The previous start answered after the new one was heard. One directory never has two processes.
+            Unavailable: It is not known yet whether the previous start has ended. The peer's next heartbeat asks again.
+        """
+        route = self._routes[peer]
+        link = self._reachability.links[peer]
+        previous = link.advertised or route.mapped
+        if advertised == previous:
+            return
+        now = self._node.loop.time()
+        if route.claim is None or route.claim[0] != mark:
+            route.claim = mark, now
+        if link.answered_at > route.claim[1]:
+            raise OldCopy(
+                f"{peer} runs at {previous}, so the data directory at {advertised} is a copy. Delete the copy and never start "
+                f"it again. To move {peer}, stop it first, and then copy its data directory",
+                node=peer,
+            )
+        heard_at = self._detector.last_heard(peer)
+        has_left = heard_at is None or self._detector.state(peer) == message_pb2.NODE_STATE_INACTIVE
+        if not link.is_failing or not (has_left or now - (heard_at or 0.0) >= self._reachability.patience):
+            raise Unavailable(f"{peer} is accepted at {advertised} as soon as it is certain that it has stopped at {previous}")
+
+    def _log_reachability(self, name: NodeName, route: _Route, now: Seconds) -> None:
+        link = self._reachability.links[name]
+        if not route.is_reported and self._reachability.cannot_call(name, now):
+            route.is_reported = True
+            logger.warning(
+                "a peer calls this node but cannot be called: check its firewall, port mapping and node.advertise",
+                peer=name,
+                address=link.advertised or route.mapped,
+            )
+        elif route.is_reported and not link.is_failing:
+            route.is_reported = False
+            logger.info("a peer can be called again", peer=name, address=route.address)
+
+    def _log_mismatches(self) -> None:
+        """Log each difference between `cluster.members` and the map once, and log when it has ended."""
+        node = self._node
+        mapped = {node_of(member.name): member.address for member in node.map.members}
+        mapped[node.config.node.name] = node.shard_map.address(node.me.node)
+        configured = {**node.config.cluster.members, node.config.node.name: self._own}
+        found = {name: (address, mapped[name]) for name, address in configured.items() if mapped.get(name, address) != address}
+        for name, (address, in_map) in found.items():
+            if self._mismatches.get(name) != (address, in_map):
+                logger.warning(
+                    "the configuration and the cluster map have different addresses for a member; the map follows the "
+                    "member's own node.advertise once a peer has called it there",
+                    member=name,
+                    configured=address,
+                    cluster_map=in_map,
+                )
+        for name in self._mismatches:
+            if name not in found and name in mapped:
+                logger.info("the cluster map now has the configured address of a member", member=name, address=mapped[name])
+        self._mismatches = found

@@ -1,0 +1,132 @@
+"""Tracks which nodes can call which, as far as heartbeats show it.
+
+A firewall rule, a dead port mapping or a wrong address stops calls in one direction only. The node behind it still calls its
+peers, so they do not suspect it and it keeps its leaderships, although no request reaches it. Its peers see the fault: its
+heartbeats arrive while theirs fail. They report that in their answers.
+
+This module does no I/O and reads no clock. Its results only influence who leads and which address is called; no guarantee about
+data rests on them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+from kvapi.v1.failure_detection_pb2 import HeartbeatRequest, HeartbeatResponse
+from kvnode.protocol.raft.configuration import Configuration
+from kvnode.types import NodeName, Seconds
+
+PATIENCE_S_MIN: Final[Seconds] = 2.5
+"""Longer than two heartbeat timeouts, so that a peer that has just started or was just reconnected is not reported."""
+
+
+@dataclass(slots=True)
+class Link:
+    """The state of the heartbeats between this node and one peer. Times are monotonic seconds."""
+
+    incarnation: int = 0
+    advertised: str = ""
+    """The peer's `node.advertise`. Empty if the peer has not been heard, or runs a release that does not send it."""
+    other_address: str = ""
+    """The address at which this node calls the peer, if it is not the one in the cluster map."""
+    answered_at: Seconds = -inf
+    """The send time of the last heartbeat that the peer answered."""
+    failed_at: Seconds = -inf
+    """The send time of the last heartbeat that failed."""
+    is_failing: bool = False
+    """Whether the last heartbeat failed."""
+    called_at: Seconds = -inf
+    """The arrival time of the peer's last heartbeat."""
+    one_way_since: Seconds = inf
+    """Since when the peer's heartbeats arrive while those of this node fail."""
+    avoids_leading: bool = False
+    """Whether the peer says that a majority cannot call it."""
+    callable_instead: tuple[NodeName, ...] = ()
+    """If the peer cannot call this node: the nodes that it can call, itself included. Otherwise empty."""
+
+
+class Reachability:
+    """The links of one node. Events about nodes that are not peers are ignored."""
+
+    def __init__(self, me: NodeName, peers: Iterable[NodeName], heartbeat_interval: Seconds) -> None:
+        self._me = me
+        self.patience: Seconds = PATIENCE_S_MIN + 2 * heartbeat_interval
+        """The time for which a link must work in one direction only before that is reported."""
+        self.links = {name: Link() for name in peers}
+        self.address = ""
+        """This node's `node.advertise`."""
+        self.is_address_confirmed = False
+        """Whether a peer has called this node at `address` while the peer's map had another one."""
+        self.avoids_leading = False
+        """Whether a majority of some shard cannot call this node. Peers then offer it no leadership."""
+
+    def set_peers(self, peers: Iterable[NodeName]) -> None:
+        """Add the links of new members and drop those of removed members."""
+        self.links = {name: self.links.get(name) or Link() for name in peers}
+
+    def fill_request(self, peer: NodeName, request: HeartbeatRequest) -> None:
+        """Add this node's address and reachability to a heartbeat for `peer`."""
+        request.address = self.address
+        request.called_address = self.links[peer].other_address
+        request.avoids_leading = self.avoids_leading
+
+    def on_request(self, request: HeartbeatRequest, response: HeartbeatResponse, now: Seconds) -> None:
+        """Record a peer's heartbeat, and tell the peer in `response` if this node cannot call it."""
+        peer = request.message.from_node
+        link = self.links.get(peer)
+        if link is None:
+            return
+        self._on_heard(link, request.message.from_incarnation, request.address)
+        if link.is_failing and (link.one_way_since == inf or now - link.called_at > self.patience):
+            link.one_way_since = now
+        link.called_at = now
+        link.avoids_leading = request.avoids_leading
+        if request.called_address and request.called_address == self.address:
+            self.is_address_confirmed = True
+        response.address = self.address
+        if self.cannot_call(peer, now):
+            response.callable_instead.append(self._me)
+            response.callable_instead.extend(name for name, other in self.links.items() if not other.is_failing)
+
+    def on_response(self, peer: NodeName, response: HeartbeatResponse, sent_at: Seconds) -> None:
+        """Record the answer to the heartbeat that was sent at `sent_at`."""
+        link = self.links[peer]
+        self._on_heard(link, response.message.from_incarnation, response.address)
+        link.answered_at = sent_at
+        link.is_failing = False
+        link.one_way_since = inf
+        link.callable_instead = tuple(response.callable_instead)
+
+    def on_failure(self, peer: NodeName, sent_at: Seconds) -> None:
+        """Record that the heartbeat that was sent at `sent_at` was refused or not answered."""
+        link = self.links[peer]
+        link.failed_at = sent_at
+        link.is_failing = True
+        link.callable_instead = ()
+
+    @staticmethod
+    def _on_heard(link: Link, incarnation: int, advertised: str) -> None:
+        if incarnation > link.incarnation:
+            link.incarnation = incarnation
+            link.advertised = advertised
+            link.one_way_since = inf
+            link.avoids_leading = False
+
+    def cannot_call(self, peer: NodeName, now: Seconds) -> bool:
+        """Return whether the peer has been calling this node for `patience` without answering any of this node's calls."""
+        link = self.links.get(peer)
+        return link is not None and link.called_at - link.one_way_since >= self.patience >= now - link.called_at
+
+    def better_leaders(self, voters: Configuration) -> list[NodeName]:
+        """Return the voters that should lead a shard instead of this node.
+
+        The list is empty unless the voters that cannot call this node are a majority by themselves. It then holds those of them
+        that can call a majority: any other would lose the election, and the leadership would go back and forth.
+        """
+        reports = {name: link.callable_instead for name, link in self.links.items() if link.callable_instead}
+        if not voters.has_won(dict.fromkeys(reports, True)):
+            return []
+        return [name for name in voters.voters if voters.has_won(dict.fromkeys(reports.get(name, ()), True))]
