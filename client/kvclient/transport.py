@@ -32,6 +32,8 @@ STRAIGHT: tuple[tuple[str, Any], ...] = (
     # A name's next address is tried when the one before has said nothing for so long (RFC 8305 says 100 to 250 ms): more than a
     # round trip on such a network, and hardly a wait.
     ("grpc.happy_eyeballs_connection_attempt_delay_ms", 150),
+    # By default grpcio resolves a name at most every 30 s, also after a failed connection to a node that has moved.
+    ("grpc.dns_min_time_between_resolutions_ms", 1_000),
 )
 
 
