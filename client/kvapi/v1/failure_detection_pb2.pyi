@@ -35,7 +35,7 @@ class ShardLead(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., commit: _Optional[int] = ..., match: _Optional[int] = ..., quorum_age_ms: _Optional[int] = ..., without_lease: bool = ...) -> None: ...
 
 class HeartbeatRequest(_message.Message):
-    __slots__ = ("message", "round", "leads", "echo", "progress", "state", "lives")
+    __slots__ = ("message", "round", "leads", "echo", "progress", "state", "lives", "address", "called_address", "avoids_leading")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     LEADS_FIELD_NUMBER: _ClassVar[int]
@@ -43,6 +43,9 @@ class HeartbeatRequest(_message.Message):
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     LIVES_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    CALLED_ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    AVOIDS_LEADING_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     round: int
     leads: _containers.RepeatedCompositeFieldContainer[ShardLead]
@@ -50,7 +53,10 @@ class HeartbeatRequest(_message.Message):
     progress: Progress
     state: _message_pb2.NodeState
     lives: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., leads: _Optional[_Iterable[_Union[ShardLead, _Mapping]]] = ..., echo: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ...) -> None: ...
+    address: str
+    called_address: str
+    avoids_leading: bool
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., leads: _Optional[_Iterable[_Union[ShardLead, _Mapping]]] = ..., echo: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., called_address: _Optional[str] = ..., avoids_leading: bool = ...) -> None: ...
 
 class ShardAck(_message.Message):
     __slots__ = ("shard", "term", "accepted")
@@ -63,7 +69,7 @@ class ShardAck(_message.Message):
     def __init__(self, shard: _Optional[int] = ..., term: _Optional[int] = ..., accepted: bool = ...) -> None: ...
 
 class HeartbeatResponse(_message.Message):
-    __slots__ = ("message", "round", "acks", "stamp", "progress", "state", "lives", "map")
+    __slots__ = ("message", "round", "acks", "stamp", "progress", "state", "lives", "address", "callable_instead", "map")
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     ACKS_FIELD_NUMBER: _ClassVar[int]
@@ -71,6 +77,8 @@ class HeartbeatResponse(_message.Message):
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     LIVES_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    CALLABLE_INSTEAD_FIELD_NUMBER: _ClassVar[int]
     MAP_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     round: int
@@ -79,8 +87,10 @@ class HeartbeatResponse(_message.Message):
     progress: Progress
     state: _message_pb2.NodeState
     lives: _containers.RepeatedScalarFieldContainer[int]
+    address: str
+    callable_instead: _containers.RepeatedScalarFieldContainer[str]
     map: _members_pb2.ClusterMap
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[ShardAck, _Mapping]]] = ..., stamp: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., map: _Optional[_Union[_members_pb2.ClusterMap, _Mapping]] = ...) -> None: ...
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., round: _Optional[int] = ..., acks: _Optional[_Iterable[_Union[ShardAck, _Mapping]]] = ..., stamp: _Optional[int] = ..., progress: _Optional[_Union[Progress, _Mapping]] = ..., state: _Optional[_Union[_message_pb2.NodeState, str]] = ..., lives: _Optional[_Iterable[int]] = ..., address: _Optional[str] = ..., callable_instead: _Optional[_Iterable[str]] = ..., map: _Optional[_Union[_members_pb2.ClusterMap, _Mapping]] = ...) -> None: ...
 
 class ProbeRequest(_message.Message):
     __slots__ = ("message", "target")
