@@ -118,7 +118,7 @@ class Overloaded(KvnodeError):
 
 
 class NoSpace(KvnodeError):
-    """The disk or the quota is full: writes are refused, reads go on."""
+    """The store or the disk has no room for the write. Nothing was stored."""
 
     code, reason, definite = 8, "NO_SPACE", True
 

@@ -17,13 +17,12 @@ from typing import Any
 import structlog
 
 from kvapi.v1 import failure_detection_pb2, gossip_pb2, members_pb2, message_pb2, replication_pb2
-from kvnode import level, limits
+from kvnode import level
 from kvnode.api.check_peer import PeerChecks
 from kvnode.api.kv_service import KvService
 from kvnode.api.overload import Overload
 from kvnode.backup.backups import Backups
 from kvnode.config.settings import Config
-from kvnode.errors import DamagedRow
 from kvnode.members.following import follow, hold_what_the_map_says, peers_in
 from kvnode.members.holdings import Holdings
 from kvnode.members.identity import known_map, next_life
@@ -47,6 +46,8 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.routing.timekeeper import Timekeeper
 from kvnode.runtime.background import FLUSH_SHARE, SNAPSHOT_SHARE, Background
 from kvnode.runtime.closing import close
+from kvnode.runtime.collector import collect
+from kvnode.runtime.compaction import COMPACTION_SHARE, Compaction
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.endpoint import Endpoint
 from kvnode.runtime.envelope import Envelopes
@@ -61,6 +62,7 @@ from kvnode.runtime.peers import PeerLink
 from kvnode.runtime.recovery import PEERS_RECORD, Recovered, clock_record, replay
 from kvnode.runtime.repairs import Repairs
 from kvnode.runtime.snapshots import Snapshots
+from kvnode.runtime.space import Space
 from kvnode.runtime.transport import CheckedTransport, Transport
 from kvnode.runtime.worker import Worker
 from kvnode.storage import data_format
@@ -80,8 +82,6 @@ TICK: Seconds = 0.05
 """Interval of the housekeeping: failure detection, flushes, the clock's bound."""
 STOP_MAX: Seconds = 2.0
 """How long a node that serves nobody any more may take to end; a full or hanging disk must not keep it."""
-FULL_DISK_TRANSFER_TICKS = 100
-"""A leader without disk space offers its leadership to a follower every so many ticks: every 5 s."""
 
 ACTIVE, INACTIVE = message_pb2.NODE_STATE_ACTIVE, message_pb2.NODE_STATE_INACTIVE
 RECOVERING = message_pb2.NODE_STATE_RECOVERING
@@ -233,6 +233,8 @@ class Node:
             self.identity.marks,
         )
         self.handover = Handover(self.driver, self.replicas, detector, self.heartbeats)
+        self.space = Space(self.me.node, config.storage, self.disk, self.store, self.log, self.driver, self.tables, detector)
+        self.heartbeats.on_space_report = self.space.on_report
         self.flusher = Flusher(
             self.driver,
             self.holdings.stored,
@@ -248,7 +250,10 @@ class Node:
             history,
             len(self.map.shards),
             self.background(FLUSH_SHARE),
+            self.space,
         )
+        pace = self.background(COMPACTION_SHARE)
+        self.compaction = Compaction(self.driver, self.disk, self.store, ports.store_worker, self.space, self.flusher, pace)
         self.snapshots = Snapshots(
             self.driver,
             self.replicas,
@@ -260,6 +265,7 @@ class Node:
             self.transport,
             self.background(SNAPSHOT_SHARE),
             lambda peer: peer in self.membership.failed_nodes(),
+            self.space,
         )
         episodes = Episodes(self.me.node, self.observer)
         episodes.watch(self.driver, self.membership, self.snapshots)
@@ -272,6 +278,8 @@ class Node:
 
         self.local = LocalShards(self.me.node, self.driver, self.holdings.serving, self.transport, self.stamp, self.shard_map)
         self.local.intake.is_rejected = self.heartbeats.is_rejected
+        self.local.intake.space = self.space
+        self.space.proposed_bytes = lambda: self.local.intake.proposed_size_bytes
         self.local.answers = lambda peer: not detector.suspected(peer)
         self.outbox = PeerOutbox(make_link, peers, self.heartbeats, self.snapshots, self.loop)
         self.driver.outbox = self.outbox
@@ -331,11 +339,12 @@ class Node:
         if not self._was_active:
             self._was_active = all(replica.caught_up for replica in serving)
         # A node without space serves reads; who needs more should look elsewhere.
-        return ACTIVE if self._was_active and not self.driver.out_of_space else RECOVERING
+        return ACTIVE if self._was_active and not (self.driver.out_of_space or self.space.report.is_stuck) else RECOVERING
 
     def _progress(self) -> failure_detection_pb2.Progress:
+        wait_ms = int(self.driver.disk_wait * 1000)
         return failure_detection_pb2.Progress(
-            event_loop=self.ticks, disk=self.driver.batches_written, disk_wait_ms=int(self.driver.disk_wait * 1000)
+            event_loop=self.ticks, disk=self.driver.batches_written, disk_wait_ms=wait_ms, space=self.space.report
         )
 
     # ---- running ----------------------------------------------------------------------------------------------------
@@ -360,6 +369,7 @@ class Node:
             await asyncio.sleep(TICK)
             self.ticks += 1
             self.membership.step()
+            self.space.step()
             self.keeper.step()
             self.split_restore.step(self.map)
             self.moves.step(self.map)
@@ -370,7 +380,7 @@ class Node:
             self.timekeeper.step()
             self.backups.step()
             self.repairs.step()
-            self._collect()
+            collect(self.driver, self.membership.detector, self.space, is_due=self.ticks % 20 == 0)
             self.membership.detector.set_own_state(self.state, self.loop.time())
             self.driver.watch_disk(self.config.election.timeout_ms_min / 1000)
             self._keep_clock_bound()
@@ -393,16 +403,6 @@ class Node:
         self._clock_write = None
         self.clock.set_bound(bound)
 
-    def _collect(self) -> None:
-        """Once a second; in every tick where more tombstones wait than one entry takes, as when many keys expire."""
-        state, failed = self.membership.detector.state, message_pb2.NODE_STATE_FAILED
-        for shard, replica in self.replicas.items():
-            if replica.is_leader and (self.ticks % 20 == 0 or replica.machine.tombstones > limits.COLLECT_TOMBSTONES_MAX):
-                live = [name for name in self.shard_map.members if name == self.me.node or state(name) != failed]
-                with suppress(DamagedRow):  # Until it is repaired.
-                    replica.maybe_collect(live, self.loop.time())
-                self.driver.wake(shard)
-
     def _every_second(self) -> None:
         now, detector = self.loop.time(), self.membership.detector
         leads, busy = 0, receivers(self.map)  # (Callers would wait for such a leader; nobody waits for one slow follower.)
@@ -411,9 +411,9 @@ class Node:
                 leads += 1
                 preferred = replica.raft.configuration.voters[0]
                 well = preferred != self.me.node and detector.healthy(preferred) and detector.state(preferred) == ACTIVE
-                if not self.driver.out_of_space:
-                    leader.maybe_rebalance(replica.raft, well and preferred not in busy, now)
-                elif self.ticks % FULL_DISK_TRANSFER_TICKS == 0 and self.handover.others_are_a_majority(replica):
+                if self.space.has_room(self.me.node):
+                    leader.maybe_rebalance(replica.raft, well and preferred not in busy and self.space.has_room(preferred), now)
+                elif self.space.should_hand_over(replica) and self.handover.others_are_a_majority(replica):
                     self.handover.offer(replica)
                 self.driver.wake(shard)
         self.membership.gossip.update_self(state=self.state, leads=leads, in_flight=self.kv.in_flight)
@@ -442,5 +442,7 @@ class Node:
             await asyncio.gather(self._housekeeping, return_exceptions=True)
         self.heartbeats.stop()
         parts = (self.outbox, self.two_phase, self.membership, self.keeper, self.holdings, self.watches)
-        await asyncio.gather(*(part.stop() for part in (*parts, self.backups, self.repairs, self.split_restore)))
+        await asyncio.gather(
+            *(part.stop() for part in (*parts, self.backups, self.repairs, self.split_restore, self.compaction))
+        )
         return await close(self, until)

@@ -81,7 +81,7 @@ SERVER = (
         f"kvnode/shard/{name}.py"
         for name in (
             *("client_sessions", "collection", "evaluate", "freshness", "held_rows", "numbers", "outcomes", "place", "replica"),
-            *("events", "expiry", "leases", "proposals", "rows", "sequencer", "sequences", "state"),
+            *("events", "expiry", "growth", "leases", "proposals", "rows", "sequencer", "sequences", "state"),
             *("state_machine", "superseded", "transaction_table", "version", "waiting_writes", "waits"),
         )
     ),

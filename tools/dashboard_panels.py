@@ -305,6 +305,7 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             [
                 Query(f"kvnode_log_size_bytes{{{HERE}}}", "{{instance}} log"),
                 Query(f"kvnode_store_size_bytes{{{HERE}}}", "{{instance}} store"),
+                Query(f"kvnode_store_used_bytes{{{HERE}}}", "{{instance}} store in use"),
             ],
         ),
     ),

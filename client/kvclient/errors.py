@@ -197,10 +197,10 @@ class Overloaded(KvError):
 
 
 class NoSpace(KvError):
-    """The disk or the quota is full: writes are refused, reads go on."""
+    """The store is full: writes that add data are rejected. Reads work, and so do deletes unless the disk is exhausted."""
 
     default_code, default_reason, default_definite = grpc.StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE", True
-    advice = "Make room on the node's disk or raise its quota; it recovers by itself."
+    advice = "Delete keys, or give the nodes more disk space or a higher quota; writes resume by themselves."
 
 
 class InvalidArgument(KvError, ValueError):

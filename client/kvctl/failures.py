@@ -112,7 +112,7 @@ HINTS = {
     "DEADLINE_EXCEEDED": "try a longer --timeout; see kvctl status (a majority must be up for strong operations)",
     "OUTCOME_UNKNOWN": "it may or may not have taken effect: read the key before you write again",
     "OVERLOADED": "try again a little later, with fewer requests at once",
-    "NO_SPACE": "free space on the node's disk or raise its quota; it accepts writes again by itself. Reads go on",
+    "NO_SPACE": "delete keys, or give the nodes more disk space or a higher quota; writes resume by themselves",
     "CONFLICT": "try again",
     "SESSION_EXPIRED": "try again",
     "SESSION_LOST": "remove the file that --session names, and a new session begins",

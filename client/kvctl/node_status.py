@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvctl.failures import NO_ANSWER, Failure
 from kvctl.output import Note
-from kvctl.text import as_plain, enum_name
+from kvctl.text import as_plain, enum_name, size_text
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
@@ -38,7 +38,15 @@ def state_text(answer: cluster_pb2.StatusResponse) -> str:
     """A node's state, and whether it refuses writes."""
     from kvapi.v1 import message_pb2
 
-    return enum_name(message_pb2.NodeState, answer.node.state) + (", no space" if answer.out_of_space else "")
+    space = ", no space" if answer.out_of_space else ", full" if answer.store_full else ""
+    return enum_name(message_pb2.NodeState, answer.node.state) + space
+
+
+def used_text(answer: cluster_pb2.StatusResponse) -> str:
+    """Format the store's bytes in use and their limit. A node of the previous release reports neither."""
+    if not (answer.store_limit_bytes or answer.store_used_bytes):
+        return ""
+    return f"{size_text(answer.store_used_bytes)} of {size_text(answer.store_limit_bytes)}"
 
 
 def leads_text(answer: cluster_pb2.StatusResponse) -> str:

@@ -108,6 +108,14 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         """The nodes, and what moves."""
         return await self._serve(self._members_admin.nodes, request, context)
 
+    async def Compact(self, request: cluster_pb2.CompactRequest, context: Any) -> cluster_pb2.CompactResponse:
+        """Start a compaction of this node's store."""
+        return await self._serve(self._compact, request, context)
+
+    async def _compact(self, request: cluster_pb2.CompactRequest) -> cluster_pb2.CompactResponse:
+        self._node.compaction.start()
+        return cluster_pb2.CompactResponse(incarnation=self._node.me.incarnation)
+
     async def _serve(
         self, operation: Callable[[Request], Awaitable[Response]], request: Request, context: grpc.aio.ServicerContext[Any, Any]
     ) -> Response:
@@ -206,6 +214,10 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
             shards=[self._shard_status(replica) for replica in node.replicas.values()],
             log_size_bytes=node.log.size_bytes,
             store_size_bytes=node.store.size_bytes,
+            store_used_bytes=node.space.used_bytes,
+            store_limit_bytes=node.space.capacity.limit_bytes,
+            store_full=not node.space.has_room(node.me.node),
+            compaction=node.compaction.status,
             free_bytes=node.disk.free_bytes(),
             memory_bytes=_memory_bytes(),
             out_of_space=node.driver.out_of_space,

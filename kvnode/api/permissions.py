@@ -178,7 +178,7 @@ TABLE: Mapping[str, Row] = {
         "kvapi.v1.Cluster",
         **dict.fromkeys(("Locate", "Topology", "Members"), KNOWN),
         **dict.fromkeys(("Status", "Events", "Stats", "Latency", "Availability", "Nodes"), OPERATE),
-        **dict.fromkeys(("TransferLeadership", "ResolveTransaction"), Row("operate", audited=CHANGE)),
+        **dict.fromkeys(("TransferLeadership", "ResolveTransaction", "Compact"), Row("operate", audited=CHANGE)),
         **dict.fromkeys(("Superseded", "Transactions", "Traces"), READ_ALL),
         ChangeMembers=ADMINISTER,
     ),

@@ -238,7 +238,7 @@ class Storage(Section):
     ballast_size_bytes: Size = Field(default=16 * MIB, ge=0, le=16 * GIB)
     """Space held back on disk, so that a full one can still take the writes that free it. 0: none."""
     quota_bytes: Size = Field(default=0, ge=0)
-    """At most so much in the data directory; beyond it writes are refused and reads go on. 0: as much as the disk has."""
+    """Space for the data directory. Writes that add data are rejected early enough for deletes to fit. 0: the whole disk."""
     scrub_bytes_per_s: Size = Field(default=MIB, ge=0, le=GIB)
     """How fast stored rows are read to find damage before a request does; a pass begins at most every ten minutes. 0: never."""
     store_size_bytes_max: Size = Field(default=64 * GIB, ge=MIB)

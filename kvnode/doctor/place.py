@@ -14,12 +14,16 @@ from typing import NamedTuple
 from kvnode.config.fields import GIB
 from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warning
 from kvnode.doctor.subject import Subject, as_user
-from kvnode.storage.directory import obstacle, user_name
-from kvnode.storage.disk import BALLAST_NAME, RealDisk
+from kvnode.storage.capacity import capacity_of
+from kvnode.storage.directory import STORE_NAME, obstacle, user_name
+from kvnode.storage.disk import BALLAST_NAME, DiskUsage, RealDisk
+from kvnode.storage.store_copy import read_used_bytes
 
 DIRECTORY, SPACE, FILE_SYSTEM = "data directory", "disk space", "file system"
 NEARLY_FULL_SIZE_BYTES, NEARLY_FULL_SHARE = 2 * GIB, 0.1
 """With less than both free, say so in time. (The alert `KvnodeDiskNearlyFull` fires at the first.)"""
+NEARLY_FULL_STORE_SHARE = 0.8
+"""The share of the store's limit at which the alert `KvnodeStoreNearlyFull` fires, too."""
 _LOCAL = ("ext4", "xfs", "btrfs")
 """File systems whose behaviour the log relies on (docs/protocols/storage.md)."""
 _OF_MEMORY = ("tmpfs", "ramfs")
@@ -106,6 +110,16 @@ def check_space(subject: Subject) -> list[Finding]:
     if free < needed:
         found = f"{what}; the next segments and the ballast take {size_text(needed)}, and without them writes are refused"
         return [problem(SPACE, found, more)]
+    used_bytes = read_used_bytes(os.path.join(path, STORE_NAME))
+    if used_bytes is not None:
+        usage = _usage(subject)
+        capacity = capacity_of(usage, storage)
+        what += f"; the store uses {size_text(used_bytes)} of its limit of {size_text(capacity.limit_bytes)}"
+        what += f", in a file of {size_text(usage.sizes[STORE_NAME])}"
+        advice = f"Delete keys, or give the store more space: it is limited by {capacity.bound}"
+        # Only a warning: a full node must be able to start, or its keys could never be deleted.
+        if used_bytes >= NEARLY_FULL_STORE_SHARE * capacity.limit_bytes:
+            return [warning(SPACE, f"{what}: at the limit, writes that add data are rejected", advice)]
     if free < min(NEARLY_FULL_SIZE_BYTES, NEARLY_FULL_SHARE * size):
         return [warning(SPACE, f"{what}: nearly full; when it is full, writes are refused", more)]
     if storage.quota_bytes > status.f_blocks * status.f_frsize:
@@ -114,15 +128,20 @@ def check_space(subject: Subject) -> list[Finding]:
     return [ok(SPACE, what)]
 
 
+def _usage(subject: Subject) -> DiskUsage:
+    disk = RealDisk(subject.path, subject.config.storage.quota_bytes)
+    try:
+        return disk.usage()
+    finally:
+        disk.close_all()
+
+
 def _used_and_needed(subject: Subject) -> tuple[int, int]:
     storage = subject.config.storage
     if not os.path.isdir(subject.path):
         return 0, storage.ballast_size_bytes + 2 * storage.segment_size_bytes
-    disk = RealDisk(subject.path)
-    try:
-        names, used = os.listdir(subject.path), disk.used_bytes()
-    finally:
-        disk.close_all()
+    names = _usage(subject).sizes
+    used = sum(names.values())
     segments = any(re.fullmatch(r"log-\d{16}", name) for name in names)
     missing = [0 if BALLAST_NAME in names else storage.ballast_size_bytes, 0 if segments else storage.segment_size_bytes]
     return used, sum(missing) + (0 if "log-spare" in names else storage.segment_size_bytes)

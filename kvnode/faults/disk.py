@@ -10,7 +10,7 @@ import threading
 import time
 from typing import NamedTuple
 
-from kvnode.storage.disk import Disk, DiskFailed, OutOfSpace
+from kvnode.storage.disk import Disk, DiskFailed, DiskUsage, OutOfSpace
 from kvnode.types import Seconds
 
 
@@ -52,20 +52,21 @@ class FaultyDisk:
             raise DiskFailed(self._failed)
         self._disk.sync(name)
 
-    def preallocate(self, name: str, size_bytes: int) -> None:
+    def preallocate(self, name: str, size_bytes: int, ignore_quota: bool = False) -> None:
         """See `Disk.preallocate`."""
         self._check()
         if self._trouble.full:
             raise OutOfSpace(f"{name}: no space for {size_bytes} bytes (an injected fault)")
-        self._disk.preallocate(name, size_bytes)
+        self._disk.preallocate(name, size_bytes, ignore_quota)
 
     def free_bytes(self) -> int:
         """See `Disk.free_bytes`."""
         return 0 if self._trouble.full else self._disk.free_bytes()
 
-    def has_space(self, size_bytes: int = 0) -> bool:
-        """See `Disk.has_space`."""
-        return not self._trouble.full and self._disk.has_space(size_bytes)
+    def usage(self) -> DiskUsage:
+        """See `Disk.usage`."""
+        usage = self._disk.usage()
+        return usage._replace(free_bytes=0) if self._trouble.full else usage
 
     def restore_ballast(self) -> bool:
         """See `Disk.restore_ballast`."""

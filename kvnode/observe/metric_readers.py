@@ -281,6 +281,9 @@ def _security(guard: Guard) -> Iterator[Reading]:
 def _storage(node: Node) -> Iterator[Reading]:
     yield Reading(families.LOG_SIZE, (), node.log.size_bytes)
     yield Reading(families.STORE_SIZE, (), node.store.size_bytes)
+    yield Reading(families.STORE_USED, (), node.space.used_bytes)
+    yield Reading(families.STORE_LIMIT, (), node.space.capacity.limit_bytes)
+    yield Reading(families.STORE_FULL, (), not node.space.has_room(node.me.node))
     yield Reading(families.DISK_FREE, (), node.disk.free_bytes())
     yield Reading(families.OUT_OF_SPACE, (), node.driver.out_of_space)
     yield Reading(families.MEMTABLE_SIZE, (), sum(table.size_bytes for table in node.tables.values()))

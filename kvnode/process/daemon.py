@@ -300,7 +300,7 @@ class Process:
 
     def _status(self) -> str:
         node = self._node
-        return status_line(node.state, node.driver.out_of_space, node.replicas, self._loop.time()) + self._note
+        return status_line(node.state, not node.space.has_room(node.me.node), node.replicas, self._loop.time()) + self._note
 
     def _on_hangup(self) -> None:
         if _has_terminal():  # It was run by hand, and its terminal is gone.

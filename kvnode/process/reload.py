@@ -38,6 +38,8 @@ def _quota(running: Running, config: Config) -> None:
 def _flushes(running: Running, config: Config) -> None:
     flusher, storage = running.node.flusher, config.storage
     flusher.memtable_size_bytes, flusher.interval = storage.memtable_size_bytes, storage.flush_interval_s
+    space = running.node.space
+    space.storage = space.storage.model_copy(update={"memtable_size_bytes": storage.memtable_size_bytes})
 
 
 RELOADABLE: Mapping[str, Callable[[Running, Config], None]] = {

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits, plain
@@ -19,9 +19,16 @@ from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.shard.evaluate import locks_of
+from kvnode.shard.growth import Growth, growth_of
 from kvnode.shard.replica import Replica
 from kvnode.types import Change, Hlc, Index, NodeName, Shard
 
+if TYPE_CHECKING:
+    from kvnode.runtime.space import Space
+
+ADDS: Final = Growth.ADDS
+ROW_SIZE_BYTES: Final = 64
+"""The size of a stored row beyond its key and value."""
 RESTORING: Final = (
     "the cluster was restored, and takes writes when all copies are there: start the other nodes with empty data "
     "directories, or remove those that will not come; see kvctl node list"
@@ -38,6 +45,7 @@ class Intake:
         self.serving = True
         self.refusal = ""
         """The reason for refusing all requests for keys, if any; see `members.split_restore`."""
+        self.space: Space | None = None
         self.is_rejected: Callable[[], bool] = lambda: False
         self.damaged: dict[Shard, str] = {}
         """See `Store.damaged`."""
@@ -66,7 +74,31 @@ class Intake:
                 f"{self._me} is refused by its peers, so it cannot take writes; use another node, and see the log of this one"
             )
         if self.driver.out_of_space:
-            raise NoSpace(f"{self._me} has no disk space left: writes are refused until there is; reads go on")
+            raise NoSpace(
+                f"{self._me} has no disk space left, not even for deletes; reads still work. It retries by itself. "
+                "If this lasts, free space on its file system"
+            )
+
+    def _check_space(self, replica: Replica, growth: Growth, size_bytes: int) -> None:
+        """Raise as `Space.admit` does unless the store has room. Every write of a client passes here (invariant 31)."""
+        space = self.space
+        if space is None:
+            return
+        size_bytes += ROW_SIZE_BYTES
+        if space.is_restricted or size_bytes > space.headroom_bytes:
+            space.admit(replica, growth, size_bytes)
+        if growth is ADDS:
+            space.headroom_bytes -= size_bytes
+
+    def _growth_of(self, replica: Replica, command: replication_pb2.Command) -> Growth:
+        return growth_of(command, lambda key: self._frees(replica, key))
+
+    def _frees(self, replica: Replica, key: bytes) -> bool:
+        """Return True if deleting the key frees space. The answer matters, and is looked up, only while the node is full."""
+        if self.space is None or not self.space.is_full:
+            return True
+        version = replica.machine.version(key)
+        return version is not None and version.value is not None
 
     def start(self, replica: Replica, command: replication_pb2.Command, token: Any, timeline: Timeline) -> Index:
         """Proposes a command, whose outcome goes to `token`; answers its place in the log. Raises why it cannot be written
@@ -79,7 +111,7 @@ class Intake:
             command.age_ms = age_ms
         if traceparent := timeline.traceparent:
             command.traceparent = traceparent
-        return self._propose(replica, command.SerializeToString(), token, timeline)
+        return self._propose(replica, command.SerializeToString(), self._growth_of(replica, command), token, timeline)
 
     def start_plain(self, replica: Replica, put: plain.Request, token: Any, timeline: Timeline) -> Index:
         """The same for a plain put."""
@@ -87,7 +119,7 @@ class Intake:
         if self._may_be_alone(replica):
             replica.machine.version(put.key)
         data = plain.encode_command(put, self._clock(), timeline.traceparent, replica.age_ms())
-        return self._propose(replica, data, token, timeline)
+        return self._propose(replica, data, ADDS, token, timeline)
 
     def _admit(self, replica: Replica, is_map: bool) -> None:
         self.check_writable()
@@ -99,9 +131,10 @@ class Intake:
         """With a damaged row: then it must not propose what it could not apply."""
         return replica.shard in self.damaged or len(replica.raft.voters) == 1
 
-    def _propose(self, replica: Replica, data: bytes, token: Any, timeline: Timeline) -> Index:
+    def _propose(self, replica: Replica, data: bytes, growth: Growth, token: Any, timeline: Timeline) -> Index:
         size = self.proposed_size_bytes + len(data)
         limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
+        self._check_space(replica, growth, len(data))
         timeline.enter(LOG_QUEUE)
         index = replica.raft.log.last_index + 1
         replica.propose([(token, data)], self.driver.time())
@@ -138,6 +171,11 @@ class Intake:
                 "is a majority of its replicas reachable?",
                 shard=replica.shard,
             )
+        if change is not None:
+            self._check_space(replica, ADDS, len(key) + (len(change) if isinstance(change, bytes) else 0))
+        else:
+            is_first = self._frees(replica, key) and not replica.holder.held_at_key(key)
+            self._check_space(replica, Growth.FREES if is_first else Growth.RESIDUE, len(key))
         seen = session.position(session.decode(session_token), replica.shard) if session_token else None
         # (A token is a client's word: no stamp of the future comes in by it.)
         above = min(seen.hlc, self._clock() + (limits.CLOCK_SKEW_MS_MAX << 16)) if seen else 0

@@ -159,7 +159,7 @@ class LocalShards:
         else:
             index = await self._ask_index(replica.shard, leader_name, context)
             self.intake.check_serving()
-            if self.driver.out_of_space and index > replica.raft.log.stable:
+            if replica.raft.disk_full and index > replica.raft.log.stable:
                 raise Unavailable(f"shard {replica.shard}: {self._me} is behind, and has no disk space; use another node")
             replica.waits.for_applied(index, future)
         self.driver.wake(replica.shard)

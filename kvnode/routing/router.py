@@ -346,7 +346,7 @@ class Router:
 
     async def reader_instead(self, replica: Replica, context: RequestContext) -> NodeName:
         """The leader, where a full disk keeps this follower from catching up with it for a strong read; else empty."""
-        if not self.local.driver.out_of_space or not context.may_forward:
+        if not replica.raft.disk_full or not context.may_forward:
             return ""
         leader = await self.leader(replica.shard, context, for_write=False)
         return "" if leader == self.me else leader

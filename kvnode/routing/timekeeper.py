@@ -81,6 +81,9 @@ class Timekeeper:
         is_busy = shard in self._last and not self._last[shard].is_over
         if is_busy or not replica.takes_proposals or self._local.driver.out_of_space:
             return
+        space = self._local.intake.space
+        if shard not in self._next and not expiry.is_idle and space is not None and space.is_flush_behind():
+            return  # Expiring many keys at once could make the next flush too large to fit.
         runs = age_ms > 0 and not expiry.is_idle
         if shard in self._next or (runs and (age_ms >= expiry.age_ms + AGE_LOGGED_EVERY_MS or expiry.has_due(age_ms))):
             self._propose(replica, age_ms)

@@ -16,6 +16,7 @@ import structlog
 from kvclient.histogram import Histogram
 from kvnode.runtime.background import Background
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.space import Space
 from kvnode.runtime.worker import Worker
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import Disk, OutOfSpace
@@ -31,6 +32,9 @@ NODE_ROWS: Shard = 65_535
 
 FULL_RETRY_INTERVAL: Seconds = 1.0
 """A flush that found no space is tried again after this: it costs the loop time, and space does not come back that fast."""
+
+SHORT_INTERVAL: Seconds = 1.0
+"""The flush interval while space is short: deletes free nothing, and the log is not cut, until they are flushed."""
 
 PARTS_MAX = 32
 """Transactions for full memory tables."""
@@ -67,6 +71,7 @@ class Flusher:
         node: NodeState,
         shards: int,
         background: Background,
+        space: Space,
     ) -> None:
         """`shards`: how many the cluster has."""
         self._driver, self._replicas, self._tables = driver, replicas, tables
@@ -79,7 +84,9 @@ class Flusher:
         self._retry_at: Seconds = 0.0
         self.lock = asyncio.Lock()
         self._flushed_at = driver.loop.time()
-        self._flush_out_of_space = False
+        self._space = space
+        self._log_size_bytes = 0
+        """The size of the log when the last flush began, less what that flush cut."""
         self.flushes = 0
         self.durations = Histogram()
         """Of flushes that succeeded, with their pauses; the cutting of the log left out."""
@@ -96,25 +103,35 @@ class Flusher:
         """Whether the tables are large enough, or old enough, to be flushed; after a full disk not at once again."""
         if self._driver.loop.time() < self._retry_at:
             return False
-        old = self._driver.loop.time() - self._flushed_at >= self.interval
+        if self.is_full or self._space.has_flush_failed or self._space.wants_flush(self._log.size_bytes - self._log_size_bytes):
+            return True
+        age = self._driver.loop.time() - self._flushed_at
+        if age >= SHORT_INTERVAL and self._log.is_short:
+            return True
+        old = age >= (min(self.interval, SHORT_INTERVAL) if self._space.is_full else self.interval)
         # (Not every entry writes into the table before it is frozen: votes, ends and results do not.)
-        return self.is_full or (old and any(r.applied > r.flushed for r in self._replicas.values()))
+        return old and any(r.applied > r.flushed for r in self._replicas.values())
+
+    @property
+    def _is_urgent(self) -> bool:
+        return self.is_full or self._space.is_restricted or self._log.is_short
 
     async def maybe_flush(self) -> None:
         """To be called regularly."""
-        if self._driver.out_of_space or self._flush_out_of_space:
-            await self._maybe_leave_full_disk()
         if self.due and not self.lock.locked():
-            await self.flush(gives_way=not self.is_full)
+            await self.flush(gives_way=not self._is_urgent)
+        if self._driver.out_of_space:
+            await self._maybe_leave_full_disk()
 
     async def flush(self, gives_way: bool = False) -> bool:
         """Flushes everything that is applied now; `gives_way`: to callers, until the next tables are full.
 
-        False: no space; the log keeps all, and writes are refused.
+        False: no space; the log keeps all, and writes that add data are refused.
         """
         async with self.lock:
             began = self._driver.loop.time()
             segment = self._log.active_segment
+            self._log_size_bytes = self._log.size_bytes
             # (Those that are held now: some may come, or go, meanwhile.)
             replicas, tables = dict(self._replicas), dict(self._tables)
             # Nothing in the log is kept for a shard that is not held here any more.
@@ -131,17 +148,16 @@ class Flusher:
                 rows[shard] = list(tables[shard].freeze().items())
                 rows[shard].extend(replica.local_rows())
             rows[NODE_ROWS] = self._node.rows()
+            failure: OutOfSpace | None = None
             for part in _parts(rows, sizes, self.memtable_size_bytes // PARTS_MAX):
                 paced = {
-                    shard: self._background.on_thread(part[shard], lambda: self.is_full or not gives_way) for shard in part
+                    shard: self._background.on_thread(part[shard], lambda: self._is_urgent or not gives_way) for shard in part
                 }
                 try:
                     await self._store_worker.submit(self._store.commit, paced)
                 except OutOfSpace as error:
-                    for table in tables.values():
-                        table.thaw(flushed=False)
-                    self._on_full(error)
-                    return False
+                    failure = error
+                    continue  # The deletes of the other shards may make room for this part.
                 except BaseException as error:
                     self._driver.fatal(error)
                     raise
@@ -149,21 +165,34 @@ class Flusher:
                     if shard in replicas:
                         tables[shard].thaw(flushed=True)
                         replicas[shard].on_flushed(flushed[shard], self._entries_retained)
+            if failure is not None:
+                for table in tables.values():
+                    table.thaw(flushed=False)
+                self._on_full(failure)
+                return False
             self._node.on_flushed()
             self._flushed_at = self._driver.loop.time()
             self.durations.record(int((self._flushed_at - began) * 1_000_000))
             self.flushes += 1
-            self._flush_out_of_space = False
+            self._space.has_flush_failed = False
+            uncut_bytes = self._log.size_bytes
             cut = await self._log_worker.submit(self._log.cut, flushed, segment)
+            self._log_size_bytes -= max(0, uncut_bytes - self._log.size_bytes)
             logger.debug("flushed", rows=sum(len(part) for part in rows.values()), segments_cut=cut)
             return True
 
     # ---- a full disk ------------------------------------------------------------------------------------------------
 
     def _on_full(self, error: OutOfSpace) -> None:
-        self._flush_out_of_space = True
+        self._space.has_flush_failed = True
+        self._disk.release_ballast()
         self._retry_at = self._driver.loop.time() + FULL_RETRY_INTERVAL
-        self._driver.set_out_of_space(True, str(error))
+        # Deletes shrink the tables, so entries are accepted for as long as the memory allows.
+        if self._is_out_of_memory():
+            self._driver.set_out_of_space(True, str(error))
+
+    def _is_out_of_memory(self) -> bool:
+        return sum(table.size_bytes for table in self._tables.values()) >= 2 * self.memtable_size_bytes
 
     def _on_space_wanted(self) -> None:
         if self._space_task is None or self._space_task.done():
@@ -177,15 +206,10 @@ class Flusher:
             await self.flush()
 
     async def _maybe_leave_full_disk(self) -> None:
-        if self._flush_out_of_space:
-            if self._driver.loop.time() < self._retry_at or self.lock.locked():
-                return
-            self._disk.release_ballast()
-            if not await self.flush():
-                return
-        if self._driver.writing_blocked or not self._disk.restore_ballast():
+        if self._driver.writing_blocked or (self._space.has_flush_failed and self._is_out_of_memory()):
             return
-        self._driver.set_out_of_space(False)
+        if await self._log_worker.submit(self._log.reserve_spare):
+            self._driver.set_out_of_space(False)
 
     async def stop(self) -> None:
         """Waits for what runs."""

@@ -65,6 +65,7 @@ class Heartbeats:
         """Peers that have taken this start of the node for what it is."""
         self._known: dict[NodeName, None] = {}
         """Those who ever have."""
+        self.on_space_report: Callable[[NodeName, failure_detection_pb2.SpaceReport], None] = lambda peer, report: None
         self._round = 0
         self._round_wanted = False
         self._due: dict[NodeName, asyncio.TimerHandle | None] = dict.fromkeys(peers)
@@ -276,6 +277,8 @@ class Heartbeats:
         now = self._loop.time()
         sender = request.message.from_node
         self._detector.on_heard(sender, now, request.message.from_incarnation, request.state, request.progress)
+        if request.progress.HasField("space"):
+            self.on_space_report(sender, request.progress.space)
         if sender in self._unheard:
             self._back[sender] = None
         response = failure_detection_pb2.HeartbeatResponse(

@@ -25,6 +25,7 @@ from kvnode.protocol.raft import leader
 from kvnode.runtime.background import Background
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
+from kvnode.runtime.space import Space
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.transport import PeerUnreachable, Transport
 from kvnode.runtime.worker import Worker
@@ -65,7 +66,9 @@ class Snapshots:
         transport: Transport,
         background: Background,
         has_failed: Callable[[NodeName], bool],
+        space: Space,
     ) -> None:
+        self._space = space
         self._driver, self._replicas, self._tables, self._store, self._disk = driver, replicas, tables, store, disk
         self._flusher, self._store_worker, self._transport = flusher, store_worker, transport
         self._background, self._has_failed = background, has_failed
@@ -195,9 +198,10 @@ class Snapshots:
             if request.offset:
                 return self._answer(request, replica, success=False)
             # (Its files are touched by the store's thread alone.)
-            staging = await self._store_worker.submit(Staging, self._disk, request.shard)
+            staging = await self._store_worker.submit(Staging, self._disk, request.shard, ignore_quota=True)
             known = self._staging[request.shard] = (transfer, staging)
         try:
+            self._space.check_snapshot(replica, sender, request.offset + len(request.data))
             await self._store_worker.submit(known[1].append, request.offset, request.data, request.crc32c)
             if not request.done:
                 return None
@@ -208,6 +212,9 @@ class Snapshots:
             self.not_installed += 1
             logger.warning("snapshot refused", shard=request.shard, sender=sender, error=str(error))
             self._staging.pop(request.shard, None)
+            if isinstance(error, OutOfSpace):
+                self._space.on_snapshot_refused()
+                await self._store_worker.submit(known[1].discard)
             return self._answer(request, replica, success=False)
         return self._answer(request, replica, success=True)
 

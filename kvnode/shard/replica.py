@@ -220,6 +220,8 @@ class Replica:
         origin = Origin(batch.node, batch.incarnation)
         held = self.machine.sequenced[origin]
         if held != EVERYTHING:
+            if self.raft.disk_full:
+                batch = replication_pb2.EventualBatch(node=batch.node, incarnation=batch.incarnation, sequenced=batch.sequenced)
             self._eventual_due.extend(self.holder.on_batch(batch, held, now))
             held = self.holder.held(origin)
         answer = replication_pb2.EventualHeld(shard=self.shard, node=origin.node, incarnation=origin.incarnation, held=held)

@@ -19,17 +19,15 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import time
+from contextlib import suppress
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from kvnode.invariant import invariant
 
 SECTOR_SIZE_BYTES = 512
 """The smallest unit any disk writes atomically; disks with larger sectors satisfy the model, too."""
 BALLAST_NAME = "ballast"
-SPACE_CACHED_S = 0.1
-"""`has_space` may be this old: it is asked for by every write that a node admits."""
 
 
 class DiskFailed(Exception):
@@ -38,6 +36,17 @@ class DiskFailed(Exception):
 
 class OutOfSpace(Exception):
     """The disk or the quota is full. Nothing was written."""
+
+
+class DiskUsage(NamedTuple):
+    """One measurement of a data directory and its file system, in bytes."""
+
+    free_bytes: int
+    """Free space in the file system, whatever the quota is."""
+    quota_bytes: int
+    """0 means that there is no quota."""
+    sizes: dict[str, int]
+    """The disk space of each entry of the directory, including the ballast and whole sub-directories."""
 
 
 def claim(directory: str | Path) -> int:
@@ -81,9 +90,10 @@ class Disk(Protocol):
     def read(self, name: str, offset: int = 0, size_bytes: int | None = None) -> bytes:
         """Return the bytes from `offset` on; fewer than asked for at the end. FileNotFoundError; DiskFailed if unreadable."""
 
-    def preallocate(self, name: str, size_bytes: int) -> None:
+    def preallocate(self, name: str, size_bytes: int, ignore_quota: bool = False) -> None:
         """Make the file at least `size_bytes` long, creating it if need be; new bytes are zeros, their space reserved, the
-        length durable (the directory's entry is not: `sync_directory`). OutOfSpace leaves everything as it was."""
+        length durable (the directory's entry is not: `sync_directory`). OutOfSpace leaves everything as it was.
+        `ignore_quota` is for space that `runtime.space` has already granted."""
 
     def write(self, name: str, offset: int, data: bytes) -> None:
         """Write within what was preallocated. Not durable before `sync`. DiskFailed."""
@@ -106,8 +116,8 @@ class Disk(Protocol):
     def free_bytes(self) -> int:
         """Return what can still be written: the file system's free space, or what the quota leaves if that is less."""
 
-    def has_space(self, size_bytes: int = 0) -> bool:
-        """Say whether more than `size_bytes` are free; cheap enough for every request."""
+    def usage(self) -> DiskUsage:
+        """Measure the directory and the file system."""
 
     def release_ballast(self) -> None:
         """Give up the reserve, so that a flush can finish and the log be cut although the disk is full."""
@@ -134,8 +144,6 @@ class RealDisk:
         self._ballast_size_bytes = ballast_size_bytes
         self._failed: str | None = None
         self._fds: dict[str, int] = {}
-        self._free_bytes = 0
-        self._free_bytes_at = -1.0
         os.makedirs(self._path, exist_ok=True)
         self._directory_fd = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY)
         self.restore_ballast()
@@ -163,7 +171,7 @@ class RealDisk:
                 raise DiskFailed(message) from error
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
-    def preallocate(self, name: str, size_bytes: int) -> None:
+    def preallocate(self, name: str, size_bytes: int, ignore_quota: bool = False) -> None:
         self._check()
         try:
             old_size_bytes = self.size(name)
@@ -172,7 +180,7 @@ class RealDisk:
         if size_bytes <= old_size_bytes:
             return
         missing = size_bytes - max(0, old_size_bytes)
-        if self.quota_bytes and self.quota_bytes - self.used_bytes() < missing:
+        if self.quota_bytes and not ignore_quota and self.quota_bytes - self.used_bytes() < missing:
             raise OutOfSpace(f"{self._where(name)}: {missing} more bytes would exceed the quota of {self.quota_bytes} bytes")
         fd = -1
         try:
@@ -185,7 +193,6 @@ class RealDisk:
                 self._undo_preallocate(name, fd, old_size_bytes)
                 raise OutOfSpace(f"{self._where(name)}: no space for {missing} more bytes") from error
             raise self._fail(f"cannot reserve {missing} bytes in {self._where(name)}", error) from error
-        self._free_bytes_at = -1.0
 
     def _undo_preallocate(self, name: str, fd: int, old_size_bytes: int) -> None:
         if fd < 0:
@@ -242,7 +249,6 @@ class RealDisk:
             return
         except OSError as error:
             raise self._fail(f"cannot remove {self._where(name)}", error) from error
-        self._free_bytes_at = -1.0
 
     def close(self, name: str) -> None:
         if (fd := self._fds.pop(name, None)) is not None:
@@ -263,25 +269,13 @@ class RealDisk:
             free = min(free, self.quota_bytes - self.used_bytes())
         return max(0, free)
 
-    def has_space(self, size_bytes: int = 0) -> bool:
-        now = time.monotonic()
-        if self._free_bytes_at < 0 or now - self._free_bytes_at > SPACE_CACHED_S:
-            self._free_bytes, self._free_bytes_at = self.free_bytes(), now
-        return self._free_bytes > size_bytes
+    def usage(self) -> DiskUsage:
+        status = os.statvfs(self._path)
+        return DiskUsage(status.f_bavail * status.f_frsize, self.quota_bytes, _sizes(self._path))
 
     def used_bytes(self) -> int:
         """Return the blocks, in bytes, of all files under the directory: some microseconds a file."""
-        used, paths = 0, [self._path]
-        while paths:
-            with os.scandir(paths.pop()) as entries:
-                for entry in entries:
-                    try:
-                        if entry.is_dir(follow_symlinks=False):
-                            paths.append(entry.path)
-                        used += entry.stat(follow_symlinks=False).st_blocks * 512
-                    except FileNotFoundError:
-                        continue
-        return used
+        return sum(_sizes(self._path).values())
 
     def release_ballast(self) -> None:
         self.remove(BALLAST_NAME)
@@ -320,10 +314,22 @@ class RealDisk:
         return DiskFailed(self._failed)
 
 
+def _sizes(path: str) -> dict[str, int]:
+    """Return the disk space of each entry of a directory. What disappears meanwhile or is private (`lost+found`) is skipped."""
+    sizes = {}
+    with os.scandir(path) as entries:
+        for entry in entries:
+            with suppress(FileNotFoundError, PermissionError):
+                sizes[entry.name] = entry.stat(follow_symlinks=False).st_blocks * 512
+                if entry.is_dir(follow_symlinks=False):
+                    sizes[entry.name] += sum(_sizes(entry.path).values())
+    return sizes
+
+
 class ReadOnlyDisk(RealDisk):
     """The files of a directory; what would change them does nothing."""
 
-    def preallocate(self, name: str, size_bytes: int) -> None:
+    def preallocate(self, name: str, size_bytes: int, ignore_quota: bool = False) -> None:
         """Nothing."""
 
     def write(self, name: str, offset: int, data: bytes) -> None:

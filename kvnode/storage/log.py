@@ -14,7 +14,7 @@ Invariants:
 - Space is reserved a segment ahead, so that a full disk is met before a write and not within one. While there is no such
   reserve, entries and eventual writes leave the last part of the active segment to hard states.
 
-`write` and `cut` are called by one thread, the log's.
+`write`, `reserve_spare` and `cut` are called by one thread, the log's.
 """
 
 from __future__ import annotations
@@ -63,6 +63,8 @@ class Log:
         """How long the last write's sync took."""
         self.level = data_format.VERSION
         """The cluster's: what new segments say of themselves."""
+        self.allowance_bytes: int | None = None
+        """The disk space that the log may use instead of the quota, or None. It may always have two segments."""
         self._segment_size_bytes = frame.frame_size(segment_size_bytes - frame.HEADER_SIZE_BYTES - 1)
         self._reserve_size_bytes = max(_RESERVE_SIZE_BYTES_MIN, self._segment_size_bytes // 16)
         self._segments: dict[int, _Segment] = {}
@@ -84,6 +86,19 @@ class Log:
     def size_bytes(self) -> int:
         """The bytes written to the segments that are left; their files are larger by the unused rest of the active one."""
         return sum(segment.used_bytes for segment in list(self._segments.values()))
+
+    @property
+    def is_short(self) -> bool:
+        """Whether it has segments to cut, and needs their space for the next one."""
+        return len(self._segments) > 1 and not (self._spare_size_bytes and self._may_reserve())
+
+    def _may_reserve(self) -> bool:
+        allowance_bytes = self.allowance_bytes
+        segments = list(self._segments.values())
+        if allowance_bytes is None or (len(segments) <= 1 and not self._spare_size_bytes):
+            return True
+        size_bytes = sum(segment.size_bytes for segment in segments) + self._spare_size_bytes
+        return size_bytes + self._segment_size_bytes <= allowance_bytes
 
     # Recovery.
 
@@ -175,7 +190,7 @@ class Log:
         segment = self._active
         if segment is None:
             self._log_id = int.from_bytes(self._disk.random_bytes(8), "little")
-            self._reserve_spare()
+            self.reserve_spare()
             if self._spare_size_bytes:
                 self._roll(0)
             return
@@ -186,7 +201,7 @@ class Log:
             self._disk.write(segment.name, end, bytes(written_end - end))
         self._disk.sync(segment.name)
         self._disk.sync_directory()
-        self._reserve_spare()
+        self.reserve_spare()
 
     def _corrupt(self, name: str, offset: int, found: str) -> Corrupt:
         advice = (
@@ -219,20 +234,28 @@ class Log:
         """See to it that the active segment has room for a frame, or raise OutOfSpace."""
         room = self._active.size_bytes - self._active.used_bytes if self._active else 0
         if not self._spare_size_bytes:
-            self._reserve_spare()
+            self.reserve_spare()
         if not self._spare_size_bytes:
             bulky = any(isinstance(record, EntryRecord | EventualRecord) for record in batch)
-            if size_bytes > room - (self._reserve_size_bytes if bulky else 0):
+            if size_bytes <= room - (self._reserve_size_bytes if bulky else 0):
+                return
+            if self.allowance_bytes is None or len(self._segments) != 1:
                 raise OutOfSpace(f"no space for the next log segment of {self._segment_size_bytes} bytes; nothing was written")
+            # The only segment can never be cut. A small one behind it lets the next flush free it.
+            self._roll(size_bytes)
         elif size_bytes > room:
             self._roll(size_bytes)
 
-    def _reserve_spare(self) -> None:
+    def reserve_spare(self) -> bool:
+        """Reserve the space of the next segment if possible. Return True if it is reserved."""
+        if not (self._spare_size_bytes or self._may_reserve()):
+            return False
         try:
-            self._disk.preallocate(SPARE_NAME, self._segment_size_bytes)
+            self._disk.preallocate(SPARE_NAME, self._segment_size_bytes, self.allowance_bytes is not None)
         except OutOfSpace:
-            return
-        self._spare_size_bytes = self._segment_size_bytes
+            return False
+        self._spare_size_bytes = max(self._spare_size_bytes, self._segment_size_bytes)
+        return True
 
     def _roll(self, size_bytes: int) -> None:
         """Begin a new segment, in the spare file, with room for a frame of `size_bytes`."""
@@ -241,7 +264,7 @@ class Log:
         kept_bytes += records.encode_into(parts, self._node_records.values())
         kept_bytes += _SEGMENT.size
         needed_bytes = frame.frame_size(kept_bytes) + size_bytes + self._reserve_size_bytes
-        self._disk.preallocate(SPARE_NAME, needed_bytes)
+        self._disk.preallocate(SPARE_NAME, needed_bytes, self.allowance_bytes is not None)
         self._spare_size_bytes = max(self._spare_size_bytes, needed_bytes)
         segment = _Segment(self.active_segment + 1, self._spare_size_bytes)
         parts[0] = _SEGMENT.pack(self.level, 0, 0, segment.number, segment.size_bytes)
@@ -252,7 +275,7 @@ class Log:
             self._disk.close(self._active.name)
         self._segments[segment.number] = self._active = segment
         self._spare_size_bytes = 0
-        self._reserve_spare()
+        self.reserve_spare()
 
     def _append(self, name: str, segment: _Segment, parts: list[bytes], size_bytes: int, kind: int) -> None:
         data, crc = frame.encode_frame(parts, size_bytes, kind, self._sequence, self._log_id, self._chain_crc)
@@ -297,6 +320,8 @@ class Log:
             self._disk.sync_directory()
             del self._segments[number]
             removed += 1
+        if removed and not self._spare_size_bytes:
+            self.reserve_spare()  # At once, before the store or another program takes the space.
         return removed
 
     def close(self) -> None:

@@ -1,17 +1,19 @@
 """A store in memory: the verified fake of `LmdbStore`, for the simulator and for tests.
 
-Owns: rows in dictionaries. Never: touches a file. It passes the same tests as `LmdbStore`; imports no LMDB.
+Owns: rows in dictionaries. Never: touches a file. It passes the same tests as `LmdbStore`.
 """
 
 from __future__ import annotations
 
 import random
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 
 from kvnode.errors import DamagedRow
 from kvnode.storage.disk import DiskFailed, OutOfSpace
+from kvnode.storage.store import StoreUsage
+from kvnode.storage.store_copy import Pace
 from kvnode.types import Shard
 
 
@@ -42,6 +44,8 @@ class MemoryStore:
 
     def __init__(self, rng: random.Random | None = None, size_bytes_max: int = 2**40) -> None:
         self.size_bytes_max = size_bytes_max
+        self.free_bytes: Callable[[], int] = lambda: 2**40
+        """The free space of a simulated disk that it shares."""
         self.commits = 0
         self.damaged: dict[Shard, str] = {}
         self._rng = rng or random.Random(0)
@@ -107,6 +111,18 @@ class MemoryStore:
     def size_bytes(self) -> int:
         return self._size_bytes
 
+    def usage(self) -> StoreUsage:
+        return StoreUsage(self._size_bytes, self._size_bytes)
+
+    def begin_compaction(self) -> None:
+        pass
+
+    def compact(self, size_bytes: int, pace: Pace) -> int | None:
+        return None
+
+    def discard_compaction(self) -> None:
+        pass
+
     def close(self) -> None:
         pass
 
@@ -130,6 +146,8 @@ class MemoryStore:
         )
         if size_bytes > self.size_bytes_max:
             raise OutOfSpace(f"{size_bytes} bytes would exceed the store's {self.size_bytes_max} bytes; nothing was changed")
+        if size_bytes - self._size_bytes > self.free_bytes():
+            raise OutOfSpace(f"no space for {size_bytes - self._size_bytes} more bytes; nothing was changed")
         if self._fails_next_commit:
             self._unknown, self._failed = changed, "cannot commit to the store: injected"
             raise DiskFailed(self._failed)

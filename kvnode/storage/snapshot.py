@@ -24,7 +24,7 @@ from kvnode.types import Shard
 _PREFIX = "snapshot-"
 _HEAD_SIZE: Final = 6
 _RESERVED_SIZE_BYTES = 4 * 1024 * 1024
-"""Space is reserved in steps of this size."""
+"""Space is reserved in steps of at most this size."""
 
 
 def encode_chunks(rows: Iterable[tuple[bytes, bytes]], chunk_size_bytes: int) -> Iterator[bytes]:
@@ -69,7 +69,8 @@ def remove_leftovers(disk: Disk) -> None:
 class Staging:
     """A snapshot of one shard being received. Begins empty, whatever an earlier one left."""
 
-    def __init__(self, disk: Disk, shard: Shard) -> None:
+    def __init__(self, disk: Disk, shard: Shard, ignore_quota: bool = False) -> None:
+        self._ignore_quota = ignore_quota
         self._disk = disk
         self._name = f"{_PREFIX}{shard}"
         self._size_bytes = 0
@@ -97,7 +98,8 @@ class Staging:
         end = offset + len(data)
         if end > self._reserved_bytes:
             reserved_bytes = -(-end // _RESERVED_SIZE_BYTES) * _RESERVED_SIZE_BYTES
-            self._disk.preallocate(self._name, reserved_bytes)
+            reserved_bytes = min(reserved_bytes, end + end // 8)  # A small snapshot must fit on a nearly full disk.
+            self._disk.preallocate(self._name, reserved_bytes, self._ignore_quota)
             self._reserved_bytes = reserved_bytes
         self._disk.write(self._name, offset, data)
         self._chunks.append((offset, len(data), crc))

@@ -9,7 +9,7 @@ Invariants:
 - No read transaction outlives the next commit, unless a scan or a snapshot is still at it: LMDB cannot reuse pages that an old
   reader may need.
 
-`commit`, `replace` and `scrub` run on the flush thread, `get` and `scan` on the event loop's, `snapshot` on any.
+`commit`, `replace`, `scrub` and compaction run on the flush thread, `get` and `scan` on the event loop's, `snapshot` on any.
 """
 
 from __future__ import annotations
@@ -19,16 +19,18 @@ import os
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
 
 import lmdb
 
 from kvnode.errors import RESTORE, Corrupt, DamagedRow
 from kvnode.storage import checksums
 from kvnode.storage.disk import DiskFailed, OutOfSpace, sync_entries
+from kvnode.storage.store_copy import DATA_NAME, CopyFailed, Pace, StoreCopy, remove_copies, used_bytes
 from kvnode.types import Shard
 
 CHUNK_ROWS = 64
@@ -44,6 +46,17 @@ KEY_SIZE_BYTES_MAX = 511 - 2
 CHECKSUMMED = (b"\xff\xfechecksums 1", b"\xff\xfechecksums 2")
 """Keys of no shard: either says that all rows have checksums. Two, since one may be what is damaged."""
 Row = tuple[bytes, bytes]
+
+
+class StoreUsage(NamedTuple):
+    """One measurement of a store, in bytes."""
+
+    file_bytes: int
+    used_bytes: int
+    page_bytes: int = 0
+    """The size of the page that a change of one row may copy."""
+    has_old_reader: bool = False
+    """Whether a backup or a snapshot keeps freed pages from being reused."""
 
 
 class Store(Protocol):
@@ -79,7 +92,22 @@ class Store(Protocol):
 
     @property
     def size_bytes(self) -> int:
-        """Return the disk space in use."""
+        """Return the disk space of the file, including its free pages."""
+
+    def usage(self) -> StoreUsage:
+        """Measure the store."""
+
+    def begin_compaction(self) -> None:
+        """Begin a compact copy of the file. Raises `CopyFailed`."""
+
+    def compact(self, size_bytes: int, pace: Pace) -> int | None:
+        """Copy about `size_bytes` more. Return the size of the copy, or None once it has replaced the file.
+
+        Raises `CopyFailed` if the store is unchanged, and `DiskFailed`.
+        """
+
+    def discard_compaction(self) -> None:
+        """Remove an unfinished copy, if there is one."""
 
     def close(self) -> None:
         """Release the files. Everything is durable already."""
@@ -92,6 +120,7 @@ class LmdbStore:
         """`is_read_only`: nothing is made or locked, not even for reading; only for the store of a node that does not run."""
         if not is_read_only:
             os.makedirs(directory, exist_ok=True)
+            remove_copies(os.fspath(directory))
         self._where = os.fspath(directory)
         self._failed: str | None = None
         self._lock = threading.Lock()
@@ -100,20 +129,14 @@ class LmdbStore:
         self.skipped: dict[Shard, dict[bytes, None]] | None = None
         """Set one to have damaged rows taken for absent, and their keys put there."""
         self._prefixes: dict[Shard, bytes] = {}
+        self._copy: StoreCopy | None = None
+        # Read-ahead would fetch the neighbours of pages that are read at random. No writable map: a full disk must be an
+        # error, not a SIGBUS.
+        self._open = partial(
+            lmdb.open, map_size=map_size_bytes, readahead=False, writemap=False, max_readers=READERS_MAX, max_spare_txns=4
+        )
         try:
-            # Read-ahead would fetch the neighbours of pages that are read at random. No writable map: a full disk must be an
-            # error, not a SIGBUS.
-            self._env = lmdb.open(
-                self._where,
-                map_size=map_size_bytes,
-                readahead=False,
-                writemap=False,
-                max_readers=READERS_MAX,
-                max_spare_txns=4,
-                readonly=is_read_only,
-                create=not is_read_only,
-                lock=not is_read_only,
-            )
+            self._env = self._open(self._where, readonly=is_read_only, create=not is_read_only, lock=not is_read_only)
         except (lmdb.CorruptedError, lmdb.InvalidError, lmdb.VersionMismatchError) as error:
             raise Corrupt(
                 f"the store in {self._where} is damaged: {error}. The other replicas go on without this node. Check the disk; "
@@ -176,6 +199,8 @@ class LmdbStore:
                 while chunk := list(islice(pending, CHUNK_ROWS)):
                     puts: list[Row] = []
                     for key, value in chunk:
+                        if self._copy is not None:
+                            self._copy.on_change(prefix + key)
                         if value is not None:
                             puts.append(self._stored(prefix + key, value))
                             continue
@@ -189,6 +214,7 @@ class LmdbStore:
 
     def replace(self, shard: Shard, keep: bytes, rows: Iterable[Row]) -> None:
         prefix = self._prefix(shard)
+        self.discard_compaction()
         with self._transaction() as (_, cursor):
             if shard in self.damaged:  # First: while its neighbours go, a wrong key could become a signpost of the tree.
                 self._delete(cursor, shard, lambda key: False)
@@ -284,7 +310,50 @@ class LmdbStore:
 
     @property
     def size_bytes(self) -> int:
-        return os.stat(os.path.join(self._where, "data.mdb")).st_blocks * 512
+        return os.stat(os.path.join(self._where, DATA_NAME)).st_blocks * 512
+
+    def usage(self) -> StoreUsage:
+        env = self._env
+        reused_from = env.info()["last_txnid"] - 1
+        readers = (line.split()[-1] for line in env.readers().splitlines())
+        has_old_reader = any(txn.isdigit() and int(txn) < reused_from for txn in readers)
+        return StoreUsage(self.size_bytes, used_bytes(env), env.stat()["psize"], has_old_reader)
+
+    def begin_compaction(self) -> None:
+        try:
+            self._copy = StoreCopy(self._where, self._open)
+        except (lmdb.Error, OSError) as error:
+            raise CopyFailed(f"cannot create a copy in {self._where}: {error}") from error
+
+    def compact(self, size_bytes: int, pace: Pace) -> int | None:
+        copy = self._copy
+        if copy is None or self.damaged or self._failed is not None:
+            raise CopyFailed("a shard was replaced, moved or found damaged meanwhile; try again when the node is healthy")
+        try:
+            if not copy.step(self._env, size_bytes, pace):
+                return used_bytes(copy.env)
+        except lmdb.Error as error:
+            raise CopyFailed(f"cannot copy the store in {self._where}: {error}; check the disk and its free space") from error
+        try:
+            copy.install()
+            sync_entries(self._where)
+        except OSError as error:
+            self._failed = f"cannot replace the store in {self._where}: {error}. Stop the node and check the disk"
+            raise DiskFailed(self._failed) from error
+        self._copy = None
+        # The old environment is not closed: its readers keep it alive, and its space is freed when the last one ends.
+        old = self._env, self._read
+        with self._lock:
+            self._env = copy.env
+            self._read = None
+        del old  # Freeing a large file takes long, so it happens outside the lock.
+        return None
+
+    def discard_compaction(self) -> None:
+        if self._copy is not None:
+            self._copy.env.close()
+            self._copy = None
+        remove_copies(self._where)
 
     def close(self) -> None:
         with self._lock:
@@ -332,12 +401,19 @@ class LmdbStore:
                 yield txn, cursor
         except lmdb.Error as error:
             if self._is_full(error):
+                self._release_pages()
                 raise OutOfSpace(f"no space for a transaction in {self._where}: {error}; nothing was changed") from error
             self._failed = f"cannot commit to the store in {self._where}: {error}. Stop the node and check the disk"
             raise DiskFailed(self._failed) from error
         finally:
             with self._lock:
                 self._read = None
+
+    def _release_pages(self) -> None:
+        """Commit a change without effect, because LMDB reuses the pages that a commit has freed only after the next one."""
+        with suppress(lmdb.Error), self._env.begin(write=True) as txn:
+            if self._has_checksums:
+                txn.put(*self._stored(CHECKSUMMED[0], b""))
 
     def _is_full(self, error: lmdb.Error) -> bool:
         """Say whether a transaction failed for want of space.

@@ -60,7 +60,7 @@ class _Keys:
 class Table:
     """The ordered rows of one shard. Used by one thread, the event loop's."""
 
-    __slots__ = ("_frozen", "_frozen_keys", "_keys", "_memory", "_shard", "_size_bytes", "_store")
+    __slots__ = ("_frozen", "_frozen_bytes", "_frozen_keys", "_keys", "_memory", "_shard", "_size_bytes", "_store")
 
     def __init__(self, shard: Shard, store: Store) -> None:
         self._shard, self._store = shard, store
@@ -69,6 +69,7 @@ class Table:
         self._size_bytes = 0
         self._frozen: dict[bytes, bytes | None] | None = None
         self._frozen_keys = _Keys()
+        self._frozen_bytes = 0
 
     def get(self, key: bytes) -> bytes | None:
         """Return the key's value, or None."""
@@ -128,6 +129,7 @@ class Table:
         one."""
         invariant(self._frozen is None, f"shard {self._shard}: a second flush begins before the first ended")
         self._frozen, self._frozen_keys = self._memory, self._keys
+        self._frozen_bytes = self._size_bytes
         self._memory, self._keys, self._size_bytes = {}, _Keys(), 0
         return MappingProxyType(self._frozen)
 
@@ -151,6 +153,11 @@ class Table:
     def size_bytes(self) -> int:
         """What the memory table takes in memory, about; the frozen one not counted."""
         return self._size_bytes
+
+    @property
+    def unflushed_bytes(self) -> int:
+        """The same, including the frozen table."""
+        return self._size_bytes + (0 if self._frozen is None else self._frozen_bytes)
 
     def __len__(self) -> int:
         """The rows (and deletions) in the memory table."""

@@ -135,6 +135,28 @@ tests:
           - labels: '{alertname="KvnodeClockSkew", instance="b"}'
             value: 1
 
+  - name: a store that is nearly full, one that is full, and one with room
+    interval: 5m
+    input_series:
+      - series: kvnode_store_used_bytes{instance="a"}
+        values: "85x4"
+      - series: kvnode_store_limit_bytes{instance="a"}
+        values: "100x4"
+      - series: kvnode_store_used_bytes{instance="b"}
+        values: "75x4"
+      - series: kvnode_store_limit_bytes{instance="b"}
+        values: "100x4"
+      - series: kvnode_store_full{instance="c"}
+        values: "1x4"
+    promql_expr_test:
+      - expr: count by (alertname, instance) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples:
+          - labels: '{alertname="KvnodeStoreNearlyFull", instance="a"}'
+            value: 1
+          - labels: '{alertname="KvnodeStoreFull", instance="c"}'
+            value: 1
+
   - name: a certificate near its end, a damaged row, and backups that have stopped
     interval: 5m
     input_series:

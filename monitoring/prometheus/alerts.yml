@@ -168,6 +168,25 @@ groups:
             flushes, or for a follower that lags; a store, for keys to be deleted.
           runbook: docs/operations.md#a-disk-hangs-fills-up-or-is-full
 
+      - alert: KvnodeStoreNearlyFull
+        expr: kvnode_store_used_bytes / kvnode_store_limit_bytes > 0.8
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }}: the store uses {{ $value | humanizePercentage }} of its limit"
+          description: >-
+            At the limit, writes that add data are rejected. Delete keys, or give the node more space.
+          runbook: docs/operations.md#the-store-is-full
+
+      - alert: KvnodeStoreFull
+        expr: kvnode_store_full == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} is full and rejects writes that add data"
+          description: >-
+            Reads, deletes and expiry still work. Delete keys, or give the node more space; writes resume by themselves.
+          runbook: docs/operations.md#the-store-is-full
+
       - alert: KvnodeOutOfSpace
         expr: kvnode_out_of_space == 1
         labels: { severity: critical }

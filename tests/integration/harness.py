@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import grpc
+import pytest
 from google.rpc import error_details_pb2, status_pb2
 
 import kvclient
@@ -87,6 +88,21 @@ def create(
     """A cluster that is laid out, and not started."""
     port = free_base_port(max(nodes, nodes_max))
     return Playground.create(directory, nodes, port, shards=shards, transport=transport, settings=settings)
+
+
+@contextmanager
+def small_file_system(size_bytes: int) -> Iterator[Path]:
+    """Mount a tmpfs of that size, or skip the test."""
+    with tempfile.TemporaryDirectory(prefix="kvnode-tmpfs-") as directory:
+        command = ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "kvnode-test", directory]
+        try:
+            subprocess.run(command, capture_output=True, check=True)
+        except (FileNotFoundError, subprocess.CalledProcessError) as error:
+            pytest.skip(f"a file system cannot be mounted here: {error}")
+        try:
+            yield Path(directory)
+        finally:
+            subprocess.run(["umount", directory], check=True)
 
 
 def print_logs(cluster: Playground, lines_max: int = 25) -> None:

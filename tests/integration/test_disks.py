@@ -11,7 +11,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -357,12 +356,12 @@ async def test_full_quota_refuses_writes_serves_reads_and_recovers_when_space_re
             assert refused.code is grpc.StatusCode.RESOURCE_EXHAUSTED
             await _write_until_refused(client, "full-eventual", consistency="eventual")
             await _reads_go_on(client, before | acked)
-            assert any(status.out_of_space for status in harness.statuses(cluster).values())
+            assert any(status.store_full for status in harness.statuses(cluster).values())
             for filler in fillers:
                 filler.unlink()
             await _writes_go_on(client)
             harness.until(
-                lambda: not any(status.out_of_space for status in harness.statuses(cluster).values()), what="space everywhere"
+                lambda: not any(status.store_full for status in harness.statuses(cluster).values()), what="space everywhere"
             )
             await _reads_go_on(client, before | acked)
 
@@ -389,7 +388,7 @@ async def test_full_disk_of_one_node_leaves_the_cluster_writing() -> None:
             async def all_shards() -> bool:
                 for number in range(100):
                     await client.put(f"one/{number}", os.urandom(60_000), timeout=5)
-                return harness.statuses(cluster)["n1"].out_of_space
+                return harness.statuses(cluster)["n1"].store_full
 
             await harness.until_async(all_shards, 40, "a round of writes while n1 has no space")
             for number in range(100):
@@ -402,30 +401,11 @@ async def test_full_disk_of_one_node_leaves_the_cluster_writing() -> None:
         await asyncio.to_thread(harness.await_agreement, cluster)
 
 
-@contextmanager
-def _tmpfs(size_bytes: int) -> Iterator[Path]:
-    directory = Path(tempfile.mkdtemp(prefix="kvnode-tmpfs-"))
-    command = ["mount", "-t", "tmpfs", "-o", f"size={size_bytes}", "kvnode-test", str(directory)]
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-    except FileNotFoundError:
-        directory.rmdir()
-        pytest.skip("there is no mount command")
-    if done.returncode:
-        directory.rmdir()
-        pytest.skip(f"a file system cannot be mounted here: {done.stderr.strip()}")
-    try:
-        yield directory
-    finally:
-        subprocess.run(["umount", str(directory)], check=True)
-        directory.rmdir()
-
-
 async def test_full_file_system_refuses_writes_serves_reads_and_recovers() -> None:
     """A real small file system (needs root to mount one): ENOSPC from the kernel is not a failure of the disk; the node goes on
     reading, and writes again when space returns."""
     settings = {**harness.SMALL_STORAGE, "storage.store_size_bytes_max": 256 * MIB}
-    with _tmpfs(24 * MIB) as directory, harness.playground(1, settings, directory) as cluster:
+    with harness.small_file_system(24 * MIB) as directory, harness.playground(1, settings, directory) as cluster:
         async with harness.connect(cluster) as client:
             filler = directory / "filler"
             with filler.open("wb") as file:

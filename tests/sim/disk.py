@@ -17,7 +17,8 @@ import random
 from collections.abc import Callable, Mapping
 
 from kvnode.invariant import invariant
-from kvnode.storage.disk import SECTOR_SIZE_BYTES, DiskFailed, OutOfSpace
+from kvnode.storage.directory import STORE_NAME
+from kvnode.storage.disk import BALLAST_NAME, SECTOR_SIZE_BYTES, DiskFailed, DiskUsage, OutOfSpace
 
 
 class _File:
@@ -47,6 +48,8 @@ class SimulatedDisk:
         self.writes, self.syncs = 0, 0
         self.on_sync: Callable[[str], None] | None = None
         """Called before each sync, for tests which stop the world there."""
+        self.store_bytes: Callable[[], int] = lambda: 0
+        """The size of a store that shares the capacity."""
         self._rng = rng
         self._ballast_size_bytes = ballast_size_bytes
         self._ballast_held_bytes = 0
@@ -71,7 +74,7 @@ class SimulatedDisk:
         end = file.size if size_bytes is None else min(file.size, offset + size_bytes)
         return bytes(file.seen[offset:end]).ljust(max(0, end - offset), b"\0")
 
-    def preallocate(self, name: str, size_bytes: int) -> None:
+    def preallocate(self, name: str, size_bytes: int, ignore_quota: bool = False) -> None:
         self._check()
         file = self._files.get(name)
         missing = size_bytes - (file.size if file else 0)
@@ -133,10 +136,14 @@ class SimulatedDisk:
         pass
 
     def free_bytes(self) -> int:
-        return max(0, self.capacity_bytes - self._ballast_held_bytes - sum(file.size for file in self._files.values()))
+        return self.usage().free_bytes
 
-    def has_space(self, size_bytes: int = 0) -> bool:
-        return self.free_bytes() > size_bytes
+    def usage(self) -> DiskUsage:
+        sizes = {name: file.size for name, file in self._files.items()}
+        sizes[STORE_NAME] = self.store_bytes()
+        if self._ballast_held_bytes:
+            sizes[BALLAST_NAME] = self._ballast_held_bytes
+        return DiskUsage(max(0, self.capacity_bytes - sum(sizes.values())), 0, sizes)
 
     def release_ballast(self) -> None:
         self._check()

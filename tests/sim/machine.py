@@ -106,6 +106,12 @@ class SimNode:
         self.world.places.watch_disk(self)
         self.world.places.watch_store(self)
 
+    def limit_disk(self, capacity_bytes: int) -> None:
+        """Make the log and the store share a disk of this size."""
+        self.disk.capacity_bytes = capacity_bytes
+        self.disk.store_bytes = lambda: self.store.size_bytes
+        self.store.free_bytes = self.disk.free_bytes
+
     def _watch_store(self) -> None:
         original = self.store.replace
 

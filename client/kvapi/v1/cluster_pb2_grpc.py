@@ -111,6 +111,11 @@ class ClusterStub(object):
                 request_serializer=kvapi_dot_v1_dot_cluster__pb2.NodesRequest.SerializeToString,
                 response_deserializer=kvapi_dot_v1_dot_cluster__pb2.NodesResponse.FromString,
                 _registered_method=True)
+        self.Compact = channel.unary_unary(
+                '/kvapi.v1.Cluster/Compact',
+                request_serializer=kvapi_dot_v1_dot_cluster__pb2.CompactRequest.SerializeToString,
+                response_deserializer=kvapi_dot_v1_dot_cluster__pb2.CompactResponse.FromString,
+                _registered_method=True)
 
 
 class ClusterServicer(object):
@@ -222,6 +227,13 @@ class ClusterServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def Compact(self, request, context):
+        """Starts to rewrite this node's store without its free pages, unless that is in progress. `Status` reports the progress.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ClusterServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -299,6 +311,11 @@ def add_ClusterServicer_to_server(servicer, server):
                     servicer.Nodes,
                     request_deserializer=kvapi_dot_v1_dot_cluster__pb2.NodesRequest.FromString,
                     response_serializer=kvapi_dot_v1_dot_cluster__pb2.NodesResponse.SerializeToString,
+            ),
+            'Compact': grpc.unary_unary_rpc_method_handler(
+                    servicer.Compact,
+                    request_deserializer=kvapi_dot_v1_dot_cluster__pb2.CompactRequest.FromString,
+                    response_serializer=kvapi_dot_v1_dot_cluster__pb2.CompactResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -707,6 +724,33 @@ class Cluster(object):
             '/kvapi.v1.Cluster/Nodes',
             kvapi_dot_v1_dot_cluster__pb2.NodesRequest.SerializeToString,
             kvapi_dot_v1_dot_cluster__pb2.NodesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Compact(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvapi.v1.Cluster/Compact',
+            kvapi_dot_v1_dot_cluster__pb2.CompactRequest.SerializeToString,
+            kvapi_dot_v1_dot_cluster__pb2.CompactResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -64,6 +64,8 @@ class ClusterStub:
     """Takes a node in, replaces one, or lets one go. Answers at once; `Nodes` tells how far it is."""
     Nodes: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.NodesRequest, _cluster_pb2.NodesResponse]
     """The nodes, what each holds, what moves, and what that waits for. The leader of shard 0 knows all of it."""
+    Compact: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.CompactRequest, _cluster_pb2.CompactResponse]
+    """Starts to rewrite this node's store without its free pages, unless that is in progress. `Status` reports the progress."""
 
 @_typing.type_check_only
 class ClusterAsyncStub(ClusterStub):
@@ -100,6 +102,8 @@ class ClusterAsyncStub(ClusterStub):
     """Takes a node in, replaces one, or lets one go. Answers at once; `Nodes` tells how far it is."""
     Nodes: _aio.UnaryUnaryMultiCallable[_cluster_pb2.NodesRequest, _cluster_pb2.NodesResponse]  # type: ignore[assignment]
     """The nodes, what each holds, what moves, and what that waits for. The leader of shard 0 knows all of it."""
+    Compact: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CompactRequest, _cluster_pb2.CompactResponse]  # type: ignore[assignment]
+    """Starts to rewrite this node's store without its free pages, unless that is in progress. `Status` reports the progress."""
 
 class ClusterServicer(metaclass=_abc_1.ABCMeta):
     """State, placement and operations of the cluster."""
@@ -223,5 +227,13 @@ class ClusterServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.NodesResponse, _abc.Awaitable[_cluster_pb2.NodesResponse]]:
         """The nodes, what each holds, what moves, and what that waits for. The leader of shard 0 knows all of it."""
+
+    @_abc_1.abstractmethod
+    def Compact(
+        self,
+        request: _cluster_pb2.CompactRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.CompactResponse, _abc.Awaitable[_cluster_pb2.CompactResponse]]:
+        """Starts to rewrite this node's store without its free pages, unless that is in progress. `Status` reports the progress."""
 
 def add_ClusterServicer_to_server(servicer: ClusterServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

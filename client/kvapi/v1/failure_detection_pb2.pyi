@@ -9,14 +9,26 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Progress(_message.Message):
-    __slots__ = ("event_loop", "disk", "disk_wait_ms")
+    __slots__ = ("event_loop", "disk", "disk_wait_ms", "space")
     EVENT_LOOP_FIELD_NUMBER: _ClassVar[int]
     DISK_FIELD_NUMBER: _ClassVar[int]
     DISK_WAIT_MS_FIELD_NUMBER: _ClassVar[int]
+    SPACE_FIELD_NUMBER: _ClassVar[int]
     event_loop: int
     disk: int
     disk_wait_ms: int
-    def __init__(self, event_loop: _Optional[int] = ..., disk: _Optional[int] = ..., disk_wait_ms: _Optional[int] = ...) -> None: ...
+    space: SpaceReport
+    def __init__(self, event_loop: _Optional[int] = ..., disk: _Optional[int] = ..., disk_wait_ms: _Optional[int] = ..., space: _Optional[_Union[SpaceReport, _Mapping]] = ...) -> None: ...
+
+class SpaceReport(_message.Message):
+    __slots__ = ("used_bytes", "is_full", "is_stuck")
+    USED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    IS_FULL_FIELD_NUMBER: _ClassVar[int]
+    IS_STUCK_FIELD_NUMBER: _ClassVar[int]
+    used_bytes: int
+    is_full: bool
+    is_stuck: bool
+    def __init__(self, used_bytes: _Optional[int] = ..., is_full: bool = ..., is_stuck: bool = ...) -> None: ...
 
 class ShardLead(_message.Message):
     __slots__ = ("shard", "term", "commit", "match", "quorum_age_ms", "without_lease")

@@ -14,6 +14,7 @@ import typer
 from kvclient.expiry import Expiry
 from kvctl.command import CLUSTER, Call, app, command
 from kvctl.failures import ExitCode, Failure
+from kvctl.node_status import used_text
 from kvctl.output import Answer, Part, spinner
 from kvctl.table import Table
 from kvctl.text import enum_name, numbers_text
@@ -121,6 +122,8 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
             problems.append(f"{name} has damaged rows in shard {numbers_text(answer.damaged_shards)}: see its log")
         elif answer.out_of_space:
             problems.append(f"{name} has no space: it refuses writes")
+        elif answer.store_full:
+            problems.append(f"{name} is full ({used_text(answer)} in use) and rejects new data: delete keys, or add space")
         elif state != "ACTIVE":
             problems.append(f"{name} is {state}, not ACTIVE")
         elif astray:

@@ -1,4 +1,4 @@
-"""`kvctl node list | add | replace | drain | remove | copies`: who belongs to the cluster.
+"""`kvctl node list | add | replace | drain | remove | copies | compact`: who belongs to the cluster.
 
 Owns how a change of members looks. What is allowed, and what moves where, the cluster decides.
 """
@@ -18,12 +18,13 @@ from kvctl.failures import ExitCode, Failure, usage
 from kvctl.joining import config_of
 from kvctl.output import Answer, Note, spinner
 from kvctl.table import Table
-from kvctl.text import as_plain, enum_name
+from kvctl.text import as_plain, enum_name, size_text
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
 
 POLL_INTERVAL_S = 0.2
+PROGRESS_INTERVAL_S = 2.0
 PLANS = ("", "drained", "removed")
 """What a member's plan makes of it in the end."""
 
@@ -216,6 +217,39 @@ def remove(call: Call, node: NodeArgument, copies: CopiesOption = 0, wait: WaitO
 
     request = cluster_pb2.ChangeMembersRequest(remove=cluster_pb2.RemoveNode(name=node, copies=copies))
     return _change(call, request, wait, _is_gone(node))
+
+
+@command(group, "compact")
+def compact(
+    call: Call,
+    node: Annotated[
+        str, typer.Argument(metavar="[NODE]", help="The node's name. Default: all nodes.", autocompletion=complete_node)
+    ] = "",
+) -> Answers:
+    """Return the free pages of the store's file to the file system, one node at a time. The nodes keep serving.
+
+    A node needs free disk space for a copy of the bytes in use. Writes do not need this command: they reuse free pages.
+    """
+    from kvctl import compaction
+    from kvctl.admin import Member
+
+    with call.admin() as admin:
+        members = [Member(one.name, one.address) for one in admin.members()[1].members]
+        chosen = [one for one in members if node in ("", one.name, one.name.partition("~")[0])]
+        if not chosen:
+            raise usage(f"there is no node {node}; the nodes are {', '.join(one.name for one in members)}")
+        for member in chosen:
+            shown_at = time.monotonic()
+            for status in compaction.compact(admin, member):
+                progress = status.compaction
+                if not progress.running:
+                    sizes = {"before_bytes": progress.before_bytes, "after_bytes": status.store_size_bytes}
+                    change = " to ".join(map(size_text, sizes.values()))
+                    yield Answer({"node": member.name, **sizes}, [f"{member.name}: compacted from {change}"])
+                elif not call.as_json and time.monotonic() >= shown_at + PROGRESS_INTERVAL_S:
+                    shown_at = time.monotonic()
+                    copied = f"{size_text(progress.copied_bytes)} of {size_text(progress.total_bytes)}"
+                    yield Answer(parts=[Note(f"{member.name}: copied {copied}")])
 
 
 @command(group, "finish-upgrade")

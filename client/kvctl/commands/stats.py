@@ -146,7 +146,7 @@ def _cell(show: Show, answer: NodeStats | Failure, over: float, *, first: bool) 
 
 def _state(node: NodeStats, over: float) -> str:
     state = next((labels["state"] for labels, value in node.values("kvnode_node_state") if value), NOTHING)
-    return "no space" if node.sum("kvnode_out_of_space") else state
+    return "no space" if node.sum("kvnode_out_of_space") else "full" if node.sum("kvnode_store_full") else state
 
 
 def _rate(name: str, **wanted: str | frozenset[str]) -> Show:

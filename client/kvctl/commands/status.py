@@ -12,7 +12,7 @@ import typer
 
 from kvctl.command import CLUSTER, Answers, Call, app, command
 from kvctl.failures import Failure
-from kvctl.node_status import failure_notes, leads_text, state_text, status_json
+from kvctl.node_status import failure_notes, leads_text, state_text, status_json, used_text
 from kvctl.output import Answer, Part
 from kvctl.table import Table
 from kvctl.text import duration_text, enum_name, size_text
@@ -57,18 +57,21 @@ def nodes_table(nodes: Nodes) -> Table:
     rows: list[list[object]] = []
     for (name, address), answer in nodes.items():
         if isinstance(answer, Failure):
-            rows.append([name, address, answer.label, *[""] * 9])
+            rows.append([name, address, answer.label, *[""] * 11])
             continue
-        sizes = (answer.memory_bytes, answer.free_bytes, answer.log_size_bytes, answer.store_size_bytes)
+        sizes = (answer.free_bytes, answer.log_size_bytes, answer.store_size_bytes)
+        used = f"{answer.store_used_bytes / answer.store_limit_bytes:.0%}" if answer.store_limit_bytes else "-"
         pending = sum(shard.pending_eventual for shard in answer.shards)
         rows.append(
             [
                 *(name, address, state_text(answer), duration_text(answer.uptime_ms / 1000), leads_text(answer)),
-                *(*map(size_text, sizes), pending, answer.transport, answer.version),
+                *(size_text(answer.memory_bytes), used, *map(size_text, sizes), used_text(answer)),
+                *(pending, answer.transport, answer.version),
             ]
         )
-    headers = ["node", "address", "state", "up", "leads", "memory", "free", "log", "store", "pending", "transport", "version"]
-    return Table(headers, rows, right="up leads memory free log store pending", wide="log store pending transport version")
+    wide = ["free", "log", "store", "in use", "pending", "transport", "version"]
+    headers = ["node", "address", "state", "up", "leads", "memory", "used", *wide]
+    return Table(headers, rows, right="up leads memory used free log store in use pending", wide=" ".join(wide))
 
 
 def shards_table(nodes: Nodes) -> Table:

@@ -34,7 +34,7 @@ def test_disk_without_trouble_is_the_disk_below(disk: FaultyDisk) -> None:
     disk.release_ballast()
     assert disk.restore_ballast()
     assert disk.free_bytes() > 0
-    assert disk.has_space()
+    assert disk.free_bytes()
     assert len(disk.random_bytes(5)) == 5
 
 
@@ -69,12 +69,12 @@ def test_full_disk_reserves_nothing_and_takes_what_is_reserved(disk: FaultyDisk)
     with pytest.raises(OutOfSpace):
         disk.preallocate("b", 10)
     assert disk.names() == ["a"]
-    assert (disk.free_bytes(), disk.has_space(), disk.restore_ballast()) == (0, False, False)
+    assert (disk.free_bytes(), disk.usage().free_bytes, disk.restore_ballast()) == (0, 0, False)
     disk.write("a", 0, b"fits")
     disk.sync("a")
     disk.set(DiskTrouble())
     disk.preallocate("b", 10)
-    assert disk.has_space()
+    assert disk.free_bytes()
 
 
 def test_failed_sync_fails_everything_after_it_also_when_healed(disk: FaultyDisk) -> None:

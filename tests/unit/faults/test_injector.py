@@ -51,13 +51,13 @@ def test_fault_ends_by_itself_after_its_time(tmp_path: Path) -> None:
         assert (given.id, given.duration_ms, given.remaining_ms) == ("1", 60_000, 60_000)
         await asyncio.sleep(59)
         assert [fault.remaining_ms for fault in injector.lasting()] == [1000]
-        assert not injector.ports.disk.has_space()
+        assert not injector.ports.disk.free_bytes()
         await asyncio.sleep(1.001)
         assert injector.lasting() == []
-        assert injector.ports.disk.has_space()
+        assert injector.ports.disk.free_bytes()
         assert injector.inject(Fault(disk=Disk(full=True), duration_ms=500)).id == "2"
         await asyncio.sleep(0.501)
-        assert injector.ports.disk.has_space()
+        assert injector.ports.disk.free_bytes()
 
     with capture_logs() as lines:
         run(main, 1)
@@ -116,7 +116,7 @@ def test_disk_that_becomes_full_is_told_at_once(tmp_path: Path) -> None:
     async def main(loop: SimulatedLoop) -> None:
         injector = made(loop, tmp_path)
         told: list[bool] = []
-        injector.on_disk_full = lambda: told.append(injector.ports.disk.has_space())
+        injector.on_disk_full = lambda: told.append(injector.ports.disk.free_bytes() > 0)
         injector.inject(Fault(disk=Disk(delay_ms=1)))
         assert told == []
         injector.inject(Fault(disk=Disk(full=True)))

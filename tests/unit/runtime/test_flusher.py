@@ -41,8 +41,8 @@ async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_
     replica: Any = SimpleNamespace(before_freeze=lambda: 1, local_rows=list, machine=SimpleNamespace(torn_by=None))
     node: Any = SimpleNamespace(rows=list)
     disk: Any = SimpleNamespace(release_ballast=lambda: None)
-    log, worker = SimpleNamespace(active_segment=1), Inline()
-    rest: Any = (log, store, disk, worker, worker, 1 << 20, 1.0, 10, node, 1, Background(float, int, 1))
+    log, worker = SimpleNamespace(active_segment=1, size_bytes=0), Inline()
+    rest: Any = (log, store, disk, worker, worker, 1 << 20, 1.0, 10, node, 1, Background(float, int, 1), SimpleNamespace())
     flusher = Flusher(driver, {0: replica}, {0: table}, *rest)
 
     async def ask_for_space(times: int) -> int:

@@ -48,8 +48,9 @@ def sender_to(peer: Peer) -> Snapshots:
     nothing: Any = None
     driver: Any = SimpleNamespace(loop=asyncio.get_running_loop())
     transport: Any = peer
+    background = Background(float, int, 1)
     return Snapshots(
-        driver, {}, {}, nothing, nothing, nothing, nothing, transport, Background(float, int, 1), lambda to: to == "dead"
+        driver, {}, {}, nothing, nothing, nothing, nothing, transport, background, lambda to: to == "dead", nothing
     )
 
 

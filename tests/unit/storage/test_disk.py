@@ -76,8 +76,8 @@ def test_disk_without_space_refuses_to_reserve_and_changes_nothing(machine: Mach
     assert disk.size("a") == 64 * 1024
     disk.write("a", 0, b"x")
     disk.sync("a")
-    assert not disk.has_space(512 * 1024)
-    assert disk.has_space()
+    assert disk.free_bytes() <= 512 * 1024
+    assert disk.free_bytes()
 
 
 def test_disk_random_bytes_have_the_length_asked_for(machine: Machine) -> None:

@@ -111,7 +111,7 @@ def test_staging_without_space_refuses_the_chunk_and_keeps_the_others(machine: M
         append_all(staging, [chunk])
     assert staging.size_bytes == len(chunk)
     staging.discard()
-    assert machine.disk.has_space(4 * 1024 * 1024)
+    assert machine.disk.free_bytes() > 4 * 1024 * 1024
 
 
 def test_staging_leftovers_are_removed_at_the_start(machine: Machine) -> None:

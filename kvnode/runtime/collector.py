@@ -1,0 +1,27 @@
+"""Decides when the leaders on this node propose garbage collection, and which followers it waits for."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from kvapi.v1.message_pb2 import NODE_STATE_FAILED
+from kvnode import limits
+from kvnode.errors import DamagedRow
+from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.runtime.driver import Driver
+from kvnode.runtime.space import Space
+
+
+def collect(driver: Driver, detector: FailureDetector, space: Space, *, is_due: bool) -> None:
+    """Propose collection in all shards if it `is_due`, else only where more tombstones wait than one entry takes."""
+    for shard, replica in driver.replicas.items():
+        if replica.is_leader and (is_due or replica.machine.tombstones > limits.COLLECT_TOMBSTONES_MAX):
+            if space.is_flush_behind():
+                return
+            followers = replica.raft.progress
+            live = [
+                name for name in followers if detector.state(name) != NODE_STATE_FAILED and not space.blocks_collection(name)
+            ]
+            with suppress(DamagedRow):  # Until it is repaired.
+                replica.maybe_collect(live, driver.time())
+            driver.wake(shard)

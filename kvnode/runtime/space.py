@@ -1,0 +1,304 @@
+"""The node's space accounting: decides which writes the store has room for, and when to flush early (invariant 31, ADR 22).
+
+A node is *full* when the bytes in use reach the limit, which lies a reserve below the capacity. It then rejects writes that add
+data and does everything else. Being *out of space* (`Driver.out_of_space`) is the last line of defence: nothing can be logged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
+
+import structlog
+
+from kvapi.v1.failure_detection_pb2 import SpaceReport
+from kvnode.errors import NoSpace, Overloaded, Unavailable
+from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.runtime.driver import Driver
+from kvnode.shard.growth import Growth
+from kvnode.shard.replica import Replica
+from kvnode.storage.capacity import capacity_of
+from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
+from kvnode.storage.log import Log
+from kvnode.storage.store import Store, StoreUsage
+from kvnode.storage.table import Table
+from kvnode.types import NodeName, Seconds, Shard
+
+if TYPE_CHECKING:
+    from kvnode.config.settings import Storage
+
+logger = structlog.get_logger(__name__)
+
+MEASURE_INTERVAL: Seconds = 0.25
+SETTLE_TIME: Seconds = 2.0
+"""Writes that were admitted before a node became full arrive within this time."""
+SNAPSHOT_REFUSAL_TIME: Seconds = 10.0
+"""The time for which a node reports that it is stuck after it had no room for a snapshot."""
+FLUSH_SIZE_BYTES_MIN = 16 * 1024
+"""No flush is started early for less."""
+STILL_WORKS = "Writes that add data are rejected until there is room; reads, deletes and expiry still work"
+
+
+def mib(size_bytes: int) -> str:
+    """Format a size for an error message."""
+    return f"{size_bytes / 2**20:,.1f} MiB"
+
+
+class FileGrowth:
+    """Detects a store file that grows into the reserve although it has free pages.
+
+    LMDB cannot reuse pages that an old reader may need, and a large value needs adjacent pages.
+    """
+
+    def __init__(self, usage: StoreUsage) -> None:
+        self._base = usage
+
+    def is_excessive(self, usage: StoreUsage, limit_bytes: int, reserve_bytes: int) -> bool:
+        """Return True if the file has grown into the reserve since its free pages last had a chance to become usable."""
+        base = self._base
+        has_shrunk = usage.used_bytes <= base.used_bytes - reserve_bytes // 8 or usage.file_bytes < base.file_bytes
+        is_nearly_empty = usage.used_bytes < reserve_bytes // 8 and not usage.has_old_reader
+        if has_shrunk or is_nearly_empty or (base.has_old_reader and not usage.has_old_reader):
+            self._base = usage
+            return False
+        self._base = base._replace(used_bytes=max(base.used_bytes, usage.used_bytes), has_old_reader=usage.has_old_reader)
+        return usage.file_bytes > max(limit_bytes + reserve_bytes // 2, base.file_bytes + reserve_bytes // 8)
+
+
+class Space:
+    """The space of one node, and what its peers report about theirs. Call `step` on every tick."""
+
+    def __init__(
+        self,
+        me: NodeName,
+        storage: Storage,
+        disk: Disk,
+        store: Store,
+        log: Log,
+        driver: Driver,
+        tables: Mapping[Shard, Table],
+        detector: FailureDetector,
+    ) -> None:
+        self._me = me
+        self.storage = storage
+        """The settings; a reload replaces them."""
+        self._disk = disk
+        self._store = store
+        self._log = log
+        self._driver = driver
+        self._tables = tables
+        self._detector = detector
+        self.proposed_bytes: Callable[[], int] = lambda: 0
+        self.has_flush_failed = False
+        self.is_compacting = False
+        self.is_full = False
+        self.headroom_bytes = 0
+        """The bytes that writes may still add before the next step. Intake subtracts what it admits."""
+        self.is_restricted = False
+        """False if `admit` would accept every write that fits into the headroom, so that the fast path need not call it."""
+        self.disk_usage = disk.usage()
+        self.capacity = self._last_capacity = capacity_of(self.disk_usage, storage)
+        self._measured_at = driver.time()
+        self.usage = store.usage()
+        self.used_bytes = 0
+        """The store's bytes in use plus the memtables."""
+        self.report = SpaceReport()
+        """The report that heartbeats carry to the peers."""
+        self._peers: dict[NodeName, SpaceReport] = {}
+        self._file_growth = FileGrowth(self.usage)
+        self._has_unusable_pages = False
+        self._full_since: Seconds = 0.0
+        self._used_when_full: dict[NodeName, int] = {}
+        self._used_when_settled = 0
+        self._snapshot_refused_until: Seconds = 0.0
+        self.step()
+
+    # ---- accounting -------------------------------------------------------------------------------------------------
+
+    def step(self) -> None:
+        """Measure, and update everything that follows from the measurements."""
+        now = self._driver.time()
+        if now >= self._measured_at + MEASURE_INTERVAL:
+            self._measure(now)
+        limit_bytes = self.capacity.limit_bytes
+        reserve_bytes = self.capacity.reserve_bytes
+        self.usage = self._store.usage()
+        self.used_bytes = self.usage.used_bytes + sum(table.unflushed_bytes for table in self._tables.values())
+        self.headroom_bytes = limit_bytes - self.used_bytes - self.proposed_bytes()
+        self._has_unusable_pages = self._file_growth.is_excessive(self.usage, limit_bytes, reserve_bytes)
+        hysteresis_bytes = reserve_bytes // 8 if self.is_full else 0
+        self._set_full(self.headroom_bytes <= hysteresis_bytes or self._has_unusable_pages or self.has_flush_failed)
+        if now <= self._full_since + SETTLE_TIME:
+            self._used_when_settled = self.used_bytes
+        store_bytes = max(self.usage.file_bytes, self.used_bytes + reserve_bytes // 2)
+        self._log.allowance_bytes = self.capacity.directory_bytes - store_bytes
+        is_stuck = self._driver.out_of_space or now < self._snapshot_refused_until
+        for replica in self._driver.replicas.values():
+            is_overrun = self._is_overrun(replica)
+            replica.raft.on_disk_full(self._driver.out_of_space or is_overrun)
+            is_stuck = is_stuck or is_overrun
+        self.report = SpaceReport(used_bytes=self.used_bytes, is_full=self.is_full or is_stuck, is_stuck=is_stuck)
+        self.is_restricted = self.is_full or self.is_flush_behind() or any(peer.is_full for peer in self._peers.values())
+
+    def _measure(self, now: Seconds) -> None:
+        self._measured_at = now
+        self.disk_usage = self._disk.usage()
+        capacity = capacity_of(self.disk_usage, self.storage)
+        # A file that another thread creates during a measurement can look like lost space, so a loss must be seen twice.
+        self.capacity = max(capacity, self._last_capacity)
+        self._last_capacity = capacity
+        if self._wants_ballast():
+            self._disk.restore_ballast()
+        replicas = self._driver.replicas.values()
+        self._peers = {
+            name: report
+            for name, report in self._peers.items()
+            if any(name in one.raft.configuration.replicas for one in replicas)
+        }
+
+    def _set_full(self, is_full: bool) -> None:
+        if is_full and not self.is_full:
+            self._full_since = self._driver.time()
+            self._used_when_full = {self._me: self.used_bytes}
+            self._used_when_settled = self.used_bytes
+            self.is_restricted = True
+            logger.error("the store is full", error=self._explain())
+        elif self.is_full and not is_full:
+            logger.info("the store has room again", used_bytes=self.used_bytes, limit_bytes=self.capacity.limit_bytes)
+        self.is_full = is_full
+        if is_full:
+            for name, report in self._peers.items():
+                self._used_when_full.setdefault(name, report.used_bytes)
+
+    # ---- peers ------------------------------------------------------------------------------------------------------
+
+    def on_report(self, peer: NodeName, report: SpaceReport) -> None:
+        """Record a peer's report. A node of the previous release sends none, and counts as having room."""
+        self._peers[peer] = report
+
+    def has_room(self, name: NodeName) -> bool:
+        """Return False if this node, or that peer, is full or cannot take entries."""
+        if name == self._me:
+            return not (self.is_full or self.report.is_full or self._driver.out_of_space)
+        return name not in self._peers or not self._peers[name].is_full
+
+    def majority_has_room(self, replica: Replica) -> bool:
+        """Return True if no voter of the shard is full, or if the reachable voters with room can commit by themselves."""
+        votes = {name: self.has_room(name) for name in replica.raft.voters}
+        if all(votes.values()):
+            return True
+        votes = {name: has_room and (name == self._me or self._detector.routable(name)) for name, has_room in votes.items()}
+        return replica.raft.configuration.has_won(votes)
+
+    def should_hand_over(self, replica: Replica) -> bool:
+        """Return True if another leader could accept writes that this one must reject."""
+        if self._driver.out_of_space:
+            return True
+        # Replicas with equal disks fill up together, and their reports take a moment to arrive.
+        return self._driver.time() > self._full_since + 2 * MEASURE_INTERVAL and self.majority_has_room(replica)
+
+    def blocks_collection(self, peer: NodeName) -> bool:
+        """Return True if waiting for the peer to apply deletes would keep this full node's tombstones forever."""
+        return self.is_full and peer in self._peers and self._peers[peer].is_stuck
+
+    def _is_overrun(self, replica: Replica) -> bool:
+        """Return True if this full follower must stop taking entries that the others keep adding.
+
+        It takes them again when its leader has shrunk, or when the shard needs it for a majority.
+        """
+        leader = replica.raft.leader
+        if not self.is_full or leader not in self._peers or not self.majority_has_room(replica):
+            return False
+        reserve_bytes = self.capacity.reserve_bytes
+        own_growth = self.used_bytes - self._used_when_full[self._me]
+        leader_growth = self._peers[leader].used_bytes - self._used_when_full[leader]
+        return own_growth > reserve_bytes // 4 and leader_growth > reserve_bytes // 8
+
+    # ---- admission --------------------------------------------------------------------------------------------------
+
+    def admit(self, replica: Replica, growth: Growth, size_bytes: int) -> None:
+        """Check that there is room for a write of `size_bytes`.
+
+        Raises:
+            NoSpace: This node, or a majority of the shard, has no room for it.
+            Unavailable: This node is full, but another replica can take the write or the leadership.
+            Overloaded: The write must wait for a flush.
+        """
+        if growth is Growth.ESSENTIAL:
+            return
+        if growth is Growth.ADDS:
+            if self.is_full or size_bytes > self.headroom_bytes:
+                self._set_full(True)
+                if self.majority_has_room(replica):
+                    raise Unavailable(f"{self._me} is full, but the other replicas of shard {replica.shard} are not; try again")
+                raise NoSpace(self._explain(), used_bytes=self.used_bytes, limit_bytes=self.capacity.limit_bytes)
+            if not self.majority_has_room(replica):
+                full = ", ".join(name for name in sorted(replica.raft.voters) if not self.has_room(name))
+                raise NoSpace(
+                    f"shard {replica.shard}: no majority of its replicas has room (full: {full}). {STILL_WORKS}. "
+                    "Delete keys, or give those nodes more space; kvctl status shows their limits",
+                    shard=replica.shard,
+                )
+        elif growth is Growth.RESIDUE and self.is_full:
+            if self.used_bytes - self._used_when_settled > max(self.capacity.reserve_bytes // 2, FLUSH_SIZE_BYTES_MIN):
+                raise NoSpace(f"{self._me} is full and has used half of its reserve: it only accepts deletes of existing keys")
+        if self.is_flush_behind():
+            raise Overloaded(f"{self._me} is short of space, and must flush before it accepts more writes; try again")
+
+    def _explain(self) -> str:
+        capacity = self.capacity
+        found = f"{self._me} is full: its store uses {mib(self.used_bytes)}, and {capacity.bound} limits it to "
+        found += mib(capacity.limit_bytes)
+        advice = "enlarge the file system" if capacity.bound == "the file system" else f"raise {capacity.bound}"
+        if self._has_unusable_pages and self.used_bytes < capacity.limit_bytes:
+            found += f", but its file has grown to {mib(self.usage.file_bytes)} because its free pages cannot be reused"
+            advice = f"end running backups, run kvctl node compact, or {advice}"
+        elif self.has_flush_failed:
+            found += ", but its last flush did not fit"
+        return f"{found}. {STILL_WORKS}. Delete keys, or {advice}"
+
+    def check_snapshot(self, replica: Replica, sender: NodeName, size_bytes: int) -> None:
+        """Raise `OutOfSpace` unless a snapshot of at least `size_bytes` leaves half of the reserve."""
+        size_bytes_max = self.capacity.size_bytes - self.capacity.reserve_bytes // 2
+        # The snapshot replaces rows of unknown size. It fits in the end if everything that its sender holds fits.
+        replaces_rows = replica.applied > 0 and sender in self._peers and self._peers[sender].used_bytes <= size_bytes_max
+        if self.used_bytes + size_bytes > size_bytes_max and not replaces_rows:
+            raise OutOfSpace(
+                f"{self._me} uses {mib(self.used_bytes)} of at most {mib(size_bytes_max)}, which leaves no room for a snapshot "
+                f"of shard {replica.shard}. Delete keys, or give the node more space"
+            )
+
+    def on_snapshot_refused(self) -> None:
+        """Record that a snapshot did not fit, so that the leaders stop counting on this node."""
+        self._snapshot_refused_until = self._driver.time() + SNAPSHOT_REFUSAL_TIME
+
+    # ---- flushes and the ballast ------------------------------------------------------------------------------------
+
+    def _flush_cost_bytes(self) -> int:
+        """Estimate the free space that a flush needs: LMDB copies each page that it changes, also for a delete."""
+        tables = self._tables.values()
+        copied_bytes = min(self.usage.used_bytes, self.usage.page_bytes * sum(map(len, tables)))
+        return copied_bytes + sum(table.size_bytes for table in tables)
+
+    def _flush_size_bytes_max(self) -> int:
+        room_bytes = max(self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes)
+        # Pages that a commit frees can be reused only two commits later, and the log may hold half of the reserve.
+        return max(room_bytes // 8, FLUSH_SIZE_BYTES_MIN)
+
+    def wants_flush(self, logged_bytes: int) -> bool:
+        """Return True if a flush should start early. `logged_bytes` is how much the log has grown since the last one."""
+        if logged_bytes > 0 and self._log.is_short:
+            return True
+        return max(self._flush_cost_bytes(), logged_bytes) > self._flush_size_bytes_max()
+
+    def is_flush_behind(self) -> bool:
+        """Return True if more writes could make the next flush too large for the space that is left."""
+        return not self.has_flush_failed and self._flush_cost_bytes() > 3 * self._flush_size_bytes_max()
+
+    def _wants_ballast(self) -> bool:
+        """Return True if the ballast was released, and can be taken back without starving the log or a flush."""
+        usage = self.disk_usage
+        is_needed = self.has_flush_failed or self.is_compacting or self._log.is_short
+        if is_needed or BALLAST_NAME in usage.sizes or not self.storage.ballast_size_bytes:
+            return False
+        return usage.free_bytes > self.storage.ballast_size_bytes + self.capacity.reserve_bytes // 2

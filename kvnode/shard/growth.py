@@ -1,0 +1,42 @@
+"""Classifies writes by their effect on the size of the store, so that a full node knows which ones to reject (invariant 31)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum
+
+from kvapi.v1 import replication_pb2
+
+
+class Growth(Enum):
+    """The possible effect of a write on the size of the store."""
+
+    ADDS = "adds"
+    """It may store a value or a lease. A full node rejects it."""
+    RESIDUE = "residue"
+    """It frees nothing, and leaves a tombstone or a remembered result for a while. It may use half of the reserve."""
+    FREES = "frees"
+    """It deletes a key that exists."""
+    ESSENTIAL = "essential"
+    """It finishes what has begun, or keeps the cluster running. It is never rejected while the log has room."""
+
+
+def growth_of(command: replication_pb2.Command, exists: Callable[[bytes], bool]) -> Growth:
+    """Classify a command. `exists` tells whether a key has a value now."""
+    operation = command.WhichOneof("operation")
+    if operation in ("put", "grant"):
+        return Growth.ADDS
+    if operation == "delete":
+        return Growth.FREES if exists(command.delete.key) else Growth.RESIDUE
+    if operation not in ("transact", "prepare"):
+        return Growth.ESSENTIAL
+    part = command.transact.part if operation == "transact" else command.prepare.part
+    # Either branch may be taken, and the comparisons are evaluated only when the entry is applied.
+    operations = [*part.then, *part.otherwise]
+    kinds = {one.WhichOneof("operation") for one in operations}
+    if kinds & {"put", "increment"}:
+        return Growth.ADDS
+    # The results of reads are stored with the client's session, and can be larger than what is deleted.
+    if kinds == {"delete"} and any(exists(one.delete.key) for one in operations):
+        return Growth.FREES
+    return Growth.RESIDUE

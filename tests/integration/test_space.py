@@ -1,0 +1,107 @@
+"""Real nodes with LMDB on a small file system or quota: a full store is emptied, and its file is compacted (invariant 31)."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from typing import Any
+
+import pytest
+
+import kvclient
+from kvclient.errors import NoSpace
+from kvctl.playground.cluster import Playground
+from tests.integration import harness
+
+MIB = 1 << 20
+SETTINGS = {**harness.SMALL_STORAGE, "storage.segment_size_bytes": MIB, "storage.memtable_size_bytes": MIB}
+
+
+def kvctl(cluster: Playground, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run kvctl against the cluster."""
+    command = [sys.executable, "-m", "kvctl", "--endpoints", cluster.uri, *arguments]
+    return subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+
+
+def status(cluster: Playground) -> Any:
+    """Return the status of n1."""
+    return harness.statuses(cluster)["n1"]
+
+
+def fill(cluster: Playground, kv: kvclient.Client, value_size_bytes: int) -> None:
+    """Write random keys until n1 is full of flushed rows."""
+
+    def is_full() -> bool:
+        batch = kv.batch()
+        for _ in range(200_000 // value_size_bytes):
+            batch.put(f"fill/{os.urandom(8).hex()}", bytes(value_size_bytes))
+        rejected = any(isinstance(result, NoSpace) for result in batch.run())
+        return rejected and (now := status(cluster)).store_used_bytes > 0.9 * now.store_limit_bytes
+
+    harness.until(is_full, 120, "a full store")
+
+
+@pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
+def test_full_file_system_is_emptied_and_compacted(transport: str) -> None:
+    """A compaction is rejected while its copy does not fit. After deletes, writes resume and the space can be returned."""
+    with (
+        harness.small_file_system(16 * MIB) as directory,
+        harness.playground(1, SETTINGS, directory, shards=1, transport=transport) as cluster,
+        kvclient.connect_sync(cluster.uri) as kv,
+    ):
+        fill(cluster, kv, 1000)
+        assert "n1 is full" in kvctl(cluster, "health").stdout
+        rejected = kvctl(cluster, "node", "compact")
+        assert "Nothing was changed" in rejected.stderr
+        assert rejected.returncode == 6
+        deleted = kvctl(cluster, "del", "--prefix", "fill/", "--yes")
+        assert deleted.returncode == 0, deleted.stderr
+        harness.until(lambda: not status(cluster).store_full, what="room")
+        kv.put("kept", "1")
+        compacted = json.loads(kvctl(cluster, "node", "compact", "n1", "-o", "json").stdout)
+        assert compacted["after_bytes"] < compacted["before_bytes"] / 2
+        kv.put("later", "2")
+        cluster.kill("n1")
+        cluster.start("n1")
+        assert [item.key for item in kv.range(prefix="", timeout=20)] == [b"kept", b"later"]
+
+
+def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
+    """The log keeps its two segments although the directory exceeds the quota."""
+    with harness.playground(1, {**SETTINGS, "storage.quota_bytes": 16 * MIB}) as cluster:
+        with kvclient.connect_sync(cluster.uri) as kv:
+            fill(cluster, kv, 50_000)
+        cluster.down()
+        Playground.create(cluster.directory, settings={"storage.quota_bytes": 6 * MIB})
+        cluster.up()
+        with kvclient.connect_sync(cluster.uri) as kv:
+            with pytest.raises(NoSpace, match=r"storage\.quota_bytes limits it"):
+                kv.put("new", "1")
+            assert kvctl(cluster, "del", "--prefix", "fill/", "--yes").returncode == 0
+            harness.until(lambda: not status(cluster).store_full, what="room")
+            for _ in range(60):  # More than the log's two segments hold.
+                harness.until(lambda: not isinstance(kv.batch().put("new", bytes(50_000)).run()[0], Exception), what="a write")
+
+
+def test_kill_during_a_compaction_loses_nothing() -> None:
+    """The node restarts on its old file, removes the unfinished copy, and can be compacted again."""
+    with harness.playground(1, SETTINGS, shards=1) as cluster, kvclient.connect_sync(cluster.uri) as kv:
+        for number in range(60):
+            kv.put(f"key/{number}", bytes(1_000_000))
+        store = cluster.node("n1").data_path / "store"
+        command = [sys.executable, "-m", "kvctl", "--endpoints", cluster.uri, "node", "compact"]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as running:
+            while not any(store.glob("copy-*")):
+                assert running.poll() is None, "the compaction ended before it could be interrupted"
+                time.sleep(0.001)
+            cluster.kill("n1")
+        assert running.returncode != 0
+        assert any(store.glob("copy-*"))
+        cluster.start("n1")
+        assert kv.count(prefix="key/", timeout=20) == 60
+        assert not any(store.glob("copy-*"))
+        assert kvctl(cluster, "node", "compact").returncode == 0
+        assert kv.count(prefix="key/") == 60

@@ -1,0 +1,66 @@
+"""The arithmetic of the limit, and the classification of commands."""
+
+from __future__ import annotations
+
+import pytest
+
+from kvapi.v1.replication_pb2 import Command
+from kvnode.config.settings import Storage
+from kvnode.runtime.space import FileGrowth
+from kvnode.shard.growth import Growth, growth_of
+from kvnode.storage.capacity import capacity_of
+from kvnode.storage.disk import DiskUsage
+from kvnode.storage.store import StoreUsage
+
+MIB = 1 << 20
+OWN = {"log-spare": 64 * MIB, "ballast": 16 * MIB, "store": 920 * MIB}
+
+
+@pytest.mark.parametrize(
+    ("free_mib", "quota_mib", "size_mib", "bound"),
+    [
+        (144, 0, 1000, "the file system"),
+        (10_000, 1244, 1000, "storage.quota_bytes"),
+        (10_000, 744, 500, "storage.quota_bytes"),
+        (1_000_000, 0, 65_536, "storage.store_size_bytes_max"),
+    ],
+)
+def test_capacity_follows_the_smallest_bound(free_mib: int, quota_mib: int, size_mib: int, bound: str) -> None:
+    """Two segments, the ballast and other programs' files are subtracted, also if the quota is below the file's size."""
+    capacity = capacity_of(DiskUsage(free_mib * MIB, quota_mib * MIB, {**OWN, "filler": 100 * MIB}), Storage())
+    assert (capacity.size_bytes, capacity.bound) == (size_mib * MIB, bound)
+    assert capacity.reserve_bytes == max(64 * MIB, size_mib * MIB // 10)
+
+
+def test_only_puts_and_grants_add_data_outside_transactions() -> None:
+    """Every operation is classified, so that a new one forces a decision."""
+    growths = {}
+    for field in Command.DESCRIPTOR.oneofs_by_name["operation"].fields:
+        growths[field.name] = growth_of(Command(**{field.name: {}}), lambda key: False)  # type: ignore[arg-type]
+    assert {name for name, growth in growths.items() if growth is Growth.ADDS} == {"put", "grant"}
+    essential = "term_start sequence collect decide resolve forget configure cluster retire revoke expire made_up"
+    assert {name for name, growth in growths.items() if growth is Growth.ESSENTIAL} == set(essential.split())
+
+
+@pytest.mark.parametrize("operation", ["transact", "prepare"])
+@pytest.mark.parametrize(
+    ("otherwise", "growth"),
+    [("put", Growth.ADDS), ("increment", Growth.ADDS), ("get", Growth.RESIDUE), ("delete", Growth.FREES)],
+)
+def test_transaction_is_judged_by_both_branches(operation: str, otherwise: str, growth: Growth) -> None:
+    """The branch is not known at admission."""
+    part = {"then": [{"delete": {"key": b"k"}}], "otherwise": [{otherwise: {}}]}
+    assert growth_of(Command(**{operation: {"part": part}}), lambda key: key == b"k") is growth  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    "relief",
+    [StoreUsage(1000, 400, 0, True), StoreUsage(500, 500, 0, True), StoreUsage(1000, 500, 0, False)],
+    ids=["deletes", "compaction", "the backup ends"],
+)
+def test_file_that_outgrows_its_rows_is_full_until_its_pages_may_be_usable(relief: StoreUsage) -> None:
+    """The bytes in use stay below the limit of 800, while the file grows into the reserve of 200."""
+    growth = FileGrowth(StoreUsage(500, 500))
+    assert not growth.is_excessive(StoreUsage(890, 500, 0, True), 800, 200)
+    assert growth.is_excessive(StoreUsage(1000, 500, 0, True), 800, 200)
+    assert not growth.is_excessive(relief, 800, 200)

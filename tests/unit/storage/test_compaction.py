@@ -1,0 +1,103 @@
+"""Compaction of the LMDB file: between commits, under open readers, and across a crash at any step."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from kvnode.storage.store import LmdbStore
+from kvnode.storage.store_copy import CopyFailed
+
+MAP_SIZE_BYTES = 64 << 20
+STEP_SIZE_BYTES = 20_000
+
+
+def key(number: int) -> bytes:
+    """Return a key that sorts by its number."""
+    return b"%04d" % number
+
+
+def rows(store: LmdbStore) -> dict[bytes, bytes]:
+    """Read all rows of shard 0."""
+    return dict(store.scan(0, b"", None))
+
+
+def compact(store: LmdbStore) -> None:
+    """Run a whole compaction."""
+    store.begin_compaction()
+    while store.compact(STEP_SIZE_BYTES, iter) is not None:
+        pass
+    store.discard_compaction()
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[LmdbStore]:
+    """Provide a store in which nine of ten rows were deleted."""
+    with closing(LmdbStore(tmp_path / "store", MAP_SIZE_BYTES)) as store:
+        store.add_checksums()
+        store.commit({0: [(key(number), bytes(3000)) for number in range(1000)]})
+        store.commit({0: [(key(number), None) for number in range(1000) if number % 10]})
+        yield store
+
+
+def test_compaction_shrinks_the_file_to_the_bytes_in_use(store: LmdbStore) -> None:
+    """Deletes lower the bytes in use at once, and only a compaction lowers the file's size. It can be repeated."""
+    before = store.usage()
+    assert before.used_bytes < before.file_bytes / 5
+    for _ in range(2):
+        compact(store)
+        assert store.usage().file_bytes < before.file_bytes / 5
+        assert len(rows(store)) == 100
+
+
+def test_compaction_keeps_commits_between_its_steps_and_survives_a_crash_at_each(store: LmdbStore, tmp_path: Path) -> None:
+    """The files as they are after any step, and after a commit to the new file, hold exactly the committed rows."""
+    rng = random.Random(1)
+    expected = rows(store)
+    store.begin_compaction()
+    steps = 0
+    is_done = False
+    while not is_done:
+        is_done = store.compact(STEP_SIZE_BYTES, iter) is None
+        changes = {key(rng.randrange(100) * 10): rng.choice((None, rng.randbytes(50))) for _ in range(5)}
+        store.commit({0: changes.items()})
+        expected = {name: value for name, value in (expected | changes).items() if value is not None}
+        steps += 1
+        crashed = shutil.copytree(tmp_path / "store", tmp_path / f"crash-{steps}")
+        with closing(LmdbStore(crashed, MAP_SIZE_BYTES)) as restarted:
+            assert rows(restarted) == rows(store) == expected
+        assert sorted(path.name for path in crashed.iterdir()) == ["data.mdb", "lock.mdb"]
+    assert steps > 5
+
+
+def test_reader_outlives_a_compaction_and_then_frees_the_old_file(store: LmdbStore, tmp_path: Path) -> None:
+    """A backup or a snapshot keeps its view, and the replaced file is unmapped when it ends."""
+
+    def old_file_is_mapped() -> bool:
+        return f"{tmp_path}/store/data.mdb (deleted)" in Path("/proc/self/maps").read_text()
+
+    expected = rows(store)
+    with store.snapshot(0) as view:
+        for name in list(expected)[:2]:
+            store.commit({0: [(name, None)]})
+        assert store.usage().has_old_reader
+        compact(store)
+        assert old_file_is_mapped()
+        assert dict(view) == expected
+    assert not old_file_is_mapped()
+    assert not store.usage().has_old_reader
+
+
+def test_replacing_a_shard_abandons_the_compaction(store: LmdbStore) -> None:
+    """The copy must not bring back the rows from before a snapshot."""
+    store.begin_compaction()
+    store.compact(STEP_SIZE_BYTES, iter)
+    store.replace(0, b"", [(b"new", b"1")])
+    with pytest.raises(CopyFailed, match="replaced"):
+        store.compact(STEP_SIZE_BYTES, iter)
+    assert rows(store) == {b"new": b"1"}
