@@ -47,6 +47,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "backup": (*PROCESS, *NETWORK, "clock jumps"),
     "access": (*PROCESS, *NETWORK),
     "levels": (*PROCESS, *NETWORK),
+    "space": (*PROCESS, *NETWORK),
     "founding": ("disk wiped", "old copy", *PROCESS, *NETWORK),
 }
 

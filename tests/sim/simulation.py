@@ -24,6 +24,7 @@ from .agreement import demand_progress, disagreement
 from .backups import Backups
 from .bounds import small_bounds
 from .faults import Faults
+from .filling import Filling
 from .founding import Founding
 from .history import (
     EventualState,
@@ -336,8 +337,8 @@ def simulate(
     """
     result = Result(str(seed), scenario, tuple(without))
     started = time.perf_counter()
-    kept: list[tuple[Simulation | Founding, Trace]] = []
-    phases = Founding if scenario == "founding" else Simulation
+    kept: list[tuple[Simulation | Founding | Filling, Trace]] = []
+    phases = Founding if scenario == "founding" else Filling if scenario == "space" else Simulation
 
     async def main(loop: SimulatedLoop) -> None:
         trace = Trace(lambda: loop.now, sink=sink)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from . import access, backups, commits, disks, elections, eventual, expiry, members, replication, requests, watches
+from . import access, backups, commits, disks, elections, eventual, expiry, members, replication, requests, space, watches
 from .mutant import Mutant
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -17,6 +17,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *expiry.MUTANTS,
     *backups.MUTANTS,
     *access.MUTANTS,
+    *space.MUTANTS,
 )
 
 

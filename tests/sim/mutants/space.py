@@ -1,0 +1,26 @@
+"""Mutants of the space accounting: a full store that cannot be emptied."""
+
+from __future__ import annotations
+
+from .mutant import Change, Mutant
+
+MUTANTS = (
+    Mutant(
+        "no-reserve-for-deletes",
+        "Writes are accepted until the disk is full, and then deletes fail too (etcd issue 16779).",
+        ("space",),
+        (Change("kvnode.runtime.space", "        if growth is Growth.ESSENTIAL:\n", "        if growth:\n"),),
+    ),
+    Mutant(
+        "full-store-rejects-deletes",
+        "A delete counts as a write that adds data.",
+        ("space",),
+        (
+            Change(
+                "kvnode.shard.growth",
+                "return Growth.FREES if exists(command.delete.key) else Growth.RESIDUE",
+                "return Growth.ADDS",
+            ),
+        ),
+    ),
+)
