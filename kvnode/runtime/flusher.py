@@ -83,6 +83,8 @@ class Flusher:
         self._node, self._shards, self._background = node, shards, background
         self._retry_at: Seconds = 0.0
         self.lock = asyncio.Lock()
+        self.replaced: dict[Shard, Index] = {}
+        """Shards whose stored rows are a snapshot up to this index that their replica has not loaded yet."""
         self._flushed_at = driver.loop.time()
         self._space = space
         self._log_size_bytes = 0
@@ -136,8 +138,13 @@ class Flusher:
             replicas, tables = dict(self._replicas), dict(self._tables)
             # Nothing in the log is kept for a shard that is not held here any more.
             flushed = dict.fromkeys(range(self._shards), NOT_HELD)
+            replaced = dict(self.replaced)
             for shard, replica in replicas.items():
-                if replica.machine.torn_by is None:
+                if shard in replaced:
+                    # Until the mark is durable, recovery needs the entry at that index to recognize a conflicting log.
+                    flushed[shard] = replaced[shard] - 1
+                    tables[shard].reset()
+                elif replica.machine.torn_by is None:
                     flushed[shard] = replica.before_freeze()
                 else:
                     flushed[shard] = replica.flushed
@@ -164,7 +171,8 @@ class Flusher:
                 for shard in part:
                     if shard in replicas:
                         tables[shard].thaw(flushed=True)
-                        replicas[shard].on_flushed(flushed[shard], self._entries_retained)
+                        index = replicas[shard].flushed if shard in replaced else flushed[shard]
+                        replicas[shard].on_flushed(index, self._entries_retained)
             if failure is not None:
                 for table in tables.values():
                     table.thaw(flushed=False)

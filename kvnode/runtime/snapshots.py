@@ -213,7 +213,7 @@ class Snapshots:
             logger.warning("snapshot refused", shard=request.shard, sender=sender, error=str(error))
             self._staging.pop(request.shard, None)
             if isinstance(error, OutOfSpace):
-                self._space.on_snapshot_refused()
+                self._space.on_snapshot_refused(replica, sender)
                 await self._store_worker.submit(known[1].discard)
             return self._answer(request, replica, success=False)
         return self._answer(request, replica, success=True)
@@ -245,23 +245,27 @@ class Snapshots:
             async with self._flusher.lock:
                 if self._replicas.get(shard) is not replica:
                     raise ValueError("the shard has moved away meanwhile")
-                if self._needs(replica, request.last_index):
-                    # (Refused rows are found before the transaction ends: the old state stays.)
-                    rows = checked(staging.finish(), Position(request.last_index, request.last_term))
-                    is_urgent = replica.applied == self._taken.get(shard)
-                    rows = self._background.on_thread(rows, lambda: is_urgent or self._flusher.is_full)
-                    await self._store_worker.submit(lambda: self._store.replace(shard, LOCAL, rows))
-                    await self._store_worker.submit(staging.discard)
-                    if not replica.log_continues(request.last_index, request.last_term):
-                        # Before any entry behind the snapshot: a restart must not take the log's older entries for its past.
-                        await self._driver.write_snapshot_mark(shard, request.last_index, request.last_term)
-                    self.installed += 1
-                    self._taken[shard] = request.last_index
-                    self._tables[shard].reset()
-                    replica.on_snapshot_installed(request.last_index, request.last_term)
-                    sender, seconds = request.message.from_node, self._driver.loop.time() - began
-                    self.on_installed(shard, sender, request.last_index, seconds)
-                    logger.info("snapshot installed", shard=shard, index=request.last_index, term=request.last_term)
+                if not self._needs(replica, request.last_index):
+                    return
+                # (Refused rows are found before the transaction ends: the old state stays.)
+                rows = checked(staging.finish(), Position(request.last_index, request.last_term))
+                is_urgent = replica.applied == self._taken.get(shard)
+                rows = self._background.on_thread(rows, lambda: is_urgent or self._flusher.is_full)
+                await self._store_worker.submit(lambda: self._store.replace(shard, LOCAL, rows))
+                await self._store_worker.submit(staging.discard)
+                self._flusher.replaced[shard] = request.last_index
+            if not replica.log_continues(request.last_index, request.last_term):
+                # Before any entry behind the snapshot: a restart must not take the log's older entries for its past.
+                # The lock is free meanwhile, because on a full disk the mark waits for a flush to cut the log.
+                await self._driver.write_snapshot_mark(shard, request.last_index, request.last_term)
+            self.installed += 1
+            self._taken[shard] = request.last_index
+            self._tables[shard].reset()
+            replica.on_snapshot_installed(request.last_index, request.last_term)
+            self._flusher.replaced.pop(shard)
+            sender, seconds = request.message.from_node, self._driver.loop.time() - began
+            self.on_installed(shard, sender, request.last_index, seconds)
+            logger.info("snapshot installed", shard=shard, index=request.last_index, term=request.last_term)
         finally:
             replica.installing = False
             self._staging.pop(shard, None)

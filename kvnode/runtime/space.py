@@ -34,6 +34,8 @@ SETTLE_TIME: Seconds = 2.0
 """Writes that were admitted before a node became full arrive within this time."""
 SNAPSHOT_REFUSAL_TIME: Seconds = 10.0
 """The time for which a node reports that it is stuck after it had no room for a snapshot."""
+STUCK_TIME: Seconds = 5.0
+"""The time for which tombstones are kept for a follower that is stuck."""
 FLUSH_SIZE_BYTES_MIN = 16 * 1024
 """No flush is started early for less."""
 STILL_WORKS = "Writes that add data are rejected until there is room; reads, deletes and expiry still work"
@@ -105,6 +107,7 @@ class Space:
         self.report = SpaceReport()
         """The report that heartbeats carry to the peers."""
         self._peers: dict[NodeName, SpaceReport] = {}
+        self._stuck_since: dict[NodeName, Seconds] = {}
         self._file_growth = FileGrowth(self.usage)
         self._has_unusable_pages = False
         self._full_since: Seconds = 0.0
@@ -174,6 +177,8 @@ class Space:
 
     def on_report(self, peer: NodeName, report: SpaceReport) -> None:
         """Record a peer's report. A node of the previous release sends none, and counts as having room."""
+        if report.is_stuck and not (peer in self._peers and self._peers[peer].is_stuck):
+            self._stuck_since[peer] = self._driver.time()
         self._peers[peer] = report
 
     def has_room(self, name: NodeName) -> bool:
@@ -198,8 +203,10 @@ class Space:
         return self._driver.time() > self._full_since + 2 * MEASURE_INTERVAL and self.majority_has_room(replica)
 
     def blocks_collection(self, peer: NodeName) -> bool:
-        """Return True if waiting for the peer to apply deletes would keep this full node's tombstones forever."""
-        return self.is_full and peer in self._peers and self._peers[peer].is_stuck
+        """Return True if waiting for the peer to apply deletes would keep tombstones that it or this node has no room for."""
+        if peer not in self._peers or not self._peers[peer].is_stuck:
+            return False
+        return self.is_full or self._driver.time() > self._stuck_since[peer] + STUCK_TIME
 
     def _is_overrun(self, replica: Replica) -> bool:
         """Return True if this full follower must stop taking entries that the others keep adding.
@@ -259,17 +266,24 @@ class Space:
 
     def check_snapshot(self, replica: Replica, sender: NodeName, size_bytes: int) -> None:
         """Raise `OutOfSpace` unless a snapshot of at least `size_bytes` leaves half of the reserve."""
-        size_bytes_max = self.capacity.size_bytes - self.capacity.reserve_bytes // 2
-        # The snapshot replaces rows of unknown size. It fits in the end if everything that its sender holds fits.
-        replaces_rows = replica.applied > 0 and sender in self._peers and self._peers[sender].used_bytes <= size_bytes_max
-        if self.used_bytes + size_bytes > size_bytes_max and not replaces_rows:
+        size_bytes_max = self._snapshot_bytes_max()
+        if self.used_bytes + size_bytes > size_bytes_max and not self._will_fit(replica, sender):
             raise OutOfSpace(
                 f"{self._me} uses {mib(self.used_bytes)} of at most {mib(size_bytes_max)}, which leaves no room for a snapshot "
                 f"of shard {replica.shard}. Delete keys, or give the node more space"
             )
 
-    def on_snapshot_refused(self) -> None:
+    def _snapshot_bytes_max(self) -> int:
+        return self.capacity.size_bytes - self.capacity.reserve_bytes // 2
+
+    def _will_fit(self, replica: Replica, sender: NodeName) -> bool:
+        """Return True if a snapshot replaces rows, whose size is unknown, and everything that its sender holds would fit."""
+        return replica.applied > 0 and sender in self._peers and self._peers[sender].used_bytes <= self._snapshot_bytes_max()
+
+    def on_snapshot_refused(self, replica: Replica, sender: NodeName) -> None:
         """Record that a snapshot did not fit, so that the leaders stop counting on this node."""
+        if self._will_fit(replica, sender):
+            self._disk.release_ballast()
         self._snapshot_refused_until = self._driver.time() + SNAPSHOT_REFUSAL_TIME
 
     # ---- flushes and the ballast ------------------------------------------------------------------------------------
@@ -298,7 +312,7 @@ class Space:
     def _wants_ballast(self) -> bool:
         """Return True if the ballast was released, and can be taken back without starving the log or a flush."""
         usage = self.disk_usage
-        is_needed = self.has_flush_failed or self.is_compacting or self._log.is_short
+        is_needed = self.report.is_stuck or self.has_flush_failed or self.is_compacting or self._log.is_short
         if is_needed or BALLAST_NAME in usage.sizes or not self.storage.ballast_size_bytes:
             return False
         return usage.free_bytes > self.storage.ballast_size_bytes + self.capacity.reserve_bytes // 2

@@ -149,8 +149,8 @@ MUTANTS = (
         (
             Change(
                 SNAPSHOTS,
-                "                    if not replica.log_continues(request.last_index, request.last_term):\n",
-                "                    if False:\n",
+                "            if not replica.log_continues(request.last_index, request.last_term):\n",
+                "            if False:\n",
             ),
         ),
     ),

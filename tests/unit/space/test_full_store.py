@@ -203,6 +203,36 @@ async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(s
     await stand.until(lambda: follower.replicas[0].machine.keys == 1)
 
 
+@on_a_stand()
+async def test_snapshot_that_waits_for_the_log_does_not_block_flushes(stand: Stand, kv: AsyncClient) -> None:
+    """On a full disk the snapshot's mark needs a flush to cut the log. That flush must keep the snapshot's rows."""
+    sim = stand.nodes["n3"]
+    await kv.put("key", "old")
+    await asyncio.sleep(0.5)
+    stand.cut_off("n3")
+    for _ in range(5):
+        await kv.put("key", "new")
+    await stand.node("n1").flusher.flush()
+    follower = stand.node("n3")
+    has_room = asyncio.Event()
+    write_mark = follower.driver.write_snapshot_mark
+
+    async def write_mark_late(shard: int, index: int, term: int) -> None:
+        await has_room.wait()
+        await write_mark(shard, index, term)
+
+    follower.driver.write_snapshot_mark = write_mark_late  # type: ignore[assignment]
+    commits = sim.store.commits
+    stand.network.heal()
+    await stand.until(lambda: follower.replicas[0].installing and sim.store.commits > commits)
+    await asyncio.wait_for(follower.flusher.flush(), 5)
+    has_room.set()
+    await stand.until(lambda: follower.snapshots.installed)
+    version = follower.replicas[0].machine.version(b"key")
+    assert version is not None
+    assert version.value == b"new"
+
+
 @on_a_stand(nodes=1)
 async def test_node_that_restarts_on_an_exhausted_disk_gets_out_by_itself(stand: Stand, kv: AsyncClient) -> None:
     """Another program has taken the space of the log's next segment, and the only segment fills up."""
