@@ -23,7 +23,7 @@ from kvnode.storage.disk import Disk, OutOfSpace
 from kvnode.storage.log import Log
 from kvnode.storage.store import Store
 from kvnode.storage.table import Change, Table
-from kvnode.types import Seconds, Shard
+from kvnode.types import Index, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 

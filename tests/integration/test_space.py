@@ -80,6 +80,8 @@ def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
         with kvclient.connect_sync(cluster.uri) as kv:
             with pytest.raises(NoSpace, match=r"storage\.quota_bytes limits it"):
                 kv.put("new", "1")
+            invited = kvctl(cluster, "node", "add", "n2=127.0.0.1:1")
+            assert invited.returncode == 0, invited.stderr
             assert kvctl(cluster, "del", "--prefix", "fill/", "--yes").returncode == 0
             harness.until(lambda: not status(cluster).store_full, what="room")
             for _ in range(60):  # More than the log's two segments hold.

@@ -6,6 +6,7 @@ import os
 import shutil
 import tempfile
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -14,6 +15,7 @@ import pytest
 
 from kvnode.doctor.finding import Level
 from kvnode.doctor.place import check_directory, check_file_system, check_space, find_mount, judge_mount
+from kvnode.storage.store import LmdbStore
 from tests.unit.doctor.subjects import SEGMENT_SIZE_BYTES, make_subject, state_of, stopped_node
 
 NOBODY = 65534
@@ -126,6 +128,20 @@ def test_space_against_what_the_node_needs_is_judged(
     (found,) = check_space(make_subject(tmp_path / "n1", storage__quota_bytes=str(quota)))
     assert found.level == level, found
     assert words in found.found
+
+
+def test_store_near_its_limit_is_a_warning_with_the_bytes_in_use(tmp_path: Path) -> None:
+    """The doctor judges the rows, not the file: after deletes the same file is fine."""
+    subject = make_subject(
+        tmp_path, storage__quota_bytes="8MiB", storage__segment_size_bytes="64KiB", storage__ballast_size_bytes="0"
+    )
+    findings = []
+    for value in (bytes(1_000_000), None):
+        with closing(LmdbStore(tmp_path / "store", GIB)) as store:
+            store.commit({0: [(b"%d" % number, value) for number in range(5)]})
+        findings += check_space(subject)
+    assert [finding.level for finding in findings] == [Level.WARNING, Level.OK]
+    assert "the store uses 4.8 MiB of its limit of 5.2 MiB, in a file of" in findings[0].found
 
 
 def test_quota_that_is_used_up_is_a_problem(tmp_path: Path) -> None:
