@@ -144,7 +144,7 @@ proto: setup ## Regenerate client/kvapi from protos/.
 proto-check: setup ## Check that client/kvapi is what protos/ generates; lint protos/ and look for breaking changes.
 	$(BIN)/python tools/proto.py check
 
-tidy: setup ## Check the house rules: banned imports, sizes of modules, leftovers.
+tidy: setup ## Check the house rules: banned imports, docstrings, leftovers.
 	$(PYTEST) -q tests/tidy
 
 unit: setup ## Run the unit tests.

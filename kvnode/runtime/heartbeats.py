@@ -67,6 +67,7 @@ class Heartbeats:
         """Those who ever have."""
         self._introduction_stamps: dict[NodeName, int] = {}
         """The stamp of the last answer in which this start introduced itself to each peer."""
+        self.on_space_report: Callable[[NodeName, failure_detection_pb2.SpaceReport], None] = lambda peer, report: None
         self._round = 0
         self._round_wanted = False
         self._due: dict[NodeName, asyncio.TimerHandle | None] = dict.fromkeys(peers)
@@ -282,6 +283,8 @@ class Heartbeats:
         now = self._loop.time()
         sender = request.message.from_node
         self._detector.on_heard(sender, now, request.message.from_incarnation, request.state, request.progress)
+        if request.progress.HasField("space"):
+            self.on_space_report(sender, request.progress.space)
         if sender in self._unheard:
             self._back[sender] = None
         response = failure_detection_pb2.HeartbeatResponse(

@@ -48,6 +48,7 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "access": (*PROCESS, *NETWORK),
     "levels": (*PROCESS, *NETWORK),
     "addresses": ("cannot be called", "nodes move", *PROCESS, *NETWORK),
+    "space": (*PROCESS, *NETWORK),
     "founding": ("disk wiped", "old copy", *PROCESS, *NETWORK),
 }
 

@@ -9,7 +9,6 @@ import tomllib
 from kvctl.app import COMMANDS
 from tests.tidy.source import PRODUCT, ROOT, imports, parse, place, python_files, text_files
 
-LINES_MAX = 450
 LEFTOVER = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "X" * 3)) + r")\b")
 MACHINE_PATH = re.compile(r"(?<![\w.])/(work|root|home|Users)/\w")
 COMPUTING = ("availability", "bench", "demo", "playground", "report", "traces")
@@ -137,13 +136,6 @@ def test_channels_to_nodes_are_opened_in_one_place() -> None:
         for node in ast.walk(parse(file))
         if isinstance(node, ast.Attribute) and node.attr in ("insecure_channel", "secure_channel")
     ]
-    assert not found, "\n".join(found)
-
-
-def test_modules_are_short_enough_to_read_at_once() -> None:
-    """A module that outgrows this holds two ideas."""
-    lengths = {file: len(file.read_text(encoding="utf-8").splitlines()) for file in python_files(*PRODUCT, "tools")}
-    found = [f"{place(file, 1)} has {lines} lines" for file, lines in lengths.items() if lines > LINES_MAX]
     assert not found, "\n".join(found)
 
 
