@@ -55,7 +55,9 @@ def cluster_authorities(chain: Sequence[C], anchors: Sequence[C]) -> list[C]:
     valid anchor is left out: a company's root also vouches for other clusters.
     """
     own = own_authorities(chain, anchors)
-    below = [one for one in (*own, *filter(_is_valid, anchors)) if not one.is_issued_by(one)]
+    # The chain may continue above the first anchor, and show that another anchor is further up.
+    higher = trust_path([*own[-1:], *chain], ())[1:] if own else []
+    below = [one for one in (*own, *higher, *filter(_is_valid, anchors)) if not one.is_issued_by(one)]
     lowest = [one for one in anchors if not any(other.is_issued_by(one) for other in below)]
     return [*own[:1], *(one for one in lowest if one not in own[:1])] or list(anchors)
 

@@ -180,8 +180,21 @@ class Authority:
         if self._former.exists():
             raise usage("the last rotation is not finished", f"kvctl cert rotate {self.directory} retire")
         if issuer or not self._next.exists():
-            _write(self._next, _authority_text(issuer))
+            text = _authority_text(issuer)
+            self._check_unrelated(read_certificates(text))
+            _write(self._next, text)
         self._spread()
+
+    def _check_unrelated(self, next_chain: list[Certificate]) -> None:
+        """Refuse a next authority above or below the current one: nodes would accept only the lower of the two."""
+        pairs = (next_chain, self.trusted[0]), (_read(self._current), next_chain[0])
+        is_related = any(one != other and one.is_issued_by(other) for chain, other in pairs for one in chain)
+        if is_related and not self.trust_domain:
+            raise usage(
+                "one of the two authorities is above the other, so old and new certificates would refuse each other; nothing "
+                "was changed",
+                "first give the cluster a trust domain: see 'Trust domains' in docs/security.md",
+            )
 
     def sign(self) -> None:
         """The next authority signs from now on, and gives everybody a new certificate, which lasts no longer than the old

@@ -91,7 +91,11 @@ class _Method:
             caller = call.caller
             if type(response) is kv_pb2.OperationResponse and response.key and not response.key.startswith(caller.rights.read):
                 raise permissions.denied(caller, "ask about this operation, which is of another's key")
-            if type(response) is members_pb2.IntroduceResponse and caller.name in self._guard.former:
+            if (
+                type(response) is members_pb2.IntroduceResponse
+                and caller is not ANYBODY
+                and self._guard.is_removed(caller.name)
+            ):
                 response.map.ClearField("access")
             return response
         except KvnodeError as error:

@@ -61,9 +61,9 @@ class Judge:
         if caller is ANYBODY or self.row.rule is None or type(request) is Unreadable:
             return
         self.row.rule(caller, request)
-        if type(request) is members_pb2.IntroduceRequest and caller.name in self._guard.former:
+        if type(request) is members_pb2.IntroduceRequest and self._guard.is_removed(caller.name):
             if request.map.epoch > self._guard.map.epoch or request.prepare_level:
-                raise PermissionDenied(f"{caller} was removed, and may not say who is a member")
+                raise PermissionDenied(f"{caller} is no member, and may not say who is a member")
 
     def readmit(self, before: Caller, connection: Any, metadata: Any, peer: str, request: Any) -> Caller:
         """Authorize a call in flight again, and return its caller with the current rights. Raises the error that ends the call.

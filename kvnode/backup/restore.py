@@ -66,6 +66,7 @@ def first_map(
     for name in header.nodes:  # A name that is taken and is no member's counts as removed.
         take_name(cluster_map, name)
     cluster_map.restored_members.extend(member.name for member in cluster_map.members)
+    cluster_map.has_lost_history = True
     cluster_map.epoch = now_ms  # Clients take it for newer than theirs.
     cluster_map.access.CopyFrom(generation.inherited_rules(header.access, trust_users))
     cluster_map.restoring = not serves_alone and len(cluster_map.members) > 1

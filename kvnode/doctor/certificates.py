@@ -74,6 +74,10 @@ def _check_trust(tls: Tls, security: Security) -> list[Finding]:
     if siblings := [one for one in siblings if one.expires > time.time()]:
         found = f"{AUTHORITIES} contains another intermediate authority, {siblings[0].subject!r}, whose certificates count here"
         findings.append(warning(NAME, found, "Remove it, unless it issues certificates for this cluster only"))
+    roots = [one for one in tls.issuers[1:] if one.is_issued_by(one)]
+    if roots and not above and not issuer.is_issued_by(issuer):
+        found = f"{AUTHORITIES} contains the root {roots[0].subject!r} beside an intermediate, and its certificates count here"
+        findings.append(warning(NAME, found, "Remove it, unless the cluster is changing from or to that authority"))
     if security.trust_domain and not security.trust_domain_required:
         found = "security.trust_domain_required is false: certificates that name no trust domain still count"
         findings.append(warning(NAME, found, f"Remove that setting when all certificates name {security.trust_domain}"))

@@ -133,6 +133,7 @@ def _map_of_one(survivor: Survivor, history: int) -> ClusterMap:
     # Above every epoch that the lost nodes, or the rest of this log, may know.
     new_map.epoch += 1_000
     new_map.history = history
+    new_map.has_lost_history = True
     mine = member_of(new_map, survivor.me)
     assert mine is not None
     mine.ClearField("plan")

@@ -43,8 +43,6 @@ class Guard:
         self.active_calls = ActiveCalls(wall_clock)
         self.tls: Tls | None = None
         self.map, self.rules = ClusterMap(), AccessRules()
-        self.former: frozenset[str] = frozenset()
-        """Nodes that were removed; their certificates are as good as ever."""
         self.is_informed = False
         """Whether its peers were asked for the rules since the start: those on the disk may have a token that is revoked."""
         self.plain_calls = 0
@@ -63,11 +61,16 @@ class Guard:
         """Apply the rules of a newer map, also to the calls in flight."""
         has_new_rules = cluster_map.access.epoch != self.rules.epoch
         self.map, self.rules = cluster_map, cluster_map.access
-        self.former = frozenset(map(node_of, cluster_map.taken)) - {node_of(one.name) for one in cluster_map.members}
         self._tokens = {token.id: token for token in self.rules.tokens}
         self._known.clear()
         if has_new_rules:
             self.active_calls.reauthorize_all()
+
+    def is_removed(self, node: str) -> bool:
+        """Return True for a node that was removed, or may have been in a time that was lost. Its certificate is still valid."""
+        if member_of(self.map, node) is not None:
+            return False
+        return self.map.has_lost_history or node in map(node_of, self.map.taken)
 
     def identify(self, connection: Mapping[str, Sequence[bytes]], metadata: Iterable[tuple[str, Any]], peer: str) -> Caller:
         """`connection` and `peer` as grpc's `auth_context()` and `peer()`. Raises `Unauthenticated`; `PermissionDenied` for
@@ -150,7 +153,7 @@ class Guard:
         if certificate.kind == "node":
             keys = ALL if member_of(self.map, name) is not None else ()
             return Caller(
-                "node", name, Rights(keys, keys, operate=name not in self.former, peer=True), credential, min(expiries).ends
+                "node", name, Rights(keys, keys, operate=not self.is_removed(name), peer=True), credential, min(expiries).ends
             )
         if not name:
             raise Unauthenticated("the certificate does not say whose it is, by one alternative name URI:kvnode:user:NAME")

@@ -95,7 +95,9 @@ def _set_user(rules: AccessRules, user: AccessUser) -> None:
         raise InvalidRequest("set_user.roles", f"there is no role {min(unknown)[:64]!r}; kvctl role set makes one")
     known = user_of(rules, user.name)
     number = _next_number(rules) if known is None else known.number
-    _replace(rules.users, "name", user.name, AccessUser(name=user.name, roles=sorted(set(user.roles)), number=number))
+    following = AccessUser(name=user.name, roles=sorted(set(user.roles)), number=number)
+    following.suspended = known is not None and known.suspended  # A provisioning script must not resume it unnoticed.
+    _replace(rules.users, "name", user.name, following)
 
 
 def _resume_users(rules: AccessRules, users: UserNames) -> None:

@@ -27,7 +27,7 @@ from kvapi.v1 import cluster_pb2 as kvapi_dot_v1_dot_cluster__pb2
 from kvapi.v1 import message_pb2 as kvapi_dot_v1_dot_message__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvapi/v1/members.proto\x12\x08kvapi.v1\x1a\x15kvapi/v1/access.proto\x1a\x16kvapi/v1/cluster.proto\x1a\x16kvapi/v1/message.proto\"i\n\tMapMember\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0b\n\x03uid\x18\x03 \x01(\t\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\"\n\x04plan\x18\x05 \x01(\x0e\x32\x14.kvapi.v1.MemberPlan\"-\n\x08Replicas\x12\x0e\n\x06voters\x18\x01 \x03(\t\x12\x11\n\tfollowers\x18\x02 \x03(\t\"M\n\x08MapShard\x12\x1f\n\x03now\x18\x01 \x01(\x0b\x32\x12.kvapi.v1.Replicas\x12 \n\x04next\x18\x02 \x01(\x0b\x32\x12.kvapi.v1.Replicas\"\xf8\x01\n\nClusterMap\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x0f\n\x07history\x18\x02 \x01(\x06\x12\x0e\n\x06\x63opies\x18\x03 \x01(\r\x12\r\n\x05level\x18\x04 \x01(\r\x12$\n\x07members\x18\x05 \x03(\x0b\x32\x13.kvapi.v1.MapMember\x12\"\n\x06shards\x18\x06 \x03(\x0b\x32\x12.kvapi.v1.MapShard\x12\r\n\x05taken\x18\x07 \x03(\t\x12%\n\x06\x61\x63\x63\x65ss\x18\x08 \x01(\x0b\x32\x15.kvapi.v1.AccessRules\x12\x11\n\trestoring\x18\t \x01(\x08\x12\x18\n\x10restored_members\x18\x14 \x03(\t\"K\n\x0e\x43lusterCommand\x12\x16\n\x0e\x65xpected_epoch\x18\x01 \x01(\x04\x12!\n\x03map\x18\x02 \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\"\xa1\x01\n\x10IntroduceRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0c\n\x04zone\x18\x03 \x01(\t\x12\x10\n\x08\x66ounding\x18\x04 \x01(\t\x12!\n\x03map\x18\x05 \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\x12\x15\n\rprepare_level\x18\x06 \x01(\r\"\x8d\x01\n\x11IntroduceResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x10\n\x08\x66ounding\x18\x02 \x01(\t\x12!\n\x03map\x18\x03 \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\x11\n\tlevel_max\x18\x05 \x01(\r\"E\n\tAdmission\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03uid\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0c\n\x04zone\x18\x04 \x01(\t\"O\n\x05Moved\x12\r\n\x05shard\x18\x01 \x01(\r\x12$\n\x08replicas\x18\x02 \x01(\x0b\x32\x12.kvapi.v1.Replicas\x12\x11\n\tabandoned\x18\x03 \x01(\x08\"\xcd\x02\n\rChangeRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12.\n\x04wish\x18\x02 \x01(\x0b\x32\x1e.kvapi.v1.ChangeMembersRequestH\x00\x12(\n\tadmission\x18\x03 \x01(\x0b\x32\x13.kvapi.v1.AdmissionH\x00\x12 \n\x05moved\x18\x04 \x01(\x0b\x32\x0f.kvapi.v1.MovedH\x00\x12\x12\n\x08\x64\x65parted\x18\x05 \x01(\tH\x00\x12/\n\x06\x61\x63\x63\x65ss\x18\x06 \x01(\x0b\x32\x1d.kvapi.v1.ChangeAccessRequestH\x00\x12*\n\x0bnew_address\x18\x0c \x01(\x0b\x32\x13.kvapi.v1.AdmissionH\x00\x12!\n\x02\x62y\x18\x07 \x01(\x0b\x32\x15.kvapi.v1.AccessTokenB\x08\n\x06\x63hange\"\x95\x01\n\x0e\x43hangeResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12/\n\x06\x61nswer\x18\x02 \x01(\x0b\x32\x1f.kvapi.v1.ChangeMembersResponse\x12.\n\x06\x61\x63\x63\x65ss\x18\x03 \x01(\x0b\x32\x1e.kvapi.v1.ChangeAccessResponse2\x8c\x01\n\x07Members\x12\x44\n\tIntroduce\x12\x1a.kvapi.v1.IntroduceRequest\x1a\x1b.kvapi.v1.IntroduceResponse\x12;\n\x06\x43hange\x12\x17.kvapi.v1.ChangeRequest\x1a\x18.kvapi.v1.ChangeResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16kvapi/v1/members.proto\x12\x08kvapi.v1\x1a\x15kvapi/v1/access.proto\x1a\x16kvapi/v1/cluster.proto\x1a\x16kvapi/v1/message.proto\"i\n\tMapMember\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0b\n\x03uid\x18\x03 \x01(\t\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\"\n\x04plan\x18\x05 \x01(\x0e\x32\x14.kvapi.v1.MemberPlan\"-\n\x08Replicas\x12\x0e\n\x06voters\x18\x01 \x03(\t\x12\x11\n\tfollowers\x18\x02 \x03(\t\"M\n\x08MapShard\x12\x1f\n\x03now\x18\x01 \x01(\x0b\x32\x12.kvapi.v1.Replicas\x12 \n\x04next\x18\x02 \x01(\x0b\x32\x12.kvapi.v1.Replicas\"\x92\x02\n\nClusterMap\x12\r\n\x05\x65poch\x18\x01 \x01(\x04\x12\x0f\n\x07history\x18\x02 \x01(\x06\x12\x0e\n\x06\x63opies\x18\x03 \x01(\r\x12\r\n\x05level\x18\x04 \x01(\r\x12$\n\x07members\x18\x05 \x03(\x0b\x32\x13.kvapi.v1.MapMember\x12\"\n\x06shards\x18\x06 \x03(\x0b\x32\x12.kvapi.v1.MapShard\x12\r\n\x05taken\x18\x07 \x03(\t\x12%\n\x06\x61\x63\x63\x65ss\x18\x08 \x01(\x0b\x32\x15.kvapi.v1.AccessRules\x12\x11\n\trestoring\x18\t \x01(\x08\x12\x18\n\x10restored_members\x18\x14 \x03(\t\x12\x18\n\x10has_lost_history\x18\x15 \x01(\x08\"K\n\x0e\x43lusterCommand\x12\x16\n\x0e\x65xpected_epoch\x18\x01 \x01(\x04\x12!\n\x03map\x18\x02 \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\"\xa1\x01\n\x10IntroduceRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0f\n\x07\x61\x64\x64ress\x18\x02 \x01(\t\x12\x0c\n\x04zone\x18\x03 \x01(\t\x12\x10\n\x08\x66ounding\x18\x04 \x01(\t\x12!\n\x03map\x18\x05 \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\x12\x15\n\rprepare_level\x18\x06 \x01(\r\"\x8d\x01\n\x11IntroduceResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x10\n\x08\x66ounding\x18\x02 \x01(\t\x12!\n\x03map\x18\x03 \x01(\x0b\x32\x14.kvapi.v1.ClusterMap\x12\x0c\n\x04zone\x18\x04 \x01(\t\x12\x11\n\tlevel_max\x18\x05 \x01(\r\"E\n\tAdmission\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0b\n\x03uid\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0c\n\x04zone\x18\x04 \x01(\t\"O\n\x05Moved\x12\r\n\x05shard\x18\x01 \x01(\r\x12$\n\x08replicas\x18\x02 \x01(\x0b\x32\x12.kvapi.v1.Replicas\x12\x11\n\tabandoned\x18\x03 \x01(\x08\"\xcd\x02\n\rChangeRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12.\n\x04wish\x18\x02 \x01(\x0b\x32\x1e.kvapi.v1.ChangeMembersRequestH\x00\x12(\n\tadmission\x18\x03 \x01(\x0b\x32\x13.kvapi.v1.AdmissionH\x00\x12 \n\x05moved\x18\x04 \x01(\x0b\x32\x0f.kvapi.v1.MovedH\x00\x12\x12\n\x08\x64\x65parted\x18\x05 \x01(\tH\x00\x12/\n\x06\x61\x63\x63\x65ss\x18\x06 \x01(\x0b\x32\x1d.kvapi.v1.ChangeAccessRequestH\x00\x12*\n\x0bnew_address\x18\x0c \x01(\x0b\x32\x13.kvapi.v1.AdmissionH\x00\x12!\n\x02\x62y\x18\x07 \x01(\x0b\x32\x15.kvapi.v1.AccessTokenB\x08\n\x06\x63hange\"\x95\x01\n\x0e\x43hangeResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12/\n\x06\x61nswer\x18\x02 \x01(\x0b\x32\x1f.kvapi.v1.ChangeMembersResponse\x12.\n\x06\x61\x63\x63\x65ss\x18\x03 \x01(\x0b\x32\x1e.kvapi.v1.ChangeAccessResponse2\x8c\x01\n\x07Members\x12\x44\n\tIntroduce\x12\x1a.kvapi.v1.IntroduceRequest\x1a\x1b.kvapi.v1.IntroduceResponse\x12;\n\x06\x43hange\x12\x17.kvapi.v1.ChangeRequest\x1a\x18.kvapi.v1.ChangeResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,21 +41,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MAPSHARD']._serialized_start=261
   _globals['_MAPSHARD']._serialized_end=338
   _globals['_CLUSTERMAP']._serialized_start=341
-  _globals['_CLUSTERMAP']._serialized_end=589
-  _globals['_CLUSTERCOMMAND']._serialized_start=591
-  _globals['_CLUSTERCOMMAND']._serialized_end=666
-  _globals['_INTRODUCEREQUEST']._serialized_start=669
-  _globals['_INTRODUCEREQUEST']._serialized_end=830
-  _globals['_INTRODUCERESPONSE']._serialized_start=833
-  _globals['_INTRODUCERESPONSE']._serialized_end=974
-  _globals['_ADMISSION']._serialized_start=976
-  _globals['_ADMISSION']._serialized_end=1045
-  _globals['_MOVED']._serialized_start=1047
-  _globals['_MOVED']._serialized_end=1126
-  _globals['_CHANGEREQUEST']._serialized_start=1129
-  _globals['_CHANGEREQUEST']._serialized_end=1462
-  _globals['_CHANGERESPONSE']._serialized_start=1465
-  _globals['_CHANGERESPONSE']._serialized_end=1614
-  _globals['_MEMBERS']._serialized_start=1617
-  _globals['_MEMBERS']._serialized_end=1757
+  _globals['_CLUSTERMAP']._serialized_end=615
+  _globals['_CLUSTERCOMMAND']._serialized_start=617
+  _globals['_CLUSTERCOMMAND']._serialized_end=692
+  _globals['_INTRODUCEREQUEST']._serialized_start=695
+  _globals['_INTRODUCEREQUEST']._serialized_end=856
+  _globals['_INTRODUCERESPONSE']._serialized_start=859
+  _globals['_INTRODUCERESPONSE']._serialized_end=1000
+  _globals['_ADMISSION']._serialized_start=1002
+  _globals['_ADMISSION']._serialized_end=1071
+  _globals['_MOVED']._serialized_start=1073
+  _globals['_MOVED']._serialized_end=1152
+  _globals['_CHANGEREQUEST']._serialized_start=1155
+  _globals['_CHANGEREQUEST']._serialized_end=1488
+  _globals['_CHANGERESPONSE']._serialized_start=1491
+  _globals['_CHANGERESPONSE']._serialized_end=1640
+  _globals['_MEMBERS']._serialized_start=1643
+  _globals['_MEMBERS']._serialized_end=1783
 # @@protoc_insertion_point(module_scope)

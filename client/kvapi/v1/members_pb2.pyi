@@ -40,7 +40,7 @@ class MapShard(_message.Message):
     def __init__(self, now: _Optional[_Union[Replicas, _Mapping]] = ..., next: _Optional[_Union[Replicas, _Mapping]] = ...) -> None: ...
 
 class ClusterMap(_message.Message):
-    __slots__ = ("epoch", "history", "copies", "level", "members", "shards", "taken", "access", "restoring", "restored_members")
+    __slots__ = ("epoch", "history", "copies", "level", "members", "shards", "taken", "access", "restoring", "restored_members", "has_lost_history")
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     COPIES_FIELD_NUMBER: _ClassVar[int]
@@ -51,6 +51,7 @@ class ClusterMap(_message.Message):
     ACCESS_FIELD_NUMBER: _ClassVar[int]
     RESTORING_FIELD_NUMBER: _ClassVar[int]
     RESTORED_MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    HAS_LOST_HISTORY_FIELD_NUMBER: _ClassVar[int]
     epoch: int
     history: int
     copies: int
@@ -61,7 +62,8 @@ class ClusterMap(_message.Message):
     access: _access_pb2.AccessRules
     restoring: bool
     restored_members: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, epoch: _Optional[int] = ..., history: _Optional[int] = ..., copies: _Optional[int] = ..., level: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MapMember, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ..., taken: _Optional[_Iterable[str]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., restoring: bool = ..., restored_members: _Optional[_Iterable[str]] = ...) -> None: ...
+    has_lost_history: bool
+    def __init__(self, epoch: _Optional[int] = ..., history: _Optional[int] = ..., copies: _Optional[int] = ..., level: _Optional[int] = ..., members: _Optional[_Iterable[_Union[MapMember, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[MapShard, _Mapping]]] = ..., taken: _Optional[_Iterable[str]] = ..., access: _Optional[_Union[_access_pb2.AccessRules, _Mapping]] = ..., restoring: bool = ..., restored_members: _Optional[_Iterable[str]] = ..., has_lost_history: bool = ...) -> None: ...
 
 class ClusterCommand(_message.Message):
     __slots__ = ("expected_epoch", "map")

@@ -264,7 +264,8 @@ async def test_nodes_that_were_removed_or_left_behind_are_no_members_after_a_res
     new_map = restore.first_map(configuration("n1", members), header, "uid", 1, EPOCH_MS, False, False)
     guard = Guard(Security(), Audit(asyncio.get_running_loop()))
     guard.follow(new_map)
-    assert ([member.name for member in new_map.members], guard.former) == (["n1", "n3"], {"n2", "n4"})
+    assert [member.name for member in new_map.members] == ["n1", "n3"]
+    assert [name for name in (*NODES, "n4", "added-and-removed-later") if not guard.is_removed(name)] == ["n1", "n3"]
     with pytest.raises(ConfigError, match="n2, which was removed from old"):
         restore.check(configuration("n2"), header)
 

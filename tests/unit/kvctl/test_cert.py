@@ -98,3 +98,16 @@ def test_nodes_are_staggered_by_a_share_and_a_rotation_keeps_the_validity(tmp_pa
     authority.trust()
     authority.sign()
     assert {name: (one.begins, one.expires) for name, one in authority.issued.items()} == before
+
+
+@pytest.mark.parametrize("upwards", [False, True])
+def test_rotation_between_a_root_and_its_intermediate_needs_a_trust_domain(upwards: bool, tmp_path: Path) -> None:
+    """Without one, the step `sign` would lock out all holders of old certificates."""
+    below = Issued("orders", ROOT, is_intermediate=True)
+    current, following = (below, ROOT) if upwards else (ROOT, below)
+    authority = Authority.create(tmp_path / "orders", issuer_file(tmp_path, current))
+    with pytest.raises(Failure, match="above the other"):
+        authority.trust(issuer_file(tmp_path, following))
+    assert len(authority.trusted) == 1
+    authority.set_trust_domain("orders")
+    authority.trust(issuer_file(tmp_path, following))

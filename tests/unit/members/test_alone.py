@@ -141,6 +141,7 @@ def test_survivor_that_missed_a_revocation_does_not_revive_the_token() -> None:
         nodes.cut_off = {"n1", "n2"}
         alone = await started(node)
         assert (list(alone.map.access.tokens), alone.map.access.users[0].suspended) == ([], True)
+        assert alone.map.has_lost_history
         await alone.stop()
 
     in_virtual_time(test)

@@ -48,6 +48,7 @@ class Served(NamedTuple):
 
     address: str
     certificates: Certificates
+    guard: Guard
 
 
 def config_of(directory: Path, transport: str = "kvwire", **security: str) -> Config:
@@ -69,7 +70,7 @@ async def serving(config: Config) -> AsyncIterator[Served]:
     handler = grpc.unary_unary_rpc_method_handler(who_am_i, access_pb2.WhoAmIRequest.FromString)
     port.door.add_registered_method_handlers("kvapi.v1.Access", {"WhoAmI": handler})
     try:
-        yield Served(f"127.0.0.1:{await port.start()}", certificates)
+        yield Served(f"127.0.0.1:{await port.start()}", certificates, guard)
     finally:
         await port.server.stop(None)
 
@@ -134,6 +135,20 @@ async def test_client_does_not_call_a_node_of_another_cluster(issuer: Issued, cl
         for own in (Issued("admin", ORDERS).credentials(ROOT), Credentials(bundle(ROOT, ORDERS))):
             assert "a shared root is not enough" in await call(node, own, client)
         assert "a shared root is not enough" in await call(node, Issued("n2", ORDERS).credentials(ROOT), client, "n1")
+
+
+async def test_root_two_levels_above_the_intermediate_does_not_count(tmp_path: Path) -> None:
+    """Only tls.crt shows the link between the two. Without that link the node cannot know, and the doctor warns."""
+    policy = Issued("policy", ROOT, is_intermediate=True)
+    orders = Issued("orders", policy, is_intermediate=True)
+    own = Issued("n1", orders)
+    async with serving(config := config_of(own.write(tmp_path, orders, ROOT))) as node:
+        assert await verdict(node, Issued("admin", orders)) == "user admin"
+        assert FOREIGN in await verdict(node, Issued("admin", ROOT))
+    async with serving(config_of(Issued("n1", BILLING).write(tmp_path / "billing", ROOT))) as node:
+        assert "a shared root is not enough" in await call(node, Issued("admin", orders).credentials(orders, ROOT))
+    (tmp_path / "tls.crt").write_bytes(own.pem)
+    assert any("beside an intermediate" in one.found for one in check_certificates(look(config, "", None)))
 
 
 async def test_cluster_directly_under_the_root_refuses_one_under_an_intermediate(
@@ -246,14 +261,14 @@ async def test_trust_domain_is_adopted_without_refusing_a_member(tmp_path: Path)
         assert "names no trust domain" in await call(node, admin)
 
 
-async def test_open_connection_ends_with_its_issuer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_open_connection_ends_with_its_issuer(tmp_path: Path) -> None:
     """TLS checks the chain only during the handshake."""
     ending = Issued("ending", ROOT, ends=DAY, is_intermediate=True)
     config = config_of(Issued("n1", ORDERS).write(tmp_path, ORDERS, ending))
     async with serving(config) as node, trusting_channel(node, Issued("admin", ending)) as channel:
         assert await answer(channel) == "user admin"
         later = time.time() + 2 * DAY.total_seconds()
-        monkeypatch.setattr(time, "time", lambda: later)
+        node.guard.wall_clock = lambda: later
         assert "has expired" in await answer(channel)
 
 

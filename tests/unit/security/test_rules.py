@@ -163,3 +163,12 @@ async def test_flood_of_refusals_is_counted_and_pushes_no_change_out() -> None:
         assert [line["event"] for line in lines] == ["refused", "change"]
         log.flush()
     assert (len(lines), +log.lost) == (audit.WAITING_MAX + 1, {"refused": 7})
+
+
+def test_user_stays_suspended_until_it_is_resumed() -> None:
+    """Setting its roles does not resume it."""
+    known = with_token()
+    known.users[0].suspended = True
+    known = changed(known, set_user={"name": "alice", "roles": ["admin"]})
+    assert known.users[0].suspended
+    assert not changed(known, resume_users={"names": ["alice"]}).users[0].suspended
