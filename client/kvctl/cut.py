@@ -7,6 +7,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Iterator
+from itertools import cycle
 from typing import Any
 
 import grpc
@@ -30,10 +31,10 @@ class Cut(Channels):
         super().__init__()
         self._patience_s, self._bytes_per_s, self._due = call.timeout_given_s or PATIENCE_S, bytes_per_s, time.monotonic()
         with call.admin() as admin:
-            self._address, _ = admin.members()
-        self._stub = backup_pb2_grpc.BackupStub(self.channel(self._address))
+            first, _ = admin.members()
+            self._addresses = cycle([first, *(address for address in admin.endpoints if address != first)])
         try:
-            self.begun = self._ask(self._stub.BeginBackup, backup_pb2.BeginBackupRequest(prefix=prefix, hold_ms=hold_ms))
+            self.begun = self._ask(self._begin_at_next_node, backup_pb2.BeginBackupRequest(prefix=prefix, hold_ms=hold_ms))
         except Failure as failure:
             super().close()
             if failure.code is ExitCode.UNAVAILABLE:
@@ -43,6 +44,12 @@ class Cut(Channels):
         self._closed = threading.Event()
         self._heartbeats = threading.Thread(target=self._send_heartbeats, name="kvctl-backup-heartbeats", daemon=True)
         self._heartbeats.start()
+
+    def _begin_at_next_node(self, request: backup_pb2.BeginBackupRequest, timeout: float) -> Any:
+        """Use another endpoint for each attempt, since one node may refuse what the others can do."""
+        self._address = next(self._addresses)
+        self._stub = backup_pb2_grpc.BackupStub(self.channel(self._address))
+        return self._stub.BeginBackup(request, timeout=timeout)
 
     def _send_heartbeats(self) -> None:
         """Protect the backup from eviction while --rate or a slow reader delays the next read."""

@@ -42,5 +42,6 @@ class AccessService(access_pb2_grpc.AccessServicer):
         return await answer(context, self._change(request))
 
     async def _change(self, request: access_pb2.ChangeAccessRequest) -> access_pb2.ChangeAccessResponse:
+        self._node.local.intake.check_not_split()
         level.require(self._node.map.level, level.ACCESS, "users, roles and tokens")
         return (await ask_for_change(self._node, members_pb2.ChangeRequest(access=request))).access

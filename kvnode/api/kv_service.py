@@ -241,21 +241,25 @@ class KvService(kv_pb2_grpc.KVServicer):
     def grant(self, request: kv_pb2.GrantRequest, context: RequestContext) -> Awaitable[kv_pb2.GrantResponse]:
         """Checks and serves a grant."""
         check_expiry.check_grant(request, self.router.map)
+        self.router.local.intake.check_not_split()
         return self._leases.grant(request, context)
 
     def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> Awaitable[kv_pb2.RenewResponse]:
         """Checks and serves a renewal."""
         check_expiry.check_leases("leases", request.leases, self.router.map)
+        self.router.local.intake.check_not_split()
         return self._leases.renew(request, context)
 
     def revoke(self, request: kv_pb2.RevokeRequest, context: RequestContext) -> Awaitable[kv_pb2.RevokeResponse]:
         """Checks and serves a revocation."""
         check_expiry.check_leases("lease", [request.lease], self.router.map)
+        self.router.local.intake.check_not_split()
         return self._leases.revoke(request, context)
 
     def leases(self, request: kv_pb2.LeasesRequest, context: RequestContext) -> Awaitable[kv_pb2.LeasesResponse]:
         """Checks and serves a page of leases."""
         convert.check_shard(request.shard, self.router.map.shards)
+        self.router.local.intake.check_not_split()
         return self._leases.leases(request, context)
 
     async def batch(self, request: kv_pb2.BatchRequest, context: RequestContext) -> kv_pb2.BatchResponse:

@@ -79,6 +79,7 @@ class Backups:
         node = self._node
         level.require(node.map.level, level.BACKUP, "backups")
         node.local.intake.check_serving()
+        node.local.intake.check_not_split()
         if request.hold_ms > HOLD_MS_MAX:
             raise InvalidRequest("hold_ms", f"{request.hold_ms}; it is at most {HOLD_MS_MAX}")
         if len(request.prefix) > limits.KEY_SIZE_BYTES_MAX:
@@ -97,6 +98,7 @@ class Backups:
         hlc = max(node.stamp(), *(one.message.sent_at for one in answers.values()))
         header = header_of(node.config.cluster.id, node.map, hlc, node.ports.wall_ms())
         header.cut.extend(answers[keepers[shard]].applied[shard] for shard in sorted(keepers))
+        header.sequence_offset = max(one.sequence_offset for one in answers.values())
         header.pending_eventual = sum(one.pending_eventual for one in answers.values())
         commits = [commit for one in answers.values() for commit in one.commits]
         self._running[cut] = _Backup(keepers, commits, self._loop.time(), self._loop.time())

@@ -129,6 +129,7 @@ class Cuts:
             prefix = request.prefix[: limits.KEY_SIZE_BYTES_MAX + 1]
             readings[replica.shard] = _Reading(View(replica.machine, self._tables[replica.shard], prefix))
             response.applied[replica.shard] = replica.applied
+            response.sequence_offset = max(response.sequence_offset, replica.machine.sequences.offset)
             response.commits.extend(commits_of(replica.machine))
             response.pending_eventual += replica.holder.size + len(replica.machine.waiting)
         response.held_us = min(int((self._clock() - hold.since) * 1e6), (1 << 32) - 1)

@@ -98,6 +98,7 @@ def restore(
         state.applied, state.applied_term, state.horizon = index, TERM, index
         state.clients.horizon = clock  # A write that was begun before may be in the backup: it is not executed again.
         state.clients.time = clock  # Clients take their time from this node, which may be ahead of the other leaders.
+        state.sequences.raise_offset(header.sequence_offset)
         state.table.put(HISTORY, history.to_bytes(8, "big"))
         state.place.configure(Configuration((me.name,)).to_command())
         state.before_freeze()

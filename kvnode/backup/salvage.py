@@ -98,6 +98,7 @@ class Salvage:
         clock = max([alive_ms << 16, *(one.hlc for one in self._shards.values())])
         self.header: BackupHeader = header_of(remains[0].identity.cluster_id, self._map, clock, alive_ms)
         self.header.cut.extend(self._shards[shard].machine.applied if shard in self._shards else 0 for shard in numbers)
+        self.header.sequence_offset = max((one.machine.sequences.offset for one in self._shards.values()), default=0)
         self.header.losses.extend(self._losses())
 
     def _best(self, shard: Shard, remains: Sequence[Remains]) -> _Replayed | None:

@@ -30,6 +30,7 @@ TEXT_MAX = 64
 """Of what a stranger says of itself."""
 WORDS_MAX = 200
 """Of an error."""
+REPORT_MAX = 1_000
 OPTIONS = [
     ("grpc.max_receive_message_length", 16 * 1024 * 1024),
     ("grpc.use_local_subchannel_pool", 1),
@@ -55,6 +56,8 @@ class Answer(NamedTuple):
     """Members that have not come yet: any empty data directory may be theirs."""
     unreachable: tuple[tuple[str, str], ...] = ()
     """Name and "host:port" of the nodes that call this one but cannot be called by it."""
+    split_restore: str = ""
+    """The node's report that another cluster has the same id, with the repair."""
 
 
 class Silence(NamedTuple):
@@ -125,6 +128,7 @@ async def _ask_node(address: str, transport: str, wall: Callable[[], Seconds], c
         (timed.at_ms + 0.5) / 1000 - (sent + received) / 2,
         frozenset(node_of(one.member.name)[:TEXT_MAX] for one in members if one.waits_for),
         tuple((node_of(name)[:TEXT_MAX], address[:TEXT_MAX]) for name, address in sorted(status.unreachable_peers.items())),
+        status.split_restore[:REPORT_MAX],
     )
 
 

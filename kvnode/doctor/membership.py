@@ -23,6 +23,9 @@ def check_running(subject: Subject, own: Answer | Silence, cluster: Answer | Non
     """Of a node that runs, by what is said at its port, `own`; of one that does not its data directory tells."""
     config = subject.config
     if isinstance(own, Answer) and is_member(config, config.node.name, own):
+        if own.split_restore:
+            found, _, repair = own.split_restore.partition(". ")
+            return [problem(MEMBERSHIP, found, repair)]
         return [*judge_way_back(config, own.members), *judge_addresses(config, (cluster or own).members)]
     findings = judge_addresses(config, cluster.members) if cluster is not None else []
     if isinstance(own, Silence) and own.is_new and subject.pid:

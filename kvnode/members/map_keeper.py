@@ -248,7 +248,8 @@ class MapKeeper:
     def _admit(self, node: str, newcomer: Newcomer) -> None:
         """A node that was invited has come."""
         member = member_of(self.map, node)
-        if member is not None and not member.uid:
+        # Of several restored clusters, each would admit the node and take its next empty directory for a lost disk.
+        if member is not None and not member.uid and not self._local.intake.refusal:
             come = members_pb2.Admission(name=member.name, uid=newcomer.uid, address=newcomer.address, zone=newcomer.zone)
             self._ask(f"admit {member.name}", members_pb2.ChangeRequest(admission=come))
 

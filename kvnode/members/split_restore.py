@@ -3,14 +3,14 @@
 A restored node invites the other nodes of its configuration, which should start with empty data directories. Until they have
 joined, it asks them whether they belong to another cluster of the same id. If one does, clients that know both addresses would
 see two stores. A cluster in which a majority of the members answers keeps serving, as at most one can have that. Any
-other refuses all requests for keys.
+other refuses all requests for keys, backups and access changes, and admits no member.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
-from enum import Enum, auto
 
 import structlog
 
@@ -26,12 +26,6 @@ logger = structlog.get_logger(__name__)
 
 PROBE_INTERVAL: Seconds = 0.5
 PROBE_TIMEOUT: Seconds = 1.0
-
-
-class _Answer(Enum):
-    THIS_CLUSTER = auto()
-    OTHER_CLUSTER = auto()
-    NEITHER = auto()
 
 
 def awaited_members(cluster_map: ClusterMap) -> dict[NodeName, str]:
@@ -69,8 +63,8 @@ class SplitRestoreDetector:
         self._probe_at: Seconds = 0.0
         self._has_probed = False
         self._has_majority = False
-        self.conflicting: list[NodeName] = []
-        """The members that belong to another cluster with this id."""
+        self.conflicting: dict[NodeName, int] = {}
+        """The members that belong to another cluster with this id, and the history of that cluster."""
         self._publish()
 
     def step(self, cluster_map: ClusterMap) -> None:
@@ -89,9 +83,9 @@ class SplitRestoreDetector:
     async def _probe_all(self) -> None:
         # Members that have been admitted are asked too: an empty node is admitted by every restored cluster that it reaches.
         names = [member.name for member in self._map.members if member.name != self._me]
-        answers = await asyncio.gather(*map(self._probe, names))
-        conflicting = [name for name, answer in zip(names, answers, strict=True) if answer is _Answer.OTHER_CLUSTER]
-        self._has_majority = 2 * (1 + answers.count(_Answer.THIS_CLUSTER)) > 1 + len(names)
+        histories = await asyncio.gather(*map(self._probe, names))
+        conflicting = {name: one for name, one in zip(names, histories, strict=True) if one not in (0, self._map.history)}
+        self._has_majority = 2 * (1 + histories.count(self._map.history)) > 1 + len(names)
         is_news = bool(conflicting) and conflicting != self.conflicting
         self.conflicting = conflicting
         self._has_probed = True
@@ -100,30 +94,39 @@ class SplitRestoreDetector:
         if is_news:
             logger.error("several clusters have the same id", problem=self.problem)
 
-    async def _probe(self, name: NodeName) -> _Answer:
+    async def _probe(self, name: NodeName) -> int:
+        """Return the history of the member's cluster; 0 if it is unknown, or if the member belongs to none with this id."""
         try:
             await self._transport.call(name, members_pb2.IntroduceRequest(), PROBE_TIMEOUT)
         except PeerUnreachable:
-            return _Answer.OTHER_CLUSTER if name in self.conflicting else _Answer.NEITHER  # It may only be restarting.
+            return self.conflicting.get(name, 0)  # It may only be restarting.
         except KvnodeError as error:
-            return _Answer.OTHER_CLUSTER if OTHER_HISTORY in error.metadata else _Answer.NEITHER
-        return _Answer.THIS_CLUSTER
+            return int(error.metadata.get(OTHER_HISTORY, 0))
+        return self._map.history
 
     @property
     def problem(self) -> str:
         """A description of the conflict and its repair; empty if there is none."""
         if not self.conflicting:
             return ""
+        others = ", ".join(self.conflicting)
+        if self._has_majority:
+            repair = (
+                f"{self._me} belongs to the majority: keep its data, and restart only {others} with an empty data directory"
+            )
+        elif 2 * max(Counter(self.conflicting.values()).values()) > len(self._map.members):
+            repair = f"The others are a majority: keep their data, and restart only {self._me} with an empty data directory"
+        else:
+            repair = "Keep one node (the one with new writes, if any). Stop all the others, empty their data, then start them"
         return (
-            f"{self._me} and {', '.join(self.conflicting)} are separate clusters with the same id, probably because the backup "
-            "was restored on each. Keep the data directory of one node (the one that has taken writes, if any), and restart "
-            "the others with empty ones"
+            f"{self._me} and {others} are separate clusters with the same id, probably because a backup was restored more than "
+            f"once. {repair}. If a node then waits, its log names the kvctl command that it needs"
         )
 
     def _publish(self) -> None:
         awaited = awaited_members(self._map)
         members = [member.name for member in self._map.members]
-        self.conflicting = [name for name in self.conflicting if awaited and name in members]
+        self.conflicting = {name: history for name, history in self.conflicting.items() if awaited and name in members}
         if not awaited or self._has_majority:
             self._on_refusal("")
         elif not self._has_probed:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import random
 import shutil
@@ -19,17 +20,20 @@ from kvnode.backup import restore as restoring
 from kvnode.backup.salvage import Remains, Salvage
 from kvnode.config.fields import MIB
 from kvnode.config.settings import Config, ConfigError
+from kvnode.doctor.asking import ask
+from kvnode.doctor.certificates import credentials_of
+from kvnode.doctor.peers import is_member
 from kvnode.errors import Corrupt, KvnodeError, UnusableDirectory
 from kvnode.members import generation
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, UNUSABLE_DATA, USAGE, exit_code
 from kvnode.process.recover import LOST_LOCKS, access_advice
 from kvnode.protocol.placement.cluster_map import ClusterMap
-from kvnode.runtime.recovery import replay
+from kvnode.runtime.recovery import MAP_RECORD, replay
 from kvnode.storage import data_format
 from kvnode.storage.directory import STORE_NAME, own_files, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, ReadOnlyDisk, RealDisk, claim
 from kvnode.storage.log import Log
-from kvnode.storage.records import Record
+from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.store import LmdbStore
 
 _TROUBLES = (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError)
@@ -38,6 +42,8 @@ _TROUBLES = (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError)
 def restore(config: Config, file: str, serves_alone: bool, trust_users: bool, on_every_node: bool) -> int:
     """Run the command and return its exit code. The file "-" is standard input; the flags are those of the command line."""
     if on_every_node and (reason := _why_not_here(config)):
+        while file == "-" and sys.stdin.buffer.read(MIB):  # The writer of the pipe would fail otherwise.
+            pass
         print(f"Nothing to do: {reason}.")
         return OK
     began = time.monotonic()
@@ -67,8 +73,32 @@ def _why_not_here(config: Config) -> str:
     first = min(config.cluster.members)
     if config.node.name != first:
         return f"{first} restores the backup, and {config.node.name} gets its copy from there when both run"
-    directory = Path(config.node.data_dir)
-    return f"{directory} has data already" if directory.is_dir() and _has_data(directory) else ""
+    if _belongs_to_cluster(Path(config.node.data_dir)):
+        return f"{config.node.data_dir} has data already"
+    if running := asyncio.run(_running_peers(config)):
+        return f"{config.cluster.id} runs on {', '.join(running)}. If {first} has lost its disk: kvctl node replace {first}"
+    return ""
+
+
+def _belongs_to_cluster(directory: Path) -> bool:
+    """Return True if the directory's log has a cluster map, which a restore writes last."""
+    if not directory.is_dir():
+        return False
+    disk = ReadOnlyDisk(str(directory))
+    try:
+        return any(isinstance(record, NodeRecord) and record.kind == MAP_RECORD for record in Log(disk).recover())
+    except Corrupt:
+        return False  # The restore then refuses the directory, as it is not empty.
+    finally:
+        disk.close_all()
+
+
+async def _running_peers(config: Config) -> list[str]:
+    """Return the other configured nodes that answer as members of a cluster with this id."""
+    others = {name: address for name, address in config.cluster.members.items() if name != config.node.name}
+    credentials = credentials_of(config)
+    answers = await asyncio.gather(*(ask(one, config.node.transport, credentials=credentials) for one in others.values()))
+    return [name for name, answer in zip(others, answers, strict=True) if is_member(config, name, answer)]
 
 
 def _has_data(directory: Path) -> bool:

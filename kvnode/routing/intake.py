@@ -62,6 +62,11 @@ class Intake:
         if not self.serving:
             raise self.stopping()
 
+    def check_not_split(self) -> None:
+        """Raise `Unavailable` if another cluster may have the same id, so that this node's data must not be used."""
+        if self.refusal:
+            raise Unavailable(self.refusal)
+
     def stopping(self) -> Unavailable:
         """What callers hear once it does not serve any more."""
         return Unavailable(f"{self._me} is stopping; use another node")

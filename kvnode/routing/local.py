@@ -275,12 +275,11 @@ class LocalShards:
             SessionLost: The token is from another generation of the cluster.
             Unavailable: Another cluster may have the same id (`members.split_restore`).
         """
-        if self.intake.refusal:
-            raise Unavailable(self.intake.refusal)
+        self.intake.check_not_split()
         if not token:
             return
         decoded = session.decode(token)
-        if session.is_of_other_generation(decoded, self.map.generation):
+        if session.is_of_other_generation(decoded, self.map):
             raise session.session_lost()
         for seen in decoded.positions:  # Tokens of the previous release name only their shard's history.
             if (replica := self.replicas.get(seen.shard)) is not None:

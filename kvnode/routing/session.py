@@ -15,6 +15,7 @@ from librt.strings import BytesWriter
 from kvapi.v1 import kv_pb2
 from kvnode import limits, wire
 from kvnode.errors import InvalidRequest, SessionLost
+from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.replica import Replica
 from kvnode.types import Hlc, Index, Origin, Shard
 
@@ -70,9 +71,15 @@ def _most(said: list[kv_pb2.SessionPosition]) -> kv_pb2.SessionPosition:
     return merged
 
 
-def is_of_other_generation(token: kv_pb2.SessionToken, generation: int) -> bool:
+def is_of_other_generation(token: kv_pb2.SessionToken, shard_map: ShardMap) -> bool:
     """Return True if any position is from another cluster, whose shard numbers and log indexes mean nothing here."""
-    return any(one.generation not in (0, generation) for one in token.positions)
+    for position in token.positions:
+        if position.generation not in (0, shard_map.generation):
+            return True
+        # The previous release names only a history. It cannot have made a cluster that `has_lost_history`.
+        if position.history and not position.generation and shard_map.has_lost_history:
+            return True
+    return False
 
 
 def session_lost() -> SessionLost:

@@ -30,6 +30,7 @@ class ShardMap:
     is_restoring: bool = False
     generation: int = 0
     """Short for `ClusterMap.history`. Every session and watch token carries it."""
+    has_lost_history: bool = False
     operation_suffix: str = ""
     """Ends the ids of eventual writes in a restored cluster, whose nodes count from 1 again."""
 
@@ -44,6 +45,7 @@ class ShardMap:
         """Becomes what a newer map says. Nodes that do not serve a shard yet are left out."""
         self.epoch, self.level, self.is_restoring = cluster_map.epoch, cluster_map.level, cluster_map.restoring
         self.generation = cluster_map.history % GENERATION_MAX + 1
+        self.has_lost_history = cluster_map.has_lost_history
         self.operation_suffix = f"@{self.generation:x}" if cluster_map.restored_members else ""
         self.members = {member.name: member.address for member in cluster_map.members}
         self.replicas = tuple((*shard.now.voters, *shard.now.followers) for shard in cluster_map.shards)

@@ -18,7 +18,7 @@ from kvnode.types import Hlc, NodeName
 UID_SIZE_MAX: Final = 128
 """Characters of a data directory's id."""
 OTHER_HISTORY: Final = "other_history"
-"""In the metadata of `WrongCluster`: the sender has this cluster's id, but was founded or restored separately."""
+"""The key of the receiver's history in a `WrongCluster` for a sender with the same cluster id and another history."""
 
 TYPES: Final = {message: rpc.type for rpc in PEER_RPCS.values() for message in (rpc.request, rpc.response)}
 """What requests and answers are about."""
@@ -99,7 +99,7 @@ class Envelopes:
             raise WrongCluster(
                 f"{sender[:64]} belongs to another cluster that was founded as {self.cluster_id}: one of the two data "
                 f"directories is from before. Start {sender[:64]} with that of this cluster, or with an empty one",
-                **{OTHER_HISTORY: True},
+                **{OTHER_HISTORY: self.history},
             )
 
     def check(self, message: Any) -> None:

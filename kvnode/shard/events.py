@@ -122,7 +122,6 @@ class Events:
             later_writes[event.key] -= 1
             version = decode_version(event.row)
             version.revision -= later_writes[event.key]
-            version.create_revision = min(version.create_revision, version.revision)
             old = None if event.old is None else previous.get(event.key, event.old)
             self._packed[at] = _pack(row_of(version), old, event.source, None, event.at)  # Its size does not change.
             previous[event.key] = version

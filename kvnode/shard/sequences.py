@@ -61,10 +61,14 @@ class Sequences:
     def allocate(self, key: bytes, revision: Index) -> bytes:
         """Return the full name for a sequential put of `key` at `revision`, raising the offset if that is necessary."""
         number = self.next_number(key, revision)
-        if number != revision + self.offset:
-            self.offset = number - revision
-            self._table.put(OFFSET_ROW, self.offset.to_bytes(8, "big"))
+        self.raise_offset(number - revision)
         return sequential_key(key, number)
+
+    def raise_offset(self, offset: int) -> None:
+        """Make the offset at least `offset`."""
+        if offset > self.offset:
+            self.offset = offset
+            self._table.put(OFFSET_ROW, offset.to_bytes(8, "big"))
 
     def allocate_all(self, part: two_phase_commit_pb2.TransactionPart, revision: Index) -> None:
         """Replace the keys of the part's sequential puts by their full names."""

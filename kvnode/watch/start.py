@@ -23,7 +23,7 @@ async def open_cursor(
     router.local.check_generation(request.session if request.consistency == SESSION else b"")
     resume = session.decode(request.resume)
     # The other generation may have had other shards, so any of its positions concerns this shard.
-    is_other_generation = session.is_of_other_generation(resume, router.map.generation)
+    is_other_generation = session.is_of_other_generation(resume, router.map)
     said = [one for one in resume.positions if one.shard == replica.shard and not is_other_generation]
     token = max(reversed(said), key=lambda one: (one.history, position_of(one)), default=None)
     seen = session.position(session.decode(request.session), replica.shard) if request.consistency == SESSION else None

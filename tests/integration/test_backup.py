@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import shutil
 import time
 from contextlib import nullcontext
 from pathlib import Path
@@ -134,7 +135,7 @@ def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_pat
 
 
 def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) -> None:
-    """That takes --on-every-node, and may be repeated. Without it, `kvctl health` says what has happened."""
+    """With --on-every-node it may be repeated, also after a disk is lost. Without it, `kvctl health` says what happened."""
     file = tmp_path / "backup"
     with harness.playground(2, directory=tmp_path, shards=1) as old:
         kvctl(old, "put", "k", "v")
@@ -145,6 +146,10 @@ def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) ->
     with new:
         kvctl(new, "health", "--wait", 60)
         assert kvctl(new, "get", "k")["value"] == "v"
+        new.kill("n1")
+        shutil.rmtree(new.node("n1").data_path)
+        restore(file, new, "--on-every-node")
+        assert not new.node("n1").data_path.exists()
     split = in_place_of(old, "split", 1)
     for name in split.names:
         restore(file, split, "--serve-alone", on=name)

@@ -235,7 +235,7 @@ class PureShards:
             self.apply(shard, Command(forget=request))
             return
         txn, known, result = txn_of(request.transaction), shard.machine.transactions, None
-        seen: Any = SimpleNamespace(transactions=known if self.looks_first() else TransactionTable())
+        seen: Any = SimpleNamespace(transactions=known if self.looks_first() else TransactionTable(), sequence_suffix=b"")
         steps = STEPS[type(request)](request, seen)
         answer: Any
         try:

@@ -178,7 +178,9 @@ class QuietWorld(World):
     def __init__(self, loop: SimulatedLoop, trace: Trace, point: Point) -> None:
         super().__init__(loop, trace, nodes=3, shards=SHARDS, replication_factor=3)
         self.events = Events(point.deaths, self._die, self.note)
+        addresses = self.network.addresses
         self.network = WatchedNetwork(self, self.events)
+        self.network.addresses = addresses
         for sim in self.nodes.values():
             self._watch_syncs(sim)
 

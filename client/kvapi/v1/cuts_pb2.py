@@ -27,7 +27,7 @@ from kvapi.v1 import message_pb2 as kvapi_dot_v1_dot_message__pb2
 from kvapi.v1 import two_phase_commit_pb2 as kvapi_dot_v1_dot_two__phase__commit__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13kvapi/v1/cuts.proto\x12\x08kvapi.v1\x1a\x15kvapi/v1/backup.proto\x1a\x16kvapi/v1/message.proto\x1a\x1fkvapi/v1/two_phase_commit.proto\"O\n\x0bHoldRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0b\n\x03\x63ut\x18\x02 \x01(\x06\x12\x0f\n\x07hold_ms\x18\x03 \x01(\r\"B\n\x0cHoldResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0e\n\x06shards\x18\x02 \x03(\r\"Q\n\x0eReleaseRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0b\n\x03\x63ut\x18\x02 \x01(\x06\x12\x0e\n\x06prefix\x18\x03 \x01(\x0c\"b\n\tCutCommit\x12,\n\x0btransaction\x18\x01 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\x11\n\tsucceeded\x18\x02 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x03 \x01(\x06\"\xef\x01\n\x0fReleaseResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x37\n\x07\x61pplied\x18\x02 \x03(\x0b\x32&.kvapi.v1.ReleaseResponse.AppliedEntry\x12$\n\x07\x63ommits\x18\x03 \x03(\x0b\x32\x13.kvapi.v1.CutCommit\x12\x18\n\x10pending_eventual\x18\x04 \x01(\x04\x12\x0f\n\x07held_us\x18\x05 \x01(\r\x1a.\n\x0c\x41ppliedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x85\x01\n\x0eReadCutRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x04read\x18\x02 \x01(\x0b\x32\x1b.kvapi.v1.ReadBackupRequest\x12$\n\x07\x63ommits\x18\x03 \x03(\x0b\x32\x13.kvapi.v1.CutCommit\"a\n\x0fReadCutResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12*\n\x04read\x18\x02 \x01(\x0b\x32\x1c.kvapi.v1.ReadBackupResponse\"e\n\x0eKeepCutRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0b\n\x03\x63ut\x18\x02 \x01(\x06\x12\x0c\n\x04keep\x18\x03 \x01(\x08\x12\x14\n\x0c\x63lient_alive\x18\x04 \x01(\x08\"5\n\x0fKeepCutResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message2\xfd\x01\n\x04\x43uts\x12\x35\n\x04Hold\x12\x15.kvapi.v1.HoldRequest\x1a\x16.kvapi.v1.HoldResponse\x12>\n\x07Release\x12\x18.kvapi.v1.ReleaseRequest\x1a\x19.kvapi.v1.ReleaseResponse\x12>\n\x07ReadCut\x12\x18.kvapi.v1.ReadCutRequest\x1a\x19.kvapi.v1.ReadCutResponse\x12>\n\x07KeepCut\x12\x18.kvapi.v1.KeepCutRequest\x1a\x19.kvapi.v1.KeepCutResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13kvapi/v1/cuts.proto\x12\x08kvapi.v1\x1a\x15kvapi/v1/backup.proto\x1a\x16kvapi/v1/message.proto\x1a\x1fkvapi/v1/two_phase_commit.proto\"O\n\x0bHoldRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0b\n\x03\x63ut\x18\x02 \x01(\x06\x12\x0f\n\x07hold_ms\x18\x03 \x01(\r\"B\n\x0cHoldResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0e\n\x06shards\x18\x02 \x03(\r\"Q\n\x0eReleaseRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0b\n\x03\x63ut\x18\x02 \x01(\x06\x12\x0e\n\x06prefix\x18\x03 \x01(\x0c\"b\n\tCutCommit\x12,\n\x0btransaction\x18\x01 \x01(\x0b\x32\x17.kvapi.v1.TransactionId\x12\x11\n\tsucceeded\x18\x02 \x01(\x08\x12\x14\n\x0c\x63ommitted_at\x18\x03 \x01(\x06\"\x88\x02\n\x0fReleaseResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x37\n\x07\x61pplied\x18\x02 \x03(\x0b\x32&.kvapi.v1.ReleaseResponse.AppliedEntry\x12$\n\x07\x63ommits\x18\x03 \x03(\x0b\x32\x13.kvapi.v1.CutCommit\x12\x18\n\x10pending_eventual\x18\x04 \x01(\x04\x12\x0f\n\x07held_us\x18\x05 \x01(\r\x12\x17\n\x0fsequence_offset\x18\x06 \x01(\x04\x1a.\n\x0c\x41ppliedEntry\x12\x0b\n\x03key\x18\x01 \x01(\r\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"\x85\x01\n\x0eReadCutRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12)\n\x04read\x18\x02 \x01(\x0b\x32\x1b.kvapi.v1.ReadBackupRequest\x12$\n\x07\x63ommits\x18\x03 \x03(\x0b\x32\x13.kvapi.v1.CutCommit\"a\n\x0fReadCutResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12*\n\x04read\x18\x02 \x01(\x0b\x32\x1c.kvapi.v1.ReadBackupResponse\"e\n\x0eKeepCutRequest\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message\x12\x0b\n\x03\x63ut\x18\x02 \x01(\x06\x12\x0c\n\x04keep\x18\x03 \x01(\x08\x12\x14\n\x0c\x63lient_alive\x18\x04 \x01(\x08\"5\n\x0fKeepCutResponse\x12\"\n\x07message\x18\x01 \x01(\x0b\x32\x11.kvapi.v1.Message2\xfd\x01\n\x04\x43uts\x12\x35\n\x04Hold\x12\x15.kvapi.v1.HoldRequest\x1a\x16.kvapi.v1.HoldResponse\x12>\n\x07Release\x12\x18.kvapi.v1.ReleaseRequest\x1a\x19.kvapi.v1.ReleaseResponse\x12>\n\x07ReadCut\x12\x18.kvapi.v1.ReadCutRequest\x1a\x19.kvapi.v1.ReadCutResponse\x12>\n\x07KeepCut\x12\x18.kvapi.v1.KeepCutRequest\x1a\x19.kvapi.v1.KeepCutResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,17 +45,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CUTCOMMIT']._serialized_start=345
   _globals['_CUTCOMMIT']._serialized_end=443
   _globals['_RELEASERESPONSE']._serialized_start=446
-  _globals['_RELEASERESPONSE']._serialized_end=685
-  _globals['_RELEASERESPONSE_APPLIEDENTRY']._serialized_start=639
-  _globals['_RELEASERESPONSE_APPLIEDENTRY']._serialized_end=685
-  _globals['_READCUTREQUEST']._serialized_start=688
-  _globals['_READCUTREQUEST']._serialized_end=821
-  _globals['_READCUTRESPONSE']._serialized_start=823
-  _globals['_READCUTRESPONSE']._serialized_end=920
-  _globals['_KEEPCUTREQUEST']._serialized_start=922
-  _globals['_KEEPCUTREQUEST']._serialized_end=1023
-  _globals['_KEEPCUTRESPONSE']._serialized_start=1025
-  _globals['_KEEPCUTRESPONSE']._serialized_end=1078
-  _globals['_CUTS']._serialized_start=1081
-  _globals['_CUTS']._serialized_end=1334
+  _globals['_RELEASERESPONSE']._serialized_end=710
+  _globals['_RELEASERESPONSE_APPLIEDENTRY']._serialized_start=664
+  _globals['_RELEASERESPONSE_APPLIEDENTRY']._serialized_end=710
+  _globals['_READCUTREQUEST']._serialized_start=713
+  _globals['_READCUTREQUEST']._serialized_end=846
+  _globals['_READCUTRESPONSE']._serialized_start=848
+  _globals['_READCUTRESPONSE']._serialized_end=945
+  _globals['_KEEPCUTREQUEST']._serialized_start=947
+  _globals['_KEEPCUTREQUEST']._serialized_end=1048
+  _globals['_KEEPCUTRESPONSE']._serialized_start=1050
+  _globals['_KEEPCUTRESPONSE']._serialized_end=1103
+  _globals['_CUTS']._serialized_start=1106
+  _globals['_CUTS']._serialized_end=1359
 # @@protoc_insertion_point(module_scope)

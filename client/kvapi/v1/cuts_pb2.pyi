@@ -48,7 +48,7 @@ class CutCommit(_message.Message):
     def __init__(self, transaction: _Optional[_Union[_two_phase_commit_pb2.TransactionId, _Mapping]] = ..., succeeded: bool = ..., committed_at: _Optional[int] = ...) -> None: ...
 
 class ReleaseResponse(_message.Message):
-    __slots__ = ("message", "applied", "commits", "pending_eventual", "held_us")
+    __slots__ = ("message", "applied", "commits", "pending_eventual", "held_us", "sequence_offset")
     class AppliedEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -61,12 +61,14 @@ class ReleaseResponse(_message.Message):
     COMMITS_FIELD_NUMBER: _ClassVar[int]
     PENDING_EVENTUAL_FIELD_NUMBER: _ClassVar[int]
     HELD_US_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCE_OFFSET_FIELD_NUMBER: _ClassVar[int]
     message: _message_pb2.Message
     applied: _containers.ScalarMap[int, int]
     commits: _containers.RepeatedCompositeFieldContainer[CutCommit]
     pending_eventual: int
     held_us: int
-    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., applied: _Optional[_Mapping[int, int]] = ..., commits: _Optional[_Iterable[_Union[CutCommit, _Mapping]]] = ..., pending_eventual: _Optional[int] = ..., held_us: _Optional[int] = ...) -> None: ...
+    sequence_offset: int
+    def __init__(self, message: _Optional[_Union[_message_pb2.Message, _Mapping]] = ..., applied: _Optional[_Mapping[int, int]] = ..., commits: _Optional[_Iterable[_Union[CutCommit, _Mapping]]] = ..., pending_eventual: _Optional[int] = ..., held_us: _Optional[int] = ..., sequence_offset: _Optional[int] = ...) -> None: ...
 
 class ReadCutRequest(_message.Message):
     __slots__ = ("message", "read", "commits")

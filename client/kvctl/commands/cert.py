@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvclient.expiry import DAY_S, most_urgent
 from kvctl.command import SECURITY, Call, app, command, parse_endpoints
 from kvctl.failures import check_name, usage
 from kvctl.interrupts import uninterrupted
@@ -63,6 +62,8 @@ def _open(place: Path) -> Authority:
 
 
 def _listed(authority: Authority, names: list[str] | None, *notes: str) -> Answer:
+    from kvclient.expiry import DAY_S, most_urgent
+
     now = time.time()
     rows: list[list[object]] = []
     data = []

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from kvclient.expiry import Expiry
 from kvctl.command import CLUSTER, Call, app, command
 from kvctl.failures import ExitCode, Failure
 from kvctl.node_status import used_text
@@ -168,6 +167,8 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
 
 def _certificate_warning(answer: cluster_pb2.StatusResponse) -> str:
     """Return what a node says about its certificates. A node of an older release reports only the seconds that are left."""
+    from kvclient.expiry import Expiry
+
     if answer.HasField("certificate_warning") or not answer.HasField("certificate_expires_s"):
         return answer.certificate_warning
     expiry = Expiry(answer.certificate_expires_s)

@@ -19,6 +19,7 @@ from kvnode.members import generation
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of
 from kvnode.security.audit import Audit
 from kvnode.security.guard import Guard
+from kvnode.shard.sequences import sequential_key
 from tests.sim.machine import EPOCH_MS
 from tests.sim.restores import Backup, in_cluster, in_restored_cluster, take_backup
 from tests.sim.stand import Stand, on_a_stand
@@ -34,9 +35,9 @@ async def filled_backup(stand: Stand, kv: AsyncClient) -> Backup:
     return await take_backup(stand)
 
 
-@pytest.mark.parametrize(("old_shards", "new_shards"), [(8, 3), (2, 7), (4, 4)])
-def test_tokens_of_the_lost_cluster_are_recognized_in_every_shard(old_shards: int, new_shards: int) -> None:
-    """Each token names one shard. That shard may be gone, or hold other keys now."""
+@pytest.mark.parametrize(("old_shards", "new_shards", "is_older"), [(8, 3, False), (2, 7, False), (4, 4, False), (2, 7, True)])
+def test_tokens_of_the_lost_cluster_are_recognized_in_every_shard(old_shards: int, new_shards: int, is_older: bool) -> None:
+    """Each token names one shard. That shard may be gone, or hold other keys now. Older tokens lack the generation."""
 
     async def before(stand: Stand, kv: AsyncClient) -> Any:
         backup = await filled_backup(stand, kv)
@@ -47,6 +48,11 @@ def test_tokens_of_the_lost_cluster_are_recognized_in_every_shard(old_shards: in
             return backup, {key: session.token for key, session in sessions.items()}, watch.token
 
     backup, session_tokens, watch_token = in_cluster(before, shards=old_shards)
+    if is_older:
+        older = kv_pb2.SessionToken.FromString(watch_token)
+        for position in older.positions:
+            position.generation = 0
+        watch_token = older.SerializeToString()
 
     async def after(stand: Stand) -> None:
         async with await stand.client() as kv:
@@ -123,6 +129,7 @@ def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_empti
         ("Put", kv_pb2.PutRequest(key=b"k")),
         ("Put", kv_pb2.PutRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_EVENTUAL)),
         ("Get", kv_pb2.GetRequest(key=b"k")),
+        ("Leases", kv_pb2.LeasesRequest()),
     ]
 
     async def after(stand: Stand) -> None:
@@ -133,10 +140,12 @@ def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_empti
                         await getattr(stand.stub(name), method)(request, timeout=5)
             await asyncio.sleep(0.1)
         assert "n3 and n1, n2 are separate clusters" in refused.value.details()
+        with pytest.raises(grpc.RpcError, match="separate clusters"):
+            await take_backup(stand)
         for name in ("n1", "n3"):
             stand.nodes[name].kill()
         await asyncio.sleep(5)
-        assert "restart the others with empty ones" in stand.node("n2").split_restore.problem
+        assert "Stop all the others" in stand.node("n2").split_restore.problem
         for name in ("n1", "n3"):
             stand.nodes[name].new_disk()
             stand.nodes[name].start()
@@ -149,20 +158,56 @@ def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_empti
 
 
 def test_majority_of_a_restored_cluster_goes_on_beside_a_stray_restore() -> None:
-    """Only the stray node refuses requests, so that no client reads its stale keys. Both clusters admit the empty n2."""
+    """Only the stray node refuses requests, so that no client reads its stale keys. Both sides name that node."""
     backup = in_cluster(filled_backup)
 
     async def after(stand: Stand) -> None:
         stand.nodes["n3"].kill()
         stand.nodes["n2"].start()
         await stand.until(lambda: member_of(stand.node("n1").map, "n2").uid)
+        await asyncio.sleep(3)
         stand.nodes["n3"].start()
         await stand.until(lambda: stand.node("n1").split_restore.conflicting and stand.node("n3").split_restore.conflicting)
         await stand.stub("n1").Put(kv_pb2.PutRequest(key=b"key/0", value=b"new"), timeout=5)
         with pytest.raises(grpc.RpcError, match="separate clusters"):
             await stand.stub("n3").Get(kv_pb2.GetRequest(key=b"key/0"), timeout=5)
+        assert all("restart only n3 " in stand.node(name).split_restore.problem for name in ("n1", "n3"))
 
     in_restored_cluster(backup, after, nodes=3, on=("n1", "n3"), serves_alone=True)
+
+
+def test_nodes_of_a_split_restore_may_be_emptied_one_after_the_other() -> None:
+    """The first empty node must not join the cluster that is emptied next."""
+
+    async def after(stand: Stand) -> None:
+        for name in ("n1", "n2"):
+            await asyncio.sleep(3)
+            stand.nodes[name].kill()
+            stand.nodes[name].new_disk()
+            stand.nodes[name].start()
+        async with await stand.client() as kv:
+            await kv.put("k", "v", timeout=60)
+
+    in_restored_cluster(in_cluster(filled_backup), after, nodes=3, on=NODES)
+
+
+def test_sequence_numbers_that_followed_an_import_do_not_go_back() -> None:
+    """The imported name is far above the index at which a restored log begins, and its queue is empty at the backup."""
+
+    async def before(stand: Stand, kv: AsyncClient) -> Any:
+        await kv.put(imported := sequential_key(b"{q}/", 1 << 55), "")
+        last = (await kv.put("{q}/", "", sequential=True)).key
+        for key in (imported, last):
+            await kv.delete(key)
+        return await take_backup(stand), last
+
+    backup, last = in_cluster(before)
+
+    async def after(stand: Stand) -> None:
+        async with await stand.client() as kv:
+            assert (await kv.put("{q}/", "", sequential=True)).key < last
+
+    in_restored_cluster(backup, after, shards=2)
 
 
 def test_restored_node_that_reaches_nobody_takes_no_eventual_write() -> None:
