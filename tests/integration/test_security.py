@@ -70,6 +70,7 @@ MAY_CALL = {
     "Backup.BeginBackup Backup.ReadBackup Backup.KeepBackup Backup.EndBackup": {"auditor", "admin", "n2"},
     "Cluster.Status Cluster.Events Cluster.Stats Cluster.Latency Cluster.Availability": {"operator", "admin", "n2"},
     "Cluster.Nodes Cluster.TransferLeadership Cluster.ResolveTransaction Fault.ListFaults": {"operator", "admin", "n2"},
+    "Cluster.Compact": {"operator", "admin", "n2"},
     "Cluster.ChangeMembers Access.ListAccess Access.ChangeAccess Fault.InjectFault Fault.Heal": {"admin"},
 }
 """With a request that names no key of its own. All other methods are for nodes."""
