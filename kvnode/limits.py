@@ -16,6 +16,41 @@ def admit(count: int, limit: int, what: str, *, shard: int | None = None, node: 
         raise Overloaded(f"{place}: {limit} {what}, which is the maximum", **where)
 
 
+class SharedLimit:
+    """Counts a resource that all callers share, and keeps a reserve for users who hold little of it (invariant 21).
+
+    Any caller may use the whole limit. Above it, a user may still hold a sixteenth of the limit, until the total is twice the
+    limit. A `user` is a name, or empty for a node or an anonymous caller, which have no reserve.
+    """
+
+    def __init__(self, what: str, *, shard: int | None = None, node: str | None = None) -> None:
+        self.total = 0
+        self._by_user: dict[str, int] = {}
+        self._what = what
+        self._shard = shard
+        self._node = node
+
+    def acquire(self, user: str, limit: int, amount: int = 1) -> None:
+        """Count `amount` more for the user. Raises `Overloaded` if neither the limit nor the reserve has room for it."""
+        held = self.held_by(user) + amount
+        total = self.total + amount
+        if total > limit and not (user and held <= limit // 16 and total <= 2 * limit):
+            admit(total, limit, self._what, shard=self._shard, node=self._node)
+        self._by_user[user] = held
+        self.total = total
+
+    def held_by(self, user: str) -> int:
+        """Return the amount that is counted for the user."""
+        return self._by_user.get(user, 0)
+
+    def release(self, user: str, amount: int = 1) -> None:
+        """Undo `acquire`."""
+        self.total -= amount
+        self._by_user[user] -= amount
+        if not self._by_user[user]:
+            del self._by_user[user]
+
+
 KEY_SIZE_BYTES_MAX: Final = 400
 """Keys are LMDB keys with a prefix of shard and space; LMDB takes 511 bytes."""
 VALUE_SIZE_BYTES_MAX: Final = 1024 * 1024
@@ -81,9 +116,16 @@ REQUEST_WAIT_S_MAX: Final = 30.0
 """A request waits on a node for at most this long, whatever its deadline. The SDK then sends it again."""
 PARKED_MAX = 32_768
 """Operations of all callers that wait on one node for a session, a lock or a turn. Beyond: OVERLOADED."""
+PARKED_SIZE_BYTES_MAX = 128 * 1024 * 1024
+"""Bytes that parked requests hold on one node: the requests, and the finished reads of batches. Beyond: OVERLOADED."""
+PARKED_SIZE_BYTES_FREE: Final = 8 * 1024
+"""So much of each request is not counted, so that large requests cannot keep small ones from waiting."""
 FORWARDS_IN_FLIGHT_MAX = 4_096
-SESSION_FORWARDS_PER_PEER_MAX = 768
-"""Forwarded session reads can wait for long, and a connection carries 1,024 calls. The rest is kept for other requests."""
+"""Forwarded requests of one node; also its requests that wait for leaders. Renewals and parked reads have their own limits."""
+FORWARDS_PER_PEER_MAX = 1_000
+"""So many of those forwards are with one peer at a time, which is less than an idle peer admits. The others queue here."""
+FORWARDS_UNQUEUED_PER_USER = 16
+"""A user's first forwards in flight skip that queue, because the requests ahead of them may wait for locks."""
 REQUEST_TIMEOUT_S_DEFAULT: Final = 10.0
 """For callers that set no deadline."""
 

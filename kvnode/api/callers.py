@@ -9,11 +9,11 @@ from librt.strings import BytesWriter
 
 import kvwire
 from kvapi.v1 import kv_pb2
-from kvnode import limits, wire
-from kvnode.api.kv_service import KvService
+from kvnode import wire
+from kvnode.api.kv_service import KvService, ReadBudget
 from kvnode.api.overload import Admitted
 from kvnode.error_status import finish, to_operation_error
-from kvnode.errors import KvnodeError
+from kvnode.errors import KvnodeError, Overloaded
 from kvnode.observe.stages import REPLY, Timeline
 from kvnode.routing.context import RequestContext
 from kvnode.types import Seconds
@@ -58,7 +58,14 @@ class Part(Caller):
         """See `Caller`."""
         result = BytesWriter()
         wire.nested(result, GET if self.put is None else PUT, response)
-        self.batch.take(self.number, result.getvalue())
+        encoded = result.getvalue()
+        if self.put is None:
+            try:
+                self.batch.budget.spend(len(encoded))
+            except Overloaded as error:
+                self.fail(error)
+                return
+        self.batch.take(self.number, encoded)
 
     def fail(self, error: KvnodeError) -> None:
         """See `Caller`."""
@@ -66,8 +73,8 @@ class Part(Caller):
 
     def serve(self) -> None:
         """See `Caller`."""
-        context = RequestContext(self.until, 0, self.batch.timeline, self.batch.admitted)
-        self.batch.service.start(self.operation, context, self.number, self.call, self._take)
+        context = RequestContext(self.until, 0, self.batch.timeline, self.batch.admitted, user=self.user)
+        self.batch.service.start(self.operation, context, self.number, self.batch.budget, self.call, self._take)
 
     def _take(self, result: kv_pb2.BatchResult) -> None:
         self.batch.take(self.number, result.SerializeToString())
@@ -76,11 +83,12 @@ class Part(Caller):
 class Batch:
     """The results of a batch's operations, until they are complete. It counts as one request under way."""
 
-    def __init__(self, service: KvService, caller: Caller, timeline: Timeline, count: int) -> None:
+    def __init__(self, service: KvService, caller: Caller, timeline: Timeline, count: int, size_bytes: int) -> None:
         self.service, self.caller, self.timeline = service, caller, timeline
         self._results = [b""] * count
         self._missing = count
-        self.admitted = Admitted(service.overload, caller.user)
+        self.admitted = Admitted(service.overload, caller.user, size_bytes)
+        self.budget = ReadBudget(self.admitted)
         caller.call.add_done_callback(self._on_call_over)
         if not count:
             self._answer()
@@ -96,11 +104,8 @@ class Batch:
         self.admitted.end()
         self.timeline.enter(REPLY)
         out = BytesWriter()
-        if sum(len(result) for result in self._results) > limits.BATCH_RESPONSE_SIZE_BYTES_MAX:
-            out.write(self.service.whole(map(kv_pb2.BatchResult.FromString, self._results)).SerializeToString())
-        else:
-            for result in self._results:
-                wire.nested(out, 1, result)
+        for result in self._results:
+            wire.nested(out, 1, result)
         self.caller.answer(out.getvalue())
         self.service.calls.end(self.timeline)
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, TypeVar
 
 import grpc
+from google.protobuf.message import Message
 
 import kvwire
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
@@ -34,16 +35,26 @@ _HOPS = {str(count): count for count in range(1, HOPS_MAX + 1)}
 """What nodes send; anything else is not a node's word."""
 DEADLINE_BLUR: Seconds = 0.05
 """What is cancelled so shortly before its deadline was not given up by its caller: timers and networks are no more exact."""
-_DOES_NOT_FIT = kv_pb2.BatchResult(
-    error=to_operation_error(
-        Overloaded(
-            f"the answer of the batch exceeds {limits.BATCH_RESPONSE_SIZE_BYTES_MAX} bytes; read the rest in another batch"
-        )
-    )
-)
 
-Request = TypeVar("Request")
+Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response")
+
+
+class ReadBudget:
+    """Limits the bytes in the results of one batch's reads. A result is counted when it arrives."""
+
+    def __init__(self, parking: Parking) -> None:
+        self._parking = parking
+        self._size_bytes = 0
+
+    def spend(self, size_bytes: int) -> None:
+        """Count a result. Raises `Overloaded` if the batch may not keep it."""
+        if self._size_bytes + size_bytes > limits.BATCH_RESPONSE_SIZE_BYTES_MAX:
+            raise Overloaded(
+                f"the answer of the batch exceeds {limits.BATCH_RESPONSE_SIZE_BYTES_MAX} bytes; read the rest in another batch"
+            )
+        self._parking.hold(size_bytes)
+        self._size_bytes += size_bytes
 
 
 class KvService(kv_pb2_grpc.KVServicer):
@@ -150,8 +161,8 @@ class KvService(kv_pb2_grpc.KVServicer):
             await abort(call, self.overload.error)
         headers = headers_of(call.invocation_metadata())  # type: ignore[arg-type]
         timeline = self.calls.arrive(name, consistency, headers, call)
-        admitted = None if is_renewal else Admitted(self.overload, user)
-        context = self._context_of(headers, timeline, call, admitted or UNACCOUNTED)
+        admitted = None if is_renewal else Admitted(self.overload, user, request.ByteSize())
+        context = self._context_of(headers, timeline, call, admitted or UNACCOUNTED, user)
         try:
             response = await operation(request, context)
         except KvnodeError as error:
@@ -175,7 +186,7 @@ class KvService(kv_pb2_grpc.KVServicer):
             return DeadlineExpired("the deadline passed")
         return error
 
-    def _context_of(self, headers: Headers, timeline: Timeline, call: Any, parked: Parking) -> RequestContext:
+    def _context_of(self, headers: Headers, timeline: Timeline, call: Any, parked: Parking, user: str) -> RequestContext:
         remaining = call.time_remaining()
         if remaining is None or remaining > limits.DEADLINE_S_MAX:
             remaining = limits.REQUEST_TIMEOUT_S_DEFAULT
@@ -185,7 +196,7 @@ class KvService(kv_pb2_grpc.KVServicer):
             timeline.describe("kvnode.hops", hops)
         now = self._loop.time()
         deadline = now + time_to_serve(remaining)
-        return RequestContext(min(deadline, now + limits.REQUEST_WAIT_S_MAX), hops, timeline, parked, deadline)
+        return RequestContext(min(deadline, now + limits.REQUEST_WAIT_S_MAX), hops, timeline, parked, deadline, user)
 
     # ---- the operations, as the simulator calls them too ------------------------------------------------------------
 
@@ -267,36 +278,29 @@ class KvService(kv_pb2_grpc.KVServicer):
         convert.check_batch(request)
         context.timeline.describe("db.operation.batch.size", len(request.operations))
         context.timeline.enter(OPERATIONS)
-        results = await asyncio.gather(*(self._one(each, context, at) for at, each in enumerate(request.operations)))
+        budget = ReadBudget(context.parked)
+        results = await asyncio.gather(*(self._one(each, context, at, budget) for at, each in enumerate(request.operations)))
         context.timeline.enter(REPLY)
-        return self.whole(results)
-
-    @staticmethod
-    def whole(results: Iterable[kv_pb2.BatchResult]) -> kv_pb2.BatchResponse:
-        """The answer to a batch, without the values for which it has no room."""
-        response = kv_pb2.BatchResponse()
-        size = 0
-        for result in results:
-            size += result.ByteSize()
-            fits = size <= limits.BATCH_RESPONSE_SIZE_BYTES_MAX or result.WhichOneof("result") not in ("get", "range")
-            response.results.append(result if fits else _DOES_NOT_FIT)
-        return response
+        return kv_pb2.BatchResponse(results=results)
 
     def start(
         self,
         operation: kv_pb2.BatchOperation,
         context: RequestContext,
         number: int,
+        budget: ReadBudget,
         call: kvwire.ServerCall,
         answered: Callable[[kv_pb2.BatchResult], None],
     ) -> None:
         """Serves one operation of a batch in a task; `answered` gets its result, unless the call is over before."""
-        task = self._loop.create_task(self._one(operation, context, number))
+        running = [self._loop.create_task(self._one(operation, context, number, budget))]
 
         def give_up(_: Any) -> None:
-            task.cancel()
+            for task in running:
+                task.cancel()
 
         def on_done(done: asyncio.Task[kv_pb2.BatchResult]) -> None:
+            running.clear()  # The call keeps `give_up`, which would keep a second copy of the result.
             error = asyncio.CancelledError() if done.cancelled() else done.exception()
             if error is None:
                 answered(done.result())
@@ -305,18 +309,20 @@ class KvService(kv_pb2_grpc.KVServicer):
             else:
                 answered(kv_pb2.BatchResult(error=to_operation_error(KvnodeError(f"Unexpected {type(error)}: {error}"))))
 
-        task.add_done_callback(on_done)
+        running[0].add_done_callback(on_done)
         call.add_done_callback(give_up)
 
-    async def _one(self, operation: kv_pb2.BatchOperation, context: RequestContext, number: int) -> kv_pb2.BatchResult:
+    async def _one(
+        self, operation: kv_pb2.BatchOperation, context: RequestContext, number: int, budget: ReadBudget
+    ) -> kv_pb2.BatchResult:
         """One operation of a batch, with a timeline of its own."""
         which = operation.WhichOneof("operation") or ""
         if not which or not context.timeline.is_recorded:
-            return await self._run(which, operation, context)
+            return await self._run(which, operation, context, budget)
         consistency = getattr(operation, which).consistency or STRONG
         timeline = self.calls.operation(which, consistency, context.timeline, operation.traceparent, number)
         try:
-            result = await self._run(which, operation, context.with_timeline(timeline))
+            result = await self._run(which, operation, context.with_timeline(timeline), budget)
         except BaseException as error:
             self.calls.fail(timeline, self.cause(error, context.deadline))
             raise
@@ -326,19 +332,25 @@ class KvService(kv_pb2_grpc.KVServicer):
             self.calls.end_operation(timeline)
         return result
 
-    async def _run(self, which: str, operation: kv_pb2.BatchOperation, context: RequestContext) -> kv_pb2.BatchResult:
+    async def _run(
+        self, which: str, operation: kv_pb2.BatchOperation, context: RequestContext, budget: ReadBudget
+    ) -> kv_pb2.BatchResult:
         try:
             if which == "put":
                 return kv_pb2.BatchResult(put=await self.put(operation.put, context))
-            if which == "get":
-                return kv_pb2.BatchResult(get=await self.get(operation.get, context))
             if which == "delete":
                 return kv_pb2.BatchResult(delete=await self.delete(operation.delete, context))
-            if which == "range":
-                return kv_pb2.BatchResult(range=await self.range(operation.range, context))
             if which == "increment":
                 return kv_pb2.BatchResult(increment=await self.increment(operation.increment, context))
-            raise InvalidRequest("operations", "an operation is empty: this server knows put, get, delete, increment and range")
+            if which == "get":
+                result = kv_pb2.BatchResult(get=await self.get(operation.get, context))
+            elif which == "range":
+                result = kv_pb2.BatchResult(range=await self.range(operation.range, context))
+            else:
+                known = "put, get, delete, increment and range"
+                raise InvalidRequest("operations", f"an operation is empty: this server knows {known}")
+            budget.spend(result.ByteSize())
+            return result
         except KvnodeError as error:
             return kv_pb2.BatchResult(error=to_operation_error(error))
 

@@ -44,6 +44,7 @@ class Overload:
         self._waiting = 0
         """Parked operations. A batch or a range can have many."""
         self._waiting_by_user: dict[str, int] = {}
+        self.parked_bytes = limits.SharedLimit("bytes are held by requests that wait", node=me)
         self._renewals_by_caller: dict[str, int] = {}
         self.refused = 0
         self._limit = UNDER_WAY_MIN
@@ -128,15 +129,22 @@ class Overload:
 class Admitted(Parking):
     """A request from its admission until `end`. It is parked while any of its operations is."""
 
-    def __init__(self, overload: Overload, user: str) -> None:
+    def __init__(self, overload: Overload, user: str, size_bytes: int) -> None:
         self._overload = overload
         self._user = user
+        self._size_bytes = size_bytes
+        self._counted_bytes = 0
         self._waits = 0
         self._has_ended = False
         overload.begin(user)
 
     def __enter__(self) -> None:
         self._overload.begin_wait(self._user)
+        try:
+            self._count(self._size_bytes)
+        except Overloaded:
+            self._overload.end_wait(self._user)
+            raise
         self._waits += 1
         if self._waits == 1 and not self._has_ended:
             self._overload.parked += 1
@@ -146,6 +154,22 @@ class Admitted(Parking):
         self._waits -= 1
         if self._waits == 0 and not self._has_ended:
             self._overload.parked -= 1
+        if self._waits == 0 and self._counted_bytes:
+            self._overload.parked_bytes.release(self._user, self._counted_bytes)
+            self._counted_bytes = 0
+
+    def hold(self, size_bytes: int) -> None:
+        """See `Parking`."""
+        if self._waits:
+            self._count(self._size_bytes + size_bytes)
+        self._size_bytes += size_bytes
+
+    def _count(self, size_bytes: int) -> None:
+        """Count the request as parked with this size. Raises `Overloaded`."""
+        more = size_bytes - limits.PARKED_SIZE_BYTES_FREE - self._counted_bytes
+        if more > 0:
+            self._overload.parked_bytes.acquire(self._user, limits.PARKED_SIZE_BYTES_MAX, more)
+            self._counted_bytes += more
 
     def end(self) -> None:
         """End the request. Its operations may still wait until their cancellation reaches them."""

@@ -208,7 +208,7 @@ class ShortWay:
         timeline = self._since(caller, self._calls.begin("batch", 0, caller.call))
         timeline.describe("db.operation.batch.size", len(request.operations))
         timeline.enter(OPERATIONS)
-        batch = Batch(self._service, caller, timeline, len(request.operations))
+        batch = Batch(self._service, caller, timeline, len(request.operations), len(message))
         for number, operation in enumerate(request.operations):
             part = Part(batch, operation, number)
             try:

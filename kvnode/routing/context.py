@@ -32,6 +32,9 @@ class Parking:
     def __exit__(self, kind: object, error: object, traceback: object) -> None:
         """End the wait."""
 
+    def hold(self, size_bytes: int) -> None:
+        """Count bytes that the request keeps until it ends. Raises `Overloaded` if it is parked and they do not fit."""
+
 
 UNACCOUNTED: Final = Parking()
 
@@ -48,6 +51,10 @@ class RequestContext:
     parked: Parking = UNACCOUNTED
     caller_deadline: Seconds = 0.0
     """The caller's own deadline, if that is later than `deadline`. Only work may take that long, not waiting."""
+    user: str = ""
+    """Empty for an anonymous caller, and for a request that another node has forwarded."""
+    is_renewal: bool = False
+    """A renewal is limited for each caller, so the limits that all callers share do not apply (invariant 21)."""
 
     def untimed(self) -> RequestContext:
         """The same for a part of the request that runs beside others: its stages are not the request's."""
@@ -55,7 +62,7 @@ class RequestContext:
 
     def with_timeline(self, timeline: Timeline) -> RequestContext:
         """Return the context of a part of the request that has its own timeline."""
-        return RequestContext(self.deadline, self.hops, timeline, self.parked, self.caller_deadline)
+        return RequestContext(self.deadline, self.hops, timeline, self.parked, self.caller_deadline, self.user, self.is_renewal)
 
     @property
     def may_forward(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from itertools import islice
 from typing import Any, TypeVar
 
@@ -42,7 +43,14 @@ class LeaseRouter:
         if len(requests) > 1:
             context.timeline.enter(COLLECT)
             context = context.untimed()
-        return await asyncio.gather(*(self._at_leader(shard, serve, request, context) for shard, request in requests.items()))
+        parts = [self._at_leader(shard, serve, request, context) for shard, request in requests.items()]
+        # A failure waits for the other parts, because the request counts against its caller's limit only until it returns.
+        answers: list[T] = []
+        for outcome in await asyncio.gather(*parts, return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
+            answers.append(outcome)
+        return answers
 
     async def grant(self, request: kv_pb2.GrantRequest, context: RequestContext) -> kv_pb2.GrantResponse:
         """One entry."""
@@ -62,7 +70,7 @@ class LeaseRouter:
         for lease in dict.fromkeys(request.leases):
             parts.setdefault(shard_of_lease(lease), []).append(lease)
         requests = {shard: kv_pb2.RenewRequest(leases=leases) for shard, leases in parts.items()}
-        answers = await self._at_leaders(requests, self._renew, context)
+        answers = await self._at_leaders(requests, self._renew, replace(context, is_renewal=True))
         return kv_pb2.RenewResponse(ended=[lease for answer in answers for lease in answer.ended], served=answers[0].served)
 
     async def _renew(self, replica: Replica, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:

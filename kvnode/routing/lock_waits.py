@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from kvnode import limits
 from kvnode.errors import DeadlineExpired, NoLeader, Overloaded
@@ -42,8 +43,8 @@ class _Line:
         self.queue = LockQueue()
         self.claims = LockTable()
         """Of transactions whose turn it is, and whose votes are on their way through the log."""
-        self.readers = 0
-        """Who waits for the end of a certain transaction."""
+        self.waiters = limits.SharedLimit("requests wait for transactions", shard=replica.shard)
+        """Counts the requests in the queue, and the reads that wait for the end of a transaction."""
 
     def conflicts(self, wanted: Locks, me: Txn | None) -> tuple[Txn, ...]:
         """Who is in the way of `wanted`."""
@@ -99,7 +100,7 @@ class LockWaits:
     def waiting(self, shard: Shard) -> int:
         """How many wait for locks of the shard."""
         line = self.lines.get(shard)
-        return len(line.queue) + line.readers if line else 0
+        return line.waiters.total if line else 0
 
     def on_decided(self, took: Seconds) -> None:
         """A transaction that this node coordinates took so long from its turn to its decision."""
@@ -176,7 +177,7 @@ class LockWaits:
                 for holder in wounded_by(me, line.conflicts(wanted, me)):
                     self.push(replica.shard, holder)
             until = wound_at if me is not None and now < wound_at else latest
-            with context.parked:
+            with self._admitted(line, context):
                 if await self._is_next(line, age, wanted, me, min(until, latest)):
                     break
         context.timeline.enter(ADMISSION)
@@ -202,8 +203,7 @@ class LockWaits:
         while blocking := self._blocking(replica, what, index):
             if self._loop.time() >= latest:
                 raise DeadlineExpired(self._late(replica, blocking))
-            with context.parked:
-                await self._until_release(replica, latest)
+            await self._until_release(replica, context)
         context.timeline.enter(REPLY)
 
     def blocks(self, replica: Replica, what: bytes | Interval, index: Index) -> bool:
@@ -237,14 +237,14 @@ class LockWaits:
                 return True
             if self._loop.time() >= context.deadline:
                 break
-            await self._until_release(replica, context.deadline)
+            await self._until_release(replica, context)
         return not replica.machine.transactions.locks.conflicts(reads)
 
     # ---- waiting ----------------------------------------------------------------------------------------------------
 
     async def _is_next(self, line: _Line, age: Txn, wanted: Locks, me: Txn | None, until: Seconds) -> bool:
         """Waits for its turn in the line; False: it has not come by `until`, or the shard's leader has changed."""
-        replica = self._admit(line)
+        replica = line.replica
         future: asyncio.Future[None] = self._loop.create_future()
         waiter = Waiter(age, wanted, me, future)
         line.queue.add(waiter)
@@ -260,21 +260,21 @@ class LockWaits:
             line.queue.remove(waiter)
         return waiter.is_next
 
-    async def _until_release(self, replica: Replica, until: Seconds) -> None:
-        """Waits until a transaction has ended in the shard, its leader has changed, or the time has come."""
-        line = self._line(replica)
-        self._admit(line)
-        line.readers += 1
-        try:
-            await wait_for_news(self._loop.create_future(), until, [replica.waits], Waits.for_end, Waits.for_leader)
-        finally:
-            line.readers -= 1
+    async def _until_release(self, replica: Replica, context: RequestContext) -> None:
+        """Waits until a transaction has ended in the shard, its leader has changed, or the deadline has come."""
+        with self._admitted(self._line(replica), context):
+            await wait_for_news(self._loop.create_future(), context.deadline, [replica.waits], Waits.for_end, Waits.for_leader)
 
-    def _admit(self, line: _Line) -> Replica:
+    @contextmanager
+    def _admitted(self, line: _Line, context: RequestContext) -> Iterator[None]:
+        """Park the request and count it among the shard's waiters. Raises `Overloaded`."""
         self._check_serving()
-        shard, waiting = line.replica.shard, len(line.queue) + line.readers
-        limits.admit(waiting + 1, limits.LOCK_WAITERS_PER_SHARD_MAX, "requests wait for transactions", shard=shard)
-        return line.replica
+        line.waiters.acquire(context.user, limits.LOCK_WAITERS_PER_SHARD_MAX)
+        try:
+            with context.parked:
+                yield
+        finally:
+            line.waiters.release(context.user)
 
     def _late(self, replica: Replica, holders: tuple[Txn, ...]) -> str:
         if not holders:

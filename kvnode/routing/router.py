@@ -7,7 +7,8 @@ cannot serve it waits, then forwards, then says so.
 
 from __future__ import annotations
 
-from collections import Counter
+import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -65,20 +66,21 @@ class Router:
         self.me, self.map, self.local = me, shard_map, local
         self._transport, self._healthy = transport, healthy
         self._loop = local.driver.loop
-        self._forwards = self._leader_waits = 0
-        self._session_forwards: Counter[NodeName] = Counter()
+        self._forwards = limits.SharedLimit("requests are forwarded", node=me)
+        self._leader_waits = limits.SharedLimit("requests wait for leaders", node=me)
+        self._slots: dict[NodeName, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(limits.FORWARDS_PER_PEER_MAX))
         self.ranges = RangeRouter(self)
         self.range = self.ranges.range
 
     @property
     def forwards_in_flight(self) -> int:
-        """Requests that are with another node now."""
-        return self._forwards
+        """Requests that are with another node now, except renewals and parked reads."""
+        return self._forwards.total
 
     @property
     def leader_waits(self) -> int:
-        """Requests that wait to hear who leads a shard."""
-        return self._leader_waits
+        """Requests that wait to hear who leads a shard, except renewals."""
+        return self._leader_waits.total
 
     # ---- choosing ---------------------------------------------------------------------------------------------------
 
@@ -123,18 +125,50 @@ class Router:
             if self._loop.time() >= until:
                 why = self.local.who_is_silent(replica) or ": an election is under way"
                 raise NoLeader(f"shard {shard} has no leader that {self.me} knows{why}; try again", shard=shard)
-            limits.admit(self._leader_waits + 1, limits.FORWARDS_IN_FLIGHT_MAX, "requests wait for leaders", node=self.me)
-            self._leader_waits += 1
+            if not context.is_renewal:
+                self._leader_waits.acquire(context.user, limits.FORWARDS_IN_FLIGHT_MAX)
             context.timeline.enter(LEADER_WAIT)
             try:
                 await wait_for_news(self._loop.create_future(), until, [replica.waits], Waits.for_leader)
             finally:
-                self._leader_waits -= 1
+                if not context.is_renewal:
+                    self._leader_waits.release(context.user)
                 context.timeline.enter(ADMISSION)
         return known
 
     async def forward(self, to: NodeName, request: Any, context: RequestContext, is_write: bool) -> Any:
         """The answer of another node; at most `HOPS_MAX` times for one request."""
+        if context.is_renewal:
+            return await self._send(to, request, context, is_write)
+        self._forwards.acquire(context.user, limits.FORWARDS_IN_FLIGHT_MAX)
+        try:
+            if context.user and self._forwards.held_by(context.user) <= limits.FORWARDS_UNQUEUED_PER_USER:
+                return await self._send(to, request, context, is_write)
+            await self._take_slot(to, context)
+            try:
+                return await self._send(to, request, context, is_write)
+            finally:
+                self._slots[to].release()
+        finally:
+            self._forwards.release(context.user)
+
+    async def _take_slot(self, to: NodeName, context: RequestContext) -> None:
+        """Wait until one more request may be forwarded to the peer. Raises `DeadlineExpired`."""
+        slots = self._slots[to]
+        try:
+            async with asyncio.timeout_at(context.deadline if slots.locked() else None):
+                await slots.acquire()
+        except TimeoutError:
+            raise DeadlineExpired(f"the deadline passed in the queue of forwards to {to}; nothing was stored") from None
+
+    async def forward_read(self, to: NodeName, request: Any, context: RequestContext) -> Any:
+        """Forward a get or a range. A read that may wait there for a session or a turn counts as parked, not as a forward."""
+        if request.consistency == SESSION or (isinstance(request, kv_pb2.GetRequest) and request.turn.wait):
+            with context.parked:
+                return await self._send(to, request, context, is_write=False)
+        return await self.forward(to, request, context, is_write=False)
+
+    async def _send(self, to: NodeName, request: Any, context: RequestContext, is_write: bool) -> Any:
         if not context.may_forward:
             raise NotLeader(
                 f"{self.me} cannot serve the request, and it was forwarded {context.hops} times already",
@@ -143,8 +177,6 @@ class Router:
         remaining = context.deadline - self._loop.time()
         if remaining <= 0:
             raise DeadlineExpired("the deadline passed before the request was forwarded; nothing was stored")
-        limits.admit(self._forwards + 1, limits.FORWARDS_IN_FLIGHT_MAX, "requests are forwarded", node=self.me)
-        self._forwards += 1
         try:
             with Part(context.timeline, FORWARD, REPLY, {"kvnode.node": to}):
                 return await self._transport.forward(to, request, remaining, context.hops + 1)
@@ -156,21 +188,6 @@ class Router:
                     node=to,
                 ) from error
             raise NoLeader(f"{self.me} cannot forward the request to {to}: {error}; try again", node=to) from error
-        finally:
-            self._forwards -= 1
-
-    async def forward_read(self, to: NodeName, request: Any, context: RequestContext) -> Any:
-        """Forward a get or a range. A session read is parked meanwhile, because it may wait on the other node."""
-        if request.consistency != SESSION:
-            return await self.forward(to, request, context, is_write=False)
-        count = self._session_forwards[to] + 1
-        limits.admit(count, limits.SESSION_FORWARDS_PER_PEER_MAX, f"session reads are forwarded to {to}", node=self.me)
-        with context.parked:
-            self._session_forwards[to] += 1
-            try:
-                return await self.forward(to, request, context, is_write=False)
-            finally:
-                self._session_forwards[to] -= 1
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
@@ -284,7 +301,7 @@ class Router:
         shard, turn, turns = self.map.shard_of(request.key), request.turn, self.local.turns
         leader = await self.leader(shard, context, for_write=True)
         if leader != self.me:
-            response: kv_pb2.GetResponse = await self.forward(leader, request, context, is_write=False)
+            response: kv_pb2.GetResponse = await self.forward_read(leader, request, context)
             return response
         replica = self.local.replica(shard)
         if turn.over:

@@ -2,6 +2,9 @@
 
 Heartbeats and appends go through long-lived streams, whose messages are cheaper than calls and keep their order; everything
 else is a unary call. A stream that breaks fails what is unanswered on it and is opened anew by the next call.
+
+Calls that do not fit on the second connection get further ones. A call may wait on the peer for a session, a lock or a turn,
+and no other call may have to queue behind it (invariant 21).
 """
 
 from __future__ import annotations
@@ -33,6 +36,8 @@ from kvnode.runtime.transport import Answered, PeerUnreachable
 from kvnode.types import NodeName, Seconds
 
 CALLS_END_WITHIN: Seconds = 10.0
+CALLS_PER_CONNECTION_MAX = 768
+"""Unary calls in flight on a connection for data. A peer allows 1,024 streams; the rest is kept for appends and snapshots."""
 CHANNEL_OPTIONS: Sequence[tuple[str, Any]] = (
     ("grpc.initial_reconnect_backoff_ms", 100),
     # (So long an attempt to connect may take: more than a round trip around the world.)
@@ -180,6 +185,8 @@ class _Connection:
         self.methods = {kind: rpc.on(channel) for kind, rpc in (PEER_RPCS | FORWARDED_RPCS).items()}
         """What calls them, by the type of the request."""
         self._open: dict[type, _Stream] = {}
+        self.calls = 0
+        """Unary calls in flight."""
 
     @property
     def backs_off(self) -> bool:
@@ -194,6 +201,22 @@ class _Connection:
             make = _PromptStream if isinstance(call, kvwire.StreamStreamCall) else _Stream
             stream = self._open[kind] = make(self.peer, call, self._loop, give_up)
         return stream
+
+    async def call(self, request: Any, timeout: Seconds, metadata: Sequence[tuple[str, str]] | None = None) -> Any:
+        """Make a unary call. Raises the peer's error or `PeerUnreachable`."""
+        self.calls += 1
+        try:
+            return await self.methods[type(request)](request, timeout=timeout, metadata=metadata)
+        except grpc.RpcError as error:
+            raise translate(self.peer, error) from None
+        except asyncio.CancelledError:
+            task = asyncio.current_task()
+            if task is not None and not task.cancelling():
+                # It was not us who was cancelled: the connection was given up for a new one.
+                raise PeerUnreachable(f"{self.peer}: the connection was closed during the call", lost=True) from None
+            raise
+        finally:
+            self.calls -= 1
 
     def fail(self, kind: type, error: Exception) -> None:
         """Ends the stream for requests of a kind."""
@@ -216,6 +239,8 @@ class _Peer:
     def __init__(self, name: NodeName, address: str, open_channel: Callable[[], Any], loop: asyncio.AbstractEventLoop) -> None:
         self.name, self.address, self.open_channel, self._loop = name, address, open_channel, loop
         self.quick, self.bulk = self._connect(), self._connect()
+        self._overflow: list[_Connection] = []
+        """Further connections for data. They are given up together with `bulk`."""
         self._closing = BackgroundTasks(loop)
 
     def _connect(self) -> _Connection:
@@ -225,26 +250,41 @@ class _Peer:
         """Where requests of a kind go."""
         return self.bulk if PEER_RPCS[kind].type == DATA else self.quick
 
+    def bulk_with_room(self) -> _Connection:
+        """Return a connection for data that can start a unary call at once."""
+        for connection in (self.bulk, *self._overflow):
+            if connection.calls < CALLS_PER_CONNECTION_MAX:
+                return connection
+        self._overflow.append(self._connect())
+        return self._overflow[-1]
+
     def renew(self, connection: _Connection) -> None:
         """Gives a connection up for a new one; a second word about the same one changes nothing."""
+        old = [connection]
         if connection is self.quick:
             self.quick = self._connect()
         elif connection is self.bulk:
+            old += self._overflow
             self.bulk = self._connect()
+            self._overflow = []
         else:
             return
-        self._closing.start(connection.close("the connection did not answer in time"), f"close a connection to {self.name}")
+        for one in old:
+            self._closing.start(one.close("the connection did not answer in time"), f"close a connection to {self.name}")
 
     def reconnect(self) -> None:
         """New connections for what comes; calls under way end on the old ones."""
-        old, (self.quick, self.bulk) = (self.quick, self.bulk), (self._connect(), self._connect())
+        old = (self.quick, self.bulk, *self._overflow)
+        self.quick = self._connect()
+        self.bulk = self._connect()
+        self._overflow = []
         for connection in old:
             self._closing.start(connection.close("credentials have changed", CALLS_END_WITHIN), f"reconnect to {self.name}")
 
     async def close(self) -> None:
         """Ends streams and connections."""
-        await self.quick.close("this node is stopping")
-        await self.bulk.close("this node is stopping")
+        for connection in (self.quick, self.bulk, *self._overflow):
+            await connection.close("this node is stopping")
         await self._closing.finish()
 
 
@@ -305,7 +345,8 @@ class GrpcTransport:
         peer = self._peer(to)
         if kind is members_pb2.IntroduceRequest and peer.connection(kind).backs_off:
             peer.renew(peer.connection(kind))  # An operator may wait for this, who has just started the peer.
-        return await self._unary(to, peer.connection(kind).methods[kind](request, timeout=max(timeout, 0.001)))
+        connection = peer.bulk_with_room() if PEER_RPCS[kind].type == DATA else peer.quick
+        return await connection.call(request, max(timeout, 0.001))
 
     def _peer(self, name: NodeName) -> _Peer:
         peer = self._peers.get(name)
@@ -313,24 +354,10 @@ class GrpcTransport:
             raise _stranger(name)
         return peer
 
-    @staticmethod
-    async def _unary(to: NodeName, call: Any) -> Any:
-        try:
-            return await call
-        except grpc.RpcError as error:
-            raise translate(to, error) from None
-        except asyncio.CancelledError:
-            task = asyncio.current_task()
-            if task is not None and not task.cancelling():
-                # It was not us who was cancelled: the connection was given up for a new one.
-                raise PeerUnreachable(f"{to}: the connection was closed during the call", lost=True) from None
-            raise
-
     async def forward(self, to: NodeName, request: Any, timeout: Seconds, hops: int) -> Any:
         """See `Transport.forward`."""
-        call = self._peer(to).bulk.methods[type(request)]
         metadata = [(HOPS, str(hops)), (ACCESS_EPOCH, str(self.access_epoch)), *inject()]
-        return await self._unary(to, call(request, timeout=timeout, metadata=metadata))
+        return await self._peer(to).bulk_with_room().call(request, timeout, metadata)
 
     def watch(self, to: NodeName, on_response: OnResponse, on_end: OnEnd) -> WatchStream:
         """See `Transport.watch`."""

@@ -30,10 +30,12 @@ EVENTS_TRIED_MAX: Final = 4
 class Group:
     """The cursors of one filter."""
 
-    __slots__ = ("filter", "idle", "last", "members")
+    __slots__ = ("filter", "idle", "last", "members", "user")
 
-    def __init__(self, wanted: Filter, last: Position) -> None:
+    def __init__(self, wanted: Filter, last: Position, user: str) -> None:
         self.filter, self.last = wanted, last
+        self.user = user
+        """The group counts for the user whose watch created it."""
         self.members: dict[Cursor, None] = {}
         self.idle: dict[Cursor, None] = {}
 
@@ -65,19 +67,22 @@ class Audience:
         """When the replica was last known to have what its leader had."""
         self._groups: dict[bytes, dict[Filter, Group]] = {}
         """By their filters' stems."""
+        self._group_counts: dict[bytes, limits.SharedLimit] = {}
         self._stem_lengths = Counter[int]()
         self._tentative = 0
         self._held: dict[Origin, int] = {}
 
-    def join(self, cursor: Cursor, wanted: Filter) -> Group:
+    def join(self, cursor: Cursor, wanted: Filter, user: str) -> Group:
         """Raises `Overloaded`."""
         self.advance()
         stem = wanted.stem
         alike = self._groups.setdefault(stem, {})
         if wanted not in alike:
-            what = "different watches begin with the same bytes"
-            limits.admit(len(alike) + 1, limits.WATCH_FILTERS_ALIKE_MAX, what, shard=self.replica.shard)
-            alike[wanted] = Group(wanted, behind(self.applied))
+            if not alike:
+                what = "different watches begin with the same bytes"
+                self._group_counts[stem] = limits.SharedLimit(what, shard=self.replica.shard)
+            self._group_counts[stem].acquire(user, limits.WATCH_FILTERS_ALIKE_MAX)
+            alike[wanted] = Group(wanted, behind(self.applied), user)
             self._stem_lengths[len(stem)] += 1
             self._tentative += wanted.tentative
         group = alike[wanted]
@@ -92,8 +97,10 @@ class Audience:
         if not group.members:
             stem = group.filter.stem
             del self._groups[stem][group.filter]
+            self._group_counts[stem].release(group.user)
             if not self._groups[stem]:
                 del self._groups[stem]
+                del self._group_counts[stem]
             self._stem_lengths -= Counter([len(stem)])
             self._tentative -= group.filter.tentative
             self.events.is_watched = bool(self._groups)

@@ -59,12 +59,18 @@ class Cursor:
     """A `Reader`. It begins behind what is applied, unless `resume` or `reset` follow at once."""
 
     def __init__(
-        self, audience: Audience, request: kv_pb2.WatchRequest, wanted: Filter, local: LocalShards, wake: Callable[[], None]
+        self,
+        audience: Audience,
+        request: kv_pb2.WatchRequest,
+        wanted: Filter,
+        local: LocalShards,
+        wake: Callable[[], None],
+        user: str,
     ) -> None:
         """`wake` is told when it has news. Raises `Overloaded`."""
         self._audience, self._local, self.wake = audience, local, wake
         self._resyncs, self._consistency, self.staleness_max = request.resync, request.consistency, staleness_max(request)
-        self._group = audience.join(self, wanted)
+        self._group = audience.join(self, wanted, user)
         self._scan: Scan | None = None
         self._scans = 0
         self._opening: kv_pb2.WatchResponse | None = kv_pb2.WatchResponse(state=MARK)

@@ -47,7 +47,7 @@ async def open_cursor(
             f"shard {replica.shard}: the token is of another cluster, or of changes that this one has lost; resume with resync",
             shard=replica.shard,
         )
-    cursor = Cursor(audience, request, wanted, router.local, wake)
+    cursor = Cursor(audience, request, wanted, router.local, wake, context.user)
     if is_foreign or (token is None and request.snapshot):
         cursor.reset(0, again=is_foreign)
     elif least is not None:

@@ -156,7 +156,7 @@ class Watches:
                 raise not_here(self._router.me, part.shard)
             return Relay(self._feeds, request, part.shard, part.wake)
         timeline = self._recorder.begin("watch", request.consistency, None)
-        context = RequestContext(self.loop.time() + OPEN_WITHIN, timeline=timeline)
+        context = RequestContext(self.loop.time() + OPEN_WITHIN, timeline=timeline, user=part.stream.user)
         try:
             cursor = await open_cursor(self._router, audience, request, part.wake, context)
         except KvnodeError as error:

@@ -33,6 +33,11 @@ Queue = tuple[str, int, int]
 """What waits, how many, and how many of it may."""
 
 
+def with_reserves(limit: int) -> int:
+    """Return the most that a `SharedLimit` may count. A limit below 16 has no reserves."""
+    return 2 * limit if limit >= 16 else limit
+
+
 def of_replica(node: Node, replica: Replica) -> list[Queue]:
     """What waits for a shard on one node."""
     # (What nobody waits for is not a request: the word that decisions may be forgotten. Nor is the one entry of renewals.)
@@ -40,7 +45,7 @@ def of_replica(node: Node, replica: Replica) -> list[Queue]:
     return [
         ("proposals", asked, limits.PROPOSALS_PER_SHARD_MAX),
         ("strong reads", len(replica.raft.reads), limits.READS_PER_SHARD_MAX),
-        ("lock waiters", node.local.locks.waiting(replica.shard), limits.LOCK_WAITERS_PER_SHARD_MAX),
+        ("lock waiters", node.local.locks.waiting(replica.shard), with_reserves(limits.LOCK_WAITERS_PER_SHARD_MAX)),
     ]
 
 
@@ -68,8 +73,8 @@ def of_node(node: Node) -> list[Queue]:
     pushed = 2 * shards * pushes.AT_ONCE_PER_ANCHOR_MAX
     return [
         ("bytes of proposals", size, limits.PROPOSED_SIZE_BYTES_MAX),
-        ("forwards", router._forwards, limits.FORWARDS_IN_FLIGHT_MAX),
-        ("requests without a leader", router._leader_waits, limits.FORWARDS_IN_FLIGHT_MAX),
+        ("forwards", router.forwards_in_flight, with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)),
+        ("requests without a leader", router.leader_waits, with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)),
         ("coordinated transactions", coordinators._running, limits.TRANSACTIONS_COORDINATED_MAX),
         ("pushed transactions", len(node.two_phase.pushes._tasks), pushed),
         *[

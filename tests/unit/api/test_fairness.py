@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import tracemalloc
 from collections import Counter
 
 import grpc
@@ -15,6 +16,8 @@ from kvnode import limits
 from kvnode.api import overload
 from kvnode.error_status import from_rpc_error
 from kvnode.errors import KvnodeError
+from kvnode.protocol.raft import leader
+from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
 from tests.sim.access import PREFIX, SESSION, Admin
@@ -71,19 +74,157 @@ async def test_writes_that_wait_for_a_missing_replica_do_not_keep_others_out(
     assert {await outcome(call) for call in calls} == {"OK"}
 
 
-@on_a_stand()
-async def test_forwarded_session_reads_leave_room_on_the_connection_to_the_peer(
+def batch_of(*gets: kv_pb2.GetRequest) -> kv_pb2.BatchRequest:
+    """Return a batch of reads."""
+    return kv_pb2.BatchRequest(operations=[kv_pb2.BatchOperation(get=get) for get in gets])
+
+
+def reasons(response: kv_pb2.BatchResponse) -> Counter[str]:
+    """Count the outcomes of a batch's operations."""
+    return Counter(result.error.reason or "OK" for result in response.results)
+
+
+@on_a_stand(nodes=4)
+async def test_forwarded_session_reads_keep_no_other_request_from_the_peer(
     stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The reads above the limit are rejected, and a write is still forwarded."""
-    monkeypatch.setattr(limits, "SESSION_FORWARDS_PER_PEER_MAX", 3)
+    """More reads wait than may be forwarded. The node n4 has no replica, and the callers are anonymous."""
     monkeypatch.setattr(limits, "FORWARDS_IN_FLIGHT_MAX", 4)
-    get = await waiting_get(stand)
-    calls = [stand.stub("n2").Get(get, timeout=4) for _ in range(5)]
-    await stand.until(lambda: stand.node("n2").router.forwards_in_flight >= 3)
-    assert await outcome(stand.stub("n2").Put(PUT, timeout=1)) == "OK"
+    stub = stand.stub("n4")
+    batch = stub.Batch(batch_of(*1_024 * [await waiting_get(stand)]), timeout=20)
+    await asyncio.sleep(0.2)
+    written = await stub.Put(PUT, timeout=1)
+    read = kv_pb2.GetRequest(key=PUT.key, consistency=SESSION, session=written.served.session)
+    assert await outcome(stub.Get(read, timeout=1)) == "OK"
     await advance(kv)
-    assert Counter([await outcome(call) for call in calls]) == {"OK": 3, "OVERLOADED": 2}
+    assert reasons(await batch) == {"OK": 1_024}
+
+
+@on_a_stand()
+async def test_forwarded_reads_that_wait_for_a_turn_count_for_their_user(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They do not count against the limit of forwards."""
+    monkeypatch.setattr(limits, "FORWARDS_IN_FLIGHT_MAX", 4)
+    greedy = await Admin(stand).add_user("greedy", write=[PREFIX])
+    node = stand.node("n2")
+    security = node.config.security.model_copy(update={"waiting_per_user_max": 6})
+    node.config = node.config.model_copy(update={"security": security})
+    gets = [kv_pb2.GetRequest(key=KEY, turn=kv_pb2.Turn(transaction=b"%016d" % number, wait=True)) for number in range(8)]
+    batch = stand.stub("n2").Batch(batch_of(*gets), metadata=greedy.metadata, timeout=20)
+    await asyncio.sleep(0.2)
+    assert await outcome(stand.stub("n2").Put(PUT, timeout=1)) == "OK"
+    assert sum("waiting_per_user_max" in result.error.message for result in (await batch).results) == 2
+
+
+@pytest.mark.parametrize(
+    ("limit", "node"), [("FORWARDS_IN_FLIGHT_MAX", "n2"), ("LOCK_WAITERS_PER_SHARD_MAX", "n1")], ids=["forwards", "locks"]
+)
+@on_a_stand()
+async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, limit: str, node: str
+) -> None:
+    """The busy user gets the whole limit, the other one a sixteenth more, and an anonymous renewal passes."""
+    monkeypatch.setattr(limits, limit, 32)
+    admin = Admin(stand)
+    tokens = [await admin.add_user(user, write=[PREFIX]) for user in ("busy", "modest")]
+    lease = await grant(stand)
+    local = stand.node("n1").local
+    holder = local.locks.age()
+    await local.locks.until_free(local.replicas[0], Locks(writes=(KEY,)), RequestContext(0.0), holder, holder)
+    monkeypatch.setattr(overload, "UNDER_WAY_MIN", 64)
+    monkeypatch.setattr(stand.node("n1").kv.overload, "_limit", 64)
+    stub = stand.stub(node)
+    batches = []
+    for token in tokens:
+        request = kv_pb2.BatchRequest(operations=40 * [{"put": {"key": KEY}}])
+        batches.append(stub.Batch(request, metadata=token.metadata, timeout=20))
+        await asyncio.sleep(0.2)
+    assert await outcome(stub.Renew(kv_pb2.RenewRequest(leases=[lease]), timeout=1)) == "OK"
+    local.locks.give_back(local.replicas[0], holder)
+    assert [reasons(await batch) for batch in batches] == [{"OK": 32, "OVERLOADED": 8}, {"OK": 2, "OVERLOADED": 38}]
+
+
+@on_a_stand()
+async def test_forwards_queue_for_a_peer_and_a_user_with_few_skips_the_queue(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The batch has more writes than the leader admits at once. They wait for a lock, and none of them is rejected."""
+    monkeypatch.setattr(limits, "FORWARDS_PER_PEER_MAX", 4)
+    modest = await Admin(stand).add_user("modest", write=[b""])
+    local = stand.node("n1").local
+    holder = local.locks.age()
+    await local.locks.until_free(local.replicas[0], Locks(writes=(KEY,)), RequestContext(0.0), holder, holder)
+    stub = stand.stub("n2")
+    batch = stub.Batch(kv_pb2.BatchRequest(operations=40 * [{"put": {"key": KEY}}]), timeout=20)
+    await asyncio.sleep(0.2)
+    assert await outcome(stub.Put(PUT, metadata=modest.metadata, timeout=1)) == "OK"
+    with pytest.raises(grpc.RpcError, match="queue of forwards to n1; nothing was stored"):
+        await stub.Put(PUT, timeout=1)
+    local.locks.give_back(local.replicas[0], holder)
+    assert reasons(await batch) == {"OK": 40}
+
+
+def test_reserves_end_at_twice_the_limit() -> None:
+    """The bound holds for any number of users."""
+    shared = limits.SharedLimit("things")
+    for user in range(32):
+        shared.acquire(f"user{user}", 16)
+    with pytest.raises(KvnodeError, match="16 things"):
+        shared.acquire("another", 16)
+    shared.release("user0")
+    shared.acquire("another", 16)
+
+
+ORDINARY_WAY = 2 * limits.DEADLINE_S_MAX
+"""A call with this timeout is not served by the short way."""
+LARGE = kv_pb2.GetRequest(key=PREFIX + b"large", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+
+
+@pytest.mark.parametrize(
+    ("timeout", "consistency"), [(20, LARGE.consistency), (20, SESSION), (ORDINARY_WAY, LARGE.consistency)]
+)
+@on_a_stand()
+async def test_waiting_batch_keeps_no_more_results_than_it_may_answer(
+    stand: Stand, kv: AsyncClient, timeout: float, consistency: kv_pb2.Consistency
+) -> None:
+    """The results that do not fit are dropped when they arrive."""
+    await kv.put(LARGE.key, bytes(1_000_000))
+    gets = 40 * [kv_pb2.GetRequest(key=LARGE.key, consistency=consistency)]
+    request = batch_of(await waiting_get(stand), *gets)
+    tracemalloc.start()
+    try:
+        batch = stand.stub("n1").Batch(request, timeout=timeout)
+        await asyncio.sleep(0.2)
+        held, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert held < 12_000_000
+    assert 7_900_000 < stand.node("n1").kv.overload.parked_bytes.total < limits.BATCH_RESPONSE_SIZE_BYTES_MAX
+    batch.cancel()
+    await stand.until(lambda: stand.node("n1").kv.overload.parked_bytes.total == 0)
+
+
+@pytest.mark.parametrize("timeout", [20, ORDINARY_WAY])
+@on_a_stand()
+async def test_waiting_requests_hold_a_limited_number_of_bytes(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, timeout: float
+) -> None:
+    """Results and requests count. Small requests may still wait, and batches that do not wait are not affected."""
+    monkeypatch.setattr(limits, "PARKED_SIZE_BYTES_MAX", 250_000)
+    await kv.put(LARGE.key, bytes(100_000))
+    get = await waiting_get(stand)
+    stub = stand.stub("n1")
+    with_large_request = batch_of(get)
+    with_large_request.operations.add().delete.key = bytes(100_000)
+    batches = []
+    for request in (batch_of(LARGE, LARGE, get), batch_of(LARGE, get), batch_of(get, LARGE), with_large_request, batch_of(get)):
+        batches.append(stub.Batch(request, timeout=timeout))
+        await asyncio.sleep(0.1)
+    assert reasons(await stub.Batch(batch_of(LARGE, LARGE, LARGE), timeout=timeout)) == {"OK": 3}
+    await advance(kv)
+    assert [reasons(await batch)["OVERLOADED"] for batch in batches] == [0, 1, 1, 1, 0]
+    assert stand.node("n1").kv.overload.parked_bytes.total == 0
 
 
 @on_a_stand()
@@ -178,6 +319,24 @@ async def test_user_with_few_watches_gets_one_while_another_holds_all(
         assert watches.count == expected
 
 
+@on_a_stand()
+async def test_user_gets_a_watch_while_another_holds_all_filters_under_a_prefix(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The busy user still gets the whole limit."""
+    monkeypatch.setattr(limits, "WATCH_FILTERS_ALIKE_MAX", 16)
+    admin = Admin(stand)
+    calls = []
+    for user, expected in (("busy", 16), ("modest", 17)):
+        token = await admin.add_user(user, read=[PREFIX])
+        calls.append(stand.stub("n1").Watch(metadata=token.metadata))
+        for number in range(18):
+            start = PREFIX + f"{user}{number}".encode()
+            await calls[-1].write(kv_pb2.WatchRequest(watch=number + 1, start=start, end=PREFIX + b"z"))
+        await asyncio.sleep(0.5)
+        assert stand.node("n1").watches.count == expected
+
+
 # ---- renewals -------------------------------------------------------------------------------------------------------
 
 
@@ -228,6 +387,42 @@ async def test_new_leader_renews_a_lease_whose_grant_it_has_not_applied_yet(stan
     response = await stand.stub(node.me.node).Renew(kv_pb2.RenewRequest(leases=[lease]), timeout=5)
     assert not response.ended
     assert response.served.revision > node.replicas[0].raft.term_start_index
+
+
+@on_a_stand()
+async def test_renewal_waits_for_a_leader_when_no_other_request_may(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The limit of requests that wait for leaders is exhausted."""
+    request = kv_pb2.RenewRequest(leases=[await grant(stand)])
+    monkeypatch.setattr(limits, "FORWARDS_IN_FLIGHT_MAX", 0)
+    stand.nodes["n1"].kill()
+    stand.network.slow("n2", "n3", 100)
+    stand.network.slow("n3", "n2", 100)
+    await stand.until(lambda: not stand.node("n2").router.leader_of(0))
+    calls = [stand.stub("n2").Put(PUT, timeout=5), stand.stub("n2").Renew(request, timeout=5)]
+    assert [await outcome(call) for call in calls] == ["OVERLOADED", "OK"]
+
+
+@on_a_stand(shards=3)
+async def test_renewal_counts_for_its_caller_until_all_of_its_parts_have_ended(
+    stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One shard's leader is dead, so that part fails at once. Another shard's leader answers slowly."""
+    monkeypatch.setattr(limits, "RENEWALS_PER_CALLER_MAX", 4 * limits.RENEW_CALL_WEIGHT)
+    for shard, name in ((1, "n2"), (2, "n3")):
+        leader.start_transfer(stand.node("n1").replicas[shard].raft, name, stand.loop.now)
+    await stand.until(lambda: [stand.node("n1").router.leader_of(shard) for shard in range(3)] == ["n1", "n2", "n3"])
+    stub = stand.stub("n1")
+    grants = [await stub.Grant(kv_pb2.GrantRequest(key=b"%d" % key, ttl_ms=600_000), timeout=5) for key in range(12)]
+    assert {granted.served.node for granted in grants} == {"n1", "n2", "n3"}
+    request = kv_pb2.RenewRequest(leases=[granted.lease for granted in grants])
+    stand.nodes["n3"].kill()
+    stand.network.slow("n1", "n2", 200)
+    first = stub.Renew(request, timeout=5)
+    await asyncio.sleep(0.1)
+    assert await outcome(stub.Renew(request, timeout=5)) == "OVERLOADED"
+    assert await outcome(first) not in ("OK", "OVERLOADED")
 
 
 @pytest.mark.parametrize("authenticated", [False, True])

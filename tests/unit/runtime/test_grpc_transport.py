@@ -59,6 +59,8 @@ class Peer(fd_grpc.FailureDetectionServicer, replication_pb2_grpc.ReplicationSer
 
     async def Get(self, request: kv_pb2.GetRequest, context: Any) -> kv_pb2.GetResponse:
         self.metadata = dict(context.invocation_metadata())
+        if request.turn.wait:
+            await asyncio.Event().wait()
         return kv_pb2.GetResponse(value=request.key)
 
 
@@ -112,6 +114,22 @@ async def test_peer_that_answers_is_heard_in_every_kind_of_call(pair: tuple[str,
         assert (await transport.install_snapshot("n2", parts, 5)).success
         assert (await transport.forward("n2", kv_pb2.GetRequest(key=b"k"), 5, hops=1)).value == b"k"
         assert it.peer.metadata[HOPS] == "1"
+
+
+async def test_calls_that_wait_on_the_peer_hold_up_no_other_call() -> None:
+    """More calls wait than one connection has streams (invariant 21)."""
+    async with world(("kvwire", "kvwire")) as (_, transport):
+        read = kv_pb2.GetRequest(key=b"k")
+        await transport.forward("n2", read, 20, hops=1)
+        slow = kv_pb2.GetRequest(turn=kv_pb2.Turn(wait=True))
+        waiting = [asyncio.create_task(transport.forward("n2", slow, 60, hops=1)) for _ in range(1_100)]
+        await asyncio.sleep(0)
+        try:
+            assert (await transport.forward("n2", read, 20, hops=1)).value == b"k"
+        finally:
+            for task in waiting:
+                task.cancel()
+            await asyncio.gather(*waiting, return_exceptions=True)
 
 
 async def test_peer_that_refuses_is_told_from_one_that_is_not_there(pair: tuple[str, str]) -> None:
