@@ -123,7 +123,7 @@ PARKED_SIZE_BYTES_FREE: Final = 8 * 1024
 FORWARDS_IN_FLIGHT_MAX = 4_096
 """Forwarded requests of one node; also its requests that wait for leaders. Renewals and parked reads have their own limits."""
 FORWARDS_PER_PEER_MAX = 1_000
-"""So many of those forwards are with one peer at a time, which is less than an idle peer admits. The others queue here."""
+"""Forwards that are with one peer at a time, which is fewer than an idle peer admits. The others queue on this node."""
 FORWARDS_UNQUEUED_PER_USER = 16
 """A user's first forwards in flight skip that queue, because the requests ahead of them may wait for locks."""
 REQUEST_TIMEOUT_S_DEFAULT: Final = 10.0

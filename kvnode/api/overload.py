@@ -159,7 +159,7 @@ class Admitted(Parking):
             self._counted_bytes = 0
 
     def hold(self, size_bytes: int) -> None:
-        """See `Parking`."""
+        """Count bytes that the request keeps. Raises `Overloaded` if it is parked and they do not fit."""
         if self._waits:
             self._count(self._size_bytes + size_bytes)
         self._size_bytes += size_bytes

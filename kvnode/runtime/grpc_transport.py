@@ -212,7 +212,7 @@ class _Connection:
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and not task.cancelling():
-                # It was not us who was cancelled: the connection was given up for a new one.
+                # It was not us who was cancelled: the connection was replaced by a new one.
                 raise PeerUnreachable(f"{self.peer}: the connection was closed during the call", lost=True) from None
             raise
         finally:
@@ -240,7 +240,7 @@ class _Peer:
         self.name, self.address, self.open_channel, self._loop = name, address, open_channel, loop
         self.quick, self.bulk = self._connect(), self._connect()
         self._overflow: list[_Connection] = []
-        """Further connections for data. They are given up together with `bulk`."""
+        """Further connections for data. They are closed together with `bulk`."""
         self._closing = BackgroundTasks(loop)
 
     def _connect(self) -> _Connection:

@@ -15,7 +15,7 @@ from kvclient import AsyncClient
 from kvnode import limits
 from kvnode.api import overload
 from kvnode.error_status import from_rpc_error
-from kvnode.errors import KvnodeError
+from kvnode.errors import KvnodeError, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
@@ -177,7 +177,7 @@ def test_reserves_end_at_twice_the_limit() -> None:
 
 
 ORDINARY_WAY = 2 * limits.DEADLINE_S_MAX
-"""A call with this timeout is not served by the short way."""
+"""A call with this timeout does not take the fast path."""
 LARGE = kv_pb2.GetRequest(key=PREFIX + b"large", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
 
 
@@ -408,7 +408,7 @@ async def test_renewal_waits_for_a_leader_when_no_other_request_may(
 async def test_renewal_counts_for_its_caller_until_all_of_its_parts_have_ended(
     stand: Stand, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One shard's leader is dead, so that part fails at once. Another shard's leader answers slowly."""
+    """One shard's leader fails at once. Another shard's leader answers slowly."""
     monkeypatch.setattr(limits, "RENEWALS_PER_CALLER_MAX", 4 * limits.RENEW_CALL_WEIGHT)
     for shard, name in ((1, "n2"), (2, "n3")):
         leader.start_transfer(stand.node("n1").replicas[shard].raft, name, stand.loop.now)
@@ -417,12 +417,16 @@ async def test_renewal_counts_for_its_caller_until_all_of_its_parts_have_ended(
     grants = [await stub.Grant(kv_pb2.GrantRequest(key=b"%d" % key, ttl_ms=600_000), timeout=5) for key in range(12)]
     assert {granted.served.node for granted in grants} == {"n1", "n2", "n3"}
     request = kv_pb2.RenewRequest(leases=[granted.lease for granted in grants])
-    stand.nodes["n3"].kill()
+
+    def fail(*_: object) -> None:
+        raise Unavailable("the leader fails")
+
+    monkeypatch.setattr(stand.node("n3").kv, "renew", fail)
     stand.network.slow("n1", "n2", 200)
     first = stub.Renew(request, timeout=5)
     await asyncio.sleep(0.1)
     assert await outcome(stub.Renew(request, timeout=5)) == "OVERLOADED"
-    assert await outcome(first) not in ("OK", "OVERLOADED")
+    assert await outcome(first) == "UNAVAILABLE"
 
 
 @pytest.mark.parametrize("authenticated", [False, True])
