@@ -160,7 +160,7 @@ class Node:
         clock = HybridLogicalClock(self.config.clock.max_clock_skew_ms)
         clock.restore(recovered.clock_bound)
         if (bound := clock.wanted_bound(self.ports.wall_ms())) is not None:
-            self.log.write([clock_record(bound)])
+            self.log.write_at_start([clock_record(bound)])
             clock.set_bound(bound)
         return clock
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from kvclient.addresses import is_loopback
+from kvnode.storage.capacity import SIZE_BYTES_MIN, directory_bytes_min
 
 if TYPE_CHECKING:
     from kvnode.config.settings import Config
@@ -71,9 +72,9 @@ def _timings(config: Config) -> Iterator[tuple[str, str]]:
 
 def _sizes(config: Config) -> Iterator[tuple[str, str]]:
     storage = config.storage
-    least = storage.ballast_size_bytes + 2 * storage.segment_size_bytes
+    least = directory_bytes_min(storage)
     if 0 < storage.quota_bytes < least:
-        why = f"must be 0, or at least ballast_size_bytes + 2 * segment_size_bytes ({least})"
+        why = f"must be 0, or at least ballast_size_bytes + 2 * segment_size_bytes + {SIZE_BYTES_MIN} for the store ({least})"
         yield "storage.quota_bytes", f"is {storage.quota_bytes}, {why}"
     if storage.store_size_bytes_max < 2 * storage.memtable_size_bytes:
         why = f"must hold at least two flushes (2 * memtable_size_bytes = {2 * storage.memtable_size_bytes})"

@@ -110,10 +110,13 @@ def check_space(subject: Subject) -> list[Finding]:
     if free < needed:
         found = f"{what}; the next segments and the ballast take {size_text(needed)}, and without them writes are refused"
         return [problem(SPACE, found, more)]
+    usage = _usage(subject) if os.path.isdir(subject.path) else DiskUsage(free, storage.quota_bytes, {})
+    capacity = capacity_of(usage, storage)
+    if capacity.is_too_small:
+        found = f"{what}; two log segments and the ballast leave the store a limit of {size_text(capacity.limit_bytes)}"
+        return [problem(SPACE, found, f"{more}; or lower storage.segment_size_bytes and storage.ballast_size_bytes")]
     used_bytes = read_used_bytes(os.path.join(path, STORE_NAME))
     if used_bytes is not None:
-        usage = _usage(subject)
-        capacity = capacity_of(usage, storage)
         what += f"; the store uses {size_text(used_bytes)} of its limit of {size_text(capacity.limit_bytes)}"
         what += f", in a file of {size_text(usage.sizes[STORE_NAME])}"
         advice = f"Delete keys, or give the store more space: it is limited by {capacity.bound}"

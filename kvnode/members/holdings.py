@@ -26,7 +26,7 @@ from kvnode.errors import KvnodeError, NoLeader
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.flusher import Flusher
+from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
 from kvnode.runtime.recovery import FORMER_RECORD, Recovered, ShardRecovery, encode_floors
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.transport import PeerUnreachable, Transport
@@ -35,6 +35,7 @@ from kvnode.shard.held_rows import LOCAL
 from kvnode.shard.replica import Replica
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
+from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.store import Store
 from kvnode.storage.table import Table
@@ -197,12 +198,23 @@ class Holdings:
         # Before the rows go: what is left of the log must not be taken for the shard's past. On a full disk the mark waits for
         # room, which a flush makes: so not under the lock.
         await log_is_void
+        while not await self._delete_rows(shard):
+            self._driver.on_space_wanted()
+            await asyncio.sleep(FULL_RETRY_INTERVAL)
+        logger.info("has given a shard away", shard=shard)
+
+    async def _delete_rows(self, shard: Shard) -> bool:
+        """Delete the shard's rows. Return False if the store has no space for that transaction."""
         async with self._flusher.lock:
+            are_rows_left = False
             try:
                 await self._store_worker.submit(self._store.replace, shard, NOTHING, ())
+            except OutOfSpace:
+                are_rows_left = True
             finally:  # They go also if the node stops meanwhile: its last flush must not write a position without rows.
-                del self.tables[shard], self.stored[shard]
-        logger.info("has given a shard away", shard=shard)
+                if not are_rows_left:
+                    del self.tables[shard], self.stored[shard]
+        return not are_rows_left
 
     async def _hand_on(self, replica: Replica) -> None:
         """Until one of those who hold the shard has every eventual write without a place in the log that is held here."""

@@ -50,5 +50,5 @@ def next_life(config: Config, recovered: Recovered, cluster_map: ClusterMap, log
         member = member_with(cluster_map, known.uid)
         known = known._replace(node=member.name if member is not None else config.node.name)
     identity = known._replace(incarnation=known.incarnation + 1, marks=(*known.marks, mark)[-KEPT:])
-    log.write([NodeRecord(IDENTITY_RECORD, identity.encode())])
+    log.write_at_start([NodeRecord(IDENTITY_RECORD, identity.encode())])
     return identity

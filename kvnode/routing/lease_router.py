@@ -12,16 +12,17 @@ from typing import Any, TypeVar
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvclient.lease_rules import shard_of_lease
 from kvnode import limits
-from kvnode.errors import KvnodeError, OutcomeUnknown
+from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.observe.stages import COLLECT, LOG_QUEUE, REPLY
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
 from kvnode.routing.timekeeper import Timekeeper
 from kvnode.runtime.waiting import wait_for_outcome
 from kvnode.shard.replica import Replica
-from kvnode.types import Shard
+from kvnode.types import Seconds, Shard
 
 KEYS_LISTED = 4
+FLUSH_POLL_INTERVAL: Seconds = 0.05
 T = TypeVar("T")
 Serve = Callable[[Replica, Any, RequestContext], Awaitable[T]]
 
@@ -106,14 +107,24 @@ class LeaseRouter:
 
     async def _revoke(self, replica: Replica, request: kv_pb2.RevokeRequest, context: RequestContext) -> kv_pb2.RevokeResponse:
         command = replication_pb2.Command(revoke=replication_pb2.RevokeCommand(lease=request.lease))
+        await self._wait_for_flush(context)
         outcome: Any = await self._local.propose(replica, command, context)
         found = not outcome.unknown
         try:
             while outcome.is_full:
+                await self._wait_for_flush(context)
                 outcome = await self._local.propose(replica, command, context)
         except KvnodeError as error:
             raise OutcomeUnknown(f"lease {request.lease} has ended, and its keys are still being deleted: {error}") from error
         return kv_pb2.RevokeResponse(found=found, served=self._local.served(replica, STRONG, b""))
+
+    async def _wait_for_flush(self, context: RequestContext) -> None:
+        """Wait while more deletes could make the next flush too large to fit. Raise `Overloaded` near the deadline."""
+        space = self._local.intake.space
+        while space is not None and space.is_flush_behind():
+            if self._local.driver.time() + FLUSH_POLL_INTERVAL >= context.deadline:
+                raise Overloaded(f"{self._router.me} is short of space, and must flush before it revokes a lease; try again")
+            await asyncio.sleep(FLUSH_POLL_INTERVAL)
 
     async def leases(self, request: kv_pb2.LeasesRequest, context: RequestContext) -> kv_pb2.LeasesResponse:
         """A strong read of each shard."""

@@ -23,5 +23,5 @@ def collect(driver: Driver, detector: FailureDetector, space: Space, *, is_due: 
                 name for name in followers if detector.state(name) != NODE_STATE_FAILED and not space.blocks_collection(name)
             ]
             with suppress(DamagedRow):  # Until it is repaired.
-                replica.maybe_collect(live, driver.time())
+                replica.maybe_collect(live, driver.time(), waits_for_pending=not space.is_full_of_tombstones)
             driver.wake(shard)

@@ -155,7 +155,8 @@ class Flusher:
                 rows[shard] = list(tables[shard].freeze().items())
                 rows[shard].extend(replica.local_rows())
             rows[NODE_ROWS] = self._node.rows()
-            failure: OutOfSpace | None = None
+            # Only the text is kept: the exception refers to this frame, and the cycle would keep the rows in memory.
+            failure: str | None = None
             for part in _parts(rows, sizes, self.memtable_size_bytes // PARTS_MAX):
                 paced = {
                     shard: self._background.on_thread(part[shard], lambda: self._is_urgent or not gives_way) for shard in part
@@ -163,7 +164,7 @@ class Flusher:
                 try:
                     await self._store_worker.submit(self._store.commit, paced)
                 except OutOfSpace as error:
-                    failure = error
+                    failure = str(error)
                     continue  # The deletes of the other shards may make room for this part.
                 except BaseException as error:
                     self._driver.fatal(error)
@@ -191,13 +192,13 @@ class Flusher:
 
     # ---- a full disk ------------------------------------------------------------------------------------------------
 
-    def _on_full(self, error: OutOfSpace) -> None:
+    def _on_full(self, reason: str) -> None:
         self._space.has_flush_failed = True
         self._disk.release_ballast()
         self._retry_at = self._driver.loop.time() + FULL_RETRY_INTERVAL
         # Deletes shrink the tables, so entries are accepted for as long as the memory allows.
         if self._is_out_of_memory():
-            self._driver.set_out_of_space(True, str(error))
+            self._driver.set_out_of_space(True, reason)
 
     def _is_out_of_memory(self) -> bool:
         return sum(table.size_bytes for table in self._tables.values()) >= 2 * self.memtable_size_bytes

@@ -26,6 +26,9 @@ logger = structlog.get_logger(__name__)
 VOTE_TIMEOUT: Seconds = 1.0
 RETRY_PAUSE_MIN: Seconds = 0.005
 """The first of a row of pauses; each is twice as long as the one before, up to `RETRY_PAUSE`."""
+REFUSALS_BEFORE_PROBING = 3
+PROBE_SIZE_BYTES = 16 * 1024
+"""A peer that keeps taking nothing gets requests of about this size. A full peer may refuse them for hours."""
 
 
 class PeerLink:
@@ -96,12 +99,15 @@ class PeerLink:
 
     async def _replicate_eventual(self) -> None:
         pause = self._replicate_interval
+        refusals = 0
         while True:
             await self._wait_for_eventual()
             self._eventual.clear()
             now = self._loop.time()
             request = replication_pb2.ReplicateEventualRequest()
             room, size = limits.EVENTUAL_BATCH_WRITES_MAX, limits.EVENTUAL_BATCH_SIZE_BYTES_MAX
+            if refusals >= REFUSALS_BEFORE_PROBING:
+                size = PROBE_SIZE_BYTES
             # The shard that came first comes last the next time: a peer that takes nothing for it must not starve the others.
             replicas = [replica for replica in self._replicas.values() if self.peer in replica.raft.configuration.replicas]
             self._turn = (self._turn + 1) % max(1, len(replicas))
@@ -114,6 +120,7 @@ class PeerLink:
                 # A peer that cannot be reached, or takes nothing more (it is full, or has to apply first), is asked less often.
                 # (It may also be about to hear that a write is committed, which takes some milliseconds.)
                 advanced = await self._replicate(request)
+                refusals = 0 if advanced else refusals + 1
                 self._eventual.set()
                 pause = self._replicate_interval if advanced else min(max(2 * pause, RETRY_PAUSE_MIN), RETRY_PAUSE)
                 await asyncio.sleep(pause)

@@ -104,6 +104,7 @@ class Repairs:
         leader, request = replica.raft.leader, replication_pb2.RepairRequest(shard=replica.shard)
         asking = self._loop.create_task(self._node.transport.call(leader, request, REPAIR_TIMEOUT))
         replica.awaits_repair = True
+        replica.on_damaged()
         try:
             while not asking.done() and replica.raft.leader == leader:
                 await asyncio.wait((asking,), timeout=PAUSE_MIN)

@@ -7,12 +7,14 @@ data and does everything else. Being *out of space* (`Driver.out_of_space`) is t
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import structlog
 
 from kvapi.v1.failure_detection_pb2 import SpaceReport
-from kvnode.errors import NoSpace, Overloaded, Unavailable
+from kvnode.errors import DamagedRow, NoSpace, Overloaded, Unavailable
+from kvnode.protocol.eventual.holder import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
 from kvnode.shard.growth import Growth
@@ -103,7 +105,16 @@ class Space:
         self._measured_at = driver.time()
         self.usage = store.usage()
         self.used_bytes = 0
-        """The store's bytes in use plus the memtables."""
+        """The store's bytes in use, plus the memtables and the held eventual writes that are not flushed."""
+        self.is_full_of_tombstones = False
+        """True if collection must stop waiting for pending writes, because its tombstones may be what leaves them no room."""
+        self._unflushed_held_bytes = 0
+        self._pinned_log_bytes = 0
+        self._sequencing_bytes = 0
+        self._step_room_bytes = 0
+        """The bytes of eventual writes that may be held or sequenced before the next step."""
+        self._peer_room_bytes: dict[NodeName, int] = {}
+        """The bytes that this node may sequence for each peer before that peer's next report."""
         self.report = SpaceReport()
         """The report that heartbeats carry to the peers."""
         self._peers: dict[NodeName, SpaceReport] = {}
@@ -126,8 +137,14 @@ class Space:
         limit_bytes = self.capacity.limit_bytes
         reserve_bytes = self.capacity.reserve_bytes
         self.usage = self._store.usage()
-        self.used_bytes = self.usage.used_bytes + sum(table.unflushed_bytes for table in self._tables.values())
-        self.headroom_bytes = limit_bytes - self.used_bytes - self.proposed_bytes()
+        replicas = self._driver.replicas.values()
+        self._unflushed_held_bytes = sum(replica.unflushed_held_bytes for replica in replicas if replica.holder.size)
+        memtable_bytes = sum(table.unflushed_bytes for table in self._tables.values())
+        self.used_bytes = self.usage.used_bytes + memtable_bytes + self._unflushed_held_bytes
+        # A node that is cut off cannot apply its last entries, so its log keeps a second copy of every eventual write.
+        is_log_pinned = self._log.is_pinned and any(replica.holder.size for replica in replicas)
+        self._pinned_log_bytes = self._log.size_bytes if is_log_pinned else 0
+        self.headroom_bytes = limit_bytes - self.used_bytes - self.proposed_bytes() - self._pinned_log_bytes
         self._has_unusable_pages = self._file_growth.is_excessive(self.usage, limit_bytes, reserve_bytes)
         hysteresis_bytes = reserve_bytes // 8 if self.is_full else 0
         self._set_full(self.headroom_bytes <= hysteresis_bytes or self._has_unusable_pages or self.has_flush_failed)
@@ -136,11 +153,19 @@ class Space:
         store_bytes = max(self.usage.file_bytes, self.used_bytes + reserve_bytes // 2)
         self._log.allowance_bytes = self.capacity.directory_bytes - store_bytes
         is_stuck = self._driver.out_of_space or now < self._snapshot_refused_until
-        for replica in self._driver.replicas.values():
+        for replica in replicas:
             is_overrun = self._is_overrun(replica)
             replica.raft.on_disk_full(self._driver.out_of_space or is_overrun)
             is_stuck = is_stuck or is_overrun
-        self.report = SpaceReport(used_bytes=self.used_bytes, is_full=self.is_full or is_stuck, is_stuck=is_stuck)
+        self._step_eventual()
+        room_bytes = min(self.headroom_bytes + reserve_bytes // 4, self._step_room_bytes)
+        self.report = SpaceReport(
+            used_bytes=self.used_bytes,
+            is_full=self.is_full or is_stuck,
+            is_stuck=is_stuck,
+            eventual_room_bytes=0 if is_stuck else max(0, room_bytes),
+            has_pending_writes=any(replica.holder.has_own_writes for replica in replicas if replica.holder.size),
+        )
         self.is_restricted = self.is_full or self.is_flush_behind() or any(peer.is_full for peer in self._peers.values())
 
     def _measure(self, now: Seconds) -> None:
@@ -158,6 +183,17 @@ class Space:
             for name, report in self._peers.items()
             if any(name in one.raft.configuration.replicas for one in replicas)
         }
+        self._peer_room_bytes = {name: size for name, size in self._peer_room_bytes.items() if name in self._peers}
+        with suppress(DamagedRow):  # Until it is repaired.
+            self.is_full_of_tombstones = self._has_mostly_tombstones()
+
+    def _has_mostly_tombstones(self) -> bool:
+        if not (self.is_full or any(peer.is_full for peer in self._peers.values())):
+            return False
+        machines = [replica.machine for replica in self._driver.replicas.values()]
+        if sum(machine.tombstones for machine in machines) <= sum(machine.keys for machine in machines):
+            return False
+        return sum(machine.tombstone_bytes() for machine in machines) > self.capacity.reserve_bytes // 32
 
     def _set_full(self, is_full: bool) -> None:
         if is_full and not self.is_full:
@@ -180,6 +216,8 @@ class Space:
         if report.is_stuck and not (peer in self._peers and self._peers[peer].is_stuck):
             self._stuck_since[peer] = self._driver.time()
         self._peers[peer] = report
+        # Only half is used: other leaders get the same report, and it does not include the entries that are in flight.
+        self._peer_room_bytes[peer] = report.eventual_room_bytes // 2 if report.HasField("eventual_room_bytes") else UNLIMITED
 
     def has_room(self, name: NodeName) -> bool:
         """Return False if this node, or that peer, is full or cannot take entries."""
@@ -206,6 +244,8 @@ class Space:
         """Return True if waiting for the peer to apply deletes would keep tombstones that it or this node has no room for."""
         if peer not in self._peers or not self._peers[peer].is_stuck:
             return False
+        if self._peers[peer].has_pending_writes and not self.is_full_of_tombstones:
+            return False  # Collection would supersede acknowledged writes that only wait for room.
         return self.is_full or self._driver.time() > self._stuck_since[peer] + STUCK_TIME
 
     def _is_overrun(self, replica: Replica) -> bool:
@@ -220,6 +260,57 @@ class Space:
         own_growth = self.used_bytes - self._used_when_full[self._me]
         leader_growth = self._peers[leader].used_bytes - self._used_when_full[leader]
         return own_growth > reserve_bytes // 4 and leader_growth > reserve_bytes // 8
+
+    # ---- pending eventual writes (`shard.room.Room`) -----------------------------------------------------------------
+
+    def _step_eventual(self) -> None:
+        self._sequencing_bytes = 0
+        for shard, replica in self._driver.replicas.items():
+            replica.room = self
+            if replica.is_leader and replica.holder.size:
+                self._sequencing_bytes += replica.sequencing_bytes
+                if replica.holder.wants_places:
+                    self._driver.wake(shard)  # Its writes may have been waiting for room.
+        can_flush = not (self.has_flush_failed or self._has_unusable_pages)
+        flush_bytes = 2 * self._flush_size_bytes_max() - self._flush_cost_bytes() if can_flush else 0
+        # A write is logged when it is held and again in its entry. A log that is full of uncommitted entries cannot be cut.
+        log_bytes = (self._log.room_bytes - self.storage.segment_size_bytes // 2) // 4
+        self._step_room_bytes = min(flush_bytes, log_bytes)
+
+    def bytes_to_hold(self, shard: Shard) -> int:
+        """Return how many bytes of its peers' eventual writes the shard's replica may store now.
+
+        A leader may use an eighth of the reserve for writes that it can sequence at once, and its followers a quarter.
+        Otherwise nodes that are full of pending writes would wait for each other, and clients would find no key to delete.
+        """
+        replica = self._driver.replicas[shard]
+        room_bytes = self.headroom_bytes
+        if self.is_restricted and replica.is_leader and not replica.holder.wants_places:
+            room_bytes = max(room_bytes, min(room_bytes + self.capacity.reserve_bytes // 8, self.bytes_to_sequence(shard)))
+        return min(room_bytes, self._step_room_bytes)
+
+    def on_held(self, size_bytes: int) -> None:
+        """Record that a replica has stored `size_bytes` of its peers' eventual writes."""
+        self.headroom_bytes -= size_bytes
+        self._step_room_bytes -= size_bytes
+
+    def bytes_to_sequence(self, shard: Shard) -> int:
+        """Return how many bytes of eventual writes a majority of the shard has room for. The leader already holds them."""
+        raft = self._driver.replicas[shard].raft
+        rooms = {name: self._peer_room_bytes.get(name, UNLIMITED) for name in raft.voters}
+        room_bytes = min(rooms.values())
+        reachable = {name: size for name, size in rooms.items() if name == self._me or self._detector.routable(name)}
+        for size_bytes in reachable.values():
+            if size_bytes > room_bytes and raft.configuration.has_won({n: reachable.get(n, -1) >= size_bytes for n in rooms}):
+                room_bytes = size_bytes
+        return min(room_bytes, self._step_room_bytes) - self._sequencing_bytes
+
+    def on_sequenced(self, shard: Shard, size_bytes: int) -> None:
+        """Record that the shard's leader has put `size_bytes` of eventual writes into the log."""
+        self._step_room_bytes -= size_bytes
+        for name in self._driver.replicas[shard].raft.voters:
+            if name in self._peer_room_bytes:
+                self._peer_room_bytes[name] -= size_bytes
 
     # ---- admission --------------------------------------------------------------------------------------------------
 
@@ -257,11 +348,20 @@ class Space:
         found = f"{self._me} is full: its store uses {mib(self.used_bytes)}, and {capacity.bound} limits it to "
         found += mib(capacity.limit_bytes)
         advice = "enlarge the file system" if capacity.bound == "the file system" else f"raise {capacity.bound}"
+        if capacity.is_too_small:
+            storage = self.storage
+            return (
+                f"{found}, because the log takes twice storage.segment_size_bytes ({mib(storage.segment_size_bytes)}) and the "
+                f"ballast takes storage.ballast_size_bytes ({mib(storage.ballast_size_bytes)}). "
+                f"Lower those settings, or {advice}"
+            )
         if self._has_unusable_pages and self.used_bytes < capacity.limit_bytes:
             found += f", but its file has grown to {mib(self.usage.file_bytes)} because its free pages cannot be reused"
             advice = f"end running backups, run kvctl node compact, or {advice}"
         elif self.has_flush_failed:
             found += ", but its last flush did not fit"
+        elif self._pinned_log_bytes:
+            found += f", but its log takes another {mib(self._pinned_log_bytes)} until it has caught up with its peers"
         return f"{found}. {STILL_WORKS}. Delete keys, or {advice}"
 
     def check_snapshot(self, replica: Replica, sender: NodeName, size_bytes: int) -> None:
@@ -292,7 +392,7 @@ class Space:
         """Estimate the free space that a flush needs: LMDB copies each page that it changes, also for a delete."""
         tables = self._tables.values()
         copied_bytes = min(self.usage.used_bytes, self.usage.page_bytes * sum(map(len, tables)))
-        return copied_bytes + sum(table.size_bytes for table in tables)
+        return copied_bytes + sum(table.size_bytes for table in tables) + self._unflushed_held_bytes
 
     def _flush_size_bytes_max(self) -> int:
         room_bytes = max(self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes)

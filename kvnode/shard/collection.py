@@ -17,13 +17,17 @@ from kvnode.shard.state_machine import StateMachine
 from kvnode.types import NodeName, Origin
 
 
-def due(raft: Raft, machine: StateMachine, holder: Holder, live: Sequence[NodeName]) -> list[replication_pb2.Command]:
-    """Commands for the log, without their time."""
+def due(
+    raft: Raft, machine: StateMachine, holder: Holder, live: Sequence[NodeName], waits_for_pending: bool
+) -> list[replication_pb2.Command]:
+    """Return commands for the log, without their time. Unless it `waits_for_pending` writes, they may supersede some."""
     commands = []
     if machine.tombstones:
         followers = [p for peer, p in raft.progress.items() if peer in live]
         floors = [min(p.applied, p.eventual_floor) for p in followers]
         up_to = min([holder.own_floor(machine.applied), machine.waiting.floor(machine.applied), *floors])
+        if not waits_for_pending:
+            up_to = min([machine.waiting.floor(machine.applied), *(p.applied for p in followers)])
         horizon = machine.oldest_tombstones(limits.COLLECT_TOMBSTONES_MAX, up_to)
         if horizon:
             commands.append(replication_pb2.Command(collect=replication_pb2.CollectCommand(horizon=horizon)))

@@ -14,7 +14,7 @@ from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import DamagedRow, KvnodeError, NoLeader, OutcomeUnknown
 from kvnode.invariant import invariant
-from kvnode.protocol.eventual.holder import Holder
+from kvnode.protocol.eventual.holder import UNLIMITED, Holder
 from kvnode.protocol.eventual.watermarks import EVERYTHING
 from kvnode.protocol.eventual.write import NO_TTL, Sequencing, Ttl, Write
 from kvnode.protocol.lease_clock import LeaseClock
@@ -29,6 +29,7 @@ from kvnode.shard.freshness import Freshness
 from kvnode.shard.held_rows import HeldRows
 from kvnode.shard.place import Table
 from kvnode.shard.proposals import Proposals, Waiting
+from kvnode.shard.room import Room
 from kvnode.shard.sequencer import Sequencer
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.waits import Waits
@@ -105,6 +106,8 @@ class Replica:
         self._all_applied: tuple[Term, Seconds] = (0, 0.0)
         """In which term it led, and when it had applied all that was committed, the last time."""
         self._held_rows = HeldRows()
+        self.room: Room | None = None
+        """Limits the eventual writes that it takes from peers and sequences. None means no limit."""
 
     def _term_start(self) -> bytes:
         command = replication_pb2.Command(hlc=self.clock())
@@ -142,6 +145,16 @@ class Replica:
     def _knows_all(self) -> bool:
         """Whether it leads and has applied everything that earlier leaders committed."""
         return self.is_leader and self.applied >= self.raft.term_start_index
+
+    @property
+    def unflushed_held_bytes(self) -> int:
+        """The size of the held eventual writes that the next flush will add to the store."""
+        return self.holder.size_bytes_after(self._held_rows.stored_up_to)
+
+    @property
+    def sequencing_bytes(self) -> int:
+        """The size of the eventual writes that this leader has put into the log and not applied yet."""
+        return self._sequencer.in_flight_bytes
 
     def age_ms(self) -> int:
         """What an entry says of the shard's age that is proposed now: every one must that gives a key or a lease its time."""
@@ -222,7 +235,13 @@ class Replica:
         if held != EVERYTHING:
             if self.raft.disk_full:
                 batch = replication_pb2.EventualBatch(node=batch.node, incarnation=batch.incarnation, sequenced=batch.sequenced)
-            self._eventual_due.extend(self.holder.on_batch(batch, held, now))
+            room = self.room
+            room_bytes = UNLIMITED if room is None else room.bytes_to_hold(self.shard)
+            # The leader must be able to take a write of any size, or that write would block its origin for ever.
+            writes = self.holder.on_batch(batch, held, now, room_bytes, self.is_leader)
+            if room is not None:
+                room.on_held(sum(write.growth_bytes for write in writes))
+            self._eventual_due.extend(writes)
             held = self.holder.held(origin)
         answer = replication_pb2.EventualHeld(shard=self.shard, node=origin.node, incarnation=origin.incarnation, held=held)
         self.raft.out_answers.append(Answer(token, answer))
@@ -314,14 +333,18 @@ class Replica:
         """The held eventual writes, for a flush: see `HeldRows`."""
         return self._held_rows.due(self.holder.writes())
 
+    def on_damaged(self) -> None:
+        """Record that some stored row of the shard is damaged."""
+        self._held_rows.on_damaged()
+
     def restore_local_rows(self, rows: Iterable[tuple[bytes, bytes]], now: Seconds) -> None:
         """The local rows of the last flush, at the start."""
         self.restore_held(self._held_rows.read(rows), now)
 
-    def maybe_collect(self, live: Sequence[NodeName], now: Seconds) -> None:
+    def maybe_collect(self, live: Sequence[NodeName], now: Seconds, waits_for_pending: bool = True) -> None:
         """Leader: proposes to forget what no live replica needs (`collection`)."""
         if self.takes_proposals and leader.has_committed_in_term(self.raft):
-            for command in collection.due(self.raft, self.machine, self.holder, live):
+            for command in collection.due(self.raft, self.machine, self.holder, live, waits_for_pending):
                 command.hlc = self.clock()
                 leader.propose(self.raft, [command.SerializeToString()], now)
 
@@ -335,7 +358,7 @@ class Replica:
         more = self._apply()
         if self._knows_all and self.applied >= raft.commit:
             self._all_applied = (raft.term, now)
-        while self.takes_proposals and (writes := self._sequencer.next(now)):
+        while self.takes_proposals and (writes := self._sequencer.next(now, self.room)):
             leader.propose(raft, [Sequencing(self.clock(), writes, self.age_ms()).encode()], now)
         for read in raft.out_reads:
             if read.index is None:

@@ -7,8 +7,9 @@ under way. Which writes come next is the holder's to say, what they do is the st
 from __future__ import annotations
 
 from kvnode import limits
-from kvnode.protocol.eventual.holder import Holder
+from kvnode.protocol.eventual.holder import UNLIMITED, Holder
 from kvnode.protocol.eventual.write import Write
+from kvnode.shard.room import Room
 from kvnode.shard.state_machine import StateMachine
 from kvnode.types import Seconds
 
@@ -37,8 +38,13 @@ class Sequencer:
         """One of its entries has taken effect."""
         del self._in_flight[:1]
 
-    def next(self, now: Seconds) -> list[Write]:
-        """What the next entry contains; nothing: none is due."""
+    @property
+    def in_flight_bytes(self) -> int:
+        """An upper estimate of the size of its entries that are not applied yet."""
+        return int(sum(self._in_flight) * limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX)
+
+    def next(self, now: Seconds, room: Room | None = None) -> list[Write]:
+        """Return the writes of the next entry, or none if no entry is due or `room` has no space for one."""
         if not (self._is_on and self._holder.size and self._holder.wants_places):
             self.due = None
             return []
@@ -54,10 +60,13 @@ class Sequencer:
         ):
             self.due = None  # What ends one of these brings the next look.
             return []
+        room_bytes = UNLIMITED if room is None else room.bytes_to_sequence(self._holder.shard)
         writes = self._holder.next_to_sequence(
-            self._machine.sequenced, limits.SEQUENCE_ENTRY_WRITES_MAX, limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX
+            self._machine.sequenced, limits.SEQUENCE_ENTRY_WRITES_MAX, limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX, room_bytes
         )
         if writes:
+            if room is not None:
+                room.on_sequenced(self._holder.shard, sum(write.growth_bytes for write in writes))
             by_size = sum(write.size_bytes for write in writes) / limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX
             self._in_flight.append(min(1.0, max(by_size, len(writes) / limits.SEQUENCE_ENTRY_WRITES_MAX)))
         self.due = self.due if writes else None

@@ -29,6 +29,7 @@ from __future__ import annotations
 import struct
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Final, NamedTuple
 
 import xxhash
@@ -241,6 +242,11 @@ class State:
             if count <= 0:
                 break
         return horizon
+
+    def tombstone_bytes(self) -> int:
+        """Estimate the size of the tombstones from the oldest ones. Each has two rows that contain its key."""
+        sizes = [len(row_key) for row_key, _ in islice(self._tombstones(self.applied), 64)] if self.tombstones else []
+        return self.tombstones * 2 * (sum(sizes) // max(1, len(sizes)) + 32)
 
     def _remember_superseded(self, record: SupersededRecord) -> None:
         self.superseded_total += 1

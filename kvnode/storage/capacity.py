@@ -12,6 +12,8 @@ if TYPE_CHECKING:
 
 LOG_SEGMENTS_MIN = 2
 """The log can only be cut behind the active segment, so it needs room for the next one."""
+SIZE_BYTES_MIN = 256 * 1024
+"""The smallest capacity that leaves a usable limit beside the pages of an empty store."""
 _OWN_PREFIXES = ("log-", "snapshot-", STORE_NAME, BALLAST_NAME)
 
 
@@ -31,6 +33,16 @@ class Capacity(NamedTuple):
     def limit_bytes(self) -> int:
         """The bytes in use at which writes that add data are rejected."""
         return self.size_bytes - self.reserve_bytes
+
+    @property
+    def is_too_small(self) -> bool:
+        """Whether the log and the ballast leave so little that deleting keys cannot help."""
+        return self.size_bytes < SIZE_BYTES_MIN and self.bound != "storage.store_size_bytes_max"
+
+
+def directory_bytes_min(storage: Storage) -> int:
+    """Return the smallest quota or file system whose capacity is not too small."""
+    return storage.ballast_size_bytes + LOG_SEGMENTS_MIN * storage.segment_size_bytes + SIZE_BYTES_MIN
 
 
 def capacity_of(usage: DiskUsage, storage: Storage) -> Capacity:

@@ -76,6 +76,9 @@ class Log:
         self._hard_states: dict[Shard, HardStateRecord] = {}
         self._node_records: dict[int, NodeRecord] = {}
         self._recovered = False
+        self._is_starting = False
+        self.is_pinned = False
+        """Whether the last cut had to keep an old segment because it has entries that are not applied."""
 
     @property
     def active_segment(self) -> int:
@@ -91,6 +94,14 @@ class Log:
     def is_short(self) -> bool:
         """Whether it has segments to cut, and needs their space for the next one."""
         return len(self._segments) > 1 and not (self._spare_size_bytes and self._may_reserve())
+
+    @property
+    def room_bytes(self) -> int:
+        """The bytes that its allowance lets it write before the next cut. At least one segment after a complete cut."""
+        count = max(2, (self.allowance_bytes or 0) // self._segment_size_bytes)
+        segments = list(self._segments.values())
+        active_bytes = min(segments[-1].used_bytes, self._segment_size_bytes) if segments else 0
+        return count * self._segment_size_bytes - sum(segment.size_bytes for segment in segments[:-1]) - active_bytes
 
     def _may_reserve(self) -> bool:
         allowance_bytes = self.allowance_bytes
@@ -230,6 +241,17 @@ class Log:
         self._append(segment.name, segment, parts, size_bytes, frame.BATCH)
         self._account(segment, batch)
 
+    def write_at_start(self, batch: Sequence[Record]) -> None:
+        """Write records without which the node cannot start. They may use the end of the segment, and the ballast."""
+        self._is_starting = True
+        try:
+            self.write(batch)
+        except OutOfSpace:
+            self._disk.release_ballast()
+            self.write(batch)
+        finally:
+            self._is_starting = False
+
     def _make_room(self, size_bytes: int, batch: Sequence[Record]) -> None:
         """See to it that the active segment has room for a frame, or raise OutOfSpace."""
         room = self._active.size_bytes - self._active.used_bytes if self._active else 0
@@ -237,11 +259,14 @@ class Log:
             self.reserve_spare()
         if not self._spare_size_bytes:
             bulky = any(isinstance(record, EntryRecord | EventualRecord) for record in batch)
-            if size_bytes <= room - (self._reserve_size_bytes if bulky else 0):
+            # A node that cannot start cannot be emptied, so the last quarter of the reserve is kept for starts (invariant 31).
+            start_bytes = 0 if self._is_starting else self._reserve_size_bytes // 4
+            if size_bytes <= room - (self._reserve_size_bytes if bulky else start_bytes):
                 return
-            if self.allowance_bytes is None or len(self._segments) != 1:
+            is_only_segment = self.allowance_bytes is not None and len(self._segments) == 1
+            if not (is_only_segment or (self._is_starting and self._segments)):
                 raise OutOfSpace(f"no space for the next log segment of {self._segment_size_bytes} bytes; nothing was written")
-            # The only segment can never be cut. A small one behind it lets the next flush free it.
+            # The only segment can never be cut. A small one behind it lets the next flush free it, or the node start.
             self._roll(size_bytes)
         elif size_bytes > room:
             self._roll(size_bytes)
@@ -310,16 +335,19 @@ class Log:
         Call it only with what a *synced* flush covers.
         """
         removed = 0
+        is_pinned = False
         for number, segment in list(self._segments.items()):
             if segment is self._active or number >= eventual_flushed_before_segment:
                 break
             if any(index > flushed.get(shard, 0) for shard, index in segment.largest.items()):
+                is_pinned = True
                 break
             # One by one, each durably: a crash must not leave a gap between the segments.
             self._disk.remove(segment.name)
             self._disk.sync_directory()
             del self._segments[number]
             removed += 1
+        self.is_pinned = is_pinned
         if removed and not self._spare_size_bytes:
             self.reserve_spare()  # At once, before the store or another program takes the space.
         return removed

@@ -40,6 +40,8 @@ class Filling:
         self._bound = 20.0 + KEEPALIVE_S + 4 * config.election.timeout_ms_max / 1000 + detection_s
         self._endpoint = self.world.network.endpoint("filler")
         self._keys: list[bytes] = []
+        self._eventual_writers = rng.choice((0, 1, 2))
+        """The number of writers that send eventual puts, which nodes also accept while they are cut off."""
 
     async def run(self) -> None:
         """Fill, heal, empty, and require progress and agreement."""
@@ -81,7 +83,10 @@ class Filling:
         while rejections < REJECTIONS and not self.world.violations:
             key = b"fill/%d/%d" % (writer, len(self._keys))
             self._keys.append(key)
-            error = await self._ask(kv_pb2.PutRequest(key=key, value=key.ljust(self.rng.randint(1, 6) * KIB)))
+            request = kv_pb2.PutRequest(key=key, value=key.ljust(self.rng.randint(1, 6) * KIB))
+            if writer < self._eventual_writers:
+                request.consistency = kv_pb2.CONSISTENCY_EVENTUAL
+            error = await self._ask(request)
             if isinstance(error, NoSpace):
                 self.world.counts["writes rejected by a full store"] += 1
                 rejections += 1

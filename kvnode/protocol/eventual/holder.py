@@ -21,13 +21,17 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write, write_of
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
 
 _SEQUENCE: Final = attrgetter("sequence")
+UNLIMITED: Final = 1 << 60
+"""A number of bytes that no writes reach."""
 
 
 class _Held:
-    __slots__ = ("sequence", "since", "write")
+    __slots__ = ("offset_bytes", "sequence", "since", "write")
 
-    def __init__(self, since: Seconds, write: Write) -> None:
+    def __init__(self, since: Seconds, write: Write, offset_bytes: int) -> None:
         self.since, self.write, self.sequence = since, write, write.sequence
+        self.offset_bytes = offset_bytes
+        """The queue's `total_bytes` before this write."""
 
 
 class _Queue:
@@ -43,6 +47,8 @@ class _Queue:
         self.proposed = 0
         """Leader: everything up to this has been put into the log in this term."""
         self.writes: list[_Held] = []
+        self.total_bytes = 0
+        """The size of all writes that the queue has ever held."""
 
     def behind(self, sequence: int) -> int:
         """Where in `writes` the first one above `sequence` is."""
@@ -80,10 +86,18 @@ class Holder:
         self._hold(queue, write, now)
         return write
 
-    def on_batch(self, batch: replication_pb2.EventualBatch, sequenced: int, now: Seconds) -> list[Write]:
+    def on_batch(
+        self,
+        batch: replication_pb2.EventualBatch,
+        sequenced: int,
+        now: Seconds,
+        room_bytes: int = UNLIMITED,
+        may_exceed: bool = False,
+    ) -> list[Write]:
         """Holds what is new of a peer's batch and answers it, for the disk. A gap, or a full replica, ends it early.
 
         `sequenced` is this replica's own watermark for the origin: what has a place in the log is not held again.
+        The writes must fit into `room_bytes`, except for the last one if `may_exceed` is set.
         """
         queue = self._queue(Origin(batch.node, batch.incarnation))
         self._prove(queue, sequenced)
@@ -95,6 +109,10 @@ class Holder:
                 continue
             if write.sequence > queue.held + 1 or self.is_full:
                 break
+            growth_bytes = write.growth_bytes
+            if growth_bytes and room_bytes < (1 if may_exceed else growth_bytes):
+                break
+            room_bytes -= growth_bytes
             self._hold(queue, write, now)
             new.append(write)
         return new
@@ -115,7 +133,8 @@ class Holder:
         return queue
 
     def _hold(self, queue: _Queue, write: Write, now: Seconds) -> None:
-        held = _Held(now, write)
+        held = _Held(now, write, queue.total_bytes)
+        queue.total_bytes += write.size_bytes
         if queue.proven + 1 == held.sequence:
             queue.proven = held.sequence
         queue.held = held.sequence
@@ -192,6 +211,20 @@ class Holder:
         for queue in self._queues.values():
             for held in queue.writes:
                 yield held.write
+
+    def size_bytes_after(self, sequences: dict[Origin, int]) -> int:
+        """Return the size of the held writes above each origin's given sequence."""
+        size_bytes = 0
+        for origin, queue in self._queues.items():
+            first = queue.behind(sequences.get(origin, 0))
+            if first < len(queue.writes):
+                size_bytes += queue.total_bytes - queue.writes[first].offset_bytes
+        return size_bytes
+
+    @property
+    def has_own_writes(self) -> bool:
+        """Whether a write that this node accepted, in any incarnation, is still held."""
+        return any(origin.node == self.me.node and len(queue.writes) > 0 for origin, queue in self._queues.items())
 
     def shown_after(self, told: dict[Origin, int]) -> list[Write]:
         """The held writes that may be shown, behind these sequences; each origin's in order."""
@@ -311,10 +344,13 @@ class Holder:
         """Whether writes are held that were not put into the log in this term."""
         return any(queue.writes and queue.writes[-1].sequence > queue.proposed for queue in self._queues.values())
 
-    def next_to_sequence(self, sequenced: Watermarks, writes_max: int, size_bytes_max: int) -> list[Write]:
+    def next_to_sequence(
+        self, sequenced: Watermarks, writes_max: int, size_bytes_max: int, room_bytes: int = UNLIMITED
+    ) -> list[Write]:
         """The next writes for the log, each origin's in order without gaps.
 
         An entry writes a key at most once, so that a revision names one value of a key (invariant 30).
+        Once `room_bytes` are used up, only deletes are chosen, and the rest of an origin's writes wait behind its next put.
         """
         chosen: list[Write] = []
         keys: dict[bytes, None] = {}
@@ -330,6 +366,10 @@ class Holder:
                 write = queue.writes[at].write
                 if write.sequence != queue.proposed + 1 or write.key in keys:
                     break
+                growth_bytes = write.growth_bytes
+                if growth_bytes and room_bytes <= 0:
+                    break
+                room_bytes -= growth_bytes
                 size += write.size_bytes
                 if chosen and (len(chosen) >= writes_max or size > size_bytes_max):
                     return chosen

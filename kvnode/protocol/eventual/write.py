@@ -76,6 +76,11 @@ class Write(Value):
         """About what it adds to a message."""
         return len(self.key) + len(self.value) + 64
 
+    @property
+    def growth_bytes(self) -> int:
+        """The space that it needs. A delete needs none, so that a full store can be emptied (invariant 31)."""
+        return 0 if self.change is None else self.size_bytes
+
     def encode(self) -> bytes:
         """For the disk and for peers."""
         out, change = BytesWriter(), self.change

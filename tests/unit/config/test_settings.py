@@ -214,6 +214,10 @@ def test_config_without_required_fields_says_how_to_set_them() -> None:
         ({"node.listen": "0.0.0.0:7402"}, "node.advertise"),
         ({"cluster.members.n3": "127.0.0.1:7401"}, "cluster.members.n3"),
         ({"storage.quota_bytes": "1MiB"}, "storage.quota_bytes"),
+        (
+            {"storage.quota_bytes": "2MiB", "storage.segment_size_bytes": "1MiB", "storage.ballast_size_bytes": "0"},
+            "storage.quota_bytes",
+        ),
         ({"storage.store_size_bytes_max": "1MiB"}, "storage.store_size_bytes_max"),
     ],
 )

@@ -115,6 +115,7 @@ def _statvfs(blocks: int, free: int, inodes: int = 100) -> SimpleNamespace:
         (_statvfs(10 * GIB, GIB - 1), 0, Level.WARNING, "nearly full"),
         (_statvfs(10 * GIB, GIB + 1), 0, Level.OK, "free"),
         (_statvfs(100 * GIB, 2 * SEGMENT_SIZE_BYTES), 0, Level.PROBLEM, "the next segments and the ballast take 192 KiB"),
+        (_statvfs(100 * GIB, 4 * SEGMENT_SIZE_BYTES), 0, Level.PROBLEM, "leave the store a limit of 42.7 KiB"),
         (_statvfs(100 * GIB, 50 * GIB, inodes=0), 0, Level.PROBLEM, "no inodes left"),
         (_statvfs(100 * GIB, 50 * GIB), 10 * GIB, Level.OK, "0 bytes of the quota of 10 GiB used"),
         (_statvfs(GIB, GIB - 1), 10 * GIB, Level.WARNING, "so it never takes effect"),

@@ -71,7 +71,7 @@ async def test_reload_leaves_what_fits_only_others_that_take_a_restart(nodes: Wh
     target.disk.quota_bytes = before = target.node.config.storage.quota_bytes
     wanted = changed(
         target.node.config,
-        storage={"ballast_size_bytes": 0, "segment_size_bytes": 1 << 16, "quota_bytes": 1 << 17, "flush_interval_s": 7.0},
+        storage={"ballast_size_bytes": 0, "segment_size_bytes": 1 << 16, "quota_bytes": 3 << 17, "flush_interval_s": 7.0},
     )
     applied, waiting = reload.apply(target, wanted)
     assert [change.setting for change in applied] == ["storage.flush_interval_s"]

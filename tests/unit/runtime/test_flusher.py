@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
@@ -32,18 +34,36 @@ class Inline:
         return function(*arguments)
 
 
-async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_space() -> None:
-    """Each flush takes all tables apart; it is tried at once, and then once a second."""
-    clock, store = SimpleNamespace(now=100.0), FullStore()
+def flusher_of(store: FullStore, clock: Any, node_rows: Callable[[], Any] = list) -> tuple[Flusher, Any]:
+    """Return a flusher with one table, and its driver."""
     loop: Any = SimpleNamespace(time=lambda: clock.now, create_task=asyncio.get_running_loop().create_task)
     driver: Any = SimpleNamespace(loop=loop, set_out_of_space=lambda full, why: None)
     table: Any = SimpleNamespace(size_bytes=1, freeze=dict, thaw=lambda flushed: None)
     replica: Any = SimpleNamespace(before_freeze=lambda: 1, local_rows=list, machine=SimpleNamespace(torn_by=None))
-    node: Any = SimpleNamespace(rows=list)
+    node: Any = SimpleNamespace(rows=node_rows)
     disk: Any = SimpleNamespace(release_ballast=lambda: None)
     log, worker = SimpleNamespace(active_segment=1, size_bytes=0), Inline()
     rest: Any = (log, store, disk, worker, worker, 1 << 20, 1.0, 10, node, 1, Background(float, int, 1), SimpleNamespace())
-    flusher = Flusher(driver, {0: replica}, {0: table}, *rest)
+    return Flusher(driver, {0: replica}, {0: table}, *rest), driver
+
+
+async def test_failed_flush_does_not_keep_its_rows() -> None:
+    """A reference cycle would keep a copy of the rows for each retry, until the garbage collector's next full run."""
+    rows = [{"a row"}]
+    row = weakref.ref(rows[0])
+    flusher, _ = flusher_of(FullStore(), SimpleNamespace(now=100.0), lambda: [rows.pop()])
+    gc.disable()
+    try:
+        assert not await flusher.flush()
+        assert row() is None
+    finally:
+        gc.enable()
+
+
+async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_space() -> None:
+    """Each flush takes all tables apart; it is tried at once, and then once a second."""
+    clock, store = SimpleNamespace(now=100.0), FullStore()
+    flusher, driver = flusher_of(store, clock)
 
     async def ask_for_space(times: int) -> int:
         for _ in range(times):

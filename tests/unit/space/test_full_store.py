@@ -9,9 +9,14 @@ from typing import Any
 
 import pytest
 
+from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, AsyncTransaction
 from kvclient.errors import NoSpace
+from kvnode.runtime.recovery import ALIVE_RECORD
+from kvnode.storage.disk import OutOfSpace
+from kvnode.storage.records import NodeRecord
 from tests.sim.stand import Stand, on_a_stand
+from tests.unit.members.test_removed_members import remove
 
 MIB = 1 << 20
 SMALL = 5 * MIB
@@ -265,3 +270,59 @@ async def test_deletes_are_accepted_while_flushes_do_not_fit(stand: Stand, kv: A
     for key in keys:
         await kv.delete(key)
     await eventually(lambda: kv.put("again", "1"))
+
+
+@on_a_stand(nodes=1)
+async def test_node_starts_although_its_log_is_exhausted(stand: Stand, kv: AsyncClient) -> None:
+    """The running node has written small records until none fitted, and the disk has no byte left."""
+    sim = stand.nodes["n1"]
+    await kv.put("key", "value")
+    log = stand.node("n1").log
+    await limit(stand, 0)
+    for size_bytes in (20_000, 1):
+        with suppress(OutOfSpace):
+            while True:
+                log.write([NodeRecord(ALIVE_RECORD, b"1".ljust(size_bytes))])
+    sim.kill("the test")
+    sim.start()
+    await stand.until(lambda: sim.node is not None, within=5)
+
+
+@on_a_stand(nodes=1)
+async def test_store_without_a_usable_limit_names_the_settings(stand: Stand, kv: AsyncClient) -> None:
+    """Deleting keys cannot help when the log's segments take the whole disk."""
+    await limit(stand, 2 * MIB + 10_000)
+    with pytest.raises(NoSpace, match=r"storage\.segment_size_bytes.*storage\.ballast_size_bytes") as raised:
+        await kv.put("key", VALUE)
+    assert "Lower those settings, or enlarge the file system" in str(raised.value)
+
+
+@on_a_stand(nodes=1)
+async def test_revocation_waits_for_a_flush_that_is_behind(stand: Stand, kv: AsyncClient) -> None:
+    """Its deletes would make the next flush larger than the space that is left."""
+    stub = stand.stub("n1")
+    node = stand.node("n1")
+    granted = await stub.Grant(kv_pb2.GrantRequest(key=b"key", ttl_ms=600_000), timeout=2)
+    async with node.flusher.lock:
+        for number in range(35):
+            await kv.put(f"fill/{number}", VALUE)
+        await limit(stand, SMALL)
+        revocation = asyncio.ensure_future(stub.Revoke(kv_pb2.RevokeRequest(lease=granted.lease), timeout=5))
+        await asyncio.sleep(1)
+        assert granted.lease in node.replicas[0].machine.expiry.leases.living
+    assert (await revocation).found
+
+
+@on_a_stand(nodes=4, shards=4)
+async def test_shard_is_given_up_although_its_rows_cannot_be_deleted_at_once(stand: Stand, kv: AsyncClient) -> None:
+    """LMDB needs free pages even for a delete. The node tries again instead of stopping."""
+    store = stand.nodes["n4"].store
+    holdings = stand.node("n4").holdings
+    store.size_bytes_max = -1
+    removal = asyncio.ensure_future(remove(stand, "n4"))
+    await stand.until(lambda: not holdings.replicas)
+    await asyncio.sleep(3)
+    assert holdings.stored
+    store.size_bytes_max = MIB
+    await removal
+    assert holdings.is_empty
