@@ -7,11 +7,13 @@ member: who is one is said by the cluster that runs.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 
 from kvnode import __version__
 from kvnode.config.settings import Config
-from kvnode.doctor.asking import Answer, Silence
+from kvnode.doctor.asking import Answer, Silence, ask
+from kvnode.doctor.certificates import credentials_of
 from kvnode.doctor.finding import Finding, ok, problem, skipped, warning
 
 CLOCKS = "clocks of peers"
@@ -40,6 +42,17 @@ def cluster_of(config: Config, answers: Mapping[str, Answer | Silence]) -> Answe
 def is_member(config: Config, name: str, answer: Answer | Silence) -> bool:
     """Whether it is the member `name` of the configured cluster who answers."""
     return isinstance(answer, Answer) and (answer.cluster_id, answer.name) == (config.cluster.id, name)
+
+
+def running_peers(config: Config) -> list[str]:
+    """Ask the other configured nodes, and return those that answer as members of a cluster with this id."""
+    others = {name: address for name, address in config.cluster.members.items() if name != config.node.name}
+    credentials = credentials_of(config)
+
+    async def ask_all() -> list[Answer | Silence]:
+        return await asyncio.gather(*(ask(one, config.node.transport, credentials=credentials) for one in others.values()))
+
+    return [name for name, answer in zip(others, asyncio.run(ask_all()), strict=True) if is_member(config, name, answer)]
 
 
 def judge_peer(config: Config, name: str, answer: Answer | Silence) -> Finding:

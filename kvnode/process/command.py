@@ -69,10 +69,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return recover(config, options.yes, options.trust_users)
     if options.command == "restore":
         from kvctl.interrupts import interruptible
+        from kvnode.doctor.peers import running_peers
         from kvnode.process.restore import restore
 
+        find_peers = running_peers if options.on_every_node else None
         with interruptible():
-            return restore(config, options.file, options.serve_alone, options.trust_users, options.on_every_node)
+            return restore(config, options.file, options.serve_alone, options.trust_users, find_peers)
     if options.command == "run":
         _load_server()(config, lambda: Config.load(options.config, flags, os.environ, options.preset))
     elif options.action == "check":

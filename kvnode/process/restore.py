@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import random
 import shutil
@@ -10,7 +9,7 @@ import sys
 import time
 import uuid
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, nullcontext
 from pathlib import Path
 
@@ -20,9 +19,6 @@ from kvnode.backup import restore as restoring
 from kvnode.backup.salvage import Remains, Salvage
 from kvnode.config.fields import MIB
 from kvnode.config.settings import Config, ConfigError
-from kvnode.doctor.asking import ask
-from kvnode.doctor.certificates import credentials_of
-from kvnode.doctor.peers import is_member
 from kvnode.errors import Corrupt, KvnodeError, UnusableDirectory
 from kvnode.members import generation
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, UNUSABLE_DATA, USAGE, exit_code
@@ -36,12 +32,14 @@ from kvnode.storage.log import Log
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.store import LmdbStore
 
+FindPeers = Callable[[Config], list[str]]
+"""Returns the other configured nodes that answer as members of a cluster with this id."""
 _TROUBLES = (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError)
 
 
-def restore(config: Config, file: str, serves_alone: bool, trust_users: bool, on_every_node: bool) -> int:
-    """Run the command and return its exit code. The file "-" is standard input; the flags are those of the command line."""
-    if on_every_node and (reason := _why_not_here(config)):
+def restore(config: Config, file: str, serves_alone: bool, trust_users: bool, running_peers: FindPeers | None) -> int:
+    """Run the command and return its exit code. The file "-" is standard input. `running_peers` is set for --on-every-node."""
+    if running_peers is not None and (reason := _why_not_here(config, running_peers)):
         while file == "-" and sys.stdin.buffer.read(MIB):  # The writer of the pipe would fail otherwise.
             pass
         print(f"Nothing to do: {reason}.")
@@ -68,14 +66,14 @@ def restore(config: Config, file: str, serves_alone: bool, trust_users: bool, on
     return OK
 
 
-def _why_not_here(config: Config) -> str:
+def _why_not_here(config: Config, running_peers: FindPeers) -> str:
     """Return why this node does nothing when all nodes run the same command; empty if it is the one to restore."""
     first = min(config.cluster.members)
     if config.node.name != first:
         return f"{first} restores the backup, and {config.node.name} gets its copy from there when both run"
     if _belongs_to_cluster(Path(config.node.data_dir)):
         return f"{config.node.data_dir} has data already"
-    if running := asyncio.run(_running_peers(config)):
+    if running := running_peers(config):
         return f"{config.cluster.id} runs on {', '.join(running)}. If {first} has lost its disk: kvctl node replace {first}"
     return ""
 
@@ -91,14 +89,6 @@ def _belongs_to_cluster(directory: Path) -> bool:
         return False  # The restore then refuses the directory, as it is not empty.
     finally:
         disk.close_all()
-
-
-async def _running_peers(config: Config) -> list[str]:
-    """Return the other configured nodes that answer as members of a cluster with this id."""
-    others = {name: address for name, address in config.cluster.members.items() if name != config.node.name}
-    credentials = credentials_of(config)
-    answers = await asyncio.gather(*(ask(one, config.node.transport, credentials=credentials) for one in others.values()))
-    return [name for name, answer in zip(others, answers, strict=True) if is_member(config, name, answer)]
 
 
 def _has_data(directory: Path) -> bool:
