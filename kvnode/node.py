@@ -372,6 +372,7 @@ class Node:
             self.membership.step()
             self.addresses.step()
             self.space.step()
+            self.compaction.maybe_repack()
             self.keeper.step()
             self.split_restore.step(self.map)
             self.moves.step(self.map)

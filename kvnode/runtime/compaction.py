@@ -1,10 +1,13 @@
-"""Returns the store's free pages to the file system while the node serves (`kvctl node compact`).
+"""Reclaims the space of deleted rows while the node serves.
 
-The copy (`storage.store_copy`) advances in short steps on the store's thread, so flushes run between them.
+A *repack* turns partly empty pages into free pages inside the store's file; a full node starts one by itself. A *compaction*
+(`kvctl node compact`) returns the free pages to the file system by making a copy (`storage.store_copy`). Both advance in short
+steps on the store's thread, so flushes run between them.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 
 import structlog
@@ -17,20 +20,22 @@ from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.space import Space, mib
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
-from kvnode.storage.disk import BALLAST_NAME, Disk
+from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
 from kvnode.storage.store import Store
 from kvnode.storage.store_copy import CopyFailed, Row
 
 logger = structlog.get_logger(__name__)
 
 STEP_SIZE_BYTES = 1024 * 1024
+REPACK_STEP_SIZE_BYTES_MIN = 32 * 1024
+REPACK_RETRY_INTERVAL_S = 1.0
 MARGIN_BYTES_MIN = 128 * 1024
 COMPACTION_SHARE = 0.25
 """The share of the time that a compaction takes while the node serves requests."""
 
 
 class Compaction:
-    """Runs at most one compaction at a time, and remembers how the last one ended."""
+    """Runs at most one compaction and one repack at a time, and remembers how the last compaction ended."""
 
     def __init__(
         self, driver: Driver, disk: Disk, store: Store, worker: Worker, space: Space, flusher: Flusher, background: Background
@@ -42,7 +47,40 @@ class Compaction:
         self._flusher = flusher
         self._background = background
         self._tasks = BackgroundTasks(driver.loop, driver.fatal)
+        self._repack_lock = asyncio.Lock()
+        self._repack_task: asyncio.Task[None] | None = None
+        self._repack_position = b""
+        """The position of a repack that is running or was interrupted."""
         self.status = cluster_pb2.CompactionStatus()
+
+    def maybe_repack(self) -> None:
+        """Start a repack if the node is full and rows were deleted since the last one. Call it on every tick."""
+        is_running = self._repack_task is not None and not self._repack_task.done()
+        if self._space.is_full and not is_running and self._is_repack_due():
+            self._repack_task = self._tasks.start(self._repack_in_background(), "repack the store")
+
+    def _is_repack_due(self) -> bool:
+        return bool(self._repack_position) or self._store.may_be_sparse
+
+    async def _repack_in_background(self) -> None:
+        await self._repack()
+        await asyncio.sleep(REPACK_RETRY_INTERVAL_S)
+
+    async def _repack(self) -> None:
+        """Repack the store up to its end, or until a step does not fit or would grow the file."""
+        async with self._repack_lock:
+            # The pages that a step frees cannot be reused while an old reader exists, so each step would grow the file.
+            while self._is_repack_due() and not self._store.usage().has_old_reader:
+                size_bytes = min(max(self._space.capacity.reserve_bytes // 32, REPACK_STEP_SIZE_BYTES_MIN), STEP_SIZE_BYTES)
+                try:
+                    position = await self._worker.submit(self._store.repack, self._repack_position, size_bytes, self._pace)
+                except OutOfSpace:
+                    self._repack_position = self._repack_position or b"\0"  # The pass stays due if its first step failed.
+                    return
+                self._repack_position = position
+                if not position:
+                    logger.info("repacked", used_bytes=self._store.usage().used_bytes)
+                    return
 
     def start(self) -> None:
         """Start a compaction, unless one is running.
@@ -55,20 +93,26 @@ class Compaction:
             return
         if self._tasks.closed:
             raise Unavailable("the node is stopping; compact it after its restart")
+        if not self._is_repack_due():
+            self._make_room()
         usage = self._store.usage()
+        self.status = cluster_pb2.CompactionStatus(running=True, total_bytes=usage.used_bytes, before_bytes=usage.file_bytes)
+        self._space.is_compacting = True
+        self._tasks.start(self._run(), "compact the store")
+
+    def _make_room(self) -> None:
+        """Release the ballast if the copy needs its space. Raise `NoSpace` if that is not enough."""
         disk = self._disk.usage()
-        needed_bytes = usage.used_bytes + self._margin_bytes()
+        needed_bytes = self._store.usage().used_bytes + self._margin_bytes()
         free_bytes = disk.free_bytes + disk.sizes.get(BALLAST_NAME, 0)
         if free_bytes < needed_bytes:
             raise NoSpace(
                 f"a compaction needs {mib(needed_bytes)} for a copy of the store, but the file system has {mib(free_bytes)} "
-                "free. Nothing was changed. Delete keys or other files first"
+                "free. Nothing was changed. Delete other files, or enlarge the file system. Deleting keys makes the copy "
+                "smaller, and new writes reuse their space without a compaction"
             )
         if disk.free_bytes < needed_bytes:
             self._disk.release_ballast()
-        self.status = cluster_pb2.CompactionStatus(running=True, total_bytes=usage.used_bytes, before_bytes=usage.file_bytes)
-        self._space.is_compacting = True
-        self._tasks.start(self._run(), "compact the store")
 
     def _margin_bytes(self) -> int:
         """Return the free space that the copy must leave to flushes."""
@@ -80,12 +124,17 @@ class Compaction:
     async def _run(self) -> None:
         status = self.status
         try:
+            try:
+                self._make_room()
+            except NoSpace:
+                await self._repack()  # Partly empty pages count as in use, but the copy will not have them.
+                self._make_room()
             await self._worker.submit(self._store.begin_compaction)
             while (copied_bytes := await self._worker.submit(self._store.compact, STEP_SIZE_BYTES, self._pace)) is not None:
                 status.copied_bytes = min(copied_bytes, status.total_bytes)
                 if self._disk.usage().free_bytes < self._margin_bytes():
                     raise CopyFailed("the file system has filled up; delete keys or other files first")
-        except CopyFailed as error:
+        except (CopyFailed, NoSpace) as error:
             status.error = f"the compaction was abandoned, and the store is unchanged: {error}"
             logger.warning("compaction abandoned", error=str(error))
         else:
@@ -98,5 +147,5 @@ class Compaction:
         status.running = False
 
     async def stop(self) -> None:
-        """Abandon a running compaction."""
+        """Abandon a running compaction or repack."""
         await self._tasks.stop()

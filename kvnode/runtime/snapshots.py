@@ -49,6 +49,12 @@ INSTALL_TIMEOUT: Seconds = 600.0
 """From the last part until everything is installed."""
 SEND_TIMEOUT: Seconds = 7 * 24 * 3600.0
 """However large the shard is: what goes on is not given up."""
+ABANDONED_AFTER: Seconds = 5.0
+"""A node that is short of space discards a snapshot that got no part for this long, if another one waits."""
+NO_ROOM_ADVICE = (
+    "Give this node more space. If the other replicas hold less than its limit, replacing it with an empty data directory also "
+    "works (kvctl node replace). Deleting keys frees nothing on this node; it only makes the snapshot smaller"
+)
 
 
 class Snapshots:
@@ -75,6 +81,8 @@ class Snapshots:
         self.sent = self.not_sent = self.installed = self.not_installed = 0
         """Snapshots since the start: brought to a peer, or not; taken from a leader, or refused."""
         self._staging: dict[Shard, tuple[tuple[NodeName, int, int], Staging]] = {}
+        self._last_part_at: dict[Shard, Seconds] = {}
+        """The time of the last part of each snapshot that is being received."""
         self._sending = asyncio.Semaphore(limits.SNAPSHOTS_SENT_AT_ONCE_MAX)
         self._wanted = 0
         """Those that are being sent, or wait for their turn."""
@@ -200,7 +208,7 @@ class Snapshots:
         transfer = (sender, request.term, request.last_index)
         known = self._staging.get(request.shard)
         if known is None or known[0] != transfer or request.offset == 0:
-            if request.offset:
+            if request.offset or not await self._take_turn(request.shard):
                 return self._answer(request, replica, success=False)
             # (Its files are touched by the store's thread alone.)
             staging = await self._store_worker.submit(Staging, self._disk, request.shard, ignore_quota=True)
@@ -208,6 +216,9 @@ class Snapshots:
         try:
             self._space.check_snapshot(replica, sender, request.offset + len(request.data))
             await self._store_worker.submit(known[1].append, request.offset, request.data, request.crc32c)
+            if self._staging.get(request.shard) is not known:
+                return self._answer(request, replica, success=False)
+            self._last_part_at[request.shard] = self._driver.loop.time()
             if not request.done:
                 return None
             if self._installs.closed:
@@ -215,13 +226,33 @@ class Snapshots:
             await asyncio.shield(self._start_install(replica, known[1], request))
         except (Corrupt, ValueError, OutOfSpace) as error:
             self.not_installed += 1
-            logger.warning("snapshot refused", shard=request.shard, sender=sender, error=str(error))
-            self._staging.pop(request.shard, None)
+            reason = f"{error}. {NO_ROOM_ADVICE}" if isinstance(error, OutOfSpace) else str(error)
+            logger.warning("snapshot refused", shard=request.shard, sender=sender, error=reason)
+            self._forget(request.shard)
             if isinstance(error, OutOfSpace):
                 self._space.on_snapshot_refused(replica, sender)
                 await self._store_worker.submit(known[1].discard)
             return self._answer(request, replica, success=False)
         return self._answer(request, replica, success=True)
+
+    async def _take_turn(self, shard: Shard) -> bool:
+        """Return True if a snapshot of the shard may begin. Where space is short, two at once could both fail forever."""
+        now = self._driver.loop.time()
+        others = [other for other in self._last_part_at if other != shard] if self._space.is_short_for_snapshots else []
+        for other in others:
+            is_installing = other in self._replicas and self._replicas[other].installing
+            if is_installing or now < self._last_part_at[other] + ABANDONED_AFTER:
+                return False
+        self._last_part_at[shard] = now
+        abandoned = [staging for other in others if (staging := self._forget(other)) is not None]
+        for discarded in [self._store_worker.submit(staging.discard) for staging in abandoned]:
+            await discarded
+        return True
+
+    def _forget(self, shard: Shard) -> Staging | None:
+        self._last_part_at.pop(shard, None)
+        known = self._staging.pop(shard, None)
+        return known[1] if known else None
 
     def _needs(self, replica: Replica, index: Index) -> bool:
         return index > replica.applied or (index == replica.applied and replica.shard in self._store.damaged)
@@ -273,7 +304,7 @@ class Snapshots:
             logger.info("snapshot installed", shard=shard, index=request.last_index, term=request.last_term)
         finally:
             replica.installing = False
-            self._staging.pop(shard, None)
+            self._forget(shard)
             self._driver.wake(shard)
 
     def _answer(

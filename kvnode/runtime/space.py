@@ -270,8 +270,13 @@ class Space:
         if self.used_bytes + size_bytes > size_bytes_max and not self._will_fit(replica, sender):
             raise OutOfSpace(
                 f"{self._me} uses {mib(self.used_bytes)} of at most {mib(size_bytes_max)}, which leaves no room for a snapshot "
-                f"of shard {replica.shard}. Delete keys, or give the node more space"
+                f"of shard {replica.shard}"
             )
+
+    @property
+    def is_short_for_snapshots(self) -> bool:
+        """Return True if snapshots must be staged one at a time."""
+        return self.is_full or self._driver.time() < self._snapshot_refused_until
 
     def _snapshot_bytes_max(self) -> int:
         return self.capacity.size_bytes - self.capacity.reserve_bytes // 2

@@ -114,6 +114,13 @@ class MemoryStore:
     def usage(self) -> StoreUsage:
         return StoreUsage(self._size_bytes, self._size_bytes)
 
+    @property
+    def may_be_sparse(self) -> bool:
+        return False
+
+    def repack(self, after: bytes, size_bytes: int, pace: Pace) -> bytes:
+        return b""
+
     def begin_compaction(self) -> None:
         pass
 

@@ -9,7 +9,8 @@ Invariants:
 - No read transaction outlives the next commit, unless a scan or a snapshot is still at it: LMDB cannot reuse pages that an old
   reader may need.
 
-`commit`, `replace`, `scrub` and compaction run on the flush thread, `get` and `scan` on the event loop's, `snapshot` on any.
+`commit`, `replace`, `scrub`, `repack` and compaction run on the flush thread, `get` and `scan` on the event loop's, and
+`snapshot` on any.
 """
 
 from __future__ import annotations
@@ -42,6 +43,10 @@ READERS_MAX = 64
 FULL_SIZE_BYTES = 1024 * 1024
 """A disk with less free space is full: a write that was cut short took what there was."""
 KEY_SIZE_BYTES_MAX = 511 - 2
+REPACK_AFTER_SHARE = 1 / 32
+"""The share of the rows that must be deleted before a repack is worth a pass over the whole store."""
+REUSED_ROWS_MAX = 250_000
+"""The number of large rows that `replace` can leave in place. Their keys are held in memory."""
 
 CHECKSUMMED = (b"\xff\xfechecksums 1", b"\xff\xfechecksums 2")
 """Keys of no shard: either says that all rows have checksums. Two, since one may be what is damaged."""
@@ -57,6 +62,10 @@ class StoreUsage(NamedTuple):
     """The size of the page that a change of one row may copy."""
     has_old_reader: bool = False
     """Whether a backup or a snapshot keeps freed pages from being reused."""
+
+
+class _NoGain(Exception):
+    """Aborts the transaction of a repack."""
 
 
 class Store(Protocol):
@@ -96,6 +105,16 @@ class Store(Protocol):
 
     def usage(self) -> StoreUsage:
         """Measure the store."""
+
+    @property
+    def may_be_sparse(self) -> bool:
+        """Return True if enough rows may have been deleted since the last repack began to make another one worthwhile."""
+
+    def repack(self, after: bytes, size_bytes: int, pace: Pace) -> bytes:
+        """Rewrite about `size_bytes` of the rows behind `after` if they then take fewer pages. No row changes.
+
+        Returns the position at which to continue, which is empty at the beginning and at the end. Raises what `commit` raises.
+        """
 
     def begin_compaction(self) -> None:
         """Begin a compact copy of the file. Raises `CopyFailed`."""
@@ -158,6 +177,8 @@ class LmdbStore:
                 self._has_checksums = any(txn.get(key) is not None for key in CHECKSUMMED)
         except lmdb.Error as error:
             raise self._unreadable(error) from error
+        self._page_bytes: int = self._env.stat()["psize"]
+        self._deleted_rows: int = self._env.stat()["entries"]  # The deletes before a restart are unknown.
         if not is_read_only:
             sync_entries(self._where)  # (LMDB syncs its files, but not that they are there; the log is cut on their word.)
 
@@ -208,23 +229,54 @@ class LmdbStore:
                         if puts:
                             cursor.putmulti(puts)
                             puts = []
-                        txn.delete(prefix + key)
+                        self._deleted_rows += txn.delete(prefix + key)
                     if puts:
                         cursor.putmulti(puts)
 
     def replace(self, shard: Shard, keep: bytes, rows: Iterable[Row]) -> None:
-        prefix = self._prefix(shard)
         self.discard_compaction()
-        with self._transaction() as (_, cursor):
-            if shard in self.damaged:  # First: while its neighbours go, a wrong key could become a signpost of the tree.
-                self._delete(cursor, shard, lambda key: False)
-            self._delete(cursor, shard, lambda key: not (keep and key.startswith(prefix + keep)))
-            pending = iter(rows)
-            while chunk := [self._stored(prefix + key, value) for key, value in islice(pending, CHUNK_ROWS)]:
-                cursor.putmulti(chunk)
+        try:
+            with self._transaction() as (txn, cursor):
+                self._replace(txn, cursor, shard, keep, rows)
+        except OutOfSpace:
+            self._trim_file()
+            raise
         self.damaged.pop(shard, None)
 
-    def _delete(self, cursor: Any, shard: Shard, is_unwanted: Callable[[bytes], bool]) -> None:
+    def _replace(self, txn: lmdb.Transaction, cursor: Any, shard: Shard, keep: bytes, rows: Iterable[Row]) -> None:
+        """Replace the rows. A transaction cannot reuse the pages that it frees, so large rows stay in place if unchanged."""
+        prefix = self._prefix(shard)
+        large: set[bytes] = set()
+
+        def is_unwanted(key: bytes, value: bytes) -> bool:
+            if keep and key.startswith(prefix + keep):
+                return False
+            if self._has_own_pages(value) and len(large) < REUSED_ROWS_MAX and not self.damaged:
+                large.add(key)
+            return key not in large
+
+        if shard in self.damaged:  # First: while its neighbours go, a wrong key could become a signpost of the tree.
+            self._delete(cursor, shard, lambda key, value: False)
+        self._delete(cursor, shard, is_unwanted)
+        pending = iter(rows)
+        while chunk := [self._stored(prefix + key, value) for key, value in islice(pending, CHUNK_ROWS)]:
+            cursor.putmulti([(key, value) for key, value in chunk if key not in large or txn.get(key) != value])
+            large.difference_update(key for key, _ in chunk)
+        for key in sorted(large):
+            txn.delete(key)
+
+    def _has_own_pages(self, stored: bytes) -> bool:
+        return len(stored) > self._page_bytes // 2
+
+    def _trim_file(self) -> None:
+        """Free what a failed transaction wrote behind the last committed page, because staging files need that space."""
+        path = os.path.join(self._where, DATA_NAME)
+        committed_bytes = (self._env.info()["last_pgno"] + 1) * self._page_bytes
+        with suppress(OSError):
+            if os.stat(path).st_size > committed_bytes:
+                os.truncate(path, committed_bytes)
+
+    def _delete(self, cursor: Any, shard: Shard, is_unwanted: Callable[[bytes, bytes], bool]) -> None:
         """Of the shard's rows these, and all that are damaged."""
         prefix, seen = self._prefix(shard), 0
         found = self._seek(cursor, prefix, False)
@@ -233,7 +285,7 @@ class LmdbStore:
             if key[:2] > prefix and self._has_its_key(key, value):
                 break
             is_intact = not self._has_checksums or checksums.is_intact(key, value)
-            if (key[:2] == prefix and is_unwanted(key)) if is_intact else checksums.shard_of(key, value) == shard:
+            if (key[:2] == prefix and is_unwanted(key, value)) if is_intact else checksums.shard_of(key, value) == shard:
                 found = cursor.delete() and bool(cursor.key())
             else:
                 found = cursor.next()
@@ -318,6 +370,43 @@ class LmdbStore:
         readers = (line.split()[-1] for line in env.readers().splitlines())
         has_old_reader = any(txn.isdigit() and int(txn) < reused_from for txn in readers)
         return StoreUsage(self.size_bytes, used_bytes(env), env.stat()["psize"], has_old_reader)
+
+    @property
+    def may_be_sparse(self) -> bool:
+        return bool(self._deleted_rows > REPACK_AFTER_SHARE * self._env.stat()["entries"])
+
+    def repack(self, after: bytes, size_bytes: int, pace: Pace) -> bytes:
+        # LMDB merges a page only when it is less than a quarter full, so scattered deletes free almost no pages.
+        if not after:
+            self._deleted_rows = 0
+        with suppress(_NoGain), self._transaction() as (txn, cursor):
+            run, after = self._read_run(cursor, after, size_bytes, pace)
+            before = txn.stat()
+            for key, _ in pace(run):
+                txn.delete(key)
+            for key, value in pace(run):
+                txn.put(key, value)
+            now = txn.stat()
+            if now["leaf_pages"] >= before["leaf_pages"] or now["entries"] != before["entries"]:
+                raise _NoGain
+        return after
+
+    def _read_run(self, cursor: Any, after: bytes, size_bytes: int, pace: Pace) -> tuple[list[Row], bytes]:
+        """Return the next rows that share their pages, and the position behind them. Damage ends the pass."""
+        run: list[Row] = []
+        if self.damaged or not cursor.set_range(after + b"\0"):
+            return [], b""
+        for key, value in pace(cursor.iternext()):
+            # A damaged key must not move: only at its old place does it show that a row is missing there.
+            if self._has_checksums and not checksums.has_its_key(key, value):
+                self._note_damage(key, value)
+                return [], b""
+            if not self._has_own_pages(value):
+                run.append((key, value))
+            size_bytes -= len(key) + len(value)
+            if size_bytes <= 0:
+                return run, key
+        return run, b""
 
     def begin_compaction(self) -> None:
         try:

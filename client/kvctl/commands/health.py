@@ -146,6 +146,11 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
             problems.append(f"{name} has damaged rows in shard {numbers_text(answer.damaged_shards)}: see its log")
         elif answer.out_of_space:
             problems.append(f"{name} has no space: it refuses writes")
+        elif answer.store_full and state == "RECOVERING":
+            problems.append(
+                f"{name} is full ({used_text(answer)} in use) and has not caught up: if this lasts, give it more space, or "
+                "replace it with an empty data directory (kvctl node replace)"
+            )
         elif answer.store_full:
             problems.append(f"{name} is full ({used_text(answer)} in use) and rejects new data: delete keys, or add space")
         elif state != "ACTIVE":

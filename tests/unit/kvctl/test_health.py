@@ -125,6 +125,17 @@ def test_health_with_a_full_disk_says_so() -> None:
     assert judge(shape(), answers).problems == ["n3 has no space: it refuses writes"]
 
 
+def test_health_does_not_advise_deletes_for_a_node_that_cannot_apply_them() -> None:
+    """A full node that is behind needs space or a replacement."""
+    answers = statuses(state="RECOVERING")
+    full = answers["n3"]
+    assert isinstance(full, cluster_pb2.StatusResponse)
+    full.store_full = True
+    (problem,) = judge(shape(), answers).problems
+    assert "give it more space, or replace it" in problem
+    assert "delete" not in problem
+
+
 def test_health_command_answers_scripts_with_its_exit_code(run: Run, cluster: AdminCluster) -> None:
     """0 and a sentence; 4 with what is wrong, in a table and in JSON; --wait gives up when its time is over."""
     healthy = run("health")

@@ -8,9 +8,12 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+from google_crc32c import value as crc32c
 
+from kvapi.v1.replication_pb2 import InstallSnapshotRequest
 from kvclient import AsyncClient, AsyncTransaction
 from kvclient.errors import NoSpace
+from kvnode.runtime.snapshots import ABANDONED_AFTER
 from tests.sim.stand import Stand, on_a_stand
 
 MIB = 1 << 20
@@ -265,3 +268,26 @@ async def test_deletes_are_accepted_while_flushes_do_not_fit(stand: Stand, kv: A
     for key in keys:
         await kv.delete(key)
     await eventually(lambda: kv.put("again", "1"))
+
+
+@on_a_stand(shards=2)
+async def test_node_short_of_space_stages_one_snapshot_at_a_time(stand: Stand, kv: AsyncClient) -> None:
+    """A second snapshot waits for the first. If the first is abandoned, its file is removed and the second begins."""
+    await limit(stand, SMALL)
+    await fill(kv)
+    await asyncio.sleep(3)
+    leaders = {stand.leader(shard).name for shard in range(2)}
+    follower = stand.node(min(set(stand.nodes) - leaders))
+    assert follower.space.is_full
+
+    async def offer(shard: int) -> list[str]:
+        raft = follower.replicas[shard].raft
+        part = InstallSnapshotRequest(shard=shard, term=raft.term, last_index=10_000, data=b"x", crc32c=crc32c(b"x"))
+        part.message.from_node = raft.leader or ""
+        await follower.snapshots.on_part(part)
+        return [name for name in follower.disk.names() if name.startswith("snapshot")]
+
+    assert await offer(0) == ["snapshot-0"]
+    assert await offer(1) == ["snapshot-0"]
+    await asyncio.sleep(ABANDONED_AFTER + 1)
+    assert await offer(1) == ["snapshot-1"]
