@@ -110,13 +110,13 @@ def test_kill_during_a_compaction_loses_nothing() -> None:
 
 
 def test_writes_resume_after_scattered_deletes() -> None:
-    """Deleting three of ten random keys empties no page, so the node must repack its store."""
+    """Deleting three of ten random keys empties few pages, so the node must repack its store."""
     with (
-        harness.small_file_system(8 * MIB) as directory,
+        harness.small_file_system(16 * MIB) as directory,
         harness.playground(1, SETTINGS, directory, shards=1) as cluster,
         kvclient.connect_sync(cluster.uri) as kv,
     ):
-        fill(cluster, kv, 300)
+        fill(cluster, kv, 800)
         keys = [item.key for item in kv.range(prefix="fill/")]
         pending = [key for number, key in enumerate(keys) if number % 10 in (0, 3, 6)]
         remaining = len(keys) - len(pending)
@@ -129,6 +129,6 @@ def test_writes_resume_after_scattered_deletes() -> None:
             return not pending
 
         harness.until(is_deleted, 120, "the deletes")
-        harness.until(lambda: (now := status(cluster)).store_used_bytes < 0.9 * now.store_limit_bytes, what="a repack")
+        harness.until(lambda: (now := status(cluster)).store_used_bytes < 0.8 * now.store_limit_bytes, what="a repack")
         kv.put("again", "1")
         assert kv.count(prefix="fill/") == remaining

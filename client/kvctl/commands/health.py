@@ -149,7 +149,7 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
         elif answer.store_full and state == "RECOVERING":
             problems.append(
                 f"{name} is full ({used_text(answer)} in use) and has not caught up: if this lasts, give it more space, or "
-                "replace it with an empty data directory (kvctl node replace)"
+                "replace it with an empty node that has room for the data and one more copy of a shard (kvctl node replace)"
             )
         elif answer.store_full:
             problems.append(f"{name} is full ({used_text(answer)} in use) and rejects new data: delete keys, or add space")

@@ -1,4 +1,4 @@
-"""When a node repacks a real LMDB store. The node runs in virtual time, and only its compaction uses that store."""
+"""A node repacks a real LMDB store. The node runs in virtual time, and only its compaction uses that store."""
 
 from __future__ import annotations
 
