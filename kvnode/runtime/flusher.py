@@ -157,11 +157,8 @@ class Flusher:
             rows[NODE_ROWS] = self._node.rows()
             failure: OutOfSpace | None = None
             for part in _parts(rows, sizes, self.memtable_size_bytes // PARTS_MAX):
-                paced = {
-                    shard: self._background.on_thread(part[shard], lambda: self._is_urgent or not gives_way) for shard in part
-                }
                 try:
-                    await self._store_worker.submit(self._store.commit, paced)
+                    await self._store_worker.submit(self._commit, part, gives_way)
                 except OutOfSpace as error:
                     failure = error
                     continue  # The deletes of the other shards may make room for this part.
@@ -188,6 +185,19 @@ class Flusher:
             self._log_size_bytes -= max(0, uncut_bytes - self._log.size_bytes)
             logger.debug("flushed", rows=sum(len(part) for part in rows.values()), segments_cut=cut)
             return True
+
+    def _commit(self, part: Mapping[Shard, Iterable[Change]], gives_way: bool) -> None:
+        """Commit on the store's thread, and try once more if there is no space.
+
+        A failed commit makes the pages that the previous one freed usable. A later retry would include the deletes that have
+        arrived meanwhile, and the pages that they copy might never fit.
+        """
+        try:
+            self._store.commit(
+                {shard: self._background.on_thread(part[shard], lambda: self._is_urgent or not gives_way) for shard in part}
+            )
+        except OutOfSpace:
+            self._store.commit({shard: self._background.on_thread(part[shard], lambda: True) for shard in part})
 
     # ---- a full disk ------------------------------------------------------------------------------------------------
 

@@ -213,6 +213,7 @@ class LmdbStore:
         return self._rows(self._read or self._begin(), shard, start, end, reverse)
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
+        deleted_rows = 0
         with self._transaction() as (txn, cursor):
             for shard, changes in rows.items():
                 prefix = self._prefix(shard)
@@ -229,9 +230,10 @@ class LmdbStore:
                         if puts:
                             cursor.putmulti(puts)
                             puts = []
-                        self._deleted_rows += txn.delete(prefix + key)
+                        deleted_rows += txn.delete(prefix + key)
                     if puts:
                         cursor.putmulti(puts)
+        self._deleted_rows += deleted_rows
 
     def replace(self, shard: Shard, keep: bytes, rows: Iterable[Row]) -> None:
         self.discard_compaction()

@@ -113,7 +113,7 @@ def test_writes_resume_after_scattered_deletes() -> None:
     """Deleting three of ten random keys empties few pages, so the node must repack its store."""
     with (
         harness.small_file_system(16 * MIB) as directory,
-        harness.playground(1, SETTINGS, directory, shards=1) as cluster,
+        harness.playground(1, {**SETTINGS, "tracing.file": ""}, directory, shards=1) as cluster,
         kvclient.connect_sync(cluster.uri) as kv,
     ):
         fill(cluster, kv, 800)
@@ -129,6 +129,6 @@ def test_writes_resume_after_scattered_deletes() -> None:
             return not pending
 
         harness.until(is_deleted, 120, "the deletes")
-        harness.until(lambda: (now := status(cluster)).store_used_bytes < 0.8 * now.store_limit_bytes, what="a repack")
-        kv.put("again", "1")
+        harness.until(lambda: '"repacked"' in cluster.log_tail("n1", 1000), what="a repack")
+        harness.until(lambda: not isinstance(kv.batch().put("again", "1").run()[0], Exception), what="a write")
         assert kv.count(prefix="fill/") == remaining

@@ -43,6 +43,19 @@ async def test_node_repacks_when_it_is_full_and_no_reader_pins_pages(stand: Stan
 
 
 @on_a_stand(nodes=1)
+async def test_flush_uses_the_pages_that_the_previous_commit_freed(stand: Stand, kv: AsyncClient, tmp_path: Path) -> None:
+    """The file has room for two copies of the rows, and each flush rewrites all of them."""
+    with closing(LmdbStore(tmp_path, 2 * MIB + MIB // 2)) as store:
+        store.add_checksums()
+        flusher = stand.node("n1").flusher
+        stand.nodes["n1"].store.commit = store.commit  # type: ignore[method-assign]
+        for value in (b"a", b"b", b"c"):
+            for number in range(10):
+                await kv.put(f"key/{number}", value * 100_000)
+            assert await flusher.flush()
+
+
+@on_a_stand(nodes=1)
 async def test_compaction_repacks_if_the_bytes_in_use_do_not_fit(stand: Stand, kv: AsyncClient, tmp_path: Path) -> None:
     """The disk has room for the rows, but not for their partly empty pages."""
     sim = stand.nodes["n1"]

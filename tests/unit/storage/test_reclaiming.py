@@ -68,6 +68,15 @@ def test_repack_leaves_dense_pages_alone(store: LmdbStore, tmp_path: Path) -> No
     assert (tmp_path / "data.mdb").read_bytes() == before
 
 
+def test_deletes_of_a_failed_commit_do_not_make_a_repack_due(store: LmdbStore) -> None:
+    """A flush that does not fit is repeated every second, and must not start a pass each time."""
+    rows = make_sparse(store)
+    repack(store)
+    with pytest.raises(OutOfSpace):
+        store.commit({0: [*((key, None) for key in rows), (b"large", bytes(64 * MIB))]})
+    assert not store.may_be_sparse
+
+
 def test_repack_is_due_after_a_restart(store: LmdbStore, tmp_path: Path) -> None:
     """The store does not remember its deletes."""
     make_sparse(store)
