@@ -52,8 +52,8 @@ SEND_TIMEOUT: Seconds = 7 * 24 * 3600.0
 ABANDONED_AFTER: Seconds = 5.0
 """A node that is short of space discards a snapshot that got no part for this long, if another one waits."""
 NO_ROOM_ADVICE = (
-    "Give this node more space. Replacing it with an empty data directory (kvctl node replace) works only if its disk holds the "
-    "current data and one more copy of a shard. Deleting keys frees nothing on this node; it only makes the snapshot smaller"
+    "Give this node more space. Replacing it with an empty data directory (kvctl node replace) works only if its disk holds "
+    "the data and one more copy of a shard. Deleting keys frees nothing on this node; it only makes the snapshot smaller"
 )
 
 

@@ -129,6 +129,10 @@ def test_writes_resume_after_scattered_deletes() -> None:
             return not pending
 
         harness.until(is_deleted, 120, "the deletes")
-        harness.until(lambda: '"repacked"' in cluster.log_tail("n1", 1000), what="a repack")
-        harness.until(lambda: not isinstance(kv.batch().put("again", "1").run()[0], Exception), what="a write")
+
+        def is_written() -> bool:
+            return not isinstance(kv.batch().put(f"new/{os.urandom(8).hex()}", bytes(3900)).run()[0], Exception)
+
+        for _ in range(status(cluster).store_limit_bytes // 5 // 4096):  # A fifth of the limit, at one page for each value.
+            harness.until(is_written, what="a write")
         assert kv.count(prefix="fill/") == remaining

@@ -33,7 +33,7 @@ class Inline:
 
 
 async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_space() -> None:
-    """Each flush takes all tables apart; it is tried at once, and then once a second."""
+    """Each flush takes all tables apart; it is tried at once, and then once a second, with two commits each time."""
     clock, store = SimpleNamespace(now=100.0), FullStore()
     loop: Any = SimpleNamespace(time=lambda: clock.now, create_task=asyncio.get_running_loop().create_task)
     driver: Any = SimpleNamespace(loop=loop, set_out_of_space=lambda full, why: None)
@@ -51,6 +51,6 @@ async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_
             await flusher._space_task  # type: ignore[misc]
         return store.asked
 
-    assert await ask_for_space(4) == 1
-    clock.now += FULL_RETRY_INTERVAL
     assert await ask_for_space(4) == 2
+    clock.now += FULL_RETRY_INTERVAL
+    assert await ask_for_space(4) == 4
