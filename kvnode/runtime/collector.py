@@ -14,8 +14,9 @@ from kvnode.runtime.space import Space
 
 def collect(driver: Driver, detector: FailureDetector, space: Space, *, is_due: bool) -> None:
     """Propose collection in all shards if it `is_due`, else only where more tombstones wait than one entry takes."""
+    count_max = space.rows_per_shard_max(limits.COLLECT_TOMBSTONES_MAX)
     for shard, replica in driver.replicas.items():
-        if replica.is_leader and (is_due or replica.machine.tombstones > limits.COLLECT_TOMBSTONES_MAX):
+        if replica.is_leader and (is_due or replica.machine.tombstones > count_max):
             if space.is_flush_behind():
                 return
             followers = replica.raft.progress
@@ -23,5 +24,5 @@ def collect(driver: Driver, detector: FailureDetector, space: Space, *, is_due: 
                 name for name in followers if detector.state(name) != NODE_STATE_FAILED and not space.blocks_collection(name)
             ]
             with suppress(DamagedRow):  # Until it is repaired.
-                replica.maybe_collect(live, driver.time())
+                replica.maybe_collect(live, driver.time(), count_max)
             driver.wake(shard)

@@ -304,6 +304,11 @@ class Space:
         # Pages that a commit frees can be reused only two commits later, and the log may hold half of the reserve.
         return max(room_bytes // 8, FLUSH_SIZE_BYTES_MIN)
 
+    def rows_per_shard_max(self, count: int) -> int:
+        """Return `count`, or less if a flush could not copy a page for that many scattered rows in every shard."""
+        row_bytes = self.usage.page_bytes * len(self._tables)
+        return min(count, max(1, self._flush_size_bytes_max() // row_bytes)) if row_bytes else count
+
     def wants_flush(self, logged_bytes: int) -> bool:
         """Return True if a flush should start early. `logged_bytes` is how much the log has grown since the last one."""
         if logged_bytes > 0 and self._log.is_short:

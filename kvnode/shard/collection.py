@@ -17,14 +17,16 @@ from kvnode.shard.state_machine import StateMachine
 from kvnode.types import NodeName, Origin
 
 
-def due(raft: Raft, machine: StateMachine, holder: Holder, live: Sequence[NodeName]) -> list[replication_pb2.Command]:
+def due(
+    raft: Raft, machine: StateMachine, holder: Holder, live: Sequence[NodeName], count_max: int = limits.COLLECT_TOMBSTONES_MAX
+) -> list[replication_pb2.Command]:
     """Commands for the log, without their time."""
     commands = []
     if machine.tombstones:
         followers = [p for peer, p in raft.progress.items() if peer in live]
         floors = [min(p.applied, p.eventual_floor) for p in followers]
         up_to = min([holder.own_floor(machine.applied), machine.waiting.floor(machine.applied), *floors])
-        horizon = machine.oldest_tombstones(limits.COLLECT_TOMBSTONES_MAX, up_to)
+        horizon = machine.oldest_tombstones(count_max, up_to)
         if horizon:
             commands.append(replication_pb2.Command(collect=replication_pb2.CollectCommand(horizon=horizon)))
     unplaced = [Origin(holder.me.node, holder.unplaced_life())]

@@ -318,10 +318,10 @@ class Replica:
         """The local rows of the last flush, at the start."""
         self.restore_held(self._held_rows.read(rows), now)
 
-    def maybe_collect(self, live: Sequence[NodeName], now: Seconds) -> None:
+    def maybe_collect(self, live: Sequence[NodeName], now: Seconds, count_max: int = limits.COLLECT_TOMBSTONES_MAX) -> None:
         """Leader: proposes to forget what no live replica needs (`collection`)."""
         if self.takes_proposals and leader.has_committed_in_term(self.raft):
-            for command in collection.due(self.raft, self.machine, self.holder, live):
+            for command in collection.due(self.raft, self.machine, self.holder, live, count_max):
                 command.hlc = self.clock()
                 leader.propose(self.raft, [command.SerializeToString()], now)
 
