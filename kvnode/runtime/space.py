@@ -370,8 +370,13 @@ class Space:
         if self.used_bytes + size_bytes > size_bytes_max and not self._will_fit(replica, sender):
             raise OutOfSpace(
                 f"{self._me} uses {mib(self.used_bytes)} of at most {mib(size_bytes_max)}, which leaves no room for a snapshot "
-                f"of shard {replica.shard}. Delete keys, or give the node more space"
+                f"of shard {replica.shard}"
             )
+
+    @property
+    def is_short_for_snapshots(self) -> bool:
+        """Return True if snapshots must be staged one at a time."""
+        return self.is_full or self._driver.time() < self._snapshot_refused_until
 
     def _snapshot_bytes_max(self) -> int:
         return self.capacity.size_bytes - self.capacity.reserve_bytes // 2
@@ -398,6 +403,11 @@ class Space:
         room_bytes = max(self.capacity.size_bytes - self.usage.used_bytes, self.capacity.reserve_bytes)
         # Pages that a commit frees can be reused only two commits later, and the log may hold half of the reserve.
         return max(room_bytes // 8, FLUSH_SIZE_BYTES_MIN)
+
+    def rows_per_shard_max(self, count: int) -> int:
+        """Return `count`, or less if a flush could not copy a page for that many scattered rows in every shard."""
+        row_bytes = self.usage.page_bytes * len(self._tables)
+        return min(count, max(1, self._flush_size_bytes_max() // row_bytes)) if row_bytes else count
 
     def wants_flush(self, logged_bytes: int) -> bool:
         """Return True if a flush should start early. `logged_bytes` is how much the log has grown since the last one."""

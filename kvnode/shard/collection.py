@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvapi.v1 import replication_pb2
-from kvnode import limits
 from kvnode.protocol.eventual.holder import Holder
 from kvnode.protocol.raft.core import Raft
 from kvnode.shard.state_machine import StateMachine
@@ -18,7 +17,7 @@ from kvnode.types import NodeName, Origin
 
 
 def due(
-    raft: Raft, machine: StateMachine, holder: Holder, live: Sequence[NodeName], waits_for_pending: bool
+    raft: Raft, machine: StateMachine, holder: Holder, live: Sequence[NodeName], count_max: int, waits_for_pending: bool
 ) -> list[replication_pb2.Command]:
     """Return commands for the log, without their time. Unless it `waits_for_pending` writes, they may supersede some."""
     commands = []
@@ -28,7 +27,7 @@ def due(
         up_to = min([holder.own_floor(machine.applied), machine.waiting.floor(machine.applied), *floors])
         if not waits_for_pending:
             up_to = min([machine.waiting.floor(machine.applied), *(p.applied for p in followers)])
-        horizon = machine.oldest_tombstones(limits.COLLECT_TOMBSTONES_MAX, up_to)
+        horizon = machine.oldest_tombstones(count_max, up_to)
         if horizon:
             commands.append(replication_pb2.Command(collect=replication_pb2.CollectCommand(horizon=horizon)))
     unplaced = [Origin(holder.me.node, holder.unplaced_life())]

@@ -341,10 +341,16 @@ class Replica:
         """The local rows of the last flush, at the start."""
         self.restore_held(self._held_rows.read(rows), now)
 
-    def maybe_collect(self, live: Sequence[NodeName], now: Seconds, waits_for_pending: bool = True) -> None:
+    def maybe_collect(
+        self,
+        live: Sequence[NodeName],
+        now: Seconds,
+        count_max: int = limits.COLLECT_TOMBSTONES_MAX,
+        waits_for_pending: bool = True,
+    ) -> None:
         """Leader: proposes to forget what no live replica needs (`collection`)."""
         if self.takes_proposals and leader.has_committed_in_term(self.raft):
-            for command in collection.due(self.raft, self.machine, self.holder, live, waits_for_pending):
+            for command in collection.due(self.raft, self.machine, self.holder, live, count_max, waits_for_pending):
                 command.hlc = self.clock()
                 leader.propose(self.raft, [command.SerializeToString()], now)
 

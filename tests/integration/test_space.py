@@ -107,3 +107,32 @@ def test_kill_during_a_compaction_loses_nothing() -> None:
         assert not any(store.glob("copy-*"))
         assert kvctl(cluster, "node", "compact").returncode == 0
         assert kv.count(prefix="key/") == 60
+
+
+def test_writes_resume_after_scattered_deletes() -> None:
+    """Deleting three of ten random keys empties few pages, so the node must repack its store."""
+    with (
+        harness.small_file_system(16 * MIB) as directory,
+        harness.playground(1, {**SETTINGS, "tracing.file": ""}, directory, shards=1) as cluster,
+        kvclient.connect_sync(cluster.uri) as kv,
+    ):
+        fill(cluster, kv, 800)
+        keys = [item.key for item in kv.range(prefix="fill/")]
+        pending = [key for number, key in enumerate(keys) if number % 10 in (0, 3, 6)]
+        remaining = len(keys) - len(pending)
+
+        def is_deleted() -> bool:
+            batch = kv.batch()
+            for key in pending[:200]:
+                batch.delete(key)
+            pending[:200] = [key for key, result in zip(pending, batch.run(), strict=False) if isinstance(result, Exception)]
+            return not pending
+
+        harness.until(is_deleted, 120, "the deletes")
+
+        def is_written() -> bool:
+            return not isinstance(kv.batch().put(f"new/{os.urandom(8).hex()}", bytes(3900)).run()[0], Exception)
+
+        for _ in range(status(cluster).store_limit_bytes // 5 // 4096):  # A fifth of the limit, at one page for each value.
+            harness.until(is_written, what="a write")
+        assert kv.count(prefix="fill/") == remaining

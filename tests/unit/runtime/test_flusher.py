@@ -61,7 +61,7 @@ async def test_failed_flush_does_not_keep_its_rows() -> None:
 
 
 async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_space() -> None:
-    """Each flush takes all tables apart; it is tried at once, and then once a second."""
+    """Each flush takes all tables apart; it is tried at once, and then once a second, with two commits each time."""
     clock, store = SimpleNamespace(now=100.0), FullStore()
     flusher, driver = flusher_of(store, clock)
 
@@ -71,6 +71,6 @@ async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_
             await flusher._space_task  # type: ignore[misc]
         return store.asked
 
-    assert await ask_for_space(4) == 1
-    clock.now += FULL_RETRY_INTERVAL
     assert await ask_for_space(4) == 2
+    clock.now += FULL_RETRY_INTERVAL
+    assert await ask_for_space(4) == 4
