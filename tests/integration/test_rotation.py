@@ -87,5 +87,5 @@ def test_node_that_was_removed_gets_nothing_for_its_certificate(tmp_path: Path) 
             with pytest.raises(grpc.RpcError, match="no member of the cluster"):
                 kv_pb2_grpc.KVStub(channel).Get(kv_pb2.GetRequest(key=b"k"), timeout=10)
             later = members_pb2.IntroduceRequest(message={"from_node": "n3"}, map={"epoch": 1_000})
-            with pytest.raises(grpc.RpcError, match="was removed"):
+            with pytest.raises(grpc.RpcError, match="is no member"):
                 members_pb2_grpc.MembersStub(channel).Introduce(later, timeout=10)
