@@ -11,6 +11,7 @@ import asyncio
 import contextvars
 import time
 from collections import Counter, deque
+from collections.abc import Callable
 from typing import Any
 
 import structlog
@@ -27,7 +28,8 @@ WAITING_MAX = 1_000
 class Audit:
     """Of one node."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, wall_clock: Callable[[], float] = time.time) -> None:
+        self._wall_clock = wall_clock
         self.counts, self.lost = Counter(dict.fromkeys(EVENTS, 0)), Counter(dict.fromkeys(EVENTS, 0))
         self._loop, self._context, self._is_due = loop, contextvars.copy_context(), False
         self._waiting: dict[str, deque[dict[str, Any]]] = {event: deque() for event in EVENTS}
@@ -39,7 +41,7 @@ class Audit:
         if len(self._waiting[event]) >= WAITING_MAX:
             self.lost[event] += 1
             return
-        self._waiting[event].append({**facts, "number": self.counts[event], "at_ms": int(time.time() * 1000)})
+        self._waiting[event].append({**facts, "number": self.counts[event], "at_ms": int(self._wall_clock() * 1000)})
         if not self._is_due:
             self._is_due = True
             self._loop.call_soon(self._step, context=self._context)

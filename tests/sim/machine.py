@@ -144,6 +144,9 @@ class SimNode:
         self._clock_at = now
         return EPOCH_MS + int(self._clock_ms + self.clock_offset_ms)
 
+    def _wall_s(self) -> float:
+        return self.wall_ms() / 1000
+
     # ---- lives ------------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
@@ -209,7 +212,7 @@ class SimNode:
 
     def _guard_of(self, node: Node) -> Guard:
         """Return a guard without TLS, so only tokens identify users. It starts from the rules on the disk."""
-        guard = Guard(node.config.security, Audit(node.loop), lambda: self.wall_ms() / 1000)
+        guard = Guard(node.config.security, Audit(node.loop, self._wall_s), self._wall_s)
         guard.follow(node.map)
         guard.is_informed = True
         node.on_map = guard.follow
