@@ -27,6 +27,15 @@ def commits_of(state: State) -> list[CutCommit]:
     ]
 
 
+def append_slice(chunk: BackupChunk, part: BackupChunk) -> None:
+    """Append the keys of `part` to `chunk`. Either may lack the column of leases, which must stay aligned with the keys."""
+    if part.leases and not chunk.leases:
+        chunk.leases.extend([0] * len(chunk.keys))
+    chunk.MergeFrom(part)
+    if chunk.leases and not part.leases:
+        chunk.leases.extend([0] * len(part.keys))
+
+
 class View:
     """`table` is that of `state`."""
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Generator, Iterator
 from contextlib import closing
-from itertools import islice, repeat
+from itertools import islice
 from typing import Annotated
 
 import typer
@@ -78,7 +78,7 @@ def _items(call: Call, prefix: bytes, hold_ms: int) -> Generator[tuple[Item, int
     def of_shard(shard: int) -> Iterator[tuple[Item, int]]:
         for chunk in cut.of_shard(shard):
             items = map(Item, chunk.keys, chunk.values, (ttl_ms / 1000 or None for ttl_ms in chunk.ttls_ms))
-            yield from zip(items, chunk.leases or repeat(0), strict=False)
+            yield from zip(items, chunk.leases or [0] * len(chunk.keys), strict=True)
 
     with cut:
         yield from heapq.merge(*map(of_shard, cut.shards))

@@ -12,6 +12,7 @@ from kvapi.v1.backup_pb2 import BeginBackupRequest, KeepBackupRequest, ReadBacku
 from kvclient import AsyncClient, Delete, Increment, Put
 from kvnode.backup.backups import IDLE_MAX
 from kvnode.backup.cuts import CUTS_MAX, EVICTABLE_AFTER, KEPT
+from kvnode.backup.view import SLICE_ROWS
 from kvnode.errors import Unavailable
 from kvnode.protocol.raft import leader
 from tests.sim.backups import backup_stub, contents, read_backup
@@ -172,3 +173,14 @@ async def test_backup_in_the_middle_of_a_flush_has_its_rows(stand: Stand, kv: As
     begun = await node.backups.begin(BeginBackupRequest())
     await flushing
     assert list(contents(await read_backup(backup_stub(stand, "n1"), begun))) == [b"k"]
+
+
+@pytest.mark.parametrize("leased_key", ["a", "k100", "z"])
+@on_a_stand(nodes=1)
+async def test_backup_with_one_lease_among_many_keys_names_that_key(stand: Stand, kv: AsyncClient, leased_key: str) -> None:
+    """A chunk is joined from several slices of rows, and only one of them has a lease."""
+    await kv.put_many({f"k{number:03}": "v" for number in range(3 * SLICE_ROWS)})
+    await kv.put(leased_key, "v", lease=kv.lease(20))
+    stub = backup_stub(stand, "n1")
+    (chunk,) = await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))
+    assert [key for key, lease in zip(chunk.keys, chunk.leases, strict=True) if lease] == [leased_key.encode()]
