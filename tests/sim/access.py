@@ -16,8 +16,9 @@ from typing import Any, NamedTuple
 import grpc
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, kv_pb2, kv_pb2_grpc
+from kvnode.protocol.placement.cluster_map import member_of
 
-from .machine import EPOCH_MS
+from .rights import REVOKED_RIGHTS
 from .wire import Pairs, SimulatedChannel
 from .world import World
 
@@ -32,12 +33,30 @@ class Token(NamedTuple):
     metadata: Pairs
 
 
+def _secret(token_id: str) -> str:
+    return f"kvt_{token_id}_{'5' * 64}"
+
+
+def authenticate_sdk_clients(world: World) -> None:
+    """Found the cluster with a user who may write all keys, and make the SDK's clients present that user's token."""
+    token_id = "f" * 12
+    world.sdk_token = _secret(token_id)
+    digest = hashlib.sha256(world.sdk_token.encode()).digest()
+    world.first_rules = access_pb2.AccessRules(
+        epoch=1,
+        last_number=1,
+        roles=[{"name": "service", "write": [b""]}],
+        users=[{"name": "service", "roles": ["service"], "number": 1}],
+        tokens=[{"id": token_id, "user": "service", "sha256": digest, "expires_ms": 2 * world.epoch_ms}],
+    )
+
+
 class Admin:
     """Changes the access rules through the public API. The methods raise `grpc.RpcError`."""
 
-    def __init__(self, world: World, node: str = "n1") -> None:
+    def __init__(self, world: World, node: str = "n1", first_token: int = 1) -> None:
         self._world = world
-        self._numbers = itertools.count(1)
+        self._numbers = itertools.count(first_token)
         self.node = node
 
     def channel(self, node: str, client: str = "admin") -> Any:
@@ -63,8 +82,8 @@ class Admin:
     async def add_token(self, user: str, lifetime_s: float = 1e6) -> Token:
         """Create another token for a user."""
         token_id = f"{next(self._numbers):012x}"
-        secret = f"kvt_{token_id}_{'5' * 64}"
-        expires_ms = EPOCH_MS + int((self._world.loop.now + lifetime_s) * 1000)
+        secret = _secret(token_id)
+        expires_ms = self._world.epoch_ms + int((self._world.loop.now + lifetime_s) * 1000)
         digest = hashlib.sha256(secret.encode()).digest()
         await self.change(add_token={"id": token_id, "user": user, "sha256": digest, "expires_ms": expires_ms})
         return Token(token_id, (("authorization", f"Bearer {secret}"),))
@@ -104,7 +123,7 @@ class Revocations:
 
     async def _run(self) -> None:
         while self._running:
-            await self._world.sleep(self._rng.uniform(0.0, 0.3))
+            await self._world.sleep(self._world.think_time_factor * self._rng.uniform(0.0, 0.3))
             self._admin.node = self._rng.choice(self._world.founders)
             with contextlib.suppress(grpc.RpcError):
                 await self._revoke_one()
@@ -140,15 +159,22 @@ class Revocations:
             with self._maybe_cut_link():
                 untold[:] = await self._admin.change(revoke_token=token.id)
                 self._world.counts["revocations"] += 1
+                uninformed = list(untold)
+                untold += self._removed()
                 writer = self._stubs[self._rng.choice(self._world.founders)]
                 await writer.Put(kv_pb2.PutRequest(key=key, value=b"secret " + key), timeout=2)
                 # A strong read consults a majority of its shard, so an informed node takes part unless too many are uninformed.
                 config = self._world.config
-                is_promised = 2 * len(untold) < config.cluster.replication_factor and not config.election.leader_lease
+                is_promised = 2 * len(uninformed) < config.cluster.replication_factor and not config.election.leader_lease
                 strong = kv_pb2.GetRequest(key=key)
-                await asyncio.gather(*(self._read(name, strong, token, []) for name in untold if is_promised))
+                await asyncio.gather(*(self._read(name, strong, token, []) for name in uninformed if is_promised))
         finally:
             await asyncio.gather(*reads)
+
+    def _removed(self) -> list[str]:
+        """Return the founders that some node knows to be removed. A change of the rules is not sent to them."""
+        maps = [sim.node.map for sim in self._world.nodes.values() if sim.node is not None]
+        return [name for name in self._stubs if any(member_of(one, name) is None for one in maps)]
 
     async def _read(self, node: str, request: kv_pb2.GetRequest, token: Token, exempt: list[str]) -> None:
         with contextlib.suppress(grpc.RpcError):
@@ -156,4 +182,4 @@ class Revocations:
             # The simulated network forwards requests without the access epoch for which a real node rejects them.
             is_judged = request.consistency == SESSION or response.served.node == node
             if response.value.startswith(b"secret") and node not in exempt and is_judged:
-                self._world.violate("no answer under revoked rights", f"{node} answered token {token.id}: {request}")
+                self._world.violate(REVOKED_RIGHTS, f"{node} answered token {token.id}: {request}")

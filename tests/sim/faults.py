@@ -20,9 +20,11 @@ PROCESS = ("kill", "power loss", "die within a sync", "die at a place", "pause",
 NETWORK = ("partition", "isolate", "cut one way", "flap", "bad network", "slow link", "bridge")
 DISK = ("log hangs", "store hangs", "disk slow", "write fails", "sync fails", "commit fails", "disk full", "die within a sync")
 CLOCK = ("clock jumps", "clock drifts", "clock strobes")
+WRONG_DATE = "clock shows a wrong date"
+WRONG_DATE_MS = (300_000, 3_600_000, 86_400_000, 30 * 86_400_000, 300 * 86_400_000)
 LOST = ("disk lost",)
 DAMAGE = ("bits flip",)
-ALWAYS = (*LOST, *DAMAGE, "node joins", "disk wiped", "old copy", "nodes move")
+ALWAYS = (*LOST, *DAMAGE, "node joins", "disk wiped", "old copy", "nodes move", WRONG_DATE)
 """Where a scenario permits these, every run has them; the first two once, and of one node."""
 
 MEMBERS = ("node joins", "node leaves", "node is drained", "node is replaced", "copies change")
@@ -44,13 +46,19 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "members": (*MEMBERS, *PROCESS, *NETWORK),
     "watches": (*MEMBERS[:3], *PROCESS, *NETWORK),
     "expiry": (*PROCESS, *NETWORK, *CLOCK),
-    "backup": (*PROCESS, *NETWORK, "clock jumps"),
+    "backup": (*PROCESS, *NETWORK, "clock jumps", "disk slow", "store hangs"),
     "access": (*PROCESS, *NETWORK),
     "levels": (*PROCESS, *NETWORK),
     "addresses": ("cannot be called", "nodes move", *PROCESS, *NETWORK),
     "space": (*PROCESS, *NETWORK),
     "founding": ("disk wiped", "old copy", *PROCESS, *NETWORK),
+    "dates": (WRONG_DATE, *CLOCK, *PROCESS, "partition"),
+    "restore": (WRONG_DATE, *PROCESS, *NETWORK),
+    "import": (*PROCESS, *NETWORK),
+    "everything": (WRONG_DATE, "cannot be called", *MEMBERS, *PROCESS, *NETWORK, *DISK, *CLOCK),
 }
+PLACES_BESIDES = {"backup": OF_BACKUPS, "access": OF_ACCESS, "restore": OF_BACKUPS, "everything": OF_BACKUPS + OF_ACCESS}
+"""The places that only some scenarios reach."""
 
 
 class Faults:
@@ -63,7 +71,7 @@ class Faults:
         self.kinds = [kind for kind in dict.fromkeys(SCENARIOS[scenario]) if self.rng.random() < 0.5 or kind in ALWAYS]
         self.kinds += 2 * [kind for kind in self.kinds if kind in MEMBERS]  # (They must come about between the others.)
         self._interval_s_mean, self._without = interval_s_mean, without
-        self._places = COMMON + 5 * {"backup": OF_BACKUPS, "access": OF_ACCESS}.get(scenario, ())
+        self._places = COMMON + 5 * PLACES_BESIDES.get(scenario, ())
         self.directories = Directories(world, lambda: self.running)
         self.operators = Operators(world, lambda: self.running)
         self._actions: dict[str, Callable[[SimNode], Awaitable[None]]] = {
@@ -93,6 +101,7 @@ class Faults:
             "clock jumps": self._clock_jumps,
             "clock drifts": self._clock_drifts,
             "clock strobes": self._clock_strobes,
+            WRONG_DATE: self._wrong_date,
             "disk lost": self._disk_lost,
             "bits flip": self._bits_flip,
             **self.operators.actions(),
@@ -324,6 +333,20 @@ class Faults:
         skew = self.world.config.clock.max_clock_skew_ms
         node.clock_offset_ms = self.rng.choice((0.4 * skew, -0.4 * skew, 3.0 * skew, -3.0 * skew, 6e5, -6e5))
         node.clock_offset_ms *= self.rng.random()
+
+    async def _wrong_date(self, node: SimNode) -> None:
+        """Set the wall clock minutes to months off, for a moment or for seconds. The node may start with that date."""
+        self._set_clock(node, self.rng.choice((1, -1)) * self.rng.choice(WRONG_DATE_MS) * self.rng.uniform(0.5, 1.0))
+        self._later(0.001, self.rng.choice((0.02, 0.5, 8.0)), self._set_clock, node, 0.0)
+        if self.rng.random() < 0.2:
+            node.kill("restarts with a wrong date")
+            node.start()
+
+    @staticmethod
+    def _set_clock(node: SimNode, offset_ms: float) -> None:
+        node.dates_around_jumps.append(node.wall_ms())
+        node.clock_offset_ms = offset_ms
+        node.dates_around_jumps.append(node.wall_ms())
 
     async def _clock_strobes(self, node: SimNode) -> None:
         """Forth and back, many times a second."""

@@ -7,10 +7,10 @@ against the witness's list of writes, against each other, and against a resource
 from __future__ import annotations
 
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncLease, AsyncLock, Delete, Key, KvError, Put
+from kvclient import AsyncLease, AsyncLock, Delete, Key, KvError, Put, errors
 from kvnode.shard.replica import Replica
 from kvnode.types import Term
 
@@ -22,6 +22,8 @@ from .world import World
 TTL_S = 5.0
 LIMITS = {"mutex": 1, "pair": 2}
 NEVER_EARLY = "nothing expires early"
+TWO_HOLDERS = "no two lock holders"
+"""For a semaphore, the rule is that no more holders pass their check than its limit."""
 STEP_MS_MAX = 501
 
 
@@ -38,9 +40,18 @@ class Holders:
         self._not_before: dict[bytes, float] = {}
         """Both by the value that was put: whose lease it has, or the true time until which it must stay."""
         self._thrown_out: set[bytes] = set()
-        self._token = self._fence = 0
+        self.fencing_token = 0
+        """The last one of the mutex."""
+        self._fence = 0
+        self._fenced_key = world.namespace + b"fenced"
         if clients:
-            world.witness.on_written, world.witness.on_replica = self._on_written, self._watch_age
+            world.witness.on_written.append(self._on_written)
+            world.witness.on_replica = self._watch_age
+
+    def inherit(self, ttls: Mapping[bytes, float]) -> None:
+        """Take over the keys of a lost cluster. `ttls` has the seconds that were left to each, by its value."""
+        drift = self._world.config.election.clock_drift_max
+        self._not_before.update({value: ttl / (1 + drift) for value, ttl in ttls.items()})
 
     def start(self) -> None:
         """Begins."""
@@ -101,15 +112,17 @@ class Holders:
     async def _repeat(self, client: SdkClient, step: Callable[[SdkClient], Awaitable[None]]) -> None:
         client.enter()
         while True:
-            await self._world.sleep(client.rng.expovariate(1 / 0.15))
+            await self._world.sleep(self._world.think_time_factor * client.rng.expovariate(1 / 0.15))
             try:
                 await step(client)
             except KvError as error:
                 self._world.counts[f"holders heard {error.reason}"] += 1
                 client.translated(error, step.__name__)
+                if isinstance(error, errors.Compacted):
+                    self._world.violate("a lock's waiter outlasts the history of its watch", repr(error))
 
     def _value(self, lease: AsyncLease | None = None, ttl: float = 0.0) -> bytes:
-        value, world = b"h%d" % next(self._numbers), self._world
+        value, world = b"%sh%d" % (self._world.namespace, next(self._numbers)), self._world
         if lease is not None:
             self._leases[value] = lease, current_group()
         elif ttl:
@@ -127,7 +140,7 @@ class Holders:
             try:
                 await self._world.sleep(rng.choice((0.0, 0.05, 0.3, 0.3, 3.0)))
                 if name == "mutex":
-                    await kv.txn().if_(lock.held()).then(Put("fenced", str(lock.token))).run()
+                    await kv.txn().if_(lock.held()).then(Put(self._fenced_key, str(lock.token))).run()
                     if rng.random() < 0.3 and len(line := await kv.holders(name, limit=3)) > 1:
                         await kv.txn().if_(Key(line[0].key).exists()).then(Delete(line[1].key)).run()
             finally:
@@ -157,16 +170,16 @@ class Holders:
         world.counts["locks acquired"] += 1
         sure = [other.token for other, (of, group) in self._inside.items() if of == name and _is_sure(other, group)]
         if len(sure) >= LIMITS[name] or lock.held().key in self._thrown_out:
-            world.violate("no more holders pass their check than may", f"{name}: {lock.token} beside {sure}")
+            world.violate(TWO_HOLDERS, f"{name}: {lock.token} beside {sure}")
         if name == "mutex":
-            if lock.token <= self._token:
-                world.violate("fencing tokens grow", f"{lock.token} after {self._token}")
-            self._token = lock.token
+            if lock.token <= self.fencing_token:
+                world.violate("fencing tokens grow", f"{lock.token} after {self.fencing_token}")
+            self.fencing_token = lock.token
         self._inside[lock] = name, current_group()
 
     def _on_written(self, written: Written, cause: int) -> None:
         world, before = self._world, written.before or b""
-        if written.key == b"fenced":
+        if written.key == self._fenced_key:
             if int(written.value) < self._fence:
                 world.violate("a former holder writes nothing", f"{written} after {self._fence}")
             self._fence = int(written.value)

@@ -43,7 +43,9 @@ class Invariant(ABC):
     count: tuple[int, ...]
     initial = -1
 
-    def __init__(self, rng: random.Random, shards: int) -> None:
+    def __init__(self, rng: random.Random, shards: int, namespace: bytes = b"") -> None:
+        self.namespace = namespace
+        self.prefix = namespace + self.prefix
         self.keys = spread(self.prefix, rng.choice(self.count), shards)
 
     def numbers(self) -> list[int]:
@@ -130,15 +132,15 @@ class Bank(Invariant):
 
     prefix, count, initial = b"account", (2, 4, 6), 100
 
-    def __init__(self, rng: random.Random, shards: int) -> None:
-        super().__init__(rng, shards)
+    def __init__(self, rng: random.Random, shards: int, namespace: bytes = b"") -> None:
+        super().__init__(rng, shards, namespace)
         self.transfers: list[Transfer] = []
         self._markers = 0
 
     def new_marker(self) -> bytes:
         """The key that a transfer leaves behind."""
         self._markers += 1
-        return b"transfer%d" % self._markers
+        return self.namespace + b"transfer%d" % self._markers
 
     async def step(self, client: RecordedClient) -> None:
         """Reads two balances, and moves some of the one to the other if neither changed meanwhile."""
@@ -193,8 +195,8 @@ class OnCall(Invariant):
 
     prefix, count, initial = b"doctor", (2, 4), 1
 
-    def __init__(self, rng: random.Random, shards: int) -> None:
-        super().__init__(rng, shards)
+    def __init__(self, rng: random.Random, shards: int, namespace: bytes = b"") -> None:
+        super().__init__(rng, shards, namespace)
         self._leaves = 0
 
     async def step(self, client: RecordedClient) -> None:
@@ -213,7 +215,7 @@ class OnCall(Invariant):
             self._leaves += 1
             # Every other time nothing but the comparisons themselves keeps the other one on call.
             reads = [get(key) for key in pair] if self._leaves % 2 else []
-            notice = put(b"leave%d" % self._leaves, client.value(0))
+            notice = put(self.namespace + b"leave%d" % self._leaves, client.value(0))
             await client.txn(both, [notice, put(mine, client.value(0)), *reads], reads)
         elif what < 0.75:
             await client.txn([], [put(mine, client.value(1)), get(mine)])
@@ -232,8 +234,8 @@ class Counters(Invariant):
 
     prefix, count, initial = b"counter", (2,), 0
 
-    def __init__(self, rng: random.Random, shards: int) -> None:
-        super().__init__(rng, shards)
+    def __init__(self, rng: random.Random, shards: int, namespace: bytes = b"") -> None:
+        super().__init__(rng, shards, namespace)
         self.increments: list[Transaction] = []
 
     async def step(self, client: RecordedClient) -> None:
@@ -269,8 +271,8 @@ class Versions(Invariant):
 
     prefix, count = b"version", (2, 4)
 
-    def __init__(self, rng: random.Random, shards: int) -> None:
-        super().__init__(rng, shards)
+    def __init__(self, rng: random.Random, shards: int, namespace: bytes = b"") -> None:
+        super().__init__(rng, shards, namespace)
         self.writes: dict[bytes, list[Transaction]] = {key: [] for key in self.keys}
 
     async def step(self, client: RecordedClient) -> None:
@@ -297,10 +299,10 @@ class Rows(Invariant):
 
     prefix, count, initial = b"rows", (3, 5), 0
 
-    def __init__(self, rng: random.Random, shards: int) -> None:
-        super().__init__(rng, shards)
-        self.near = [b"rows{near}%d" % place for place in range(len(self.keys) - 1)]
-        far = (b"rows{far%d}" % number for number in range(100_000))
+    def __init__(self, rng: random.Random, shards: int, namespace: bytes = b"") -> None:
+        super().__init__(rng, shards, namespace)
+        self.near = [self.prefix + b"{near}%d" % place for place in range(len(self.keys) - 1)]
+        far = (self.prefix + b"{far%d}" % number for number in range(100_000))
         here = shard_of(self.near[0], shards)
         self.keys = [*self.near, next(key for key in far if shards == 1 or shard_of(key, shards) != here)]
         self._number = 0
@@ -315,7 +317,7 @@ class Rows(Invariant):
             await self.look(client)
         else:
             by_range = client.rng.random() < 0.5
-            record = await client.txn([], [all_with(b"rows{near}")] if by_range else [get(key) for key in self.near])
+            record = await client.txn([], [all_with(self.prefix + b"{near}")] if by_range else [get(key) for key in self.near])
             numbers = [number_in(record.reads.get(key, Seen(None, 0))) for key in self.near]
             if record.outcome is Outcome.OK and len(dict.fromkeys(numbers)) > 1:
                 client.world.violate("Rows: the rows of one shard are whole", f"{numbers}: {record}")
@@ -332,8 +334,8 @@ class Registers(Invariant):
 
     prefix, count = b"register", (2, 4, 6)
 
-    def __init__(self, rng: random.Random, shards: int, put_eventually: PutEventually) -> None:
-        super().__init__(rng, shards)
+    def __init__(self, rng: random.Random, shards: int, put_eventually: PutEventually, namespace: bytes = b"") -> None:
+        super().__init__(rng, shards, namespace)
         self._put_eventually = put_eventually
         self._known: dict[bytes, Seen] = {}
         """What anybody saw last."""

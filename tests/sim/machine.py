@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import kv_pb2, members_pb2
@@ -35,6 +36,7 @@ from .disk import SimulatedDisk
 from .durable import DurableNode
 from .loop import Group, SimulatedWorker
 from .places import PowerCut
+from .rights import watch_call
 from .wire import SimulatedServer
 
 if TYPE_CHECKING:
@@ -82,6 +84,8 @@ class SimNode:
         self.disks = 0
         self.clock_offset_ms = 0.0
         self.clock_rate = 1.0
+        self.dates_around_jumps: list[int] = []
+        """What its wall clock showed before and after each time that it was set far off or back."""
         self.monotonic_rate, self.monotonic_offset_s = world.monotonic_clock(name)
         self._clock_at = 0.0
         self._clock_ms = 0.0
@@ -142,7 +146,7 @@ class SimNode:
         now = self.world.loop.now
         self._clock_ms += (now - self._clock_at) * 1000 * self.clock_rate
         self._clock_at = now
-        return EPOCH_MS + int(self._clock_ms + self.clock_offset_ms)
+        return self.world.epoch_ms + int(self._clock_ms + self.clock_offset_ms)
 
     def _wall_s(self) -> float:
         return self.wall_ms() / 1000
@@ -176,7 +180,10 @@ class SimNode:
             on_fatal=self._on_fatal,
         )
         is_founder = world.is_founded and self.name in world.founders and self.disks == 1
-        self._run_node(ports, founded(world.config, world.founders) if is_founder else None)
+        first_map = founded(world.config, world.founders) if is_founder else None
+        if first_map is not None and world.first_rules is not None:
+            first_map.access.CopyFrom(world.first_rules)
+        self._run_node(ports, first_map)
 
     def _run_node(self, ports: Ports, first_map: ClusterMap | None) -> None:
         world = self.world
@@ -205,7 +212,7 @@ class SimNode:
         node.on_removed = self._on_removed
         world.witness.watch(self, node)
         node.start()
-        self.server = SimulatedServer(world.network, self._watch_request)
+        self.server = SimulatedServer(world.network, self._watch_request, partial(watch_call, self))
         add_services(Door(self.server, self._guard_of(node)), node, PeerService(node.endpoint))
         world.network.register(self.name, self._handle, node.endpoint.install_snapshot, self._forward, self.server)
         world.note(self.name, f"started, life {self.life}")

@@ -21,6 +21,8 @@ from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, AsyncSession, Compare, Consistency, Delete, Get, Key, Operation, Put, Range, errors, parse_uri
 from kvclient import types as sdk
 from kvclient._backend import async_ as backend
+from kvclient.authenticated import authenticated
+from kvclient.credentials import Credentials
 from kvnode.errors import CompareFailed, KvnodeError
 
 from .client import Client
@@ -62,7 +64,8 @@ def simulated_sdk(world: World) -> Iterator[None]:
     """While it lasts the SDK lives in this world: its modules have its clock and randomness, and connect over its network."""
 
     def open_channel(target: str, transport: str, credentials: object) -> Any:
-        return SimulatedChannel(world.network, _asking.get(), "", target)
+        channel = SimulatedChannel(world.network, _asking.get(), "", target)
+        return authenticated(lambda _: channel, target, Credentials(token=world.sdk_token))
 
     replaced: list[tuple[Any, str, Any]] = [(backend, "open_channel", backend.open_channel)]
     for name, module in list(sys.modules.items()):

@@ -36,6 +36,7 @@ class SdkWorkload:
         transactions: TransactionWorkload,
         faults: Faults,
         *,
+        always: bool = False,
         leave_out: bool = False,
     ) -> None:
         rng = world.loop.random("sdk")
@@ -44,7 +45,7 @@ class SdkWorkload:
         self._recorded: list[SdkRecordedClient] = []
         self._running = True
         self._tasks = 0
-        if rng.random() < 0.5 or leave_out:
+        if (rng.random() < 0.5 and not always) or leave_out:
             return
         count = max(1, workload.clients // 2)
         workload.clients -= count
@@ -181,6 +182,7 @@ class SdkWorkload:
         """A range, page by page: to each key a strong read, by which nothing is left out, and nothing comes twice."""
         rng, workload = client.rng, self._workload
         prefix, keys = rng.choice(((b"s", workload.strong_keys), (b"m", workload.mixed_keys)))
+        prefix = self.world.namespace + prefix
         open_reads = {key: workload.history.invoke(client.name, Kind.GET, key) for key in sorted(keys)}
         token, last = b"", b""
         while open_reads:

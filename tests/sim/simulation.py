@@ -7,21 +7,24 @@ into account, so that both replay a run exactly.
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import random
 import time
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
-from typing import TextIO
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TextIO
 
+from kvclient import Change, KvError
 from kvnode.protocol.raft import leader
 from tests.loggers import forget_configured_loggers
 
-from .access import Revocations
+from .access import Revocations, authenticate_sdk_clients
 from .agreement import demand_progress, disagreement
-from .backups import Backups
+from .backups import CHAIN, Backups
 from .bounds import small_bounds
 from .faults import Faults
 from .filling import Filling
@@ -37,6 +40,7 @@ from .history import (
     check_eventual_contract,
     check_revision_order,
 )
+from .hoarder import Hoarder
 from .holders import Holders
 from .hot import check_hot_key
 from .linearizability import check_linearizability
@@ -45,18 +49,66 @@ from .network import KEEPALIVE_S
 from .operators import unsettled
 from .outcomes import check_fates, check_outcomes
 from .places import unlisted
+from .queues import Queues
 from .releases import Releases
-from .sdk_client import simulated_sdk
+from .sdk_client import SdkClient, simulated_sdk
 from .sdk_workload import SdkWorkload
 from .session_guarantees import check_read_your_writes, check_writes_follow_reads
+from .successors import Legacy, Successor
 from .sums import SumWorkload
+from .tenants import Tenants
 from .trace import Trace
 from .transactions import TransactionWorkload
 from .watchers import Watchers
+from .wire import FAST_PATH
 from .workload import WeakRead, Workload, kind_of
 from .world import World, log_to
 
 STEPS_MAX = 6_000_000
+
+
+class Mix(NamedTuple):
+    """The workloads that a scenario has besides the ordinary clients."""
+
+    transactions: bool = False
+    """Whether every run has transactions, and not only half of them."""
+    sums: bool = False
+    watchers: int = 0
+    holders: int = 0
+    backup_pause_s_mean: float = 0.0
+    """The pause between two backups; 0 if none are taken."""
+    access: bool = False
+    queues: bool = False
+    small_disks: bool = False
+    is_light: bool = False
+    """Whether all clients are few and slow. Half of the ordinary ones then use the SDK in every run."""
+
+
+_MIGRATION = Mix(watchers=2, holders=2, backup_pause_s_mean=0.5, queues=True, is_light=True)
+MIXES = {
+    "transactions": Mix(transactions=True),
+    "counters": Mix(sums=True),
+    "watches": Mix(transactions=True, watchers=5),
+    "expiry": Mix(holders=4),
+    "backup": Mix(transactions=True, backup_pause_s_mean=0.08),
+    "access": Mix(access=True),
+    "dates": Mix(is_light=True),
+    "restore": _MIGRATION,
+    "import": _MIGRATION,
+    "everything": _MIGRATION._replace(transactions=True, sums=True, access=True, small_disks=True),
+}
+MIGRATIONS = ("restore", "import")
+"""The scenarios whose first cluster is lost. A second one takes over its data, and goes through all phases."""
+
+
+class Background(Protocol):
+    """A workload that makes its checks while it runs."""
+
+    def start(self) -> None:
+        """Start its clients."""
+
+    async def stop(self) -> None:
+        """Wait for their last answers."""
 
 
 @dataclass
@@ -90,12 +142,19 @@ class Result:
 class Simulation:
     """The phases of one run."""
 
-    def __init__(self, loop: SimulatedLoop, trace: Trace, scenario: str, without: Collection[str] = ()) -> None:
+    def __init__(
+        self, loop: SimulatedLoop, trace: Trace, scenario: str, without: Collection[str] = (), legacy: Legacy | None = None
+    ) -> None:
+        """`legacy` is given to the second cluster of a migration."""
         rng = loop.random("shape")
+        mix = MIXES.get(scenario, Mix())
+        self._is_doomed = scenario in MIGRATIONS and legacy is None
+        self.legacy: Legacy | None = None
+        """What the first cluster of a migration has left."""
         nodes, factor = rng.choice(((3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
         shards = rng.choice((2, 3, 4) if scenario in ("transactions", "backup") else (1, 2, 4))
         leases = True if scenario == "leases" else None
-        spares = rng.choice((2, 3, 4)) if scenario == "members" else int(scenario == "watches")
+        spares = rng.choice((2, 3, 4)) if scenario == "members" else {"watches": 1, "everything": 2}.get(scenario, 0)
         self.world = World(
             loop,
             trace,
@@ -104,25 +163,44 @@ class Simulation:
             replication_factor=factor,
             leader_lease=leases,
             spares=spares,
-            clocks_keep_bound=scenario == "expiry",
+            is_founded=legacy is None,
+            clocks_keep_bound=bool(mix.holders),
+            is_successor=legacy is not None,
         )
+        self._is_light = mix.is_light
+        self.world.think_time_factor = 5.0 if mix.is_light else 1.0
+        if mix.access or self._is_doomed:
+            authenticate_sdk_clients(self.world)
         self.rng, self.loop, self.scenario = rng, loop, scenario
-        self.faults = Faults(self.world, scenario, without=without, interval_s_mean=rng.choice((0.1, 0.3, 1.0, 3.0)))
-        clients = rng.choice((2, 4, 8, 12))
-        self.workload = Workload(self.world, clients=clients, pause_s_mean=clients / rng.choice((20.0, 60.0, 200.0)))
-        self.transactions = TransactionWorkload(
-            self.world, self.workload, always=scenario in ("transactions", "watches", "backup")
-        )
+        interval_s_mean = rng.choice((0.2, 0.5, 1.0) if mix.is_light else (0.1, 0.3, 1.0, 3.0))
+        self.faults = Faults(self.world, scenario, without=without, interval_s_mean=interval_s_mean)
+        clients = rng.choice((2, 4) if mix.is_light else (2, 4, 8, 12))
+        steps_per_s = rng.choice((15.0, 30.0) if mix.is_light else (20.0, 60.0, 200.0))
+        self.workload = Workload(self.world, clients=clients, pause_s_mean=clients / steps_per_s)
+        self.transactions = TransactionWorkload(self.world, self.workload, always=mix.transactions)
         if "transactions" in without:
             self.transactions.leave_out()
-        self.sdk = SdkWorkload(self.world, self.workload, self.transactions, self.faults, leave_out="sdk" in without)
-        self.sums = SumWorkload(self.world, clients=self.world.loop.random("sums").choice((2, 4, 8)) * (scenario == "counters"))
-        self.watchers = Watchers(self.world, clients=5 * (scenario == "watches"))
-        self.holders = Holders(self.world, clients=4 * (scenario == "expiry"))
-        self.backups = Backups(self.world, self.transactions)
-        self.revocations = Revocations(self.world, lambda: self.faults.running)
+        self.sdk = SdkWorkload(
+            self.world, self.workload, self.transactions, self.faults, always=mix.is_light, leave_out="sdk" in without
+        )
+        self.sums = SumWorkload(self.world, clients=self.world.loop.random("sums").choice((2, 4, 8)) * mix.sums)
+        self.watchers = Watchers(self.world, clients=mix.watchers)
+        self.holders = Holders(self.world, clients=mix.holders)
+        self.backups = Backups(self.world, self.transactions, mix.backup_pause_s_mean)
+        self.queues = Queues(self.world)
+        optional: tuple[tuple[object, Background], ...] = (
+            (mix.backup_pause_s_mean, self.backups),
+            (mix.access, Revocations(self.world, lambda: self.faults.running)),
+            (mix.access, Tenants(self.world)),
+            (mix.queues, self.queues),
+            (mix.small_disks, Hoarder(self.world)),
+        )
+        self._background = [workload for is_wanted, workload in optional if is_wanted]
+        self._successor = legacy and Successor(self.world, legacy, scenario == "import", self.holders, self.queues)
         self.releases = Releases(self.world, self.faults.operators)
         self.fault_time = rng.uniform(5.0, 20.0) + 10.0 * (scenario == "expiry")
+        if scenario in MIGRATIONS:
+            self.fault_time /= 2
         election_s = self.world.config.election.timeout_ms_max / 1000
         detection_s = self.world.config.failure_detection.silence_ms_max / 1000
         # A snapshot on a connection that died is given up only by the keepalive.
@@ -146,11 +224,11 @@ class Simulation:
         self.sums.start()
         self.watchers.start()
         self.holders.start()
-        if self.scenario == "backup":
-            self.backups.start()
-        elif self.scenario == "access":
-            self.revocations.start()
-        elif self.scenario == "levels":
+        for workload in self._background:
+            workload.start()
+        if self._successor is not None:
+            self._successor.start()
+        if self.scenario == "levels":
             self.releases.start()
         faults = self.loop.create_task(self.faults.run(), name="faults")
         await world.sleep_unless_broken(self.fault_time)
@@ -158,6 +236,13 @@ class Simulation:
         await faults
         if world.violations:
             return
+        if self._is_doomed:
+            await self._lose_cluster()
+            return
+        if self._successor is not None:
+            self.faults.heal()  # A new cluster needs all its nodes once.
+            await self._demand_progress("in the new cluster", [])
+            await self._successor.finish(self.progress_bound)
         await self.releases.stop()
         dead = await self._break_off() or self._dead()
         world.note("", f"a majority is healed; dead: {dead}")
@@ -172,14 +257,7 @@ class Simulation:
         await self._demand_progress("with all healed", [])
         if self.scenario == "addresses":
             await self._demand_progress_without_calls_to_a_leader()
-        await self.backups.stop()
-        await self.revocations.stop()
-        await self.workload.stop()
-        await self.sdk.stop(self.progress_bound)
-        await self.transactions.stop()
-        await self.sums.stop()
-        await self.watchers.stop_writing()
-        await self.holders.stop(self.progress_bound)
+        await self._stop_clients()
         if self.scenario == "hot" and not world.violations:
             await check_hot_key(world)
         await self._converge()
@@ -192,6 +270,51 @@ class Simulation:
             last = await self.transactions.last_states()
             self._check_end()
             self._report(self.transactions.check(last))
+
+    async def _stop_clients(self) -> None:
+        stops = [
+            *(workload.stop for workload in self._background),
+            self.workload.stop,
+            partial(self.sdk.stop, self.progress_bound),
+            self.transactions.stop,
+            self.sums.stop,
+            self.watchers.stop_writing,
+            partial(self.holders.stop, self.progress_bound),
+        ]
+        if self._is_light:  # One after the other, the many workloads would keep each other running for long.
+            await asyncio.gather(*(stop() for stop in stops))
+        else:
+            for stop in stops:
+                await stop()
+
+    async def _lose_cluster(self) -> None:
+        """Keep one of the last backups, and the tokens of clients that have seen later writes."""
+        world = self.world
+        self.faults.heal()
+        client = SdkClient(world, "last watcher", self.loop.random("last watcher"))
+        client.enter()
+        until = self.loop.now + self.progress_bound
+        while self.legacy is None and not world.violations:
+            if self.loop.now > until:
+                world.violate("progress", "the healed cluster gives no backup, or no watch")
+            await world.sleep(0.2)
+            if self.backups.files and self.backups.session_token:
+                with suppress(KvError):
+                    async with client.kv.watch(prefix=CHAIN, snapshot=True) as watch:
+                        watched = {}
+                        while (told := await watch.next(0.05)) is not None:
+                            if isinstance(told, Change):
+                                watched[told.key] = told.value
+                        self.legacy = Legacy(
+                            backup=self.rng.choice(self.backups.files[-3:]),
+                            access_token=world.sdk_token,
+                            session_token=self.backups.session_token,
+                            watch_token=watch.token,
+                            watched=watched,
+                            revisions=world.witness.revisions,
+                            fencing_token=self.holders.fencing_token,
+                            newest_in_queues=self.queues.newest,
+                        )
 
     async def _break_off(self) -> list[str]:
         """Where members change: one of the changes is broken off before the majority is healed, and that is all that is ill."""
@@ -348,18 +471,35 @@ def simulate(
     """
     result = Result(str(seed), scenario, tuple(without))
     started = time.perf_counter()
-    kept: list[tuple[Simulation | Founding | Filling, Trace]] = []
     phases = Founding if scenario == "founding" else Filling if scenario == "space" else Simulation
+    name = f"{scenario}/{seed}"
+    first = _run_cluster(result, name, lambda loop, trace: phases(loop, trace, scenario, without), sink, tail)
+    if scenario in MIGRATIONS and result.ok:
+        second = partial(Simulation, scenario=scenario, without=without, legacy=first.legacy)
+        _run_cluster(result, f"{name}/successor", second, sink, tail)
+    result.real_s = time.perf_counter() - started
+    return result
+
+
+def _run_cluster(
+    result: Result, name: str, phases: Callable[[SimulatedLoop, Trace], Any], sink: TextIO | None, tail: int
+) -> Any:
+    """Run the phases of one cluster on a loop of its own, add what happened to `result`, and return the phases."""
+    kept: list[tuple[Simulation | Founding | Filling, Trace]] = []
 
     async def main(loop: SimulatedLoop) -> None:
         trace = Trace(lambda: loop.now, sink=sink)
-        simulation = phases(loop, trace, scenario, without)
+        if result.trace_hash:
+            trace.event("", f"a new cluster replaces the lost one, whose trace has the hash {result.trace_hash}")
+        simulation = phases(loop, trace)
         kept.append((simulation, trace))
         try:
             with simulated_sdk(simulation.world):
                 await simulation.run()
         finally:
-            result.trace_hash, result.simulated_s, result.steps = trace.hash(), loop.now, loop.steps
+            result.trace_hash = trace.hash()
+            result.simulated_s += loop.now
+            result.steps += loop.steps
             gc.collect()  # What a task died of is told when the task is gone; some are held by what they died of.
             unhandled = [line for line in loop.unhandled if "PowerCut" not in line]
             for line in unhandled[:5]:
@@ -367,10 +507,10 @@ def simulate(
             loop.unhandled.clear()
             simulation.world.over = True
 
-    name, fuzz = f"{scenario}/{seed}", _fuzz(seed)
+    fuzz = _fuzz(result.seed)
     try:
         # (Where all clients want one key, small bounds would refuse most of them.)
-        with nullcontext() if scenario == "hot" else small_bounds(random.Random(f"{name}/bounds")):
+        with nullcontext() if result.scenario == "hot" else small_bounds(random.Random(f"{name}/bounds")):
             run(lambda loop: main(loop), seed=name, until=600.0, steps_max=STEPS_MAX, strict=False, fuzz=fuzz)
     except SimulationError as error:
         result.violations.append(Violation("the run ends", str(error)[:3000]))
@@ -384,17 +524,17 @@ def simulate(
         simulation, trace = kept[0]
         world = simulation.world
         result.violations += world.violations
-        result.faults = world.faults + world.network.faults
-        result.counts = world.counts
-        result.places, result.deaths = world.places.reached, world.places.deaths
+        result.faults += world.faults + world.network.faults
+        result.counts.update({**world.counts, FAST_PATH: world.network.messages[FAST_PATH]})
+        result.places += world.places.reached
+        result.deaths += world.places.deaths
         if nameless := unlisted(result.places):
             result.violations.append(Violation("the harness works", f"add to `places.PLACES`: {nameless}"))
         for operation in simulation.workload.history.operations:
             result.operations[str(operation.outcome)] += 1
         if result.violations:
             result.tail = trace.tail(tail)
-    result.real_s = time.perf_counter() - started
-    return result
+    return kept[0][0] if kept else None
 
 
 def _fuzz(seed: int | str) -> bool:

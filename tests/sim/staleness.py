@@ -37,8 +37,10 @@ class Staleness:
 
     def __init__(self, world: World) -> None:
         self._world = world
+        self.first_index: Index = 0
+        """The index behind which the logs begin; above 0 after a restore."""
         self._times: dict[Shard, list[Seconds]] = {}
-        """When each index was first applied; an index's place is its number, less one."""
+        """When each index was first applied; the first time is that of `first_index + 1`."""
         self._left: dict[bytes, list[_Left]] = {}
         """Of each key, in the order of the log."""
 
@@ -48,7 +50,7 @@ class Staleness:
 
         def write_and_note(revision: Index, key: bytes, value: bytes | None, *rest: Any) -> None:
             write(revision, key, value, *rest)
-            if machine.applied >= len(self._times.get(shard, ())):
+            if machine.applied >= self.first_index + len(self._times.get(shard, ())):
                 self.on_write(key, machine.applied + 1, revision, deleted=value is None)
 
         def apply_and_note(entry: Any) -> Any:
@@ -66,13 +68,14 @@ class Staleness:
     def on_applied(self, shard: Shard, index: Index) -> None:
         """Some replica has applied so far."""
         times = self._times.setdefault(shard, [])
-        times.extend([self._world.loop.now] * (index - len(times)))
+        times.extend([self._world.loop.now] * (index - self.first_index - len(times)))
 
     def check(self, request: kv_pb2.GetRequest, response: kv_pb2.GetResponse, asked_at: Seconds) -> None:
         """An answer to a bounded read that a client asked for at `asked_at`."""
         shard = shard_of(request.key, self._world.config.cluster.shards)
         since = asked_at - request.max_staleness_ms / 1000 / (1 - MONOTONIC_DRIFT_MAX)
-        demanded = bisect_right(self._times.get(shard, []), since)
+        applied = bisect_right(self._times.get(shard, []), since)
+        demanded = self.first_index + applied if applied else 0
         self._world.counts["bounded reads"] += 1
         what = f"{request.key!r}, asked for at {asked_at:.6f} s, at most {request.max_staleness_ms} ms old"
         what += f", by {response.served.node}"

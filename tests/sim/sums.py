@@ -79,7 +79,7 @@ class SumWorkload:
     async def _run(self, client: Client) -> None:
         rng = client.rng
         while self._running:
-            await self.world.sleep(rng.expovariate(1 / 0.1))
+            await self.world.sleep(self.world.think_time_factor * rng.expovariate(1 / 0.1))
             if rng.random() < 0.3:
                 client.move()
             what, timeout = rng.random(), rng.choice((0.05, 0.5, 2.0))
@@ -118,9 +118,11 @@ class SumWorkload:
             if number is None:
                 return
             digits[key] = number
+        has_lost_disk = any(sim.lost for sim in self.world.nodes.values())
         for one in self.additions:
+            is_in_doubt = one.counts is None or (one.counts and one.how == "eventual" and has_lost_disk)
             times = digits[one.key] // one.by % 4
-            if times not in ((0, 1) if one.counts is None else (int(one.counts),)):
+            if times not in ((0, 1) if is_in_doubt else (int(bool(one.counts)),)):
                 self.world.violate("each addition counts once", f"{one} counted {times} times")
         pairs = [one for one in self.additions if one.how == "transaction"]
         for first, second in zip(pairs[::KEYS_AT_ONCE], pairs[1::KEYS_AT_ONCE], strict=True):

@@ -41,15 +41,15 @@ class TransactionWorkload:
         if not always and rng.random() < 0.5:
             return
         kinds: tuple[type[Invariant], ...] = (Ring, Bank, OnCall, Counters, Versions)
-        self.invariants = [kind(rng, shards) for kind in kinds if rng.random() < 0.5]
+        self.invariants = [kind(rng, shards, world.namespace) for kind in kinds if rng.random() < 0.5]
         if rng.random() < 0.5 or not self.invariants:
-            self.invariants.append(Registers(rng, shards, self._put_eventually))
+            self.invariants.append(Registers(rng, shards, self._put_eventually, world.namespace))
         more = world.loop.random("rows")
         if more.random() < 0.5:
-            self.invariants.append(Rows(more, shards))
+            self.invariants.append(Rows(more, shards, world.namespace))
         self._clients = [self._client(f"t{number + 1}") for number in range(rng.choice((1, 2, 4)))]
         self._at_once = rng.choice((1, 1, 3))
-        self._pause_s_mean = len(self._clients) * self._at_once / rng.choice((10.0, 40.0, 80.0))
+        self._pause_s_mean = world.think_time_factor * len(self._clients) * self._at_once / rng.choice((10.0, 40.0, 80.0))
 
     def leave_out(self) -> None:
         """Nothing of it happens."""

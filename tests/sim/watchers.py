@@ -124,7 +124,8 @@ class Consumer:
         if told.item.tentative:
             self._demand(told.operation_id not in self._operations, "a tentative write comes once, before its fate", told)
             shard, origin, sequence = parse_operation_id(told.operation_id)
-            is_durable = any(sequence in sim.durable.shard(shard).eventual.get(origin, {}) for sim in world.nodes.values())
+            disks = [disk for sim in world.nodes.values() for disk in sim.all_durable]
+            is_durable = any(sequence in disk.shard(shard).eventual.get(origin, {}) for disk in disks)
             self._demand(is_durable or told.operation_id in world.witness.stamps, "a tentative event is durable", told)
         elif told.kind == "put":
             view[told.key] = told.value
@@ -166,7 +167,7 @@ class Watchers:
             writes = [Delete(key) if rng.random() < 0.2 else Put(key, f"w{next(numbers)}") for key in keys]
             with contextlib.suppress(KvError):
                 await client.kv.txn().then(*writes).run(timeout=0.5)
-            await self._world.sleep(rng.expovariate(1 / 0.02))
+            await self._world.sleep(self._world.think_time_factor * rng.expovariate(1 / 0.02))
         await client.kv.close()
 
     async def stop_writing(self) -> None:

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple, NoReturn
 import grpc
 import grpc.aio
 
+from kvapi.v1.kv_pb2 import WatchResponse
 from kvnode.error_status import DETAILS_KEY, to_status
 from kvnode.errors import Overloaded
 from kvnode.runtime.rpcs import FORWARDED_RPCS
@@ -43,6 +44,9 @@ Code = grpc.StatusCode
 Pairs = tuple[tuple[str, str | bytes], ...]
 Watch = Callable[[Any], Callable[[Any], None]]
 """Is called with a request, and gives what is called with its response."""
+WatchRights = Callable[[Pairs, Any], Callable[[Any], None] | None]
+"""Takes a call's metadata and its request, or None for a stream. Returns the check, if any, of a response that is decided."""
+FAST_PATH = "calls answered by the fast path"
 
 
 class Status(NamedTuple):
@@ -162,9 +166,11 @@ class PromptedCall:
         self.link = SimpleNamespace(peer=peer, auth_context={})
         self.task = None
         self.connection = SimpleNamespace(received_at=network._loop.now)
-        self.deadline = None if call.timeout == math.inf else network._loop.now + call.timeout
+        self.deadline = None if call.timeout == math.inf else network._loop.time() + call.timeout
+        """By the node's own clock. The fast path declines a call whose deadline has passed, or is implausibly far away."""
         self.status: asyncio.Future[Status | None] = network._loop.create_future()
         """How the call ends; None: its handler shall serve it."""
+        self.on_respond: Callable[[bytes], None] = lambda data: None
 
     @property
     def is_over(self) -> bool:
@@ -173,6 +179,8 @@ class PromptedCall:
 
     def respond(self, data: bytes) -> None:
         """The response, with OK."""
+        if not self.is_over:
+            self.on_respond(data)
         self._end(Status(Code.OK, response=data))
 
     def finish(self, code: int, details: str = "", metadata: Pairs | bytes = ()) -> None:
@@ -224,8 +232,9 @@ class _ServerCall:
 class SimulatedServer:
     """Takes servicers as `grpc.aio.server` does. Belongs to one life of a node."""
 
-    def __init__(self, network: Network, watch: Watch | None = None) -> None:
+    def __init__(self, network: Network, watch: Watch | None = None, watch_rights: WatchRights = lambda *_: None) -> None:
         self._network, self._watch = network, watch
+        self._watch_rights = watch_rights
         self._generic: list[grpc.GenericRpcHandler] = []
         self._registered: dict[str, Any] = {}
         self._prompts: dict[str, Callable[[Any, bytes], bool]] = {}
@@ -277,11 +286,15 @@ class SimulatedServer:
         watched = self._watch(request) if self._watch is not None else None
         peer = call.connection.peer
         prompted = PromptedCall(self._network, call, peer)
+        check_rights = self._watch_rights(call.metadata, request)
+        if check_rights is not None:
+            prompted.on_respond = lambda answer: check_rights(FORWARDED_RPCS[type(request)].response.FromString(answer))
         if call.path in self._prompts and self._prompts[call.path](prompted, data):
             status = await prompted.status
             if status is not None:
                 if watched is not None and status.code is Code.OK:
                     watched(FORWARDED_RPCS[type(request)].response.FromString(status.response))
+                self._network.messages[FAST_PATH] += 1
                 call.answer(status)
                 return
         context = ServerContext(self._network, call.metadata, call.timeout, call.answer, peer)
@@ -297,6 +310,8 @@ class SimulatedServer:
             raise RuntimeError(f"{call.path}: the handler went on after it had aborted the call")
         if watched is not None:
             watched(response)
+        if check_rights is not None:
+            check_rights(response)
         call.answer(context.status_of(handler.response_serializer(response)))
 
     async def _serve_stream(self, call: _ServerCall, handler: Any, requests: Pipe, responses: Pipe) -> None:
@@ -305,7 +320,10 @@ class SimulatedServer:
         context = ServerContext(self._network, call.metadata, call.timeout, ends.append, call.connection.peer)
         with contextlib.suppress(grpc.aio.AbortError):
             async for response in handler.stream_stream(requests.messages(handler.request_deserializer), context):
-                await responses.write(handler.response_serializer(response))
+                data = handler.response_serializer(response)
+                if check_rights := self._watch_rights(call.metadata, None):
+                    check_rights(WatchResponse.FromString(data))
+                await responses.write(data)
         await responses.drain()
         call.answer(ends[0] if ends else context.status_of(b""))
 

@@ -10,21 +10,25 @@ durable (14). `promises` and `transaction_promises` have what needs a memory of 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import election_pb2, kv_pb2, replication_pb2
+from kvclient.hashing import shard_of
 from kvnode.limits import CLOCK_SKEW_MS_MAX
 from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.raft.role import Role
+from kvnode.runtime.recovery import SNAPSHOT_MARK
 from kvnode.shard.superseded import operation_id
 from kvnode.shard.version import Version, decode_version
+from kvnode.storage.records import EntryRecord
 from kvnode.types import Entry, Hlc, Index, NodeName, Origin, Shard, Term
 
 from .bounds_promises import BoundsPromises
 from .durable import shards_left
 from .history import AppliedWrite
+from .leader_promises import LeaderPromises
 from .lock_age import LockAge
 from .promises import Promises
 from .quorums import could_commit
@@ -71,7 +75,8 @@ class Witness:
         self.hashes: dict[tuple[Shard, Index], tuple[int, NodeName]] = {}
         self.applied: dict[Shard, dict[Index, list[AppliedWrite]]] = {}
         self.written: dict[Shard, list[Written]] = {}
-        self.on_written: Callable[[Written, int], None] = lambda written, cause: None
+        self.on_written: list[Callable[[Written, int], None]] = []
+        """Listeners, which get each write and its cause when the first replica applies it."""
         self.on_replica: Callable[[Replica], None] = lambda replica: None
         self.placed_values: dict[bytes, Index] = {}
         """The place of every eventual put that took effect, by its (unique) value."""
@@ -85,12 +90,24 @@ class Witness:
         """Of eventual writes that have their place, by value."""
         self.stamps: dict[str, Stamped] = {}
         """The clocks of each eventual write that got its place, whether it took effect or not."""
-        self._revisions: dict[bytes, Index] = {}
+        self.revisions: dict[bytes, Index] = {}
+        """The last revision of each key."""
+        self._marks: set[tuple[NodeName, Shard, Index]] = set()
+        """The snapshots whose mark a node has logged."""
         self._token_cut_down: dict[str, None] = {}
         self.leaders: dict[tuple[Shard, Term], tuple[NodeName, int]] = {}
         self.leading: dict[Shard, tuple[NodeName, Term]] = {}
         self.promises, self.transaction_promises = Promises(world), TransactionPromises(world)
         self.bounds, self.staleness, self.lock_age = BoundsPromises(world), Staleness(world), LockAge(world)
+        self.leader_promises = LeaderPromises(world)
+
+    def on_restored(self, index: Index, values: Mapping[bytes, bytes], lost_revisions: Mapping[bytes, Index]) -> None:
+        """Begin with restored keys, and with logs that continue at `index`. No revision of the lost cluster may return."""
+        self.revisions.update(lost_revisions)
+        self.staleness.first_index = index
+        for key, value in values.items():
+            written = self.written.setdefault(shard_of(key, self._world.config.cluster.shards), [])
+            written.append(Written(index, len(written) + 1, "put", key, value, None, False))
 
     def watch(self, sim: SimNode, node: Node) -> None:
         """Hangs the checks into a node that was just built."""
@@ -103,11 +120,15 @@ class Witness:
             write(records)
             self.promises.check_records(sim, records)
             sim.durable.on_written(records)
+            self._marks.update(
+                (sim.name, one.shard, one.index) for one in records if type(one) is EntryRecord and one.kind == SNAPSHOT_MARK
+            )
 
         node.log.write = write_and_note  # type: ignore[method-assign]
         self._world.places.watch_log(sim, node)
         self.promises.on_start(sim, node)
         self.bounds.watch_node(sim, node)
+        self.leader_promises.watch_backups(sim, node)
         for replica in node.replicas.values():
             for missing in sim.durable.check_start(replica):
                 self._world.violate("a start finds everything durable", f"{sim.name}, shard {replica.shard}: {missing}")
@@ -156,6 +177,9 @@ class Witness:
             return due
 
         def on_snapshot_installed(index: Index, term: Term) -> None:
+            if replica.raft.log.term(index) != term and (sim.name, replica.shard, index) not in self._marks:
+                # A restart would take the log's older entries for the snapshot's past (ADR 5).
+                self._world.violate("a snapshot voids the log that it contradicts", f"{sim.name}, shard {replica.shard}")
             installed(index, term)
             self._world.counts["snapshots installed"] += 1
             self._check_hash(sim, replica)
@@ -164,6 +188,7 @@ class Witness:
         replica.ready = ready_and_check  # type: ignore[method-assign]
         replica.on_snapshot_installed = on_snapshot_installed  # type: ignore[method-assign]
         self.promises.watch(sim, replica)
+        self.leader_promises.watch_replica(sim, replica)
         self.transaction_promises.watch(sim, replica)
         self.bounds.watch(sim, node, replica)
         self.staleness.watch(replica)
@@ -211,9 +236,9 @@ class Witness:
         for event in map(events.event, range(first_event, len(events.keys))):
             if event.lost is None:
                 revision = decode_version(event.row).revision
-                if revision <= self._revisions.get(event.key, 0):
-                    self._world.violate("one revision, one value", f"key {event.key!r} has revision {revision} again")
-                self._revisions[event.key] = revision
+                if revision <= self.revisions.get(event.key, 0):
+                    self._world.violate("one value per revision", f"key {event.key!r} has revision {revision} again")
+                self.revisions[event.key] = revision
                 if revision != event.place and event.source.cause == kv_pb2.EVENT_CAUSE_EVENTUAL:
                     self.lowered_revisions[f"{replica.shard}.{event.source.name}"] = revision
 
@@ -245,7 +270,8 @@ class Witness:
             written, place = self.written.setdefault(shard, []), machine.applied + 1
             ordinal = written[-1].ordinal + 1 if written and written[-1].place == place else 1
             written.append(Written(place, ordinal, kind, key, value or b"", old.value if old else None, is_eventual))
-            self.on_written(written[-1], machine.events.source.cause)
+            for listener in self.on_written:
+                listener(written[-1], machine.events.source.cause)
 
         def write_and_note(
             revision: Index, key: bytes, value: bytes | None, old: Version | None, hlc: int, strong: Index, *origin: Any

@@ -107,8 +107,8 @@ class Workload:
         self._pause_s_mean = pause_s_mean
         self._number = 0
         rng = world.loop.random("keys")
-        self.strong_keys = [b"s%d" % i for i in range(rng.choice((2, 4, 8)))]
-        self.mixed_keys = [b"m%d" % i for i in range(rng.choice((2, 4, 8)))]
+        self.strong_keys = [world.namespace + b"s%d" % i for i in range(rng.choice((2, 4, 8)))]
+        self.mixed_keys = [world.namespace + b"m%d" % i for i in range(rng.choice((2, 4, 8)))]
         self.value_sizes = rng.choice(((8, 16), (16, 400), (300, 2000)))
         self.eventual_share = rng.choice((0.0, 0.3, 0.3, 0.6, 0.9))
         self._shares_keys = world.loop.random("shared sessions").random() < 0.4
@@ -159,7 +159,7 @@ class Workload:
     def value(self, rng: random.Random) -> bytes:
         """One that nobody else writes."""
         self._number += 1
-        return b"%d." % self._number + b"x" * rng.randint(*self.value_sizes)
+        return b"%s%d." % (self.world.namespace, self._number) + b"x" * rng.randint(*self.value_sizes)
 
     async def strong(self, client: Client, timeout: float) -> None:
         """A strong operation, or two: a read, and what it leads to."""
@@ -302,7 +302,8 @@ class Workload:
         if self._shares_keys and place is None and rng.random() < 0.5:
             await self._in_shared_session(client, timeout, session)
             return
-        key = b"p%s.%d" % (client.name.encode(), rng.randrange(SESSION_KEYS) if place is None else place)
+        number = rng.randrange(SESSION_KEYS) if place is None else place
+        key = b"%sp%s.%d" % (self.world.namespace, client.name.encode(), number)
         own, sent = session.writes.setdefault(key, []), session.token
         if rng.random() < 0.5:
             write, served = await self.put_eventually(client, key, self.value(rng), timeout, sent)

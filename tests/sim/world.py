@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import structlog
 
+from kvapi.v1.access_pb2 import AccessRules
 from kvnode.config.settings import Cluster, Config
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.storage.disk import DiskFailed
@@ -22,7 +23,7 @@ from tests.loggers import forget_configured_loggers
 
 from .history import Violation
 from .loop import MONOTONIC_DRIFT_MAX, SimulatedLoop, current_group
-from .machine import SimNode
+from .machine import EPOCH_MS, SimNode
 from .network import Network
 from .places import Places, PowerCut
 from .trace import VIOLATION, Trace
@@ -32,6 +33,7 @@ if TYPE_CHECKING:
     from kvnode.shard.replica import Replica
 
 KIB = 1024
+SUCCESSOR_LATER_MS = 3_600_000
 
 
 class World:
@@ -49,11 +51,24 @@ class World:
         spares: int = 0,
         is_founded: bool = True,
         clocks_keep_bound: bool = False,
+        is_successor: bool = False,
     ) -> None:
         """`leader_lease`: whether leaders have leases; None: as the seed says. `spares`: machines that may join later.
         `is_founded`: whether the nodes begin with the cluster's first map; else they found it by themselves.
-        `clocks_keep_bound`: they drift within `election.clock_drift_max`, also without leaders' leases."""
+        `clocks_keep_bound`: they drift within `election.clock_drift_max`, also without leaders' leases.
+        `is_successor`: the cluster replaces a lost one, an hour after that one began and under another id."""
         self._clocks_keep_bound = clocks_keep_bound
+        self._cluster_id = "sim-2" if is_successor else "sim"
+        self.epoch_ms = EPOCH_MS + SUCCESSOR_LATER_MS * is_successor
+        """The true date at time 0, in Unix milliseconds."""
+        self.namespace = b"2" if is_successor else b""
+        """The prefix of the keys whose histories are checked, which must not exist at the start."""
+        self.think_time_factor = 1.0
+        """Multiplies the pauses of the clients, so that a run with many workloads stays affordable."""
+        self.first_rules: AccessRules | None = None
+        """The access rules with which the cluster is founded."""
+        self.sdk_token = ""
+        """The token that all clients of the SDK present, if any."""
         self.loop, self.trace = loop, trace
         self.rng = loop.random("world")
         self.faults: Counter[str] = Counter()
@@ -84,7 +99,7 @@ class World:
         config = Config.randomized(
             rng,
             node=NodeConfig(name="n1", listen=members["n1"], data_dir="simulated"),  # type: ignore[arg-type]
-            cluster=Cluster(id="sim", shards=shards, replication_factor=replication_factor, members=members),
+            cluster=Cluster(id=self._cluster_id, shards=shards, replication_factor=replication_factor, members=members),
         )
         # Far below what the configuration permits, so that segments roll, tables are flushed and logs are cut all the time.
         storage = config.storage.model_copy(

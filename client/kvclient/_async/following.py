@@ -19,7 +19,7 @@ from kvapi.v1 import kv_pb2
 from kvclient._backend import async_ as _backend
 from kvclient._requests import invalid
 from kvclient._routing import REFRESH_REASONS, Router
-from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
+from kvclient.errors import ClientClosed, Compacted, DeadlineExceeded, KvError
 from kvclient.feeds import STEP_S, Feed, Feeds, OnEnd, OnResponse
 from kvclient.hashing import shard_of, shards_of_prefix
 
@@ -255,7 +255,10 @@ class Follower(ABC):
 
     def _late(self) -> KvError:
         shard = min(self._starting)
-        return self._feeds[shard].error or DeadlineExceeded(f"shard {shard} did not begin the watch in time")
+        error = self._feeds[shard].error
+        if isinstance(error, Compacted) and self._request.resync:
+            error = None  # The feed was still asking the other nodes, and would then have asked for a resync.
+        return error or DeadlineExceeded(f"shard {shard} did not begin the watch in time")
 
     def _check_opened(self) -> None:
         if not self._feeds:

@@ -1,0 +1,118 @@
+"""Runs the product's verify, restore and export on the bytes of a backup, and checks their results (invariant 26)."""
+
+from __future__ import annotations
+
+import io
+import random
+from contextlib import nullcontext
+from typing import NamedTuple
+from unittest.mock import MagicMock, patch
+
+from kvclient.backup_file import BackupFile, encoded
+from kvclient.hashing import shard_of
+from kvctl import key_lines
+from kvctl.command import Call
+from kvctl.commands import backup as backup_command
+from kvctl.commands import exchange
+from kvctl.failures import Failure
+from kvctl.output import Output
+from kvnode.backup import restore
+from kvnode.config.settings import Config
+from kvnode.shard.state import State
+from kvnode.storage.memory_store import MemoryStore
+from kvnode.storage.table import Table
+
+from .disk import SimulatedDisk
+
+RESTORES = "a verified backup restores"
+QUIET = Call(output=Output.JSON)
+
+
+class Row(NamedTuple):
+    """A key of a backup. `ttl_ms` is 0 for a key that never expires."""
+
+    value: bytes
+    revision: int
+    create_revision: int
+    version: int
+    ttl_ms: int
+    has_lease: bool
+
+
+def rows_of(data: bytes) -> dict[bytes, Row]:
+    """Return the keys of a backup file."""
+    rows = {}
+    for chunk in BackupFile(io.BytesIO(data)):
+        has_lease = [bool(lease) for lease in chunk.leases] or [False] * len(chunk.keys)
+        columns = chunk.values, chunk.revisions, chunk.create_revisions, chunk.versions, chunk.ttls_ms, has_lease
+        rows.update(zip(chunk.keys, map(Row, *columns), strict=True))
+    return rows
+
+
+def verifies(data: bytes) -> bool:
+    """Return True if `kvctl backup verify` accepts the file."""
+    with patch.object(backup_command, "reading", lambda _: nullcontext(io.BytesIO(data))):
+        try:
+            backup_command.backup(QUIET, ["verify", "-"])
+        except Failure:
+            return False
+    return True
+
+
+def damaged(data: bytes, rng: random.Random) -> bytes:
+    """Return the file cut off, with a flipped bit, or without one of its chunks."""
+    at = rng.randrange(len(data))
+    file = BackupFile(io.BytesIO(data))
+    parts = list(encoded(file.header, file))
+    del parts[rng.randrange(1, len(parts) - 1)]
+    flipped = data[:at] + bytes([data[at] ^ 1 << rng.randrange(8)]) + data[at + 1 :]
+    return rng.choice((data[:at], flipped, b"".join(parts)))
+
+
+def restore_into(config: Config, data: bytes, disk: SimulatedDisk, store: MemoryStore, now_ms: int, rng: random.Random) -> None:
+    """Restore the file as `kvnode restore` does."""
+    file = BackupFile(io.BytesIO(data))
+    restore.check(config, file.header)
+    uid = f"{config.node.name}-restored"
+    cluster_map = restore.first_map(config, file.header, uid, rng.getrandbits(63) or 1, now_ms, False, rng.random() < 0.5)
+    restore.restore(config, cluster_map, file.header, file, disk, store, now_ms)
+
+
+def why_not_restored(config: Config, data: bytes, rows: dict[bytes, Row], now_ms: int, rng: random.Random) -> str:
+    """Restore the file into an empty store. Return how that differs from `rows`, or "" if it does not."""
+    store = MemoryStore(rng)
+    try:
+        restore_into(config, data, SimulatedDisk(rng), store, now_ms, rng)
+    except Exception as error:
+        return f"the restore failed: {error!r}"
+    found = {}
+    for shard in range(config.cluster.shards):
+        state = State(Table(shard, store))
+        for key, one in state.scan(b"", None):
+            if shard_of(key, config.cluster.shards) != shard or one.revision > state.applied:
+                return f"shard {shard} begins at index {state.applied}, and has {key!r} at revision {one.revision}"
+            lease = state.expiry.leases.living.get(one.lease)
+            ttl_ms = lease.ttl_ms if lease else max(0, one.expires - 1)
+            found[key] = Row(one.value or b"", one.revision, one.create_revision, one.version, ttl_ms, bool(one.lease))
+    different = [(key, rows.get(key), found.get(key)) for key in sorted({*rows, *found}) if rows.get(key) != found.get(key)]
+    return f"{len(different)} keys differ; the first, as saved and as restored: {different[0]}"[:600] if different else ""
+
+
+def exported(data: bytes) -> bytes:
+    """Return what `kvctl export` writes for the cut of this backup. Its blocking reads of the cut are served from the file."""
+    file = BackupFile(io.BytesIO(data))
+    shards = len(file.header.cut)
+    chunks = [chunk for chunk in file if chunk.keys]
+    cut = MagicMock(shards=range(shards))
+    cut.of_shard = lambda shard: [chunk for chunk in chunks if shard_of(chunk.keys[0], shards) == shard]
+    lines = io.BytesIO()
+    with patch("kvctl.cut.Cut", return_value=cut), patch.object(exchange, "writing", lambda _: nullcontext(lines)):
+        exchange.export(QUIET)
+    return lines.getvalue()
+
+
+def why_not_exported(lines: bytes, rows: dict[bytes, Row]) -> str:
+    """Return how the lines differ from the rows without leases and locks, in order, or "" if they do not."""
+    found = [key_lines.decoded(line) for line in lines.splitlines()]
+    due = [(key, row.value, row.ttl_ms / 1000 or None) for key, row in sorted(rows.items()) if not row.has_lease]
+    return "" if found == due else f"wrong, missing or out of order: {sorted({*found} ^ {*due}, key=str)[:3]}"[:600]

@@ -1,0 +1,80 @@
+"""Checks every answer to a call with a token against the access rules that its node knows at that moment (invariant 27).
+
+The rules are interpreted here a second time, independently of `kvnode.security`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import TYPE_CHECKING, Any
+
+from kvapi.v1 import access_pb2, kv_pb2
+
+if TYPE_CHECKING:
+    from .machine import SimNode
+    from .wire import Pairs
+
+REVOKED_RIGHTS = "no answer under revoked rights"
+READ = "read"
+WRITE = "write"
+
+
+def accesses(request: Any, response: Any = None) -> Iterator[tuple[str, bytes]]:
+    """Yield the right and the key or prefix of each access that the response grants. `request` is None for a watch."""
+    if isinstance(response, kv_pb2.WatchResponse):
+        yield from ((READ, event.item.key) for event in response.events)
+    elif isinstance(request, kv_pb2.GetRequest):
+        yield READ, request.key
+    elif isinstance(request, kv_pb2.RangeRequest):
+        yield READ, request.prefix
+    elif isinstance(request, kv_pb2.PutRequest | kv_pb2.DeleteRequest | kv_pb2.IncrementRequest | kv_pb2.GrantRequest):
+        yield WRITE, request.key
+    elif isinstance(request, kv_pb2.BatchOperation):
+        yield from accesses(getattr(request, request.WhichOneof("operation") or ""))
+    elif isinstance(request, kv_pb2.BatchRequest):
+        for operation, result in zip(request.operations, response.results, strict=True):
+            if not result.HasField("error"):
+                yield from accesses(operation)
+    elif isinstance(request, kv_pb2.TxnRequest):
+        yield from ((READ, compare.key) for compare in request.compare)
+        for operation in (*request.then, *request.otherwise):
+            yield from accesses(operation)
+
+
+def why_not_allowed(rules: access_pb2.AccessRules, token_id: str, wall_ms: int, request: Any, response: Any) -> str:
+    """Return why the holder of a token must not get the response, or "" if it may."""
+    token = next((one for one in rules.tokens if one.id == token_id), None)
+    if token is None:
+        return "the token is revoked"
+    if wall_ms > token.expires_ms:
+        return "the token has expired"
+    names = [name for user in rules.users if user.name == token.user for name in user.roles]
+    if "admin" in names:
+        return ""
+    roles = [role for role in rules.roles if role.name in names]
+    writable = tuple(prefix for role in roles for prefix in role.write)
+    allowed = {WRITE: writable, READ: writable + tuple(prefix for role in roles for prefix in role.read)}
+    denied = [(right, key) for right, key in accesses(request, response) if not key.startswith(allowed[right])]
+    return f"{token.user} lacks the rights {denied}" if denied else ""
+
+
+def watch_call(sim: SimNode, metadata: Pairs, request: Any) -> Callable[[Any], None] | None:
+    """Return the check for the response of a call that arrives now, or None if the call has no token.
+
+    Expiry is judged by the node's wall clock at the arrival, because a call in flight may outlive its token by 0.1 s.
+    """
+    authorization = dict(metadata).get("authorization")
+    if not isinstance(authorization, str) or sim.node is None:
+        return None
+    node = sim.node
+    token_id = authorization.split("_")[1]
+    arrived_ms = sim.wall_ms()
+    # The server removes the denied operations from a batch.
+    asked = request and type(request).FromString(request.SerializeToString())
+
+    def check(response: Any) -> None:
+        sim.world.counts["answers checked against the access rules"] += 1
+        if why := why_not_allowed(node.map.access, token_id, arrived_ms, asked, response):
+            sim.world.violate(REVOKED_RIGHTS, f"{sim.name} sent a {type(response).__name__} for token {token_id}: {why}")
+
+    return check

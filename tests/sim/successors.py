@@ -1,0 +1,202 @@
+"""The second half of the scenarios `restore` and `import`: a new cluster takes over the data of a lost one (invariant 25).
+
+The ordinary workloads and faults run in the new cluster from its first moment. This module brings the data in, and checks what
+the clients of the lost cluster get there.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import io
+from dataclasses import dataclass
+from typing import Any
+
+import grpc
+
+from kvapi.v1 import kv_pb2, kv_pb2_grpc
+from kvclient import Change, KvError, Resync
+from kvclient.hashing import shard_of
+from kvctl import key_lines
+from kvctl.commands import exchange
+from kvnode.errors import KvnodeError
+
+from .access import Admin
+from .backup_files import RESTORES, exported, restore_into, rows_of
+from .backups import CHAIN
+from .client import Client
+from .holders import Holders
+from .queues import Queues
+from .rights import REVOKED_RIGHTS
+from .sdk_client import SdkClient
+from .witness import Written
+from .world import World
+
+NOTHING_TAKEN_OVER = "no session of a lost cluster is served"
+IMPORTS = "an import writes every line, except those of locks"
+FOREIGN_TICKET = key_lines.Item(b"lock/{mutex}/fffffffffffffff0", b"a ticket in a file that another tool wrote")
+
+
+@dataclass
+class Legacy:
+    """What is left of a lost cluster: a backup from some time before its end, and what its clients knew at the end."""
+
+    backup: bytes
+    access_token: str
+    session_token: bytes
+    watch_token: bytes
+    watched: dict[bytes, bytes]
+    """The keys that the watch had reported up to its token."""
+    revisions: dict[bytes, int]
+    """The last revision of each key."""
+    fencing_token: int
+    newest_in_queues: dict[bytes, bytes]
+
+
+class Successor:
+    """The workload of the lost cluster's operator and clients."""
+
+    def __init__(self, world: World, legacy: Legacy, is_import: bool, holders: Holders, queues: Queues) -> None:
+        self._world = world
+        self._legacy = legacy
+        self._is_import = is_import
+        self._queues = queues
+        self._rng = world.loop.random("successor")
+        self._rows = rows_of(legacy.backup)
+        self._written: dict[bytes, list[bytes]] = {}
+        """The values that the new cluster has written to each key."""
+        self._is_running = True
+        world.witness.on_written.append(self._on_written)
+        holders.inherit({row.value: row.ttl_ms / 1000 for row in self._rows.values() if row.ttl_ms})
+        if is_import:
+            queues.is_waiting = True
+            world.witness.transaction_promises.values_are_unique = False  # An import repeats the lines that are in doubt.
+        else:
+            holders.fencing_token = legacy.fencing_token
+            queues.newest = dict(legacy.newest_in_queues)
+            self._restore()
+
+    def _restore(self) -> None:
+        world = self._world
+        sim = world.nodes[self._rng.choice(world.founders)]
+        restore_into(world.config_of(sim.name), self._legacy.backup, sim.disk, sim.store, sim.wall_ms(), self._rng)
+        values = {key: row.value for key, row in self._rows.items()}
+        world.witness.on_restored(sim.durable.flushed(0), values, self._legacy.revisions)
+
+    def start(self) -> None:
+        """Start the clients."""
+        self._taking_over = self._world.loop.create_task(self._take_over(), name="takeover")
+        self._presenting = self._world.loop.create_task(self._present_old_tokens(), name="old tokens")
+
+    async def finish(self, within: float) -> None:
+        """Require that the takeover ends within so many seconds. Call this when the faults are healed."""
+        await asyncio.wait([self._taking_over], timeout=within)
+        if self._taking_over.done():
+            self._taking_over.result()
+        else:
+            self._world.violate(IMPORTS if self._is_import else RESTORES, "the new cluster does not serve the data")
+        self._is_running = False
+        await self._presenting
+
+    def _on_written(self, written: Written, cause: int) -> None:
+        self._written.setdefault(written.key, []).append(written.value)
+
+    async def _take_over(self) -> None:
+        client = SdkClient(self._world, "heir", self._world.loop.random("heir"))
+        client.enter()
+        await client.reconnect(list(self._world.config.cluster.members.values()))
+        if self._is_import:
+            await self._import(client)
+        for step in (self._resume_watch, self._compare, self._overwrite):
+            while not self._world.violations:
+                try:
+                    await step(client)
+                    break
+                except KvError as error:
+                    client.translated(error, step.__name__)
+                    await self._world.sleep(0.2)
+        await client.kv.close()
+
+    async def _import(self, client: SdkClient) -> None:
+        """Do what `kvctl import` does, with the asynchronous client. After an error, go on as with `--from-line`."""
+        data = exported(self._legacy.backup) + key_lines.encoded(*FOREIGN_TICKET)
+        from_line = 1
+        while True:
+            lines = key_lines.Lines(io.BytesIO(data))
+            lines.skip(from_line - 1)
+            items = iter(lines)
+            try:
+                while await client.kv.put_many(exchange._next_part(items), timeout=self._rng.choice((0.05, 0.5, 5.0))):
+                    lines.settle()
+                break
+            except KvError as error:
+                self._world.counts["imports resumed"] += 1
+                from_line = lines.line_of(error.position or 0)
+                await self._world.sleep(0.1)
+        self._queues.is_waiting = False
+        due = {key: row.value for key, row in self._rows.items() if not row.has_lease}
+        missing = [key for key, value in due.items() if value not in self._written.get(key, ())]
+        if missing or FOREIGN_TICKET.value in self._written.get(FOREIGN_TICKET.key, ()):
+            self._world.violate(IMPORTS, f"missing: {missing[:5]}" if missing else "it wrote a lock's ticket")
+        self._world.counts["keys imported"] += len(due)
+
+    async def _resume_watch(self, client: SdkClient) -> None:
+        """Check that a watch of the lost cluster is resynchronized, and so drops the keys that were lost."""
+        view = dict(self._legacy.watched)
+        waiting = set(range(self._world.config.cluster.shards))
+        async with client.kv.watch(prefix=CHAIN, resume=self._legacy.watch_token) as watch:
+            while waiting:
+                told = await watch.next(None)
+                if isinstance(told, Resync):
+                    waiting.discard(told.shard)
+                    view = {key: value for key, value in view.items() if not told.is_gone(key)}
+                elif isinstance(told, Change):
+                    view[told.key] = told.value
+        due = {key: row.value for key, row in self._rows.items() if key.startswith(CHAIN)}
+        # A replica may not have applied all of the import yet, so only a restore promises all keys.
+        if view.items() - due.items() if self._is_import else view != due:
+            self._world.violate("a watch of a lost cluster is resynchronized", str(sorted(view.items() ^ due.items())[:5]))
+        self._world.counts["watches of a lost cluster resumed"] += 1
+
+    async def _compare(self, client: SdkClient) -> None:
+        """Check that each key which the new cluster has not written is as in the backup."""
+        found = {item.key: (item.value, item.revision, item.version) async for item in client.kv.range(prefix=b"")}
+        saved = {key: (row.value, row.revision, row.version) for key, row in self._rows.items() if not self._is_import}
+        for key in sorted({*found, *saved} - {*self._written}):
+            if found.get(key) != saved.get(key):
+                self._world.violate(RESTORES, f"{key!r} is {found.get(key)}, and was saved as {saved.get(key)}"[:600])
+            self._world.counts["restored keys read"] += 1
+
+    async def _overwrite(self, client: SdkClient) -> None:
+        """Check that a comparison with a restored revision holds. The witness checks the new revision."""
+        keys = [key for key in self._rows if key[:1] in b"sm" and key not in self._written]
+        writer = Client(self._world, "heir", self._rng)
+        for key in keys:
+            request = kv_pb2.PutRequest(key=key, value=b"inherited", if_revision=self._rows[key].revision)
+            try:
+                await writer.write(request, 2.0, 5)
+            except KvnodeError as error:
+                if "revision" in error.metadata:
+                    self._world.violate(RESTORES, f"{key!r}, saved at revision {request.if_revision}: {error}")
+
+    async def _present_old_tokens(self) -> None:
+        world = self._world
+        legacy = self._legacy
+        stubs: list[Any] = [kv_pb2_grpc.KVStub(Admin(world).channel(name, "old client")) for name in world.founders]
+        credentials = (("authorization", f"Bearer {legacy.access_token}"),)
+        while self._is_running:
+            await world.sleep(self._rng.expovariate(1 / 0.1))
+            stub = self._rng.choice(stubs)
+            key = CHAIN + b"%d" % self._rng.randrange(20)
+            level = self._rng.choice((kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_EVENTUAL))
+            where = f"{key!r} in shard {shard_of(key, world.config.cluster.shards)}"
+            with contextlib.suppress(grpc.RpcError):
+                await stub.Get(kv_pb2.GetRequest(key=key, consistency=level, session=legacy.session_token), timeout=0.3)
+                world.violate(NOTHING_TAKEN_OVER, f"a read of {where} was answered")
+            with contextlib.suppress(grpc.RpcError):
+                await stub.Put(kv_pb2.PutRequest(key=key, value=b"x", session=legacy.session_token), timeout=0.3)
+                world.violate(NOTHING_TAKEN_OVER, f"a write of {where} was answered")
+            with contextlib.suppress(grpc.RpcError):
+                await stub.Get(kv_pb2.GetRequest(key=key, consistency=level), metadata=credentials, timeout=0.3)
+                world.violate(REVOKED_RIGHTS, "a token of the lost cluster was accepted")
+            world.counts["tokens of a lost cluster presented"] += 3
