@@ -11,7 +11,7 @@ import pytest
 import structlog
 from hypothesis import settings
 
-from tests.loggers import forget_configured_loggers
+from tests.support.loggers import forget_configured_loggers
 
 settings.register_profile("tests", deadline=None)
 settings.load_profile("tests")

@@ -45,7 +45,7 @@ QUICK = (
     ),  # hdrhistogram, OpenTelemetry's SDK
     *(f"tests/unit/kvctl/traces/test_{name}.py" for name in ("store", "waterfall")),  # duckdb, rich
     *(f"tests/unit/observe/test_{name}.py" for name in ("logging", "metrics", "metrics_server", "recorder", "tracing")),
-    "tests/unit/runtime/test_grpc_transport.py",
+    "tests/component/runtime/test_grpc_transport.py",
     *(f"tests/unit/storage/test_{name}.py" for name in ("records", "snapshot", "store", "table")),  # google-crc32c, lmdb
 )
 """What is tested, and the dependencies that it is about."""

@@ -14,10 +14,10 @@ from kvnode.api.cluster_service import ClusterService
 from kvnode.errors import InvalidRequest
 from kvnode.routing import session
 from kvnode.shard.superseded import operation_id, parse_operation_id
-from tests.fuzz.messages import keys, messages, names, numbers_64
-from tests.fuzz.profile import fuzz
 from tests.fuzz.worlds import NODES, Cluster, in_a_cluster
-from tests.sim.stand import standing
+from tests.sim.cluster import simulated_cluster
+from tests.support.hypothesis_profile import fuzz
+from tests.support.protobuf_strategies import keys, messages, names, numbers_64
 
 
 def requests_of(file: Any, service: str) -> list[Any]:
@@ -140,18 +140,18 @@ def test_watches_that_are_arbitrary_stop_nobody_and_leave_nothing(sent: list[tup
     """At a node that holds one shard of two, between writes."""
 
     async def send() -> None:
-        name = next(name for name in stand.nodes if len(stand.node(name).replicas) == 1)
-        calls = [stand.stub(name).Watch() for _ in sent]
+        name = next(name for name in simulated.nodes if len(simulated.node(name).replicas) == 1)
+        calls = [simulated.stub(name).Watch() for _ in sent]
         for call, (request, key) in zip(calls, sent, strict=True):
             await call.write(request)
-            await stand.stub(name).Put(kv_pb2.PutRequest(key=key, value=key, consistency=1 + len(key) % 2))
+            await simulated.stub(name).Put(kv_pb2.PutRequest(key=key, value=key, consistency=1 + len(key) % 2))
         await asyncio.sleep(1)
         for call in calls:
             call.cancel()
-        await stand.until(lambda: not any(stand.node(name).watches.count for name in stand.nodes), within=1)
+        await simulated.until(lambda: not any(simulated.node(name).watches.count for name in simulated.nodes), within=1)
 
-    with standing(nodes=4, shards=2) as stand:
-        stand.loop.run_until_complete(send())
+    with simulated_cluster(nodes=4, shards=2) as simulated:
+        simulated.loop.run_until_complete(send())
 
 
 @given(parts=st.lists(tokens, max_size=4))

@@ -18,8 +18,8 @@ from kvnode.storage import frame, records
 from kvnode.storage.disk import SECTOR_SIZE_BYTES
 from kvnode.storage.log import SPARE_NAME, Log
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
-from tests.fuzz.profile import FACTOR, fuzz
 from tests.sim.disk import SimulatedDisk
+from tests.support.hypothesis_profile import FACTOR, fuzz
 
 SEGMENT_SIZE_BYTES = 3072
 BATCHES: Sequence[Sequence[Record]] = (

@@ -19,11 +19,11 @@ from kvapi.v1 import (
     two_phase_commit_pb2,
 )
 from kvnode import level
-from tests.founded import HISTORY
 from tests.fuzz.lies import without_lies
-from tests.fuzz.messages import keys, messages, names, numbers_64
-from tests.fuzz.profile import fuzz
 from tests.fuzz.worlds import NODES, Cluster, in_a_cluster
+from tests.support.cluster_map import HISTORY
+from tests.support.hypothesis_profile import fuzz
+from tests.support.protobuf_strategies import keys, messages, names, numbers_64
 
 FILES = (failure_detection_pb2, gossip_pb2, election_pb2, members_pb2, replication_pb2, two_phase_commit_pb2)
 REQUESTS: list[Any] = [

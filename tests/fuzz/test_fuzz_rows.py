@@ -19,8 +19,8 @@ from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord
 from kvnode.storage.snapshot import decode_chunk, encode_chunks
 from kvnode.storage.table import Table
-from tests.fuzz.profile import fuzz
 from tests.fuzz.states import SHARD, rows, store_of
+from tests.support.hypothesis_profile import fuzz
 
 ROWS = rows()
 AT = StateMachine.position(dict(ROWS)[META])

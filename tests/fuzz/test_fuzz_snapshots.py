@@ -16,8 +16,8 @@ from kvnode.shard.held_rows import LOCAL
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.snapshot import encode_chunks
-from tests.fuzz.profile import fuzz
 from tests.fuzz.worlds import Cluster, in_a_cluster
+from tests.support.hypothesis_profile import fuzz
 
 CHUNK_SIZE_BYTES = 200
 SHARD = 0

@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.fuzz import wire_bench, wire_corpus
-from tests.fuzz.profile import fuzz
 from tests.fuzz.wire_core import Outcome, play
 from tests.fuzz.wire_corpus import TO_CLIENT, TO_SERVER
+from tests.support.hypothesis_profile import fuzz
 from tests.wire import frames as h2
 
 ECHO = h2.block(h2.request_fields("/wire.test.Service/Echo"))

@@ -20,7 +20,7 @@ from kvwire.client.connection import ClientConnection
 from kvwire.core import frames, limits
 from kvwire.core.connection import Connection
 from kvwire.core.link import Link
-from tests.unit.kvwire.cores import FrameReader
+from tests.support.wire_cores import FrameReader
 from tests.wire.pairs import SERVICE, Context, service, stream_stream, stream_unary, unary_stream, unary_unary
 
 STREAMS_MAX = 20

@@ -12,7 +12,7 @@ from kvwire.core.inbox import Inbox
 from kvwire.server.connection import ServerConnection
 from tests.fuzz.wire_bench import MESSAGE_BYTES_MAX, STREAMS_MAX, check
 from tests.fuzz.wire_corpus import TO_SERVER
-from tests.unit.kvwire import cores
+from tests.support import wire_cores as cores
 
 CALLS = 10
 

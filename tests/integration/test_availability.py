@@ -24,7 +24,8 @@ from kvctl.availability.merge import availability
 from kvctl.availability.model import Availability, Outage, ShardAvailability
 from kvctl.availability.spans import Span, clipped, total_ms, united
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 SHARDS = 4
 HEARTBEAT_MS, SILENCE_MS_MAX, ELECTION_MS_MAX = 200, 1500, 1600
@@ -194,7 +195,7 @@ class Prober:
 async def test_availability_agrees_with_a_schedule_of_failures_and_with_what_clients_saw() -> None:
     """A node is killed, another one frozen, a third one restarted by plan, with clients at work: each is one outage of its kind
     with begin and end within the detection's bounds; the shards' times without a leader are those that clients met."""
-    with harness.playground(settings=SETTINGS, shards=SHARDS) as cluster:
+    with start_cluster(settings=SETTINGS, shards=SHARDS) as cluster:
         schedule = Schedule(cluster)
         await schedule.all_are_well()
         began = now_ms()

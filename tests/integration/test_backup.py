@@ -16,10 +16,11 @@ from kvapi.v1 import kv_pb2
 from kvclient import Increment, errors
 from kvclient.backup_file import BackupFile
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
-from tests.integration.restored import everything, in_place_of, kvnode, restore
-from tests.integration.secured import SETTINGS, as_admin, certify, kvctl
 from tests.sim.backups import contents
+from tests.support import harness
+from tests.support.cluster import create_cluster, start_cluster
+from tests.support.restored import everything, in_place_of, kvnode, restore
+from tests.support.secured import SETTINGS, as_admin, certify, kvctl
 
 ACCOUNTS = [f"account/{number}" for number in range(12)]
 
@@ -27,7 +28,7 @@ ACCOUNTS = [f"account/{number}" for number in range(12)]
 async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nodes(tmp_path: Path) -> None:
     """With the bank's sum, every write acknowledged before, revisions, times and users; without tokens."""
     file = tmp_path / "backup"
-    with harness.playground(directory=tmp_path, settings=harness.SMALL_STORAGE) as old:
+    with start_cluster(directory=tmp_path, settings=harness.SMALL_STORAGE) as old:
         kvctl(old, "user", "set", "alice", "admin")
         kvctl(old, "token", "new", "alice")
         async with harness.connect(old, 30) as kv:
@@ -74,7 +75,7 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
 async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore(tmp_path: Path, shards: int) -> None:
     """In etcd it would wait for its old revision. Here nothing goes back, not at a second restore of the same file either."""
     file = tmp_path / "backup"
-    with harness.playground(1, directory=tmp_path, shards=2) as old:
+    with start_cluster(1, directory=tmp_path, shards=2) as old:
         async with harness.connect(old, 30) as kv, kv.mirror("k/") as mirror:
             await kv.put("k/a", "saved")
             doubtful = kv_pb2.RequestId(session=bytes(16), sequence=1, started=(await kv.get("k/a")).served.hlc)
@@ -115,7 +116,7 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
 def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_path: Path) -> None:
     """The old id, a directory with data, half a file; and an old node beside the new one."""
     file, half = tmp_path / "backup", tmp_path / "half"
-    with harness.playground(2, directory=tmp_path, shards=1) as old:
+    with start_cluster(2, directory=tmp_path, shards=1) as old:
         kvctl(old, "put", "k", "v")
         kvctl(old, "backup", file)
         old.stop("n1")
@@ -137,7 +138,7 @@ def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_pat
 def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) -> None:
     """With --on-every-node it may be repeated, also after a disk is lost. Without it, `kvctl health` says what happened."""
     file = tmp_path / "backup"
-    with harness.playground(2, directory=tmp_path, shards=1) as old:
+    with start_cluster(2, directory=tmp_path, shards=1) as old:
         kvctl(old, "put", "k", "v")
         kvctl(old, "backup", file)
     new = in_place_of(old, "new", 1)
@@ -165,7 +166,7 @@ def test_restore_command_that_all_nodes_run_makes_one_cluster(tmp_path: Path) ->
 def test_certificate_of_a_user_is_refused_after_a_restore_until_an_admin_resumes_it(tmp_path: Path) -> None:
     """The user was deleted after the backup."""
     file = tmp_path / "backup"
-    old = harness.create(tmp_path / "old", 1, 1, SETTINGS)
+    old = create_cluster(tmp_path / "old", 1, 1, SETTINGS)
     authority = certify(old)
     alice = ("--credentials", authority.issue("user", "alice"))
     with as_admin(authority):
@@ -173,7 +174,7 @@ def test_certificate_of_a_user_is_refused_after_a_restore_until_an_admin_resumes
             kvctl(old, "user", "set", "alice", "admin")
             kvctl(old, "backup", file)
             kvctl(old, "user", "delete", "alice")
-        new = harness.create(tmp_path / "new", 1, 1, SETTINGS)
+        new = create_cluster(tmp_path / "new", 1, 1, SETTINGS)
         new.node("n1").config_path.with_name("credentials").symlink_to(authority.directory / "n1")
         restore(file, new)
         with new:
@@ -194,7 +195,7 @@ def flip(cluster: Playground, name: str) -> None:
 
 async def test_flipped_bit_is_never_served_but_repaired_or_named_by_salvage(tmp_path: Path) -> None:
     """Salvage of a minority, as it was killed, has all other keys, and changes nothing."""
-    with harness.playground(directory=tmp_path, shards=2, settings=harness.SMALL_STORAGE) as old:
+    with start_cluster(directory=tmp_path, shards=2, settings=harness.SMALL_STORAGE) as old:
         async with harness.connect(old, 30) as kv:
             await kv.put("k", "precious", ttl=3600)
             harness.await_agreement(old)
@@ -220,7 +221,7 @@ async def test_flipped_bit_is_never_served_but_repaired_or_named_by_salvage(tmp_
     assert b"damaged keys are lost" in done.stderr
     assert before == {path: path.read_bytes() for path in left.rglob("*") if path.is_file()}
     (tmp_path / "salvaged").write_bytes(done.stdout)
-    restore(tmp_path / "salvaged", new := harness.create(tmp_path / "new", 1, 2, None))
+    restore(tmp_path / "salvaged", new := create_cluster(tmp_path / "new", 1, 2, None))
     with new:
         async with harness.connect(new) as kv:
             assert await everything(kv) == {key: row for key, row in expected.items() if key != b"k"}

@@ -25,7 +25,7 @@ from kvapi.v1 import (
     replication_pb2_grpc,
 )
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.support import harness
 
 MIB = 1024 * 1024
 LEADER_WAIT_S = 5.0

@@ -9,24 +9,15 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import pytest
 from hdrh.histogram import HdrHistogram
 from hdrh.log import HistogramLogReader
 
 import kvclient
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
-
-
-@pytest.fixture(scope="module")
-def node() -> Iterator[Playground]:
-    """One node with four shards."""
-    with harness.playground(nodes=1, shards=4) as cluster:
-        yield cluster
+from tests.support import harness
 
 
 def start(cluster: Playground, *arguments: str) -> subprocess.Popen[str]:

@@ -20,15 +20,8 @@ from kvclient import errors
 from kvclient._sync import renewals
 from kvclient.transport import TRANSPORTS
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
-from tests.unit.watch.test_stale_data import assert_every_accessor_raises
-
-
-@pytest.fixture(scope="module")
-def node() -> Iterator[Playground]:
-    """Start a cluster of one node."""
-    with harness.playground(nodes=1) as cluster:
-        yield cluster
+from tests.support import harness
+from tests.support.mirrors import assert_every_accessor_raises
 
 
 @pytest.fixture

@@ -14,10 +14,10 @@ import pytest
 
 import kvclient
 from kvclient import Credentials, errors
-from tests.integration import harness
-from tests.integration.secured import secured
 from tests.integration.test_security import House
-from tests.unit.watch.test_stale_data import assert_every_accessor_raises
+from tests.support import harness
+from tests.support.mirrors import assert_every_accessor_raises
+from tests.support.secured import secured
 
 BOTH_CLIENTS = pytest.mark.parametrize("connect", [kvclient.connect, kvclient.connect_sync], ids=["asyncio", "blocking"])
 

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvctl.playground.cluster import free_base_port
-from tests.integration.harness import until
+from tests.support.harness import until
 
 NAMESPACES = ("--pid", "--fork", "--kill-child")
 AS_ROOT_ELSEWHERE = "--map-root-user"

@@ -17,7 +17,7 @@ import kvclient
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvclient import OperationState, SupersededReason
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.support import harness
 
 FAILOVER_S_MAX = 5.0
 

@@ -23,27 +23,21 @@ import pytest
 import kvclient
 from kvapi.v1 import kv_pb2
 from kvclient.errors import NoSpace
-from kvctl.playground.cluster import Playground, PlaygroundError
+from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
 from kvnode.process import exit_codes
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 MIB = 1024 * 1024
 QUOTA_BYTES = 24 * MIB
 
 
 @pytest.fixture(scope="module")
-def small_cluster() -> Iterator[Playground]:
+def shared_cluster() -> Iterator[Playground]:
     """A cluster whose segments and memory tables are so small, and whose memory of old entries is so short, that a follower
     which was away needs a snapshot."""
-    with harness.playground(settings={**harness.SMALL_STORAGE, "replication.entries_retained": 16}) as cluster:
+    with start_cluster(settings={**harness.SMALL_STORAGE, "replication.entries_retained": 16}) as cluster:
         yield cluster
-
-
-@pytest.fixture
-def cluster(small_cluster: Playground) -> Playground:
-    """The module's cluster, healthy."""
-    harness.heal(small_cluster)
-    return small_cluster
 
 
 def _run(config_path: Path, *flags: str, timeout_s: float = 20) -> tuple[int, str]:
@@ -179,7 +173,7 @@ def test_data_directory_of_a_newer_format_is_refused_before_anything_is_touched(
 def test_data_directory_in_use_is_refused_at_the_start(cluster: Playground) -> None:
     """Two processes on one data directory would destroy it: the second one does not start, the first one is not disturbed."""
     node = cluster.node("n1")
-    port = harness.free_base_port(1)
+    port = free_base_port(1)
     config = node.config_path.read_text().replace(node.address, f"127.0.0.1:{port}")
     second = node.config_path.with_name("second.toml")
     second.write_text(config)
@@ -347,7 +341,7 @@ async def test_full_quota_refuses_writes_serves_reads_and_recovers_when_space_re
     on, nothing acknowledged is lost; when the space returns the nodes take writes again by themselves. Then the quota is
     filled by writes alone, and raised: everything is there, and writes go on."""
     settings = {**harness.SMALL_STORAGE, "storage.quota_bytes": QUOTA_BYTES}
-    with harness.playground(settings=settings) as cluster:
+    with start_cluster(settings=settings) as cluster:
         async with harness.connect(cluster) as client:
             before = await _write(client, "before", 50)
             fillers = [_fill(node.data_path, QUOTA_BYTES) for node in cluster.nodes]
@@ -380,7 +374,7 @@ async def test_full_quota_refuses_writes_serves_reads_and_recovers_when_space_re
 async def test_full_disk_of_one_node_leaves_the_cluster_writing() -> None:
     """Only one node's quota is full: its shards' leaderships go to the others, and strong writes go on."""
     settings = {**harness.SMALL_STORAGE, "storage.quota_bytes": QUOTA_BYTES}
-    with harness.playground(settings=settings) as cluster:
+    with start_cluster(settings=settings) as cluster:
         async with harness.connect(cluster) as client:
             await _write(client, "before", 20)
             filler = _fill(cluster.node("n1").data_path, QUOTA_BYTES)
@@ -405,7 +399,7 @@ async def test_full_file_system_refuses_writes_serves_reads_and_recovers() -> No
     """A real small file system (needs root to mount one): ENOSPC from the kernel is not a failure of the disk; the node goes on
     reading, and writes again when space returns."""
     settings = {**harness.SMALL_STORAGE, "storage.store_size_bytes_max": 256 * MIB}
-    with harness.small_file_system(24 * MIB) as directory, harness.playground(1, settings, directory) as cluster:
+    with harness.small_file_system(24 * MIB) as directory, start_cluster(1, settings, directory) as cluster:
         async with harness.connect(cluster) as client:
             filler = directory / "filler"
             with filler.open("wb") as file:

@@ -11,7 +11,8 @@ from typing import Any
 
 from kvctl.playground.cluster import Playground
 from kvnode import __version__
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 OF_THE_MACHINE = {"sync latency", "disk space", "clock", "memory", "open files", "file system", "software"}
 """Checks whose outcome is this host's and not the test's."""
@@ -77,7 +78,7 @@ def test_doctor_of_and_beside_a_stopped_node_says_so(cluster: Playground) -> Non
 
 def test_doctor_with_a_foreign_clusters_node_at_a_peers_address_names_it(cluster: Playground) -> None:
     """Somebody answers there, and of another cluster; its clock does not count."""
-    with harness.playground(1) as foreign:
+    with start_cluster(1) as foreign:
         address = foreign.node("n1").address
         found = examine(cluster, "n1", "--cluster.members.n2", address)
     assert found["peer n2"]["level"] == "problem"

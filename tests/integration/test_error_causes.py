@@ -14,10 +14,11 @@ import kvclient
 from kvclient.credentials import DIRECTORY_VARIABLE
 from kvclient.transport import TRANSPORTS
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
-from tests.integration.secured import SETTINGS, kvctl
-from tests.pki import DAY, Issued
-from tests.unit.kvctl.conftest import Run, run
+from tests.support import harness
+from tests.support.cluster import create_cluster
+from tests.support.kvctl_runner import Run, run
+from tests.support.pki import DAY, Issued
+from tests.support.secured import SETTINGS, kvctl
 
 __all__ = ["run"]
 
@@ -27,7 +28,7 @@ AUTHORITY = Issued("authority")
 @contextmanager
 def one_node(directory: Path, transport: str, key_type: str) -> Iterator[Playground]:
     """Run a node. The credentials of admin are beside its playground, and are the default of this process."""
-    cluster = harness.create(directory / "cluster", 1, 1, SETTINGS, transport)
+    cluster = create_cluster(directory / "cluster", 1, 1, SETTINGS, transport)
     Issued("n1", AUTHORITY, key_type).write(cluster.nodes[0].config_path.with_name("credentials"))
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv(DIRECTORY_VARIABLE, str(Issued("admin", AUTHORITY, key_type).write(directory / "admin")))

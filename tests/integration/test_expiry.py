@@ -13,7 +13,7 @@ import pytest
 
 import kvclient
 from kvctl.playground.cluster import Playground
-from tests.integration.harness import running, until
+from tests.support.harness import running, until
 
 STUBBORN = ("--", "sh", "-c", "trap '' TERM; sleep 100 & echo $KVCTL_LOCK_TOKEN; wait")
 """Its child holds standard output open for as long as it lives."""

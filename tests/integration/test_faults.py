@@ -18,7 +18,8 @@ from kvclient.errors import NoSpace
 from kvctl.failures import Failure
 from kvctl.faults import DISABLED, FaultClient, clock_fault, cut, disk_fault, link_fault
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 KEY = b"game{day}"
 
@@ -232,7 +233,7 @@ def test_fault_out_of_bounds_is_refused_with_its_field(cluster: Playground, faul
 
 async def test_node_that_was_not_told_to_serves_no_faults() -> None:
     """By default the service does not exist: UNIMPLEMENTED, and reflection does not list it."""
-    with harness.playground(nodes=1, shards=1) as cluster:
+    with start_cluster(nodes=1, shards=1) as cluster:
         address = cluster.node("n1").address
         async with harness.connect_node(address) as node:
             stub: Any = fault_pb2_grpc.FaultStub(node.channel)

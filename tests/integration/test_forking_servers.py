@@ -20,16 +20,9 @@ import pytest
 import kvclient
 import kvwire
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.support import harness
 
 APPS = Path(__file__).with_name("apps")
-
-
-@pytest.fixture(scope="module")
-def node() -> Iterator[Playground]:
-    """Start a cluster of one node."""
-    with harness.playground(nodes=1) as cluster:
-        yield cluster
 
 
 @contextmanager

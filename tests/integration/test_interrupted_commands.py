@@ -18,8 +18,9 @@ import pytest
 import kvclient
 from kvclient.backup_file import BackupFile
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
-from tests.integration.restored import in_place_of
+from tests.support import harness
+from tests.support.cluster import start_cluster
+from tests.support.restored import in_place_of
 
 TIMEOUT_S = 60
 KEYS = 200
@@ -28,7 +29,7 @@ KEYS = 200
 @pytest.fixture(scope="module")
 def filled() -> Iterator[Playground]:
     """Provide one node with more data than a pipe holds."""
-    with harness.playground(1, shards=2) as cluster:
+    with start_cluster(1, shards=2) as cluster:
         with kvclient.connect_sync(cluster.uri) as kv:
             kv.put_many({f"key/{number}": "x" * 10_000 for number in range(KEYS)})
         yield cluster

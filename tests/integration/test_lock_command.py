@@ -20,7 +20,8 @@ import pytest
 
 import kvclient
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import create_cluster
 
 TIMEOUT_S = 30
 ESCAPING = """
@@ -190,7 +191,7 @@ def test_command_that_cannot_be_run_has_the_exit_code_of_a_shell(lock: Lock, tmp
 
 def test_waiter_outlasts_an_outage_that_began_before_it_started(tmp_path: Path) -> None:
     """It reports the outage, and runs its command when the cluster is up."""
-    cluster = harness.create(tmp_path / "cluster", 1, 1, None)
+    cluster = create_cluster(tmp_path / "cluster", 1, 1, None)
     with contextlib.ExitStack() as stack:
         lock = Lock(cluster, stack)
         lock.words[5:5] = ["--timeout", "0.5"]

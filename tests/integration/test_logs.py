@@ -8,7 +8,7 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.support import harness
 
 TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
 TRACEPARENT = f"00-{TRACE_ID}-00f067aa0ba902b7-01"

@@ -16,7 +16,8 @@ import pytest
 import kvclient
 from kvclient.errors import DeadlineExceeded, Unavailable
 from kvctl.playground.cluster import Playground, PlaygroundError
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 TIMEOUT_S = 120
 
@@ -49,7 +50,7 @@ def lose_disk(cluster: Playground, *names: str) -> None:
 @pytest.fixture
 def filled() -> Iterator[Playground]:
     """Three nodes, with keys in every shard."""
-    with harness.playground() as cluster:
+    with start_cluster() as cluster:
         with kvclient.connect_sync(cluster.uri) as kv:
             for number in range(40):
                 kv.put(f"order/{number}", str(number))

@@ -18,7 +18,8 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 import kvclient
 from kvctl.playground.cluster import Playground
 from kvctl.playground.files import PlaygroundError
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import create_cluster, start_cluster
 
 OPENMETRICS = {"Accept": "application/openmetrics-text; version=1.0.0"}
 
@@ -144,9 +145,9 @@ def test_stats_of_all_nodes_are_shown_without_a_port(cluster: Playground) -> Non
 
 def test_metrics_port_that_is_taken_keeps_the_node_from_starting(tmp_path: Path) -> None:
     """With a message that names the setting, as for the port for gRPC."""
-    with harness.playground(nodes=1, shards=1, settings={"metrics.listen": "127.0.0.1:0"}, directory=tmp_path / "a") as first:
+    with start_cluster(nodes=1, shards=1, settings={"metrics.listen": "127.0.0.1:0"}, directory=tmp_path / "a") as first:
         taken = address(first, "n1")
-        second = harness.create(tmp_path / "b", 1, 1, {"metrics.listen": taken})
+        second = create_cluster(tmp_path / "b", 1, 1, {"metrics.listen": taken})
         with pytest.raises(PlaygroundError) as failed:
             second.up()
         assert f"cannot listen on {taken}: the address is already in use" in failed.value.log_tail
@@ -155,6 +156,6 @@ def test_metrics_port_that_is_taken_keeps_the_node_from_starting(tmp_path: Path)
 
 def test_node_without_metrics_listen_serves_none(tmp_path: Path) -> None:
     """Off by default: its log names no address."""
-    with harness.playground(nodes=1, shards=1, directory=tmp_path) as cluster:
+    with start_cluster(nodes=1, shards=1, directory=tmp_path) as cluster:
         line = json.loads(harness.await_log(cluster, "n1", '"event":"serving"'))
         assert "metrics" not in line

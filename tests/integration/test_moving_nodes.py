@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvclient.transport import TRANSPORTS
-from tests.integration.secured import kvctl, secured
+from tests.support.secured import kvctl, secured
 
 EXIT_CODE_OF_A_COPY = 65
 DNS_WAIT_S_MAX = 25

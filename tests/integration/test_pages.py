@@ -16,9 +16,10 @@ import pytest
 
 import kvclient
 from kvctl.playground.cluster import free_base_port
-from tests.integration import harness
-from tests.systemd.page import Block, anchors, blocks, difference, inline_commands
-from tests.tidy.source import ROOT
+from tests.support import harness
+from tests.support.cluster import create_cluster, start_cluster
+from tests.support.doc_commands import Block, anchors, blocks, difference, inline_commands
+from tests.support.source_files import ROOT
 from tests.wire.test_interop_programs import program
 
 PAGES = pytest.mark.parametrize(
@@ -34,7 +35,7 @@ TIMEOUT_S = 120.0
 def place(tmp_path: Path) -> Iterator[Path]:
     """Where a page's commands run. Playgrounds are laid out already, only to be on free ports; nothing is left of them."""
     clusters = [
-        harness.create(tmp_path / name, NODES, shards, None, nodes_max=NODES_MAX) for name, shards in PLAYGROUNDS.items()
+        create_cluster(tmp_path / name, NODES, shards, None, nodes_max=NODES_MAX) for name, shards in PLAYGROUNDS.items()
     ]
     try:
         yield tmp_path
@@ -109,7 +110,7 @@ def test_recipe_for_another_store_brings_its_keys_over(store: str, tmp_path: Pat
     """Where that is installed."""
     (block,) = (block for block in blocks((ROOT / "docs/backup.md").read_text()) if block.place == store)
     program(OTHER_STORES[store][0].split()[0])
-    with harness.playground(1) as cluster, kvclient.connect_sync(cluster.uri) as kv:
+    with start_cluster(1) as cluster, kvclient.connect_sync(cluster.uri) as kv:
         port = free_base_port(1)
         start, find, fill = (text.format(port=port, place=tmp_path) for text in OTHER_STORES[store])
         with harness.running(*start.split()):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvctl.playground.cluster import Playground
-from tests.examples import Example, examples
+from tests.support.doc_examples import Example, examples
 
 RECIPES = examples("recipes.md")
 ALL = [*RECIPES, *examples("watch.md"), *examples("locks.md")]

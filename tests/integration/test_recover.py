@@ -11,7 +11,8 @@ import pytest
 
 import kvclient
 from kvctl.playground.cluster import Playground, PlaygroundError
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 KEYS = {f"order/{number}".encode(): str(number).encode() for number in range(40)}
 """Some in every shard."""
@@ -41,7 +42,7 @@ def stored(cluster: Playground) -> dict[bytes, bytes]:
 def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None:
     """The command explains first, and changes nothing before the cluster's id is typed. Then all that the survivor had is
     served, and a node that lost its disk gets everything back."""
-    with harness.playground() as cluster:
+    with start_cluster() as cluster:
         with kvclient.connect_sync(cluster.uri) as kv:
             for key, value in KEYS.items():
                 kv.put(key, value)

@@ -26,8 +26,10 @@ from kvctl.availability.model import Availability
 from kvctl.playground.cluster import Playground
 from kvctl.traces.latency import read_latency
 from kvctl.traces.words import duration_words
-from tests.integration import browser, harness
-from tests.unit.kvctl.traces.synthetic import Scene, trace_id_of, write
+from tests.integration import browser
+from tests.support import harness
+from tests.support.cluster import start_cluster
+from tests.support.synthetic_traces import Scene, trace_id_of, write
 
 PUT = ("put", kv_pb2.CONSISTENCY_STRONG, "")
 PUTS, GETS, TXNS = 60, 40, 8
@@ -61,7 +63,7 @@ def made(tmp_path_factory: pytest.TempPathFactory, chromium: browser.Browser) ->
     """A page of a cluster that served some load, lost a node to a crash and got it back."""
     directory = tmp_path_factory.mktemp("report")
     clients = directory / "clients.jsonl"
-    with harness.playground(settings={"tracing.sample_ratio": 1.0, "tracing.kept_per_second_max": 1000}) as cluster:
+    with start_cluster(settings={"tracing.sample_ratio": 1.0, "tracing.kept_per_second_max": 1000}) as cluster:
         killed = asyncio.run(_load(cluster, clients))
         with Admin(cluster.endpoints, 10) as admin:
             snapshot = read_latency(admin)

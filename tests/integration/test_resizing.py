@@ -9,9 +9,11 @@ import time
 import pytest
 
 from kvctl.playground.cluster import Playground
-from tests.integration import gaps, harness
+from tests.integration import gaps
 from tests.integration.neighbours import Neighbours
 from tests.integration.test_members import await_rest, kvctl
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 SIZES = [int(size) for size in os.environ.get("KVNODE_TEST_SIZES", "3,5,1").split(",")]
 """Numbers of nodes, one after the other. `3,5,9,3,1` takes more than a minute on two cores."""
@@ -34,7 +36,7 @@ def resize(cluster: Playground, size: int) -> None:
 async def test_cluster_grows_and_shrinks_under_load_and_nobody_notices() -> None:
     """Every operation of the SDK is acknowledged, no strong write waits for more than 500 ms, nothing is lost or done twice,
     and in the end all replicas agree."""
-    with Neighbours() as neighbours, harness.playground(nodes=1, nodes_max=max(SIZES)) as cluster:
+    with Neighbours() as neighbours, start_cluster(nodes=1, nodes_max=max(SIZES)) as cluster:
         async with harness.connect(cluster) as client:
             async with gaps.Load(client, cluster.shards, CALLERS, pause_s=0.03) as load:
                 began = load.record.mark("1 node")

@@ -10,8 +10,10 @@ import time
 
 import kvclient
 from kvctl.playground.cluster import Playground
-from tests.integration import gaps, harness
+from tests.integration import gaps
 from tests.integration.neighbours import Neighbours
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 STOP_S_MAX = 5.0
 CALLERS = {"put": 16, "eventual": 2, "batch": 2, "txn": 2, "get": 2, "increment": 1}
@@ -22,7 +24,7 @@ async def test_rolling_restart_under_load_fails_nothing_and_keeps_no_write_waiti
     """Strong and eventual writes, batches, and transactions over shards, through both clients, and through one that is
     connected to the leader of its one shard alone: all are acknowledged; no strong write waits for more than 500 ms; each node
     stops within 5 s, and in good order; in the end all replicas agree."""
-    with Neighbours() as neighbours, harness.playground() as cluster:
+    with Neighbours() as neighbours, start_cluster() as cluster:
         with kvclient.connect_sync(cluster.uri) as blocking:
             async with harness.connect(cluster) as client, harness.connect(cluster) as lonely:
                 async with (

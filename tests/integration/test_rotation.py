@@ -20,8 +20,9 @@ from kvclient import Credentials, errors
 from kvclient.authenticated import LOOK_INTERVAL_S
 from kvclient.transport import async_channel, blocking_channel
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
-from tests.integration.secured import SETTINGS, certify, kvctl, secured
+from tests.support import harness
+from tests.support.cluster import start_cluster
+from tests.support.secured import SETTINGS, certify, kvctl, secured
 
 
 async def await_line(cluster: Playground, names: list[str], text: str, cause: Callable[[], object]) -> None:
@@ -46,7 +47,7 @@ async def reload(cluster: Playground, plain: str, writers: harness.Writers) -> N
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
 async def test_cluster_under_load_gets_tls_and_another_authority_without_a_failed_write(tmp_path: Path, transport: str) -> None:
     """Clients of either transport follow their files; who keeps the old ones is out, with the connection that he has."""
-    with harness.playground(directory=tmp_path, shards=4, transport="kvwire") as cluster:
+    with start_cluster(directory=tmp_path, shards=4, transport="kvwire") as cluster:
         authority = certify(cluster)
         admin = Credentials.read(authority.directory / "admin")
         uri = f"{cluster.uri}?timeout=10&transport={transport}"

@@ -31,11 +31,11 @@ from kvclient.transport import TRANSPORTS, async_channel, blocking_channel
 from kvctl.authority import Authority
 from kvctl.playground.cluster import Playground
 from kvnode.api import permissions
-from tests.fuzz.messages import messages
-from tests.fuzz.profile import fuzz
-from tests.integration import harness
-from tests.integration.secured import kvctl, secured
 from tests.sim.access import SESSION, session_ahead
+from tests.support import harness
+from tests.support.hypothesis_profile import fuzz
+from tests.support.protobuf_strategies import messages
+from tests.support.secured import kvctl, secured
 from tests.wire.frames import message
 from tests.wire.test_interop_programs import run
 

@@ -18,7 +18,8 @@ import kvclient
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import Consistency, OperationState
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 
 async def test_strong_operations_on_one_key_see_each_other(client: kvclient.AsyncClient) -> None:
@@ -186,7 +187,7 @@ async def test_session_of_the_sdk_reads_its_own_writes(client: kvclient.AsyncCli
 async def test_session_of_a_cluster_made_anew_is_refused_at_once(tmp_path: Path) -> None:
     """Same name, same ports, nothing of what the session saw: each of its operations says so, also after the new cluster has
     become longer than the old one; its client and new sessions go on."""
-    with harness.playground(1, shards=1, directory=tmp_path) as cluster:
+    with start_cluster(1, shards=1, directory=tmp_path) as cluster:
         async with kvclient.connect(f"{cluster.uri}?transport={harness.TRANSPORT}") as kv:
             session = kv.session()
             for number in range(5):

@@ -8,16 +8,16 @@ from pathlib import Path
 import pytest
 
 from kvclient.credentials import DIRECTORY_VARIABLE
-from tests.integration import harness
-from tests.integration.secured import SETTINGS, kvctl
-from tests.pki import DAY, Issued
+from tests.support.cluster import create_cluster
+from tests.support.pki import DAY, Issued
+from tests.support.secured import SETTINGS, kvctl
 
 
 def test_health_follows_the_share_of_the_lifetime_that_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is silent at a third, warns at a tenth, and fails at a fiftieth."""
     authority = Issued("orders", Issued("root"), is_intermediate=True)
     monkeypatch.setenv(DIRECTORY_VARIABLE, str(Issued("admin", authority).write(tmp_path / "admin")))
-    cluster = harness.create(tmp_path / "cluster", 1, 1, SETTINGS, "kvwire")
+    cluster = create_cluster(tmp_path / "cluster", 1, 1, SETTINGS, "kvwire")
     directory = cluster.nodes[0].config_path.with_name("credentials")
 
     def give(share_left: float) -> None:

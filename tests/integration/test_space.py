@@ -14,7 +14,8 @@ import pytest
 import kvclient
 from kvclient.errors import NoSpace
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 MIB = 1 << 20
 SETTINGS = {**harness.SMALL_STORAGE, "storage.segment_size_bytes": MIB, "storage.memtable_size_bytes": MIB}
@@ -49,7 +50,7 @@ def test_full_file_system_is_emptied_and_compacted(transport: str) -> None:
     """A compaction is rejected while its copy does not fit. After deletes, writes resume and the space can be returned."""
     with (
         harness.small_file_system(16 * MIB) as directory,
-        harness.playground(1, SETTINGS, directory, shards=1, transport=transport) as cluster,
+        start_cluster(1, SETTINGS, directory, shards=1, transport=transport) as cluster,
         kvclient.connect_sync(cluster.uri) as kv,
     ):
         fill(cluster, kv, 1000)
@@ -71,7 +72,7 @@ def test_full_file_system_is_emptied_and_compacted(transport: str) -> None:
 
 def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
     """The log keeps its two segments although the directory exceeds the quota."""
-    with harness.playground(1, {**SETTINGS, "storage.quota_bytes": 16 * MIB}) as cluster:
+    with start_cluster(1, {**SETTINGS, "storage.quota_bytes": 16 * MIB}) as cluster:
         with kvclient.connect_sync(cluster.uri) as kv:
             fill(cluster, kv, 50_000)
         cluster.down()
@@ -90,7 +91,7 @@ def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
 
 def test_kill_during_a_compaction_loses_nothing() -> None:
     """The node restarts on its old file, removes the unfinished copy, and can be compacted again."""
-    with harness.playground(1, SETTINGS, shards=1) as cluster, kvclient.connect_sync(cluster.uri) as kv:
+    with start_cluster(1, SETTINGS, shards=1) as cluster, kvclient.connect_sync(cluster.uri) as kv:
         for number in range(60):
             kv.put(f"key/{number}", bytes(1_000_000))
         store = cluster.node("n1").data_path / "store"
@@ -113,7 +114,7 @@ def test_writes_resume_after_scattered_deletes() -> None:
     """Deleting three of ten random keys empties few pages, so the node must repack its store."""
     with (
         harness.small_file_system(16 * MIB) as directory,
-        harness.playground(1, {**SETTINGS, "tracing.file": ""}, directory, shards=1) as cluster,
+        start_cluster(1, {**SETTINGS, "tracing.file": ""}, directory, shards=1) as cluster,
         kvclient.connect_sync(cluster.uri) as kv,
     ):
         fill(cluster, kv, 800)

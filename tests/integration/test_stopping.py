@@ -19,8 +19,10 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvctl.playground.cluster import Playground
-from tests.integration import gaps, harness
+from tests.integration import gaps
 from tests.integration.neighbours import Neighbours
+from tests.support import harness
+from tests.support.cluster import start_cluster
 from tests.wire import frames as h2
 
 STOP_S_MAX = 5.0
@@ -97,7 +99,7 @@ async def test_node_stops_in_time_under_heavy_load_with_open_streams_and_callers
     An eventual write that the frozen peer had taken is another matter: nobody can say whether it was done.
     """
     writers = {"put": 64} if peers == "frozen" else {"put": 64, "eventual": 2}
-    with Neighbours(), harness.playground(settings={"election.rebalance_after_ms": 500}) as cluster:
+    with Neighbours(), start_cluster(settings={"election.rebalance_after_ms": 500}) as cluster:
         async with victim(cluster) as daemon, harness.connect(cluster, timeout_s=30) as client, AsyncExitStack() as stack:
             load = await stack.enter_async_context(gaps.Load(client, cluster.shards, writers, pause_s=0.0))
             address = cluster.node(VICTIM).address

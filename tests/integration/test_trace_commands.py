@@ -28,7 +28,8 @@ from kvctl.traces.critical_path import critical_path
 from kvctl.traces.read import Reading, read_files
 from kvctl.traces.store import TraceStore
 from kvctl.traces.tree import coverage
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 COVERED_MIN = 0.95
 """Of the time of each operation, by its stages: what the project promises."""
@@ -36,9 +37,9 @@ ROUNDS = 30
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Playground]:
+def shared_cluster() -> Iterator[Playground]:
     """Three nodes that trace every request into a playground's files."""
-    with harness.playground(settings={"tracing.sample_ratio": 1.0, "faults.enabled": True}) as made:
+    with start_cluster(settings={"tracing.sample_ratio": 1.0, "faults.enabled": True}) as made:
         yield made
 
 

@@ -23,7 +23,8 @@ from kvctl.traces.node import Node
 from kvctl.traces.read import Reading, decode, read_files
 from kvctl.traces.span import Span
 from kvctl.traces.tree import Trace, build, coverage
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 TRACE_ID, PARENT = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 COVERED_MIN = 0.95
@@ -205,7 +206,7 @@ def test_spans_reach_a_collector_over_otlp(tmp_path: Path) -> None:
     server.start()
     try:
         settings = {"tracing.otlp_endpoint": f"http://127.0.0.1:{port}", "tracing.sample_ratio": 1.0}
-        with harness.playground(nodes=1, shards=1, settings=settings) as cluster:
+        with start_cluster(nodes=1, shards=1, settings=settings) as cluster:
             with kvclient.connect_sync(f"{cluster.uri}?timeout=10") as kv:
                 kv.put("collected", "x")
             cluster.down(timeout_s=20)

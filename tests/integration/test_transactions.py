@@ -19,7 +19,7 @@ from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2, two_phase_commit_pb2
 from kvclient import Delete, Get, Key, Put, Range
 from kvclient.hashing import shard_of
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.support import harness
 
 ACCOUNTS = 12
 INITIAL = 100

@@ -12,7 +12,8 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient.transport import TRANSPORTS
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 MIXED = {"n1": "kvwire", "n2": "grpcio", "n3": "kvwire"}
 OTHER = {"kvwire": "grpcio", "grpcio": "kvwire"}
@@ -37,7 +38,7 @@ def shared_cluster() -> Iterator[Playground]:
         for name, transport in MIXED.items():
             use(cluster, name, transport)
 
-    with harness.playground(transport="kvwire", settings={"faults.enabled": True}, prepare=mix) as cluster:
+    with start_cluster(transport="kvwire", settings={"faults.enabled": True}, prepare=mix) as cluster:
         yield cluster
 
 

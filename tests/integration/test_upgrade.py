@@ -12,7 +12,8 @@ import pytest
 from kvapi.v1 import cluster_pb2
 from kvctl.playground.cluster import Playground, PlaygroundError
 from kvnode.level import NEWEST, TEST_NEXT_LEVEL
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 
 @contextmanager
@@ -46,7 +47,7 @@ async def test_upgrade_rolls_forth_and_back_until_it_is_finished_and_then_never_
     """Node by node under load, with a step back from the middle; no write fails. Before all nodes have the next release it
     cannot be finished. Afterwards its new kind of entry is written, and the old release refuses the data directory in the right
     words."""
-    with harness.playground() as cluster:
+    with start_cluster() as cluster:
         await _roll(cluster)
 
 

@@ -15,8 +15,8 @@ import pytest
 import kvclient
 from kvapi.v1 import cluster_pb2_grpc, kv_pb2, observability_pb2
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
-from tests.integration.harness import running
+from tests.support import harness
+from tests.support.harness import running
 
 TRACE = "4bf92f3577b34da6a3ce929d0e0e47"
 

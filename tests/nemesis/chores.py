@@ -13,9 +13,9 @@ from typing import ClassVar, Self
 
 from kvclient.backup_file import BackupFile
 from kvctl.authority import Authority
-from tests.integration import harness
-from tests.integration.restored import everything, restore
 from tests.sim.backups import contents
+from tests.support import harness
+from tests.support.restored import everything, restore
 
 from .bank import TOTAL, balance_of
 from .faults import Board, Fault

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from tests.integration import harness
+from tests.support import harness
 
 from .chores import CHORES, RotateCertificates
 from .faults import INJECTED_FAULTS, PROCESS_FAULTS, Fault

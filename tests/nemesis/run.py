@@ -27,8 +27,9 @@ from kvclient.authenticated import authenticated
 from kvclient.hashing import shard_of
 from kvclient.transport import async_channel
 from kvctl.playground.cluster import Playground
-from tests.integration import harness, secured
 from tests.sim.history import Outcome
+from tests.support import harness, secured
+from tests.support.cluster import create_cluster
 
 from .check import verdict
 from .chores import RotateCertificates
@@ -80,7 +81,7 @@ async def run(plan: Plan) -> tuple[History, list[Failure]]:
         settings["faults.enabled"] = True
     if has_tls := RotateCertificates.kind in plan.faults:
         settings |= secured.SETTINGS
-    made = harness.create(plan.directory / "cluster", plan.nodes, plan.shards, settings)
+    made = create_cluster(plan.directory / "cluster", plan.nodes, plan.shards, settings)
     header = {
         "seed": plan.seed, "seconds": plan.seconds, "nodes": plan.nodes, "shards": plan.shards,
         "workloads": list(plan.workloads), "faults": list(plan.faults), "transport": harness.TRANSPORT,

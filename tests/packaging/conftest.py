@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.playground.cluster import Playground
 from tests.packaging.stage import BUILD, python_of, staged, why_not
+from tests.support.cluster import create_cluster
 
 
 @pytest.fixture(scope="session")
@@ -26,7 +27,7 @@ def node(stage: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Play
     """A cluster of one node, which knows nothing but the installation."""
     command = [str(python_of(stage)), "-I", "-m", "kvnode", "run", "--config", "{config}"]
     directory = tmp_path_factory.mktemp("node") / "cluster"
-    with Playground.create(directory, nodes=1, base_port=free_base_port(1), shards=2, command=command) as running:
+    with create_cluster(directory, 1, 2, None, command=command) as running:
         yield running
 
 

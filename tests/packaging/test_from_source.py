@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tidy.source import ROOT, python_files
+from tests.support.source_files import ROOT, python_files
 from tools import wheels
 from tools.compiled import OFF, OPT_LEVEL, can_compile
 

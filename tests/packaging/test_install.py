@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 
 import kvclient
-from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.playground.cluster import Playground
 from tests.packaging.stage import ROOT, SYSTEM_PYTHON, copy_of, make, python_of
+from tests.support.cluster import create_cluster
 from tools import install
 from tools.install import Layout
 
@@ -166,7 +167,7 @@ def test_upgrade_under_a_running_node_leaves_it_what_it_was_started_from(
         [_interpreter(kvnode), "-I", "-c", LATE_IMPORT], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     )
     command = [str(kvnode), "run", "--config", "{config}"]
-    cluster = Playground.create(room / "node", nodes=1, base_port=free_base_port(1), shards=2, command=command)
+    cluster = create_cluster(room / "node", 1, 2, None, command=command)
     with cluster, kvclient.connect_sync(cluster.uri) as kv:
         kv.put("before", "upgrade")
         monkeypatch.setattr(install, "_make_environment", lambda tree, environment: None)

@@ -13,7 +13,7 @@ import pytest
 from packaging.requirements import Requirement
 
 from tests.packaging.stage import ROOT, built
-from tests.tidy.source import imports, parse, python_files
+from tests.support.source_files import imports, parse, python_files
 from tools import wheels
 
 PACKAGES = {"kvnode": ("kvnode",), "kvnode_client": ("client/kvapi", "client/kvclient", "client/kvctl", "client/kvwire")}

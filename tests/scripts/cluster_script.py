@@ -12,8 +12,8 @@ from kvnode.protocol.ready import Ready, Reply
 from kvnode.shard.replica import QUORUM_AGE_UNKNOWN
 from kvnode.shard.state_machine import WriteResult
 from kvnode.types import Origin
-from tests.scripts.pure_cluster import Message, PureCluster, PureNode
 from tests.scripts.words import chosen, held_write
+from tests.support.pure_cluster import Message, PureCluster, PureNode
 
 
 class ScriptCluster(PureCluster):

@@ -10,8 +10,8 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncLock, Delete, KvError, Put
+from tests.sim.cluster import simulated_cluster
 from tests.sim.loop import Group
-from tests.sim.stand import standing
 
 SETTLE_S = 0.1
 """Passes behind each command."""
@@ -33,19 +33,19 @@ class ScriptNodes(ExitStack):
     def __init__(self, nodes: str, *words: str) -> None:
         super().__init__()
         self.output: list[str] = []
-        self._stand = self.enter_context(standing(int(nodes), **_options(words)))
+        self._cluster = self.enter_context(simulated_cluster(int(nodes), **_options(words)))
         self._context = contextvars.copy_context()
-        self._kv = self._run(self._stand.client())
+        self._kv = self._run(self._cluster.client())
         self._cost = 0
         self._leases: dict[str, int] = {}
         self._holders: dict[str, tuple[Group, asyncio.Event]] = {}
         self._locks: dict[str, AsyncLock] = {}
-        self._began = self._stand.loop.now
+        self._began = self._cluster.loop.now
         self._calls: dict[str, Any] = {}
         self._tokens: dict[str, dict[int, bytes]] = {}
 
     def _run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        loop = self._stand.loop
+        loop = self._cluster.loop
         result = loop.run_until_complete(loop.create_task(work, context=self._context))
         loop.run_until_complete(asyncio.sleep(SETTLE_S))
         return result
@@ -58,7 +58,7 @@ class ScriptNodes(ExitStack):
 
     def do_kill(self, name: str) -> None:
         """kill -9, of a node or a holder."""
-        (self._stand.nodes.get(name) or self._holders[name][0]).kill()
+        (self._cluster.nodes.get(name) or self._holders[name][0]).kill()
 
     def do_pause(self, name: str) -> None:
         """SIGSTOP."""
@@ -69,30 +69,30 @@ class ScriptNodes(ExitStack):
         self._group(name).resume()
 
     def _group(self, name: str) -> Any:
-        return self._holders[name][0] if name in self._holders else self._stand.nodes[name].group
+        return self._holders[name][0] if name in self._holders else self._cluster.nodes[name].group
 
     def do_start(self, name: str) -> None:
         """A node comes back."""
-        self._stand.outside(0.0, self._stand.nodes[name].start)
+        self._cluster.outside(0.0, self._cluster.nodes[name].start)
 
     def _say(self, text: str) -> None:
         self.output.append(f"{self._stand.loop.now - self._began:4.1f} s  {text}")
 
     def do_cut(self, name: str) -> None:
         """A node hears no other."""
-        self._stand.cut_off(name)
+        self._cluster.cut_off(name)
 
     def do_heal(self) -> None:
         """All hear each other."""
-        self._stand.network.heal()
+        self._cluster.network.heal()
 
     def do_flush(self, name: str) -> None:
         """A node flushes, and cuts its log."""
-        self._run(self._stand.node(name).flusher.flush())
+        self._run(self._cluster.node(name).flusher.flush())
 
     def do_forget(self, name: str) -> None:
         """A node has no room for its history of events."""
-        for replica in self._stand.node(name).replicas.values():
+        for replica in self._cluster.node(name).replicas.values():
             replica.machine.events.forget(1 << 60, replica.applied)
 
     # ---- writes -----------------------------------------------------------------------------------------------------
@@ -124,7 +124,7 @@ class ScriptNodes(ExitStack):
 
         async def put() -> None:
             request = kv_pb2.PutRequest(key_text=key, value_text=value, consistency=kv_pb2.CONSISTENCY_EVENTUAL)
-            await self._stand.stub(name).Put(request)
+            await self._cluster.stub(name).Put(request)
 
         self._run(put())
 
@@ -133,25 +133,27 @@ class ScriptNodes(ExitStack):
     def do_grant_lease(self, lease: str, seconds: str) -> None:
         """At n1; nobody renews it by itself."""
         request = kv_pb2.GrantRequest(key=b"any", ttl_ms=int(seconds) * 1000)
-        self._leases[lease] = self._run(asyncio.wait_for(self._stand.stub("n1").Grant(request), 5)).lease
+        self._leases[lease] = self._run(asyncio.wait_for(self._cluster.stub("n1").Grant(request), 5)).lease
 
     def do_renew(self, lease: str, name: str = "n1") -> None:
         """At that node; the answer is shown when it comes."""
 
         async def renew() -> None:
-            response = await self._stand.stub(name).Renew(kv_pb2.RenewRequest(leases=[self._leases[lease]]))
+            response = await self._cluster.stub(name).Renew(kv_pb2.RenewRequest(leases=[self._leases[lease]]))
             self._say(f"{lease} {'has ended' if response.ended else 'is renewed'}")
 
-        self._stand.loop.create_task(renew())
+        self._cluster.loop.create_task(renew())
         self._run(asyncio.sleep(0))
 
     def do_lock(self, who: str, *words: str) -> None:
         """A process of that name wants the lock, with the SDK's options, and keeps it until `release`."""
-        group, release = self._holders[who] = self._stand.loop.group(who), asyncio.Event()
+        group, release = self._holders[who] = self._cluster.loop.group(who), asyncio.Event()
 
         async def hold() -> None:
             try:
-                async with (await self._stand.client(who)).lock("job", ttl=5, value=who, **_options(words)) as self._locks[who]:
+                async with (await self._cluster.client(who)).lock("job", ttl=5, value=who, **_options(words)) as self._locks[
+                    who
+                ]:
                     self._say(f"{who} holds, token {self._locks[who].token}")
                     await release.wait()
             except KvError as error:
@@ -182,8 +184,8 @@ class ScriptNodes(ExitStack):
     def do_watch(self, watch: str, name: str, *words: str) -> None:
         """At a node, with fields of `WatchRequest`; behind the tokens of the last watch of that name."""
         request = kv_pb2.WatchRequest(**_options(words), text=True, resume=b"".join(self._tokens.get(watch, {}).values()))
-        call = self._calls[watch] = self._stand.stub(name).Watch()
-        self._stand.loop.create_task(self._listen(watch, call))
+        call = self._calls[watch] = self._cluster.stub(name).Watch()
+        self._cluster.loop.create_task(self._listen(watch, call))
         self._run(call.write(request))
 
     def do_grant(self, watch: str, credit: str = "") -> None:

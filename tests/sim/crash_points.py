@@ -25,7 +25,7 @@ from kvnode.errors import KvnodeError
 from kvnode.routing.shard_map import make_shard_map
 from kvnode.runtime.transport import PeerUnreachable
 from kvnode.types import Shard, Txn
-from tests.loggers import forget_configured_loggers
+from tests.support.loggers import forget_configured_loggers
 
 from .loop import SimulatedLoop, SimulationError, run
 from .machine import SimNode

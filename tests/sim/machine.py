@@ -29,7 +29,7 @@ from kvnode.shard.superseded import parse_operation_id
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.types import NodeName, Shard
-from tests.founded import founded
+from tests.support.cluster_map import founded
 
 from .disk import SimulatedDisk
 from .durable import DurableNode

@@ -9,13 +9,13 @@ from typing import Any, NamedTuple
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader, BeginBackupRequest
 from kvclient import AsyncClient
 from kvnode.backup import restore
-from tests.loggers import forget_configured_loggers
+from tests.support.loggers import forget_configured_loggers
 
 from .backups import backup_stub, read_backup
+from .cluster import SimulatedCluster, simulated_cluster
 from .loop import SimulatedLoop
 from .machine import EPOCH_MS
 from .sdk_client import simulated_sdk
-from .stand import Stand, standing
 from .trace import Trace
 from .unwitnessed import unwitnessed
 from .world import log_to
@@ -31,27 +31,27 @@ class Backup(NamedTuple):
     chunks: list[BackupChunk]
 
 
-async def take_backup(stand: Stand, node: str = "n1") -> Backup:
+async def take_backup(stand: SimulatedCluster, node: str = "n1") -> Backup:
     """Back up the cluster through one node."""
     stub = backup_stub(stand, node)
     file = await read_backup(stub, await stub.BeginBackup(BeginBackupRequest(hold_ms=300), timeout=5))
     return Backup(file.header, list(file))
 
 
-def in_cluster(work: Callable[[Stand, AsyncClient], Awaitable[Any]], nodes: int = 1, shards: int = 1) -> Any:
+def in_cluster(work: Callable[[SimulatedCluster, AsyncClient], Awaitable[Any]], nodes: int = 1, shards: int = 1) -> Any:
     """Run `work` in a new cluster, which is lost afterwards. Return its result."""
 
     async def main() -> Any:
         async with await stand.client() as kv:
             return await work(stand, kv)
 
-    with standing(nodes, shards) as stand:
+    with simulated_cluster(nodes, shards) as stand:
         return stand.loop.run_until_complete(main())
 
 
 def in_restored_cluster(
     backup: Backup,
-    work: Callable[[Stand], Awaitable[Any]],
+    work: Callable[[SimulatedCluster], Awaitable[Any]],
     nodes: int = 1,
     shards: int = 1,
     on: Sequence[str] = ("n1",),
@@ -60,7 +60,9 @@ def in_restored_cluster(
     """Restore the backup on the nodes `on`, start these, and return the result of `work`. The other nodes are empty."""
     loop = SimulatedLoop("restored")
     loop.until = 3_600.0
-    stand = Stand(loop, Trace(lambda: loop.now), nodes=nodes, shards=shards, replication_factor=min(3, nodes), is_founded=False)
+    stand = SimulatedCluster(
+        loop, Trace(lambda: loop.now), nodes=nodes, shards=shards, replication_factor=min(3, nodes), is_founded=False
+    )
     log_to(stand)
 
     async def main() -> Any:

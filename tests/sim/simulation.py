@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from typing import TextIO
 
 from kvnode.protocol.raft import leader
-from tests.loggers import forget_configured_loggers
+from tests.support.loggers import forget_configured_loggers
 
 from .access import Revocations
 from .agreement import demand_progress, disagreement

@@ -17,7 +17,7 @@ from tests.sim.mutants import judge, kept
 from tests.sim.mutants.catalog import MUTANTS, find
 from tests.sim.mutants.hunt import UNCHANGED, Ask, Hunt, Quarry
 from tests.sim.mutants.mutant import Change, Installed, Mutant, path_of
-from tests.tidy.source import PRODUCT, python_files
+from tests.support.source_files import PRODUCT, python_files
 
 CANARIES = ("requests-not-remembered", "reads-pass-locks", "log-not-synced")
 SEEDS_MAX = 6

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
 
-from tests.interpreted import IS_COMPILED
+from tests.support.compilation import IS_COMPILED
 
 from .simulation import simulate
 from .witness import Witness

@@ -18,7 +18,7 @@ from kvnode.config.settings import Cluster, Config
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.storage.disk import DiskFailed
 from kvnode.types import NodeName
-from tests.loggers import forget_configured_loggers
+from tests.support.loggers import forget_configured_loggers
 
 from .history import Violation
 from .loop import MONOTONIC_DRIFT_MAX, SimulatedLoop, current_group

@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from kvapi.v1 import kv_pb2
-from tests.integration.harness import connect_node
+from tests.support.harness import connect_node
 from tests.systemd.deployment import Deployment
 from tests.systemd.lab.journal import CRITICAL, DEBUG, ERROR, INFO, WARNING
 

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.source_files import ROOT
 from tests.systemd.lab import requirements
 from tests.systemd.lab.machine import Machine, control_groups_of, remove_leftovers
-from tests.tidy.source import ROOT
 
 TIMEOUT_S = 10.0
 MAKER = """

@@ -13,11 +13,11 @@ import pytest
 import yaml
 
 from kvnode.process.reload import RELOADABLE
+from tests.support.doc_commands import Block, PageError, anchors, blocks, difference, inline_commands
+from tests.support.source_files import ROOT
 from tests.systemd.lab.machine import Machine
 from tests.systemd.lab.network import Network
-from tests.systemd.page import Block, PageError, anchors, blocks, difference, inline_commands
 from tests.systemd.workstation import Host, Workstation
-from tests.tidy.source import ROOT
 
 PAGE = ROOT / "docs" / "operations.md"
 ALERTS = ROOT / "monitoring" / "prometheus" / "alerts.yml"

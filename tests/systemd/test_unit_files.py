@@ -7,8 +7,8 @@ import stat
 
 from kvnode.config.settings import Config
 from kvnode.process.daemon import STOP_MAX
+from tests.support.source_files import ROOT
 from tests.systemd.deployment import Deployment
-from tests.tidy.source import ROOT
 
 EXAMPLES = ROOT / "systemd" / "examples"
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.tidy.source import parse
+from tests.support.source_files import parse
 
 
 @pytest.fixture(scope="module", autouse=True)

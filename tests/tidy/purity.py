@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from collections.abc import Iterator
 
-from tests.tidy.source import imports
+from tests.support.source_files import imports
 
 BANNED = frozenset(
     {

@@ -7,7 +7,7 @@ import re
 import tomllib
 
 from kvctl.app import COMMANDS
-from tests.tidy.source import PRODUCT, ROOT, imports, parse, place, python_files, text_files
+from tests.support.source_files import PRODUCT, ROOT, imports, parse, place, python_files, text_files
 
 LEFTOVER = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "X" * 3)) + r")\b")
 MACHINE_PATH = re.compile(r"(?<![\w.])/(work|root|home|Users)/\w")

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from tests.unit.kvclient.fake_cluster import FakeCluster, FakeNode
+from tests.support.fake_cluster import FakeCluster, FakeNode
 
 
 class Nat:

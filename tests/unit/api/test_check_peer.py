@@ -14,7 +14,7 @@ from kvnode.shard.replica import Replica
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.table import Table
 from kvnode.types import HardState, Origin
-from tests.unit.protocol.raft.test_validation import append, follower
+from tests.support.raft_messages import append, follower
 
 MEMBERS = {"n1": "a:1", "n2": "a:2", "n3": "a:3"}
 MAP = make_shard_map(MEMBERS, 2, 3)

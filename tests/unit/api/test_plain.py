@@ -19,7 +19,7 @@ from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing,
 from kvnode.shard.version import Version, decode_version, row_of
 from kvnode.storage import records
 from kvnode.types import Origin
-from tests.fuzz.profile import fuzz
+from tests.support.hypothesis_profile import fuzz
 
 NAME = RequestId(session=bytes(16), sequence=300, acknowledged=2, started=(1 << 64) - 2)
 EDGES = [0, *((1 << bits) + off for bits in range(1, 64) for off in (-1, 0)), (1 << 64) - 1]

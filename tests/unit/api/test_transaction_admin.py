@@ -14,8 +14,8 @@ from kvapi.v1 import cluster_pb2, kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode.api.transaction_admin import KEYS_SHOWN_MAX, TransactionAdmin, parse_transaction_id
 from kvnode.errors import InvalidRequest
 from kvnode.types import Origin, Txn
-from tests.unit.shard.machine import eventual, get, part, put, ranged, txn
-from tests.unit.transactions.two_phase_stand import TwoPhaseStand, simulated, turns
+from tests.support.state_machine import eventual, get, part, put, ranged, txn
+from tests.support.two_phase_harness import TwoPhaseHarness, simulated, turns
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 ONE, TWO, THREE = txn(1, 10), txn(2, 20), txn(3, 30)
@@ -23,17 +23,17 @@ COMMITTED, ABORTED = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED, two_phase
 PREPARED, COMMITTING = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED, two_phase_commit_pb2.TRANSACTION_STATE_COMMITTING
 
 
-def admin(stand: TwoPhaseStand) -> TransactionAdmin:
-    """Of a node with the stand's parts."""
+def admin(harness: TwoPhaseHarness) -> TransactionAdmin:
+    """Of a node with the harness's parts."""
     node: Any = SimpleNamespace(
-        shard_map=stand.map, replicas=stand.replicas, local=stand.local, two_phase=stand.two_phase, me=Origin("1", 1)
+        shard_map=harness.map, replicas=harness.replicas, local=harness.local, two_phase=harness.two_phase, me=Origin("1", 1)
     )
     return TransactionAdmin(node)
 
 
-async def listed(stand: TwoPhaseStand, **fields: Any) -> list[tuple[str, int, int]]:
+async def listed(harness: TwoPhaseHarness, **fields: Any) -> list[tuple[str, int, int]]:
     """Names, shards and states, in the order of the answer."""
-    response = await admin(stand).list(cluster_pb2.TransactionsRequest(**fields))
+    response = await admin(harness).list(cluster_pb2.TransactionsRequest(**fields))
     return [(info.transaction_id, info.shard, info.state) for info in response.transactions]
 
 
@@ -60,104 +60,104 @@ def test_text_that_names_no_transaction_is_refused(text: str) -> None:
 
 
 @simulated
-async def test_transactions_under_way_are_listed_the_oldest_first(stand: TwoPhaseStand) -> None:
+async def test_transactions_under_way_are_listed_the_oldest_first(harness: TwoPhaseHarness) -> None:
     """In each shard that has voted; one that is committed and spreads, at its anchor."""
-    await stand.lock(TWO, put(b"a"))
-    await stand.lock(THREE, put(b"b"))
-    await stand.prepare(ONE, part(put(b"c")), shard=1)
-    await stand.decide(THREE)
-    assert await listed(stand) == [(str(ONE), 1, PREPARED), (str(TWO), 0, PREPARED), (str(THREE), 0, COMMITTING)]
-    assert await listed(stand, shard=1) == [(str(ONE), 1, PREPARED)]
-    assert await listed(stand, transaction_id=str(THREE)) == [(str(THREE), 0, COMMITTING)]
+    await harness.lock(TWO, put(b"a"))
+    await harness.lock(THREE, put(b"b"))
+    await harness.prepare(ONE, part(put(b"c")), shard=1)
+    await harness.decide(THREE)
+    assert await listed(harness) == [(str(ONE), 1, PREPARED), (str(TWO), 0, PREPARED), (str(THREE), 0, COMMITTING)]
+    assert await listed(harness, shard=1) == [(str(ONE), 1, PREPARED)]
+    assert await listed(harness, transaction_id=str(THREE)) == [(str(THREE), 0, COMMITTING)]
 
 
 @simulated
-async def test_prepared_transaction_is_listed_with_what_it_holds(stand: TwoPhaseStand) -> None:
+async def test_prepared_transaction_is_listed_with_what_it_holds(harness: TwoPhaseHarness) -> None:
     """Its keys, up to a number, its prefixes, the eventual writes that wait for it, and for how long it has been known."""
-    await stand.prepare(ONE, part(put(b"w"), get(b"r"), ranged(b"p")), anchor=1)
-    await stand.propose(sequence=replication_pb2.SequenceCommand(writes=[eventual(1, b"w"), eventual(2, b"r")]))
-    stand.recovers = True
-    stand.two_phase.pushes.push = lambda shard, one: None  # type: ignore[method-assign]
-    stand.two_phase.pushes.step()
+    await harness.prepare(ONE, part(put(b"w"), get(b"r"), ranged(b"p")), anchor=1)
+    await harness.propose(sequence=replication_pb2.SequenceCommand(writes=[eventual(1, b"w"), eventual(2, b"r")]))
+    harness.recovers = True
+    harness.two_phase.pushes.push = lambda shard, one: None  # type: ignore[method-assign]
+    harness.two_phase.pushes.step()
     await turns()
-    (info,) = (await admin(stand).list(cluster_pb2.TransactionsRequest())).transactions
+    (info,) = (await admin(harness).list(cluster_pb2.TransactionsRequest())).transactions
     assert (list(info.write_keys), list(info.read_keys), list(info.read_prefixes)) == ([b"w"], [b"r"], [b"p"])
     assert (info.anchor, list(info.participants), info.index, info.waiting_eventual) == (1, [0, 1], 2, 2)
     assert (info.leader, info.age_ms) == (True, 0)
-    await stand.lock(TWO, *[put(b"x%03d" % n) for n in range(KEYS_SHOWN_MAX + 1)])
-    response = await admin(stand).list(cluster_pb2.TransactionsRequest(transaction_id=str(TWO)))
+    await harness.lock(TWO, *[put(b"x%03d" % n) for n in range(KEYS_SHOWN_MAX + 1)])
+    response = await admin(harness).list(cluster_pb2.TransactionsRequest(transaction_id=str(TWO)))
     assert len(response.transactions[0].write_keys) == KEYS_SHOWN_MAX
 
 
 @simulated
-async def test_keys_that_others_wait_for_are_listed(stand: TwoPhaseStand) -> None:
+async def test_keys_that_others_wait_for_are_listed(harness: TwoPhaseHarness) -> None:
     """For their locks, and in line to read them."""
-    key, other = stand.key(0), stand.key(0, b"other")
-    await stand.lock(TWO, put(key))
+    key, other = harness.key(0), harness.key(0, b"other")
+    await harness.lock(TWO, put(key))
     writing = [
-        asyncio.ensure_future(stand.router.put(kv_pb2.PutRequest(key=key, consistency=STRONG), stand.context()))
+        asyncio.ensure_future(harness.router.put(kv_pb2.PutRequest(key=key, consistency=STRONG), harness.context()))
         for _ in range(2)
     ]
     turn = kv_pb2.Turn(transaction=bytes(16), wait=True)
-    await stand.router.get(kv_pb2.GetRequest(key=other, consistency=STRONG, turn=turn), stand.context())
+    await harness.router.get(kv_pb2.GetRequest(key=other, consistency=STRONG, turn=turn), harness.context())
     turn.transaction = b"x" * 16
     reading = asyncio.ensure_future(
-        stand.router.get(kv_pb2.GetRequest(key=other, consistency=STRONG, turn=turn), stand.context())
+        harness.router.get(kv_pb2.GetRequest(key=other, consistency=STRONG, turn=turn), harness.context())
     )
     await turns()
-    found = (await admin(stand).list(cluster_pb2.TransactionsRequest())).hot_keys
+    found = (await admin(harness).list(cluster_pb2.TransactionsRequest())).hot_keys
     assert [(hot.key, hot.for_locks, hot.in_line) for hot in found] == [(key, 2, 0), (other, 0, 1)]
-    assert not (await admin(stand).list(cluster_pb2.TransactionsRequest(shard=1))).hot_keys
-    await stand.decide(TWO)
+    assert not (await admin(harness).list(cluster_pb2.TransactionsRequest(shard=1))).hot_keys
+    await harness.decide(TWO)
     await asyncio.gather(*writing, reading)
 
 
 @simulated
-async def test_transactions_that_ended_are_listed_only_where_asked_for(stand: TwoPhaseStand) -> None:
+async def test_transactions_that_ended_are_listed_only_where_asked_for(harness: TwoPhaseHarness) -> None:
     """The latest first, so many; or the one that is named."""
     for one, commit in ((ONE, True), (TWO, False), (THREE, True)):
-        await stand.prepare(one, part(put(b"a")), participants=(0,))
-        await stand.decide(one, commit)
-    assert await listed(stand) == []
+        await harness.prepare(one, part(put(b"a")), participants=(0,))
+        await harness.decide(one, commit)
+    assert await listed(harness) == []
     ended = [(str(THREE), 0, COMMITTED), (str(TWO), 0, ABORTED), (str(ONE), 0, COMMITTED)]
-    assert await listed(stand, ended=True) == ended
-    assert await listed(stand, ended=True, limit=2) == ended[:2]
-    assert await listed(stand, transaction_id=str(TWO)) == [ended[1]]
+    assert await listed(harness, ended=True) == ended
+    assert await listed(harness, ended=True, limit=2) == ended[:2]
+    assert await listed(harness, transaction_id=str(TWO)) == [ended[1]]
 
 
 @simulated
-async def test_transactions_of_an_unknown_shard_are_refused(stand: TwoPhaseStand) -> None:
+async def test_transactions_of_an_unknown_shard_are_refused(harness: TwoPhaseHarness) -> None:
     """With the field's name."""
     with pytest.raises(InvalidRequest) as error:
-        await listed(stand, shard=2)
+        await listed(harness, shard=2)
     assert error.value.field == "shard"
 
 
 # ---- ending ---------------------------------------------------------------------------------------------------------
 
 
-async def resolve(stand: TwoPhaseStand, one: Txn) -> int:
+async def resolve(harness: TwoPhaseHarness, one: Txn) -> int:
     """An operator ends a transaction; its state then."""
-    response = await admin(stand).resolve(cluster_pb2.ResolveTransactionRequest(transaction_id=str(one)))
+    response = await admin(harness).resolve(cluster_pb2.ResolveTransactionRequest(transaction_id=str(one)))
     return response.state
 
 
 @simulated
-async def test_transaction_resolved_by_hand_ends_as_its_anchor_says(stand: TwoPhaseStand) -> None:
+async def test_transaction_resolved_by_hand_ends_as_its_anchor_says(harness: TwoPhaseHarness) -> None:
     """Undecided: aborted; decided: applied where it was not; asked again, the same."""
     for one, key in ((ONE, b"a"), (TWO, b"b")):
         for shard in (0, 1):
-            await stand.prepare(one, part(put(key)), shard=shard)
-    await stand.decide(TWO)
-    assert (await resolve(stand, ONE), await resolve(stand, TWO)) == (ABORTED, COMMITTED)
-    assert not any(replica.machine.transactions.prepared for replica in stand.replicas.values())
+            await harness.prepare(one, part(put(key)), shard=shard)
+    await harness.decide(TWO)
+    assert (await resolve(harness, ONE), await resolve(harness, TWO)) == (ABORTED, COMMITTED)
+    assert not any(replica.machine.transactions.prepared for replica in harness.replicas.values())
     await turns()
-    assert (await resolve(stand, ONE), await resolve(stand, TWO)) == (ABORTED, COMMITTED)
+    assert (await resolve(harness, ONE), await resolve(harness, TWO)) == (ABORTED, COMMITTED)
 
 
 @simulated
-async def test_transaction_that_no_replica_here_knows_is_refused(stand: TwoPhaseStand) -> None:
+async def test_transaction_that_no_replica_here_knows_is_refused(harness: TwoPhaseHarness) -> None:
     """Another node may know it; nothing is decided for it."""
     with pytest.raises(InvalidRequest, match="ask another node"):
-        await resolve(stand, ONE)
-    assert not stand.replica.machine.transactions.ended
+        await resolve(harness, ONE)
+    assert not harness.replica.machine.transactions.ended

@@ -18,8 +18,8 @@ from kvnode.shard.state import META
 from kvnode.storage.disk import Disk, claim
 from kvnode.storage.records import EntryRecord, NodeRecord
 from kvnode.storage.store import LmdbStore
-from tests.founded import founded
-from tests.unit.doctor.subjects import MEMBERS, alone, levels, make_config, make_subject, state_of, stopped_node
+from tests.support.cluster_map import founded
+from tests.support.doctor_subjects import MEMBERS, alone, levels, make_config, make_subject, state_of, stopped_node
 
 ENTRIES = [EntryRecord(3, index, 1, 1, b"x" * 100) for index in range(1, 40)]
 FINE = [("data format", Level.OK), ("identity", Level.OK), ("log", Level.OK), ("store", Level.OK)]

@@ -11,8 +11,8 @@ from kvnode import __version__
 from kvnode.doctor.asking import Answer, Silence
 from kvnode.doctor.finding import Level
 from kvnode.doctor.membership import check_running, judge_newcomer, judge_reachability, judge_way_back, members_of
-from tests.founded import founded
-from tests.unit.doctor.subjects import MEMBERS, alone, levels, make_config, make_subject
+from tests.support.cluster_map import founded
+from tests.support.doctor_subjects import MEMBERS, alone, levels, make_config, make_subject
 
 CLUSTER = Answer("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
 OTHERS = {name: address for name, address in MEMBERS.items() if name != "n1"}

@@ -8,7 +8,7 @@ from kvnode import __version__
 from kvnode.doctor.asking import Answer, Silence
 from kvnode.doctor.finding import Finding, Level
 from kvnode.doctor.peers import judge_clocks, judge_peer, judge_peers
-from tests.unit.doctor.subjects import MEMBERS, make_config
+from tests.support.doctor_subjects import MEMBERS, make_config
 
 GROWN = {"n1": MEMBERS["n1"], "n2": MEMBERS["n2"], "n4": "10.0.0.4:7401"}
 """Members have come and gone since the configuration was written."""

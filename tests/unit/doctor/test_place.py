@@ -16,7 +16,7 @@ import pytest
 from kvnode.doctor.finding import Level
 from kvnode.doctor.place import check_directory, check_file_system, check_space, find_mount, judge_mount
 from kvnode.storage.store import LmdbStore
-from tests.unit.doctor.subjects import SEGMENT_SIZE_BYTES, make_subject, state_of, stopped_node
+from tests.support.doctor_subjects import SEGMENT_SIZE_BYTES, make_subject, state_of, stopped_node
 
 NOBODY = 65534
 GIB = 1024**3

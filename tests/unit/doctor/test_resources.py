@@ -17,7 +17,7 @@ from kvnode.doctor.resources import (
     memory_needed,
     soft_limit,
 )
-from tests.unit.doctor.subjects import make_config, make_subject
+from tests.support.doctor_subjects import make_config, make_subject
 
 MIB = 1024**2
 LIMITS = """\

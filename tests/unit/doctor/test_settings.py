@@ -14,7 +14,7 @@ import pytest
 from kvnode.config.layers import ConfigError
 from kvnode.doctor.finding import Level
 from kvnode.doctor.settings import check_invalid, check_readable, check_settings, is_loopback, is_open
-from tests.unit.doctor.subjects import MEMBERS, make_config, make_subject
+from tests.support.doctor_subjects import MEMBERS, make_config, make_subject
 
 LOCAL = {f"cluster__members.{name}": f"127.0.0.1:740{name[1]}" for name in MEMBERS}
 

@@ -10,7 +10,7 @@ import pytest
 from kvnode.doctor import subject
 from kvnode.doctor.subject import as_user, holder, look
 from kvnode.storage.disk import claim
-from tests.unit.doctor.subjects import make_config
+from tests.support.doctor_subjects import make_config
 
 root_only = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 

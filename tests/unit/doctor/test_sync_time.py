@@ -13,7 +13,7 @@ import pytest
 from kvnode.doctor import sync_time
 from kvnode.doctor.finding import Level
 from kvnode.doctor.sync_time import check_sync_time, check_sync_time_bounded, judge, measure, percentile
-from tests.unit.doctor.subjects import make_subject
+from tests.support.doctor_subjects import make_subject
 
 
 @pytest.mark.parametrize(

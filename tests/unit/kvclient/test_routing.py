@@ -13,7 +13,7 @@ from kvclient._routing import Router
 from kvclient._status import CONNECTION_LOST, unknown
 from kvclient.hashing import KEY_HASH
 from kvclient.types import Consistency
-from tests.unit.kvclient.conftest import Unadventurous
+from tests.support.fake_cluster import Unadventurous
 
 STRONG = get_call("k", Consistency.STRONG, None)
 EVENTUAL = get_call("k", Consistency.EVENTUAL, None)

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvclient._session import SessionToken
-from tests.unit.kvclient.fake_cluster import make_token, parse_token
+from tests.support.fake_cluster import make_token, parse_token
 
 
 def test_session_token_one_after_the_other_sends_the_latest_as_it_is() -> None:

@@ -12,9 +12,9 @@ from kvctl.authority import Authority
 from kvctl.failures import Failure
 from kvnode.config.settings import Config
 from kvnode.security.tls import Tls
-from tests.pki import DAY, Issued
-from tests.unit.kvctl.conftest import Run
-from tests.unit.security.test_certificates import diagnosis
+from tests.support.credentials import diagnosis
+from tests.support.kvctl_runner import Run
+from tests.support.pki import DAY, Issued
 
 ROOT = Issued("root", ends=3650 * DAY)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvclient import Credentials
-from tests.unit.kvctl.conftest import Run
+from tests.support.kvctl_runner import Run
 
 
 def fill_disk(monkeypatch: pytest.MonkeyPatch, free_files: int) -> None:

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 import typer
 
-from tests.tidy.source import ROOT
-from tests.unit.kvctl.conftest import PROGRAM
+from tests.support.kvctl_runner import PROGRAM
+from tests.support.source_files import ROOT
 
 COMMAND_LINE = re.compile(r"^(?: {4}|)(?:\$ )?(kvctl .*)$", re.MULTILINE)
 """Of a block of code; text has none at the beginning of a line."""

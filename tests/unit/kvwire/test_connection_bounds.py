@@ -10,8 +10,8 @@ from kvwire.core import frames, limits
 from kvwire.core.connection import Connection
 from kvwire.core.stream import framed
 from kvwire.server.connection import ServerConnection
-from tests.interpreted import INTERPRETED_ONLY
-from tests.unit.kvwire import cores
+from tests.support import wire_cores as cores
+from tests.support.compilation import INTERPRETED_ONLY
 from tests.wire import frames as h2
 
 pytestmark = INTERPRETED_ONLY

@@ -15,9 +15,9 @@ from hypothesis import strategies as st
 from kvwire.client.stream import ClientStream
 from kvwire.core import frames, limits
 from kvwire.core.stream import PREFIX_SIZE, Stream
-from tests.fuzz.profile import fuzz
-from tests.interpreted import INTERPRETED_ONLY
-from tests.unit.kvwire import cores
+from tests.support import wire_cores as cores
+from tests.support.compilation import INTERPRETED_ONLY
+from tests.support.hypothesis_profile import fuzz
 
 LARGE_BYTES = 300_000
 """Room for large messages in these tests: one or two of them fill it, and the next ones wait."""

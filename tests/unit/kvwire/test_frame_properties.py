@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 
 from kvwire.core import frames
 from kvwire.core.stream import framed
-from tests.fuzz.profile import fuzz
-from tests.interpreted import INTERPRETED_ONLY
-from tests.unit.kvwire import cores
+from tests.support import wire_cores as cores
+from tests.support.compilation import INTERPRETED_ONLY
+from tests.support.hypothesis_profile import fuzz
 from tests.wire import frames as h2
 
 streams = st.integers(0, frames.STREAM_ID_MAX)

@@ -15,7 +15,7 @@ from kvwire.core import header_block, limits
 from kvwire.core.frames import COMPRESSION_ERROR, ProtocolError
 from kvwire.core.header_block import STATIC, Field, HeaderDecoder, HeadersTooLarge, encode, integer, list_size
 from kvwire.core.headers import RequestHead
-from tests.fuzz.profile import fuzz
+from tests.support.hypothesis_profile import fuzz
 from tests.wire import frames as h2
 
 LIST_BYTES = 16 * 1024

@@ -16,7 +16,7 @@ from kvwire.core.metadata import (
     encode_metadata,
     encode_timeout,
 )
-from tests.fuzz.profile import fuzz
+from tests.support.hypothesis_profile import fuzz
 from tests.unit.kvwire.test_header_block_properties import decoded, stateless
 
 keys = st.text("abcdefghijklmnopqrstuvwxyz0123456789_-.", min_size=1, max_size=12).filter(lambda key: not key.endswith("-bin"))

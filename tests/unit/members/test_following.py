@@ -6,7 +6,7 @@ import pytest
 
 from kvnode.config.settings import Config
 from kvnode.members.following import never_asked
-from tests.unit.doctor.subjects import alone, make_config
+from tests.support.doctor_subjects import alone, make_config
 
 ONE_OF_THREE = make_config()
 

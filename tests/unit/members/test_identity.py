@@ -18,8 +18,8 @@ from kvnode.runtime.lives import KEPT
 from kvnode.runtime.recovery import IDENTITY_RECORD, Identity, Recovered, replay
 from kvnode.storage.log import Log
 from kvnode.storage.records import NodeRecord
-from tests.founded import founded
 from tests.sim.disk import SimulatedDisk
+from tests.support.cluster_map import founded
 
 SEGMENT_SIZE_BYTES = 64 * 1024
 

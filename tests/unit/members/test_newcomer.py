@@ -17,8 +17,8 @@ from kvnode.errors import KvnodeError, Unavailable, WrongCluster
 from kvnode.members.newcomer import Newcomer
 from kvnode.protocol.placement.cluster_map import ClusterMap, successor
 from kvnode.runtime.transport import PeerUnreachable
-from tests.founded import HISTORY, founded
 from tests.sim.loop import SimulatedLoop, run
+from tests.support.cluster_map import HISTORY, founded
 
 MEMBERS = {name: f"10.0.0.{name[1]}:7401" for name in ("n1", "n2", "n3")}
 LONG: float = 60.0

@@ -14,8 +14,8 @@ from kvnode.process.recover import recover
 from kvnode.protocol.raft.role import ENTRY_COMMAND
 from kvnode.runtime.recovery import MAP_RECORD
 from kvnode.storage.records import EntryRecord, NodeRecord
-from tests.founded import founded
-from tests.unit.doctor.subjects import make_config, stopped_node
+from tests.support.cluster_map import founded
+from tests.support.doctor_subjects import make_config, stopped_node
 
 SHARDS = 8
 

@@ -9,8 +9,8 @@ from structlog.testing import capture_logs
 
 from kvnode.process.daemon import Process
 from kvnode.process.service_manager import ServiceManager
-from tests.founded import founded
-from tests.unit.doctor.subjects import alone, make_config
+from tests.support.cluster_map import founded
+from tests.support.doctor_subjects import alone, make_config
 
 
 async def test_node_whose_cluster_grows_beyond_its_configuration_warns_once() -> None:

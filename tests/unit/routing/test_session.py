@@ -13,7 +13,7 @@ from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.routing import session
 from kvnode.shard.replica import Replica
 from kvnode.types import Origin
-from tests.scripts.pure_cluster import PureCluster
+from tests.support.pure_cluster import PureCluster
 
 
 @pytest.fixture

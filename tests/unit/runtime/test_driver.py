@@ -19,7 +19,7 @@ from kvnode.shard.events import Events
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord
 from kvnode.types import Entry, HardState, Origin
-from tests.interpreted import INTERPRETED_ONLY
+from tests.support.compilation import INTERPRETED_ONLY
 
 pytestmark = INTERPRETED_ONLY
 

@@ -29,7 +29,7 @@ def event(at_ms: int) -> cluster_pb2.NodeEvent:
     return cluster_pb2.NodeEvent(node="n2", at_ms=at_ms, why="silent")
 
 
-class Stand:
+class JournalHarness:
     """A journal over a log and a store, which are written at once."""
 
     def __init__(self) -> None:
@@ -80,61 +80,61 @@ def few_kept(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_journal_new_is_empty() -> None:
     """The first start; and a data directory of a release that had none."""
-    assert Stand().times == []
+    assert JournalHarness().times == []
 
 
 def test_journal_restarted_has_what_only_the_log_has() -> None:
     """Nothing was flushed."""
-    stand = Stand()
+    harness = JournalHarness()
     for at_ms in (1, 2, 2, 3):
-        stand.journal.append(event(at_ms))
-    stand.restart()
-    assert stand.times == [1, 2, 2, 3]
+        harness.journal.append(event(at_ms))
+    harness.restart()
+    assert harness.times == [1, 2, 2, 3]
 
 
 def test_journal_restarted_after_a_flush_has_nothing_twice() -> None:
     """The log's last segment still holds what the store has."""
-    stand = Stand()
-    stand.journal.append(event(1))
-    stand.flush()
-    stand.journal.append(event(2))
-    stand.restart()
-    stand.restart()
-    assert stand.times == [1, 2]
+    harness = JournalHarness()
+    harness.journal.append(event(1))
+    harness.flush()
+    harness.journal.append(event(2))
+    harness.restart()
+    harness.restart()
+    assert harness.times == [1, 2]
 
 
 def test_journal_bounded_does_not_bring_back_what_the_log_still_holds() -> None:
     """The store dropped the oldest events, the log has not been cut since: they are not news."""
-    stand = Stand()
+    harness = JournalHarness()
     for at_ms in range(3 * KEPT):
-        stand.journal.append(event(at_ms))
-        stand.flush()
-    stand.restart()
-    assert stand.times == list(range(2 * KEPT, 3 * KEPT))
+        harness.journal.append(event(at_ms))
+        harness.flush()
+    harness.restart()
+    assert harness.times == list(range(2 * KEPT, 3 * KEPT))
 
 
 def test_journal_flushes_what_came_while_a_flush_was_under_way() -> None:
     """`on_flushed` is about the rows that were taken, not about those that came since."""
-    stand = Stand()
-    stand.journal.append(event(1))
-    segment = stand.begin_flush()
-    stand.journal.append(event(2))
-    stand.journal.on_flushed()
-    stand.log.cut({}, segment)
-    stand.fill_segment()
-    stand.flush()
-    stand.restart()
-    assert stand.times == [1, 2]
+    harness = JournalHarness()
+    harness.journal.append(event(1))
+    segment = harness.begin_flush()
+    harness.journal.append(event(2))
+    harness.journal.on_flushed()
+    harness.log.cut({}, segment)
+    harness.fill_segment()
+    harness.flush()
+    harness.restart()
+    assert harness.times == [1, 2]
 
 
 def test_journal_store_holds_no_more_than_the_bound() -> None:
     """Also when more events than that come between two flushes."""
-    stand = Stand()
+    harness = JournalHarness()
     for count in (KEPT, 1, 3 * KEPT, 2):
         for at_ms in range(count):
-            stand.journal.append(event(at_ms))
-        stand.flush()
-        assert len(list(stand.store.scan(NODE_ROWS, b"", None))) == KEPT
+            harness.journal.append(event(at_ms))
+        harness.flush()
+        assert len(list(harness.store.scan(NODE_ROWS, b"", None))) == KEPT
 
 
 @pytest.mark.parametrize("record", [b"", b"short", NUMBER.pack(0) + b"\xff"])
@@ -156,20 +156,20 @@ STEPS = st.lists(
 @settings(max_examples=60, deadline=None)
 def test_journal_after_any_schedule_has_the_latest_events_in_order(steps: list[str]) -> None:
     """The four invariants of `kvnode.runtime.journal`, against a plain list; a flush may be cut short by a restart."""
-    stand, appended = Stand(), 0
+    harness, appended = JournalHarness(), 0
     for step in steps:
         if step == "append":
-            stand.journal.append(event(appended))
+            harness.journal.append(event(appended))
             appended += 1
         elif step == "flush":
-            stand.flush()
+            harness.flush()
         elif step == "begin flush":
-            stand.begin_flush()
-            stand.restart()
+            harness.begin_flush()
+            harness.restart()
         elif step == "fill segment":
-            stand.fill_segment()
+            harness.fill_segment()
         else:
-            stand.restart()
-        assert stand.times == list(range(appended))[-KEPT:]
-        assert [found.at_ms for found in reversed(stand.journal)] == stand.times[::-1]
-        assert len(list(stand.store.scan(NODE_ROWS, b"", None))) <= KEPT
+            harness.restart()
+        assert harness.times == list(range(appended))[-KEPT:]
+        assert [found.at_ms for found in reversed(harness.journal)] == harness.times[::-1]
+        assert len(list(harness.store.scan(NODE_ROWS, b"", None))) <= KEPT

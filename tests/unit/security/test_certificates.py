@@ -16,10 +16,7 @@ from kvclient.errors import InvalidArgument
 from kvctl.authority import Authority
 from kvctl.failures import Failure
 from kvnode.config.settings import Config, ConfigError
-from kvnode.doctor.certificates import check_certificates
-from kvnode.doctor.subject import look
-
-TOKEN = f"kvt_{'a' * 12}_{'b' * 64}"
+from tests.support.credentials import TOKEN, diagnosis
 
 
 @pytest.fixture
@@ -29,17 +26,6 @@ def authority(tmp_path: Path) -> Authority:
     made.issue("node", "n1", ["10.0.0.1"])
     made.issue("node", "n2")
     return made
-
-
-def config_with(directory: Path) -> Config:
-    """Of n1."""
-    return Config.load(None, {"security.credentials": str(directory)}, {}, "local")
-
-
-def diagnosis(directory: Path) -> str:
-    """What the doctor finds that is not well."""
-    found = check_certificates(look(config_with(directory), "", None))
-    return "; ".join(f"{one.level}: {one.found} {one.advice}" for one in found if one.level != "ok")
 
 
 def test_certificates_pass_a_strict_verifier_and_end_on_different_days(authority: Authority) -> None:

@@ -13,8 +13,8 @@ import structlog
 from kvnode.process.certificates import Certificates
 from kvnode.security.audit import Audit
 from kvnode.security.guard import Guard
-from tests.pki import DAY, Issued
-from tests.unit.security.test_certificates import config_with, diagnosis
+from tests.support.credentials import config_with, diagnosis
+from tests.support.pki import DAY, Issued
 
 HOUR = timedelta(hours=1)
 ROOT = Issued("root", ends=3650 * DAY)

@@ -14,7 +14,7 @@ from kvclient.uri import parse_uri
 from kvnode.api.door import _described
 from kvnode.config.settings import Config, ConfigError
 from kvnode.process.command import main
-from tests.unit.kvctl.conftest import Run, run
+from tests.support.kvctl_runner import Run, run
 
 __all__ = ["run"]
 

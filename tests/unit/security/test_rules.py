@@ -25,7 +25,7 @@ from kvnode.routing.ranges import range_bounds
 from kvnode.security import audit, rules
 from kvnode.security.caller import ANYBODY, Caller, Rights
 from kvnode.security.guard import Guard
-from tests.fuzz.profile import fuzz
+from tests.support.hypothesis_profile import fuzz
 
 ID = "a" * 12
 TOKEN = f"kvt_{ID}_{'b' * 64}"

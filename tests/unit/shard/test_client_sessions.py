@@ -10,7 +10,7 @@ from kvnode.errors import CompareFailed, InvalidRequest, SessionExpired
 from kvnode.shard.client_sessions import IDLE, SKEW
 from kvnode.shard.state_machine import WriteResult
 from kvnode.shard.transaction_table import Locked
-from tests.unit.shard.machine import (
+from tests.support.state_machine import (
     NOW,
     Command,
     Machine,

@@ -13,7 +13,7 @@ from kvnode import limits
 from kvnode.errors import CompareFailed, SessionExpired
 from kvnode.shard import client_sessions
 from kvnode.shard.client_sessions import RESULT_OVERHEAD_BYTES
-from tests.unit.shard.machine import Command, Machine, RequestId, get, part, put, replication_pb2, request
+from tests.support.state_machine import Command, Machine, RequestId, get, part, put, replication_pb2, request
 
 BEGIN = 1_000
 IDLE, SKEW = 15, 5

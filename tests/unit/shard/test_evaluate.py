@@ -11,7 +11,7 @@ from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.evaluate import Operations, Reading, Results, locks_of, prefix_interval
-from tests.unit.shard.machine import Compare, Machine, Part, delete, eventual, get, part, put, ranged, txn
+from tests.support.state_machine import Compare, Machine, Part, delete, eventual, get, part, put, ranged, txn
 
 EQUAL, UNEQUAL = kv_pb2.COMPARE_OPERATOR_EQUAL, kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
 GREATER, LESS = kv_pb2.COMPARE_OPERATOR_GREATER, kv_pb2.COMPARE_OPERATOR_LESS

@@ -8,7 +8,7 @@ from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import NotANumber
 from kvnode.protocol.eventual.verdict import NOT_A_NUMBER
 from kvnode.shard.numbers import NUMBER_MAX, NUMBER_MIN, parse
-from tests.unit.shard.machine import Compare, Machine, Operation, delete, eventual, part, put, txn
+from tests.support.state_machine import Compare, Machine, Operation, delete, eventual, part, put, txn
 
 GREATER, LESS = kv_pb2.COMPARE_OPERATOR_GREATER, kv_pb2.COMPARE_OPERATOR_LESS
 

@@ -1,10 +1,10 @@
-"""Random schedules over three and five pure replicas; see `tests/scripts/schedule.py` for what is checked."""
+"""Random schedules over three and five pure replicas; see `tests/unit/shard/random_schedule.py` for what is checked."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.scripts.schedule import Schedule
+from tests.unit.shard.random_schedule import Schedule
 
 SEEDS_PER_TEST = 25
 KEPT_SEEDS = (54, 1720, 3415)
@@ -13,7 +13,7 @@ KEPT_SEEDS = (54, 1720, 3415)
 
 @pytest.mark.parametrize("first", range(0, 200, SEEDS_PER_TEST))
 def test_random_schedules_with_faults_keep_every_promise(first: int) -> None:
-    """Loss, duplication, reordering, slow disks, crashes. A failure names its seed: `python -m tests.scripts.schedule SEED`."""
+    """Loss, duplication, reordering, slow disks, crashes. A failure names its seed: `python -m tests.unit.shard.random_schedule SEED`."""
     for seed in range(first, first + SEEDS_PER_TEST):
         run(seed)
 
@@ -29,5 +29,5 @@ def run(seed: int) -> None:
     try:
         Schedule(seed).run(800)
     except BaseException as error:
-        error.add_note(f"seed {seed}: python -m tests.scripts.schedule {seed}")
+        error.add_note(f"seed {seed}: python -m tests.unit.shard.random_schedule {seed}")
         raise

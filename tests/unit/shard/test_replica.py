@@ -10,7 +10,7 @@ from kvnode.shard.held_rows import LOCAL
 from kvnode.shard.replica import QUORUM_AGE_UNKNOWN, UNKNOWN_AFTER
 from kvnode.shard.state_machine import WriteResult
 from kvnode.types import Origin
-from tests.scripts.pure_cluster import PureCluster
+from tests.support.pure_cluster import PureCluster
 
 Command, PutCommand = replication_pb2.Command, replication_pb2.PutCommand
 

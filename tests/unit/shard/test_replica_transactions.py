@@ -10,8 +10,8 @@ from kvnode.shard.held_rows import LOCAL
 from kvnode.shard.outcomes import Decision
 from kvnode.shard.transaction_table import Vote
 from kvnode.types import Origin
-from tests.scripts.pure_cluster import PureCluster
-from tests.unit.shard.machine import Command, get, named, part, txn
+from tests.support.pure_cluster import PureCluster
+from tests.support.state_machine import Command, get, named, part, txn
 
 ONE = txn(1)
 

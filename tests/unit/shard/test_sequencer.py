@@ -11,7 +11,7 @@ from kvapi.v1.replication_pb2 import EventualWrite
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import write_of
 from kvnode.shard.sequencer import Sequencer
-from tests.interpreted import INTERPRETED_ONLY
+from tests.support.compilation import INTERPRETED_ONLY
 
 GATHER_FOR = 0.01
 

@@ -14,7 +14,7 @@ from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine, WriteResult
 from kvnode.shard.superseded import operation_id, parse_operation_id
 from kvnode.types import Entry, Origin
-from tests.unit.shard.machine import NOW, Command, Machine, eventual
+from tests.support.state_machine import NOW, Command, Machine, eventual
 
 B = Origin("b", 1)
 SKEW = limits.CLOCK_SKEW_MS_MAX << 16

@@ -8,7 +8,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.shard.transaction_table import Locked
-from tests.unit.shard.machine import NOW, Compare, Machine, delete, eventual, get, part, put, ranged, txn
+from tests.support.state_machine import NOW, Compare, Machine, delete, eventual, get, part, put, ranged, txn
 
 
 def response(result: object) -> kv_pb2.TxnResponse:

@@ -14,7 +14,7 @@ from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.outcomes import Decision
 from kvnode.shard.transaction_table import End, Ended, Locked, Vote
-from tests.unit.shard.machine import NOW, Compare, Machine, delete, get, part, put, ranged, txn
+from tests.support.state_machine import NOW, Compare, Machine, delete, get, part, put, ranged, txn
 
 ONE, TWO, THREE = txn(1), txn(2), txn(3)
 ABSENT = Compare(key=b"k", exists=False)

@@ -15,7 +15,7 @@ from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.state_machine import WriteResult
 from kvnode.shard.transaction_table import Locked, Vote
 from kvnode.types import Txn
-from tests.unit.shard.machine import NOW, Compare, Machine, Part, delete, eventual, get, part, put, ranged, request, txn
+from tests.support.state_machine import NOW, Compare, Machine, Part, delete, eventual, get, part, put, ranged, request, txn
 
 KEYS = st.sampled_from([b"a", b"ab", b"b"])
 OPERATIONS = st.one_of(

@@ -10,7 +10,7 @@ from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.waiting_writes import WaitingWrites
 from kvnode.types import Origin
-from tests.unit.shard.machine import NOW, Machine, delete, eventual, get, part, put, ranged, txn
+from tests.support.state_machine import NOW, Machine, delete, eventual, get, part, put, ranged, txn
 
 ONE, TWO = txn(1), txn(2)
 B = Origin("b", 1)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -12,10 +11,9 @@ import pytest
 
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.store import LmdbStore
-from tests.integration.harness import small_file_system
+from tests.support.sparse_store import MIB, make_sparse
 from tests.unit.storage.test_compaction import compact
 
-MIB = 1 << 20
 STEP_SIZE_BYTES = 64 * 1024
 
 
@@ -25,17 +23,6 @@ def store(tmp_path: Path) -> Iterator[LmdbStore]:
     with closing(LmdbStore(tmp_path, 64 * MIB)) as store:
         store.add_checksums()
         yield store
-
-
-def make_sparse(store: LmdbStore, value_size_bytes: int = 300) -> dict[bytes, bytes]:
-    """Write random keys to shard 0, delete 40 % of them, and return the other rows."""
-    rng = random.Random(1)
-    rows = [(rng.randbytes(16), rng.randbytes(value_size_bytes)) for _ in range(MIB // (value_size_bytes + 30))]
-    rows += [(rng.randbytes(16), rng.randbytes(5000)) for _ in range(5)]
-    store.commit({0: rows})
-    deleted = len(rows) * 4 // 10
-    store.commit({0: [(key, None) for key, _ in rows[:deleted]]})
-    return dict(rows[deleted:])
 
 
 def repack(store: LmdbStore) -> None:
@@ -108,15 +95,3 @@ def test_replace_does_not_copy_unchanged_large_rows(store: LmdbStore) -> None:
     assert dict(store.scan(0, b"", None)) == new | {b"local": bytes(9000)}
     assert store.get(1, b"000") == bytes(9000)
     assert store.size_bytes < before + 200_000
-
-
-def test_replace_that_does_not_fit_returns_the_space_it_took() -> None:
-    """Otherwise the next snapshot could not even be staged."""
-    with small_file_system(2 * MIB) as directory, closing(LmdbStore(directory, 64 * MIB)) as store:
-        store.commit({0: [(b"old", bytes(100_000))]})
-        before = store.size_bytes
-        with pytest.raises(OutOfSpace):
-            store.replace(0, b"", ((b"%03d" % number, bytes(50_000)) for number in range(60)))
-        assert store.size_bytes == before
-        store.commit({0: [(b"new", bytes(100_000))]})
-        assert dict(store.scan(0, b"", None)) == {b"old": bytes(100_000), b"new": bytes(100_000)}

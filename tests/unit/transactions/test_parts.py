@@ -11,7 +11,7 @@ from kvnode import limits
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.evaluate import Reading
 from kvnode.transactions.parts import Parts, Place, joined, split
-from tests.unit.shard.machine import Compare, Machine, delete, get, part, put, ranged
+from tests.support.state_machine import Compare, Machine, delete, get, part, put, ranged
 
 SHARDS = 4
 Answer = two_phase_commit_pb2.CollectResponse

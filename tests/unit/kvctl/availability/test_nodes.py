@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from kvctl.availability.merge import availability
 from kvctl.availability.model import Availability, NodeAvailability, Outage
-from tests.unit.kvctl.availability.world import DETECTION_MS, EPOCH_MS, HEARTBEAT_MS, REPAIR_MS, STEP_MS, World
+from tests.support.availability_model import DETECTION_MS, EPOCH_MS, HEARTBEAT_MS, REPAIR_MS, STEP_MS, World
 
 LATE_MS = HEARTBEAT_MS + 2 * STEP_MS
 """How far a moment may be off without clocks that differ: a heartbeat, and the steps of who speaks and who hears."""

@@ -7,7 +7,7 @@ import pytest
 from kvapi.v1 import cluster_pb2
 from kvctl.availability.merge import availability
 from kvctl.availability.model import Availability, ShardAvailability
-from tests.unit.kvctl.availability.world import EPOCH_MS, HEARTBEAT_MS, REPAIR_MS, STEP_MS, World
+from tests.support.availability_model import EPOCH_MS, HEARTBEAT_MS, REPAIR_MS, STEP_MS, World
 
 LATE_MS = HEARTBEAT_MS + 2 * STEP_MS
 REPLICAS = {0: ("n1", "n2", "n3"), 1: ("n2", "n3", "n1")}

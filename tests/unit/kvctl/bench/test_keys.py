@@ -9,7 +9,7 @@ import pytest
 
 from kvctl.bench.keys import HOT_KEYS, HOT_OPERATIONS, Hotspot, Latest, Uniform, Zipf, zeta
 from kvctl.bench.workload import Workload
-from tests.unit.kvctl.bench.plans import plan
+from tests.support.bench_plans import plan
 
 DRAWS = 200_000
 

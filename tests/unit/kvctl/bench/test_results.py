@@ -20,7 +20,7 @@ from kvctl.bench.samples import LATENCY_CODE, Finished, KindSample, Sample
 from kvctl.bench.words import ms_text, rate_text, round_rate, seconds_text, span_text, sparkline
 from kvctl.failures import ExitCode
 from kvctl.output import Output, show
-from tests.unit.kvctl.bench.plans import plan
+from tests.support.bench_plans import plan
 
 
 def us(milliseconds: Sequence[float]) -> bytes:

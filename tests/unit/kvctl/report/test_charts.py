@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kvctl.report import charts
 from kvctl.report.model import Kind
 from kvctl.report.scales import Linear, Log, Nines
-from tests.unit.kvctl.report.made import AT_MS, GET, PUT, Element, Seen, histogram, over_time
+from tests.support.reports import AT_MS, GET, PUT, Element, Seen, histogram, over_time
 
 DURATIONS = st.lists(st.integers(0, 10_000_000), min_size=1, max_size=300)
 

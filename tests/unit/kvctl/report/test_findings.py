@@ -9,7 +9,7 @@ from kvctl.availability.outcomes import success_rates
 from kvctl.availability.spans import Span
 from kvctl.report.findings import findings, stage_shares
 from kvctl.report.model import Sources
-from tests.unit.kvctl.report.made import AT_MS, PUT, availability, over_time, report
+from tests.support.reports import AT_MS, PUT, availability, over_time, report
 
 
 def calm() -> dict[str, object]:

@@ -13,8 +13,8 @@ from kvctl.traces.latency import NodeLatency, Snapshot, latency_of_traces
 from kvctl.traces.span import Span
 from kvctl.traces.store import TraceStore
 from kvctl.traces.waterfall import Row
-from tests.unit.kvctl.report.made import AT_MS, histogram
-from tests.unit.kvctl.traces.synthetic import TRACE, Put, Scene, slow_put, trace_id_of, usual_puts
+from tests.support.reports import AT_MS, histogram
+from tests.support.synthetic_traces import TRACE, Put, Scene, slow_put, trace_id_of, usual_puts
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 PUT = Kind("put", "strong", by_client=True)

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 
 from kvctl.failures import printable
 from kvctl.report.markup import Markup, join, number, percent, tag, text, tip
-from tests.unit.kvctl.report.made import Seen
+from tests.support.reports import Seen
 
 
 @given(st.text(), st.text())

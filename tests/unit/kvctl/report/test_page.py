@@ -19,7 +19,7 @@ from kvctl.traces.explain import Explanation
 from kvctl.traces.latency import Row as StageRow
 from kvctl.traces.request import Request
 from kvctl.traces.waterfall import Row
-from tests.unit.kvctl.report.made import AT_MS, PUT, Seen, availability, histogram, over_time, report
+from tests.support.reports import AT_MS, PUT, Seen, availability, histogram, over_time, report
 
 EVIL = "<img src=x onerror=alert(1)>\"'&</script><script>alert(1)</script>\x00\x1b[2J\u202e"
 SHOWN = EVIL.replace("\x00", "\\x00").replace("\x1b", "\\x1b").replace("\u202e", "\\u202e")

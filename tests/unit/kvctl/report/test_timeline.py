@@ -7,7 +7,7 @@ from dataclasses import replace
 from kvctl.availability.model import NodeAvailability, Outage, figures
 from kvctl.availability.spans import Span
 from kvctl.report import timeline
-from tests.unit.kvctl.report.made import AT_MS, Element, Seen, availability
+from tests.support.reports import AT_MS, Element, Seen, availability
 
 WINDOW = Span(AT_MS, AT_MS + 60_000)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvctl.report.words import share_text, span_text, tick_duration, tick_time
-from tests.unit.kvctl.report.made import AT_MS
+from tests.support.reports import AT_MS
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from kvctl.traces.critical_path import Part, by_part, critical_path
 from kvctl.traces.node import Node
 from kvctl.traces.span import Span
 from kvctl.traces.tree import build
-from tests.unit.kvctl.traces.synthetic import MS, Put, Scene, slow_put
+from tests.support.synthetic_traces import MS, Put, Scene, slow_put
 
 
 def node(name: str, start: int, end: int, *children: Node, concurrent: bool = False) -> Node:

@@ -8,7 +8,7 @@ import pytest
 
 from kvctl.failures import Failure
 from kvctl.traces.read import Reading, files_of, read_files
-from tests.unit.kvctl.traces.synthetic import Put, as_line, trace_id_of, usual_puts, write
+from tests.support.synthetic_traces import Put, as_line, trace_id_of, usual_puts, write
 
 
 def _ids(paths: list[Path]) -> tuple[set[str], Reading]:

@@ -16,7 +16,7 @@ from kvctl.trace_sources import Filter, filter_of, split, where_of
 from kvctl.traces.diff import compare
 from kvctl.traces.read import Reading, decode
 from kvctl.traces.store import TraceStore
-from tests.unit.kvctl.traces.synthetic import (
+from tests.support.synthetic_traces import (
     MS,
     TRACE,
     Follower,

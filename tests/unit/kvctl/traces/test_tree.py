@@ -10,7 +10,7 @@ from kvctl.traces.node import Node
 from kvctl.traces.related import Related
 from kvctl.traces.span import Span
 from kvctl.traces.tree import Trace, build, coverage, served
-from tests.unit.kvctl.traces.synthetic import EPOCH_NS, MS, Follower, Put, Scene, slow_put, trace_id_of
+from tests.support.synthetic_traces import EPOCH_NS, MS, Follower, Put, Scene, slow_put, trace_id_of
 
 
 def find(trace: Trace, stage: str, where: str | None = None) -> Node:

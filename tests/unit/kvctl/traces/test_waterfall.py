@@ -10,7 +10,7 @@ from rich.console import Console
 
 from kvctl.traces.tree import build
 from kvctl.traces.waterfall import bar, draw, rows
-from tests.unit.kvctl.traces.synthetic import MS, Scene, slow_put
+from tests.support.synthetic_traces import MS, Scene, slow_put
 
 
 def drawn(width: int, *, color: bool = False) -> list[str]:

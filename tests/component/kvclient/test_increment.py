@@ -1,0 +1,86 @@
+"""Numbers through the SDK: sums, bounds, what is sent again and what is not."""
+
+from __future__ import annotations
+
+import grpc
+import pytest
+
+import kvclient
+from kvclient import Increment, Key, Put, errors
+from tests.support.fake_cluster import FakeCluster, Fault
+
+
+async def test_increment_answers_the_sum_and_tells_whether_a_bound_was_in_the_way(kv: kvclient.AsyncClient) -> None:
+    """The result is true if something was added."""
+    assert [(await kv.increment("n", by)).value for by in (1, 5, -2)] == [1, 6, 4]
+    held = await kv.increment("n", -5, min=0)
+    assert (bool(held), held.value, held.out_of_bounds) == (False, 4, True)
+    assert await kv.increment("n", -4, min=0)
+
+
+async def test_increment_whose_answer_is_lost_is_sent_again_and_counts_once(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
+    """It has an id as every strong write."""
+    cluster.leader_of("n").faults.append(Fault(lose_answer=True))
+    assert (await kv.increment("n")).value == 1
+    assert (await kv.get("n")).text == "1"  # type: ignore[union-attr]
+
+
+async def test_increment_eventual_in_doubt_is_not_sent_again(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+    """Unlike a put, a second one would count twice."""
+    assert (await kv.increment("n", consistency="eventual")).value is None
+    for node in cluster.nodes.values():
+        node.faults.append(Fault(lose_answer=True))
+    calls = cluster.calls("Increment")
+    with pytest.raises(errors.OutcomeUnknown):
+        await kv.increment("n", consistency="eventual")
+    assert cluster.calls("Increment") == calls + 1
+
+
+async def test_increment_of_something_else_is_an_error_of_its_own(kv: kvclient.AsyncClient) -> None:
+    """Definite: nothing was changed."""
+    await kv.put("n", "text")
+    with pytest.raises(errors.NotANumber) as caught:
+        await kv.increment("n")
+    assert (caught.value.definite, caught.value.code) == (True, grpc.StatusCode.FAILED_PRECONDITION)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "field"),
+    [({"by": 1.5}, "by"), ({"by": 1 << 63}, "by"), ({"min": "0"}, "min"), ({"min": 2, "max": 1}, "min")],
+)
+async def test_increment_wrong_arguments_are_named(kv: kvclient.AsyncClient, arguments: dict[str, int], field: str) -> None:
+    """Before anything is sent."""
+    with pytest.raises(errors.InvalidArgument) as caught:
+        await kv.increment("n", **arguments)
+    assert caught.value.field == field
+    with pytest.raises(errors.InvalidArgument):
+        await kv.increment("n", min=0, consistency="eventual")
+
+
+async def test_increments_in_transactions_and_batches(kv: kvclient.AsyncClient) -> None:
+    """A bound in `then` is a comparison; numbers are compared as numbers."""
+    await kv.put("stock", "10")
+    order = kv.txn().if_(Key("stock").number > 5).then(Increment("stock", -9, min=0), Put("order", "9 pieces"))
+    assert (await order.run()).results[0].value == 1  # type: ignore[union-attr]
+    again = await kv.txn().then(Increment("stock", -9, min=0)).else_(Increment("stock", -1)).run()
+    assert (again.succeeded, again.results[0].value) == (False, 0)  # type: ignore[union-attr]
+    (one,) = await kv.batch().increment("stock", 7).run()
+    assert one.value == 7  # type: ignore[union-attr]
+
+
+async def test_increment_in_a_transaction_needs_no_read(kv: kvclient.AsyncClient) -> None:
+    """Several of one key are one; what is written besides, or read afterwards, is refused by name."""
+
+    async def body(t: kvclient.AsyncTransaction) -> None:
+        t.increment("n", 2)
+        t.increment("n", 3)
+        with pytest.raises(errors.InvalidArgument, match="read it before"):
+            await t.get("n")
+        t.put("m", "1")
+        with pytest.raises(errors.InvalidArgument, match="write the sum"):
+            t.increment("m")
+
+    await kv.run_in_transaction(body)
+    assert (await kv.get("n")).text == "5"  # type: ignore[union-attr]

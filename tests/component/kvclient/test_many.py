@@ -1,0 +1,180 @@
+"""Many keys in one call: written, read and deleted; JSON; ranges backwards."""
+
+from __future__ import annotations
+
+import datetime
+from collections.abc import AsyncIterator, Iterator
+
+import pytest
+
+import kvclient
+from kvclient import errors
+from kvclient._async.many import BATCH_OPERATIONS_MAX
+from tests.support.fake_cluster import NO_SPACE, FakeCluster, running_cluster
+
+COUNT = 2 * BATCH_OPERATIONS_MAX + 5
+
+
+def pairs(count: int = COUNT) -> Iterator[tuple[str, str]]:
+    """Keys in order, with their numbers."""
+    return ((f"k{number:04}", str(number)) for number in range(count))
+
+
+async def later(count: int) -> AsyncIterator[tuple[str, str]]:
+    """The same, as an async iterable."""
+    for pair in pairs(count):
+        yield pair
+
+
+async def test_put_many_writes_a_mapping_an_iterable_and_an_async_iterable(cluster: FakeCluster) -> None:
+    """However many there are; it says how many."""
+    async with kvclient.connect(f"{cluster.uri}?timeout=60") as kv:
+        assert await kv.put_many({"a": "1", b"b": b"2"}) == 2
+        assert await kv.put_many(pairs()) == COUNT == await kv.count(prefix="k")
+        assert await kv.put_many(later(3), consistency="eventual") == 3
+        assert await kv.put_many([]) == 0
+
+
+async def test_put_many_an_item_fails_the_error_says_where_to_go_on(cluster: FakeCluster) -> None:
+    """The first in the order of the items; no later batch is taken, and all before it are written."""
+    taken: list[str] = []
+
+    def source() -> Iterator[tuple[str, str]]:
+        for key, value in pairs():
+            taken.append(key)
+            yield key, value
+
+    for node in cluster.nodes.values():
+        for failing in (b"k1500", b"k1003"):
+            node.refusals.append((lambda kind, key, failing=failing: key == failing, NO_SPACE))  # type: ignore[misc]
+    async with kvclient.connect(f"{cluster.uri}?timeout=60") as kv:
+        with pytest.raises(errors.NoSpace) as caught:
+            await kv.put_many(source())
+        assert (caught.value.position, caught.value.key) == (1_003, b"k1003")
+        assert len(taken) == 2 * BATCH_OPERATIONS_MAX
+        assert await kv.count(end="k1003") == 1_003
+        for node in cluster.nodes.values():
+            node.refusals.clear()
+        rest = list(pairs())[caught.value.position :]
+        assert await kv.put_many(rest) == COUNT - 1_003
+        assert await kv.count() == COUNT
+
+
+async def test_put_many_wrong_item_or_broken_source_all_before_it_is_written(cluster: FakeCluster) -> None:
+    """A wrong item has its position; what the source raises comes as it is."""
+
+    def breaks_off() -> Iterator[tuple[str, str]]:
+        yield from pairs(3)
+        raise ZeroDivisionError
+
+    async with kvclient.connect(cluster.uri) as kv:
+        for wrong in ("ab", ("k",), ("", "empty key"), None):
+            with pytest.raises(errors.InvalidArgument) as caught:
+                await kv.put_many([("w1", "1"), ("w2", "2"), wrong, ("w3", "3")])  # type: ignore[list-item]
+            assert caught.value.position == 2
+        assert [item.key async for item in kv.range(prefix="w")] == [b"w1", b"w2"]
+        with pytest.raises(ZeroDivisionError):
+            await kv.put_many(breaks_off())
+        assert await kv.count(prefix="k") == 3
+        with pytest.raises(errors.InvalidArgument, match="items: is int"):
+            await kv.put_many(7)  # type: ignore[arg-type]
+
+
+async def test_put_many_nobody_there_nothing_is_written() -> None:
+    """An error of the whole batch has a position, too."""
+    async with FakeCluster(nodes=1) as cluster:
+        uri = cluster.uri
+    kv = kvclient.connect(f"{uri}?timeout=0.2")
+    with pytest.raises(errors.KvError) as caught:
+        await kv.put_many(pairs(3))
+    assert caught.value.position == 0
+    await kv.close()
+
+
+async def test_get_many_has_every_key_as_it_was_given(cluster: FakeCluster) -> None:
+    """Also those that do not exist; the first error is raised."""
+    async with kvclient.connect(cluster.uri) as kv:
+        await kv.put_many({"a": "1", "b": "2"})
+        found = await kv.get_many(["a", b"b", "none", "a"])
+        assert {key: value and value.text for key, value in found.items()} == {"a": "1", b"b": "2", "none": None}
+        assert await kv.get_many([]) == {}
+        with pytest.raises(errors.InvalidArgument, match="one key"):
+            await kv.get_many("ab")
+        for node in cluster.nodes.values():
+            node.refusals.append((lambda kind, key: key == b"b", NO_SPACE))
+        with pytest.raises(errors.NoSpace):
+            await kv.get_many(["a", "b"])
+
+
+async def test_get_default_and_exists_tell_an_absent_key(cluster: FakeCluster) -> None:
+    """An empty value is there."""
+    async with kvclient.connect(cluster.uri) as kv:
+        await kv.put("empty", "")
+        assert (await kv.exists("empty"), await kv.exists("none")) == (True, False)
+        assert await kv.get("none", default="x") == "x"
+        value = await kv.get("empty", default=None)
+        assert value is not None
+        assert value.value == b""
+
+
+async def test_delete_prefix_deletes_what_begins_with_it_and_counts(cluster: FakeCluster) -> None:
+    """More than a page of keys; every key there is only if that is said."""
+    async with kvclient.connect(f"{cluster.uri}?timeout=60") as kv:
+        await kv.put_many([*pairs(1_005), ("other", "1")])
+        assert await kv.delete(prefix="k") == 1_005
+        assert await kv.delete(prefix="k") == 0
+        assert [item.key async for item in kv.range()] == [b"other"]
+        for wrong in ({"prefix": ""}, {"prefix": "o", "all_keys": True}, {"all_keys": True}, {"prefix": "o", "if_revision": 1}):
+            with pytest.raises(errors.InvalidArgument, match="prefix"):
+                await kv.delete(**wrong)  # type: ignore[call-overload]
+        with pytest.raises(errors.InvalidArgument, match="prefix"):
+            await kv.delete("other", prefix="o")  # type: ignore[call-overload]
+        assert await kv.delete(prefix="", all_keys=True) == 1
+
+
+async def test_json_goes_in_and_comes_out_and_an_error_names_the_key(cluster: FakeCluster) -> None:
+    """In single writes, batches and many at once; null is a document as well."""
+    documents = {"one": {"name": "Zoë", "tags": [1, None]}, "null": None, "text": "x"}
+    async with kvclient.connect(cluster.uri) as kv:
+        await kv.put("one", json=documents["one"])
+        await kv.batch().put("null", json=None).run()
+        assert await kv.put_many({"text": "x"}, json=True) == 1
+        found = await kv.get_many(documents)
+        assert {key: value.json() for key, value in found.items() if value} == documents
+        assert {item.key.decode(): item.json() async for item in kv.range()} == documents
+        await kv.put("plain", b"\xff{")
+        read = [await kv.get("plain"), (await kv.get_result("plain")).value, (await kv.batch().get("plain").run())[0]]
+        read += (await kv.txn().then(kvclient.Get("plain")).run()).results
+        for value in read:
+            assert isinstance(value, kvclient.Value)
+            with pytest.raises(errors.NotJson, match="key 'plain': the value is no JSON"):
+                value.json()
+        for wrong in (datetime.date(2026, 1, 1), float("nan"), {"\ud800"}):
+            with pytest.raises(errors.InvalidArgument, match="json: cannot be written"):
+                await kv.put("k", json=wrong)
+        for arguments in ({}, {"value": "x", "json": "x"}):
+            with pytest.raises(errors.InvalidArgument, match="value: is "):
+                await kv.put("k", **arguments)
+
+
+async def test_range_backwards_goes_over_pages_and_keeps_its_limit(cluster: FakeCluster) -> None:
+    """From the last key to the first."""
+    async with kvclient.connect(f"{cluster.uri}?timeout=60") as kv:
+        await kv.put_many(pairs(1_100))
+        keys = [item.key async for item in kv.range(prefix="k", reverse=True, keys_only=True)]
+        assert keys == [f"k{number:04}".encode() for number in reversed(range(1_100))]
+        assert [item.text async for item in kv.range(end="k0500", limit=2, reverse=True)] == ["499", "498"]
+        with pytest.raises(errors.InvalidArgument, match="reverse"):
+            kv.range(reverse=1)  # type: ignore[arg-type]
+
+
+def test_blocking_client_has_all_of_it() -> None:
+    """The same operations, with plain iterables."""
+    with running_cluster() as (cluster, _), kvclient.connect_sync(f"{cluster.uri}?timeout=60") as kv:
+        assert kv.put_many(pairs()) == COUNT
+        found = kv.get_many(["k0001", "none"])
+        assert [value and value.json() for value in found.values()] == [1, None]
+        assert [item.text for item in kv.range(limit=2, reverse=True)] == [str(COUNT - 1), str(COUNT - 2)]
+        assert kv.delete(prefix="k") == COUNT
+        with pytest.raises(errors.InvalidArgument, match="items"):
+            kv.put_many(later(1))  # type: ignore[arg-type]

@@ -1,0 +1,90 @@
+"""More operations at once than a cluster can take."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import kvclient
+from kvclient import errors
+from kvclient._backend import sync
+from kvclient._window import UNDER_WAY_AT_FIRST, UNDER_WAY_MAX
+from tests.support.fake_cluster import OVERLOADED, FakeCluster, Fault, running_cluster
+
+
+async def test_what_waits_in_the_client_keeps_its_time_a_callers_own_time_out_holds_for_all() -> None:
+    """The bound is taken by writes that a node does not answer: the next one waits longer than it may take, and succeeds."""
+    async with FakeCluster(nodes=1) as cluster, kvclient.connect(f"{cluster.uri}?timeout=1") as kv:
+        held = asyncio.Event()
+        cluster.nodes["n1"].faults.extend(Fault(stall=held) for _ in range(2))
+        batch = kv.batch()
+        for number in range(UNDER_WAY_MAX):
+            batch.put(f"busy{number}", "x")
+        busy = asyncio.create_task(batch.run(timeout=60))
+        while not cluster.calls("Batch"):
+            await asyncio.sleep(0)
+        patient = asyncio.create_task(kv.put("patient", "x"))
+        with pytest.raises(errors.NotSentInTime) as late:
+            await kv.put("hurried", "x", timeout=1.3)
+        assert late.value.definite
+        held.set()
+        assert (await patient).revision
+        assert not any(isinstance(result, errors.KvError) for result in await busy)
+        assert await kv.get("hurried") is None
+
+
+async def test_busy_event_loop_while_many_are_started_costs_them_no_time(cluster: FakeCluster) -> None:
+    """It reads no answers meanwhile; that is no fault of the nodes, and none is asked twice."""
+    async with kvclient.connect(cluster.uri) as kv:
+        await kv.put("k", "0")
+        started = [asyncio.create_task(kv.put(f"k{number}", "x", timeout=None)) for number in range(50)]
+        kv._admissions._window._timeout = 0.5
+        asyncio.get_running_loop().call_soon(time.sleep, 0.6)
+        assert all(one.revision for one in await asyncio.gather(*started))
+        (puts,) = kv.statistics().operations
+        assert puts.attempts == puts.count == 51
+
+
+def test_blocking_client_patient_caller_looks_for_a_lost_wake_up_and_goes_on_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing of it leaves while another operation has the only place."""
+    monkeypatch.setattr(sync, "PATIENCE_S", 0.01)
+    with running_cluster() as (cluster, do), kvclient.connect_sync(cluster.uri) as kv, ThreadPoolExecutor() as threads:
+        kv._admissions._window.limit = 1
+        held = asyncio.Event()
+        cluster.leader_of("k").faults.append(Fault(stall=held))
+        first = threads.submit(kv.put, "k", "1", timeout=60)
+        while not cluster.calls("Put"):
+            time.sleep(0.001)
+        waiting = [threads.submit(kv.put, "k", "2", timeout=60), threads.submit(kv.put, "k", "3", timeout=60)]
+        with pytest.raises(errors.NotSentInTime):
+            kv.put("k", "4", timeout=0.3)
+        assert (cluster.calls("Put"), cluster.calls("Batch")) == (1, 0)
+        do(_set(held))
+        assert all(one.result().revision for one in (first, *waiting))
+
+
+async def _set(event: asyncio.Event) -> None:
+    event.set()
+
+
+async def test_overloaded_node_has_fewer_at_once_and_callers_do_not_notice(cluster: FakeCluster) -> None:
+    """Refusals halve what is under way; the operations are tried again, and all succeed."""
+    async with kvclient.connect(f"{cluster.uri}?timeout=60") as kv:
+        for node in cluster.nodes.values():
+            node.faults.extend(Fault(before=OVERLOADED) for _ in range(3))
+        assert len(await asyncio.gather(*(kv.put(f"k{number}", "x") for number in range(100)))) == 100
+        assert kv._admissions.size_max < UNDER_WAY_AT_FIRST
+
+
+async def test_client_closed_all_that_wait_are_told(cluster: FakeCluster) -> None:
+    """Nobody waits for a turn in a client that is closed."""
+    kv = kvclient.connect(cluster.uri)
+    await kv.open()
+    writes = [asyncio.create_task(kv.put(f"k{number}", "x")) for number in range(2 * UNDER_WAY_MAX)]
+    await asyncio.sleep(0)
+    await kv.close()
+    ended = await asyncio.gather(*writes, return_exceptions=True)
+    assert {type(one) for one in ended} <= {errors.ClientClosed, errors.OutcomeUnknown}

@@ -1,0 +1,94 @@
+"""Command lines that cannot be understood: one form of error, in words for people and as JSON."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from kvctl.usage_errors import wants_json
+from tests.component.kvctl.admin_cluster import AdminCluster
+from tests.support.kvctl_runner import Run
+
+
+def test_choice_that_is_mistyped_names_the_nearest(run: Run) -> None:
+    """The parser's own words do not show."""
+    result = run("get", "k", "-c", "eventuall")
+    assert result.code == 2
+    assert "'eventuall' is not one of 'strong', 'eventual'" in result.err
+    assert "did you mean eventual?" in result.err
+    assert "Value error" not in result.err
+    assert "get --help" in result.err
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ("get", "k", "--foo", "-o", "json"),
+        ("-o", "json", "nonsense"),
+        ("range", "--limit", "abc", "--output=json"),
+        ("put", "k", "-ojson"),
+        ("cluster", "kill", "-o", "json"),
+        ("-o", "json"),
+    ],
+)
+def test_usage_error_is_json_where_json_is_asked_for(run: Run, arguments: tuple[str, ...]) -> None:
+    """Programs parse one form of error, whoever found it."""
+    result = run(*arguments)
+    assert (result.code, result.out) == (2, "")
+    error = json.loads(result.err)["error"]
+    assert (error["reason"], error["exit_code"]) == ("USAGE", 2)
+    assert error["message"]
+
+
+def test_no_arguments_show_the_help(run: Run) -> None:
+    """For people, and with the exit code of a usage error."""
+    for arguments in ((), ("cluster",)):
+        result = run(*arguments)
+        assert result.code == 2
+        assert "Usage:" in result.out
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [([], False), (["-o", "json"], True), (["-o", "json", "-o", "table"], False), (["put", "--", "-o", "json"], False)],
+)
+def test_wants_json_follows_the_last_output_option(arguments: list[str], expected: bool) -> None:
+    """Behind a double dash an option is an argument."""
+    assert wants_json(arguments) is expected
+
+
+def test_number_with_a_minus_is_a_value(run: Run, cluster: AdminCluster) -> None:
+    """No option begins with a digit, so that nothing is ambiguous; options behind it are still options."""
+    assert run("put", "t", "-5", "-c", "strong").code == 0
+    assert run("get", "t").out == "-5\n"
+    assert run("cas", "t", "-1.5e3", "--if-revision", "1").code == 0
+    assert run("get", "t").out == "-1.5e3\n"
+    assert "; did you mean --acks?" in run("put", "t", "-5", "--akcs", "1").err
+
+
+def test_value_that_looks_like_an_option_is_told_its_place(run: Run, cluster: AdminCluster) -> None:
+    """Behind a double dash."""
+    result = run("put", "t", "-x")
+    assert result.code == 2
+    assert "a key or value that begins with a dash goes behind --" in result.err
+    assert run("put", "--", "t", "-x").code == 0
+    assert run("get", "t").out == "-x\n"
+
+
+def test_words_of_other_stores_are_understood(run: Run, cluster: AdminCluster) -> None:
+    """Fingers know set, ls and rm; help shows one name for each."""
+    assert run("set", "k", "v").code == 0
+    assert run("ls").out == run("range").out
+    assert [run(word, "k").code for word in ("rm", "delete", "del")] == [0, 0, 0]
+    assert "delete" not in run("--help").out.split()
+
+
+@pytest.mark.parametrize(
+    ("word", "meant"), [("sett", "set"), ("up", "cluster up"), ("logs", "cluster logs"), ("topologie", "topology")]
+)
+def test_unknown_command_names_the_nearest(run: Run, word: str, meant: str) -> None:
+    """Also one of a group."""
+    result = run(word)
+    assert result.code == 2
+    assert result.err.startswith(f"error: there is no command {word}; did you mean {meant}?\n")

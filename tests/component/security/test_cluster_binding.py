@@ -1,0 +1,294 @@
+"""Two clusters share a company's root, and neither accepts the other's certificates (invariant 27)."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import grpc
+import pytest
+import structlog
+
+import kvwire
+from kvapi.v1 import access_pb2
+from kvclient import Credentials
+from kvclient.credentials import ANY_NODE
+from kvclient.tls_errors import explain_tls_failure
+from kvclient.transport import TRANSPORTS, async_channel
+from kvctl.authority import Authority
+from kvctl.unreachable import look_at
+from kvnode.api.port import Port
+from kvnode.config.settings import Config, ConfigError
+from kvnode.doctor.certificates import check_certificates
+from kvnode.doctor.subject import look
+from kvnode.process.certificates import Certificates
+from kvnode.security.audit import Audit
+from kvnode.security.caller import CALLER
+from kvnode.security.guard import Guard
+from tests.support.pki import DAY, Issued, bundle
+
+ROOT = Issued("root")
+ORDERS = Issued("orders", ROOT, is_intermediate=True)
+NEXT_ORDERS = Issued("orders", ROOT, is_intermediate=True)
+"""The successor of `ORDERS`, with the same name and another key."""
+BILLING = Issued("billing", ROOT, is_intermediate=True)
+ANCHORS = {"intermediate": (ORDERS,), "root": (ROOT,), "both": (ROOT, ORDERS)}
+WHO_AM_I = "/kvapi.v1.Access/WhoAmI"
+OPTIONS = [("grpc.use_local_subchannel_pool", 1)]
+FOREIGN = "does not belong to this cluster"
+
+
+class Served(NamedTuple):
+    """The port of a node, which answers only who is calling."""
+
+    address: str
+    certificates: Certificates
+    guard: Guard
+
+
+def config_of(directory: Path, transport: str = "kvwire", **security: str) -> Config:
+    """Return the configuration of n1 with the given settings of the section `security`."""
+    flags = {f"security.{name}": value for name, value in {"credentials": str(directory), **security}.items()}
+    return Config.load(None, flags | {"node.transport": transport}, {}, "local")
+
+
+@asynccontextmanager
+async def serving(config: Config) -> AsyncIterator[Served]:
+    """Run a node's port with its guard and certificates."""
+
+    async def who_am_i(request: Any, context: Any) -> bytes:
+        return str(CALLER.get()).encode()
+
+    guard = Guard(config.security, Audit(asyncio.get_running_loop()))
+    certificates = Certificates(config, guard, lambda: port.renew())
+    port = Port(config.node.transport, "127.0.0.1:0", guard)
+    handler = grpc.unary_unary_rpc_method_handler(who_am_i, access_pb2.WhoAmIRequest.FromString)
+    port.door.add_registered_method_handlers("kvapi.v1.Access", {"WhoAmI": handler})
+    try:
+        yield Served(f"127.0.0.1:{await port.start()}", certificates, guard)
+    finally:
+        await port.server.stop(None)
+
+
+async def answer(channel: Any, credentials: Credentials | None = None) -> str:
+    """Return whom the node takes the caller for, or else the error, as the SDK explains it to the holder of `credentials`."""
+    try:
+        return str((await channel.unary_unary(WHO_AM_I)(b"", timeout=30)).decode())
+    except grpc.RpcError as error:
+        problem = explain_tls_failure(error.details() or "", credentials) if credentials else None
+        return problem.cause if problem else f"{error.code().name}: {error.details()}"
+
+
+async def call(node: Served, credentials: Credentials, transport: str = "kvwire", name: str = "") -> str:
+    """Call as the SDK does, or with `name` as a peer does."""
+    async with async_channel(transport, node.address, OPTIONS, credentials, name) as channel:
+        return await answer(channel, credentials)
+
+
+def trusting_channel(node: Served, holder: Issued) -> Any:
+    """Open a channel that accepts every node under the root, as grpcurl would, so that only the node's check is tested."""
+    credentials = kvwire.ssl_channel_credentials(ROOT.pem, holder.key_pem, holder.chain)
+    return kvwire.secure_channel(node.address, credentials, [("grpc.ssl_target_name_override", ANY_NODE)])
+
+
+async def verdict(node: Served, holder: Issued) -> str:
+    """Return what the node says about a certificate."""
+    async with trusting_channel(node, holder) as channel:
+        return await answer(channel)
+
+
+@pytest.mark.parametrize("server", TRANSPORTS)
+@pytest.mark.parametrize("client", TRANSPORTS)
+@pytest.mark.parametrize("anchors", ANCHORS)
+async def test_cluster_works_with_any_of_its_authorities_as_the_anchor(
+    anchors: str, client: str, server: str, tmp_path: Path
+) -> None:
+    """Both a user and a peer are recognized."""
+    trusted = ANCHORS[anchors]
+    async with serving(config_of(Issued("n1", ORDERS).write(tmp_path, *trusted), server)) as node:
+        assert await call(node, Issued("admin", ORDERS).credentials(*trusted), client) == "user admin"
+        assert await call(node, Issued("n2", ORDERS).credentials(*trusted), client, "n1") == "node n2"
+
+
+@pytest.mark.parametrize("server", TRANSPORTS)
+@pytest.mark.parametrize("anchors", ["root", "both"])
+async def test_node_refuses_other_issuers_under_the_root(anchors: str, server: str, tmp_path: Path) -> None:
+    """These are a sibling, a sibling with the name of the cluster's authority, and the root itself."""
+    async with serving(config_of(Issued("n1", ORDERS).write(tmp_path, *ANCHORS[anchors]), server)) as node:
+        for issuer in (BILLING, NEXT_ORDERS, ROOT):
+            for name in ("admin", "n2"):
+                refusal = await verdict(node, Issued(name, issuer))
+                assert refusal.startswith("UNAUTHENTICATED")
+                assert f"{FOREIGN}: its issuer '{issuer.subject.rfc4514_string()}'" in refusal
+
+
+@pytest.mark.parametrize("client", TRANSPORTS)
+@pytest.mark.parametrize("issuer", [BILLING, NEXT_ORDERS, ROOT], ids=["sibling", "namesake", "root"])
+async def test_client_does_not_call_a_node_of_another_cluster(issuer: Issued, client: str, tmp_path: Path) -> None:
+    """A client without a certificate knows its cluster only by the intermediate in ca.crt."""
+    async with serving(config_of(Issued("n1", issuer).write(tmp_path, ROOT))) as node:
+        for own in (Issued("admin", ORDERS).credentials(ROOT), Credentials(bundle(ROOT, ORDERS))):
+            assert "a shared root is not enough" in await call(node, own, client)
+        assert "a shared root is not enough" in await call(node, Issued("n2", ORDERS).credentials(ROOT), client, "n1")
+
+
+async def test_root_two_levels_above_the_intermediate_does_not_count(tmp_path: Path) -> None:
+    """Only tls.crt shows the link between the two. Without that link the node cannot know, and the doctor warns."""
+    policy = Issued("policy", ROOT, is_intermediate=True)
+    orders = Issued("orders", policy, is_intermediate=True)
+    own = Issued("n1", orders)
+    async with serving(config := config_of(own.write(tmp_path, orders, ROOT))) as node:
+        assert await verdict(node, Issued("admin", orders)) == "user admin"
+        assert FOREIGN in await verdict(node, Issued("admin", ROOT))
+    async with serving(config_of(Issued("n1", BILLING).write(tmp_path / "billing", ROOT))) as node:
+        assert "a shared root is not enough" in await call(node, Issued("admin", orders).credentials(orders, ROOT))
+    (tmp_path / "tls.crt").write_bytes(own.pem)
+    assert any("beside an intermediate" in one.found for one in check_certificates(look(config, "", None)))
+
+
+async def test_cluster_directly_under_the_root_refuses_one_under_an_intermediate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node always does. A client does with kvwire; with grpcio, it cannot see the node's chain."""
+    async with serving(config_of(Issued("n1", ROOT).write(tmp_path))) as node:
+        assert FOREIGN in await verdict(node, Issued("admin", BILLING))
+    admin = Issued("admin", ROOT)
+    monkeypatch.setenv("KVCLIENT_CREDENTIALS", str(admin.write(tmp_path / "admin")))
+    async with serving(config_of(Issued("n1", BILLING).write(tmp_path, ROOT))) as node:
+        assert "a shared root is not enough" in await call(node, admin.credentials())
+        assert "a shared root is not enough" in str(await asyncio.to_thread(look_at, node.address))
+        assert FOREIGN in await call(node, admin.credentials(), "grpcio")
+
+
+@pytest.mark.parametrize("client", TRANSPORTS)
+async def test_client_with_only_the_root_and_no_certificate_still_connects(client: str, tmp_path: Path) -> None:
+    """An expired intermediate that was left in its ca.crt changes nothing."""
+    expired = Issued("former", ROOT, begins=-9 * DAY, ends=-DAY, is_intermediate=True)
+    async with serving(config_of(Issued("n1", ORDERS).write(tmp_path))) as node:
+        for authorities in (ROOT.pem, bundle(ROOT, expired)):
+            assert "neither a certificate nor a token" in await call(node, Credentials(authorities), client)
+
+
+async def test_intermediate_is_rotated_by_listing_both(tmp_path: Path) -> None:
+    """An open connection loses its identity when its issuer is retired, even though the root stays in ca.crt."""
+    config = config_of(Issued("n1", ORDERS).write(tmp_path, ROOT, ORDERS, NEXT_ORDERS))
+    async with serving(config) as node, trusting_channel(node, Issued("admin", ORDERS)) as old:
+        for own in (Issued("n1", ORDERS), Issued("n1", NEXT_ORDERS)):
+            own.write(tmp_path, ROOT, ORDERS, NEXT_ORDERS)
+            node.certificates.configure(config)
+            assert await answer(old) == "user admin"
+            for issuer in (ORDERS, NEXT_ORDERS):
+                assert await call(node, Issued("n2", issuer).credentials(ROOT, ORDERS, NEXT_ORDERS), name="n1") == "node n2"
+        own.write(tmp_path, ROOT, NEXT_ORDERS)
+        node.certificates.configure(config)
+        assert FOREIGN in await answer(old)
+
+
+async def test_change_of_the_issuer_without_listing_it_is_logged(tmp_path: Path) -> None:
+    """No anchor is removed here, so no connection is closed, and only the guard can refuse the open one."""
+    config = config_of(Issued("n1", ORDERS).write(tmp_path, ROOT))
+    async with serving(config) as node, trusting_channel(node, Issued("admin", ORDERS)) as old:
+        assert await answer(old) == "user admin"
+        Issued("n1", NEXT_ORDERS).write(tmp_path, ROOT)
+        with structlog.testing.capture_logs() as lines:
+            node.certificates.configure(config)
+        assert "will refuse its new certificate" in lines[0]["event"]
+        assert FOREIGN in await answer(old)
+
+
+@pytest.mark.parametrize("transport", TRANSPORTS)
+async def test_trust_domain_separates_clusters_of_one_authority(transport: str, tmp_path: Path) -> None:
+    """Callers need the domain, and they require it of the node. Any authority below ca.crt may issue it."""
+    directory = Issued("n1", ROOT, trust_domain="orders").write(tmp_path)
+    async with serving(config_of(directory, transport, trust_domain="orders")) as node:
+        for issuer in (ROOT, NEXT_ORDERS):
+            assert await call(node, Issued("admin", issuer, trust_domain="orders").credentials(ROOT), transport) == "user admin"
+        assert await call(node, node.certificates.for_peers, transport, "n1") == "node n1"
+        assert "names no trust domain" in await verdict(node, Issued("admin", ROOT))
+        assert "names the trust domain 'billing'" in await verdict(node, Issued("n2", ROOT, trust_domain="billing"))
+        billing = Issued("n1", ROOT, trust_domain="billing").write(tmp_path / "billing")
+        (billing / "trust_domain").write_text("billing\n")
+        for foreign in (
+            Issued("admin", ROOT, trust_domain="billing").credentials(),
+            Credentials.read(billing),
+            replace(Issued("admin", ROOT).credentials(), trust_domain="billing"),
+        ):
+            assert "expected node in the trust domain billing" in await call(node, foreign, transport)
+        (billing / "trust_domain").unlink()
+        async with serving(config_of(billing, trust_domain="billing")) as peer:
+            assert "in the trust domain billing" in await call(node, peer.certificates.for_peers, transport, "n1")
+
+
+async def test_node_without_a_trust_domain_refuses_certificates_that_name_one(tmp_path: Path) -> None:
+    """The other cluster's migration is enough to keep its certificates out."""
+    async with serving(config_of(Issued("n1", ROOT).write(tmp_path))) as node:
+        assert "has no security.trust_domain" in await verdict(node, Issued("admin", ROOT, trust_domain="billing"))
+
+
+async def test_trust_domain_is_adopted_without_refusing_a_member(tmp_path: Path) -> None:
+    """After each step of docs/security.md, the node works with peers that have and have not taken that step."""
+    authority = Authority.create(tmp_path / "orders")
+    directory = authority.issue("node", "n1")
+    adopting = config_of(directory, trust_domain="orders", trust_domain_required="false")
+    required = config_of(directory, trust_domain="orders")
+    admin = Credentials.read(authority.directory / "admin")
+    async with serving(config_of(directory)) as node:
+
+        async def step(config: Config, renews: bool = False) -> None:
+            async with serving(before[0]) as peer:
+                if renews:
+                    authority.set_trust_domain("orders")
+                    authority.issue("node", "n1")
+                node.certificates.configure(config)
+                assert await call(node, peer.certificates.for_peers, name="n1") == "node n1"
+                assert await call(peer, node.certificates.for_peers, name="n1") == "node n1"
+            before[0] = config
+
+        before = [config_of(directory)]
+        await step(adopting)
+        with pytest.raises(ConfigError, match="does not fit the trust domain orders"):
+            node.certificates.configure(required)
+        await step(adopting, renews=True)
+        renewed = Credentials.read(authority.issue("user", "admin"))
+        assert [await call(node, admin), await call(node, renewed)] == ["user admin", "user admin"]
+        await step(required)
+        assert await call(node, renewed) == "user admin"
+        assert "names no trust domain" in await call(node, admin)
+
+
+async def test_open_connection_ends_with_its_issuer(tmp_path: Path) -> None:
+    """TLS checks the chain only during the handshake."""
+    ending = Issued("ending", ROOT, ends=DAY, is_intermediate=True)
+    config = config_of(Issued("n1", ORDERS).write(tmp_path, ORDERS, ending))
+    async with serving(config) as node, trusting_channel(node, Issued("admin", ending)) as channel:
+        assert await answer(channel) == "user admin"
+        later = time.time() + 2 * DAY.total_seconds()
+        node.guard.wall_clock = lambda: later
+        assert "has expired" in await answer(channel)
+
+
+@pytest.mark.parametrize(
+    ("trusted", "domain", "security", "words"),
+    [
+        ((ORDERS,), "", {}, ""),
+        ((ORDERS,), "orders", {"trust_domain": "orders"}, ""),
+        ((ROOT,), "", {}, "contains 'CN=root', which may also vouch for other clusters"),
+        ((ROOT, ORDERS), "orders", {"trust_domain": "orders"}, "every authority below it can issue"),
+        ((ORDERS, BILLING), "", {}, "another intermediate authority, 'CN=billing'"),
+        ((ORDERS,), "orders", {}, "certificates that name none also count"),
+        ((ORDERS,), "", {"trust_domain": "orders", "trust_domain_required": "false"}, "no trust domain still count"),
+        ((ORDERS,), "billing", {"trust_domain": "orders"}, "does not fit the trust domain orders"),
+    ],
+)
+def test_doctor_reports_more_trust_than_the_cluster_needs(
+    trusted: tuple[Issued, ...], domain: str, security: dict[str, str], words: str, tmp_path: Path
+) -> None:
+    """It reports nothing if ca.crt holds only the cluster's own intermediate."""
+    config = config_of(Issued("n1", ORDERS, trust_domain=domain).write(tmp_path, *trusted), **security)
+    found = [one.found for one in check_certificates(look(config, "", None)) if one.level != "ok"]
+    assert [words in one for one in found] == ([True] if words else [])

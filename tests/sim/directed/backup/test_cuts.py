@@ -1,0 +1,184 @@
+"""Cuts of whole nodes in virtual time: what is in them, and what they cost those who write."""
+
+from __future__ import annotations
+
+import asyncio
+
+import grpc
+import pytest
+
+from kvapi.v1 import cuts_pb2
+from kvapi.v1.backup_pb2 import BeginBackupRequest, KeepBackupRequest, ReadBackupRequest
+from kvclient import AsyncClient, Delete, Increment, Put
+from kvnode.backup.backups import IDLE_MAX
+from kvnode.backup.cuts import CUTS_MAX, EVICTABLE_AFTER, KEPT
+from kvnode.errors import Unavailable
+from kvnode.protocol.raft import leader
+from tests.sim.backups import backup_stub, contents, read_backup
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.invariants import spread
+
+
+async def lead(cluster: SimulatedCluster, shard: int, name: str) -> None:
+    """Has another node lead a shard."""
+    node = cluster.node(cluster.leader(shard).name)
+    leader.start_transfer(node.replicas[shard].raft, name, cluster.loop.now)
+    node.driver.wake(shard)
+    await asyncio.sleep(0.3)
+    assert cluster.leader(shard).name == name
+
+
+@on_simulated_cluster(shards=2)
+async def test_backup_read_later_shows_nothing_that_was_written_or_flushed_since(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Rows from the store and from memory; a key's time, and that of a lease."""
+    await kv.put_many({"flushed": "1", "deleted": "1"})
+    await cluster.node("n1").flusher.flush()
+    await kv.delete("deleted")
+    await kv.put("expires", "1", ttl=100)
+    await kv.put("leased", "1", lease=kv.lease(20))
+    stub = backup_stub(cluster, "n2")
+    begun = await stub.BeginBackup(BeginBackupRequest())
+    await kv.put_many(dict.fromkeys(("flushed", "deleted", "expires", "new"), "2"))
+    await cluster.node("n1").flusher.flush()
+    chunks = list(await read_backup(stub, begun))
+    assert {key: seen.value for key, seen in contents(chunks).items()} == {b"flushed": b"1", b"expires": b"1", b"leased": b"1"}
+    ttls = {key: round(ttl / 1000) for chunk in chunks for key, ttl in zip(chunk.keys, chunk.ttls_ms, strict=True)}
+    assert ttls == {b"flushed": 0, b"expires": 100, b"leased": 20}
+
+
+@on_simulated_cluster(shards=2)
+async def test_transaction_cut_at_any_step_is_whole_or_absent_with_its_own_revisions(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """Puts, additions and deletions on two leaders, while one cut follows the other."""
+    await lead(cluster, 1, "n2")
+    stub, (a, b, c, d) = backup_stub(cluster, "n3"), spread(b"k", 4, 2)
+    states = [{}]
+
+    async def write() -> None:
+        for number in range(30):
+            rest = (Delete(c), Put(d, "x")) if number % 2 else (Put(c, "x"), Delete(d))
+            await kv.txn().then(Increment(a), Increment(b), *rest).run()
+            states.append({one.key: (one.value, one.revision, one.version) async for one in kv.range(prefix="k")})
+
+    writer, cuts = asyncio.create_task(write()), []
+    while not writer.done():
+        cuts.append(contents(await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))))
+    await writer
+    assert len(cuts) > 20
+    assert [cut for cut in cuts if cut not in states] == []
+
+
+@on_simulated_cluster()
+async def test_hold_that_nobody_releases_ends_by_itself_and_gives_no_cut(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """A write waits for 50 ms, and no longer."""
+    handlers = cluster.node("n1").backups.cuts.handlers
+    await handlers[cuts_pb2.HoldRequest](cuts_pb2.HoldRequest(cut=1, hold_ms=50))
+    began = cluster.loop.now
+    await kv.put("k", "v")
+    assert 0.05 <= cluster.loop.now - began < 0.06
+    with pytest.raises(Exception, match="has gone on"):
+        await handlers[cuts_pb2.ReleaseRequest](cuts_pb2.ReleaseRequest(cut=1))
+
+
+@on_simulated_cluster()
+async def test_write_during_a_hold_is_seen_by_no_replica_and_reads_go_on(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Else what somebody does about it could be in the backup without it."""
+    await cluster.node("n1").backups.cuts.handlers[cuts_pb2.HoldRequest](cuts_pb2.HoldRequest(cut=1, hold_ms=300))
+    writing = asyncio.create_task(kv.put("k", "v"))
+    await asyncio.sleep(0.25)
+    assert await kv.get("k") is None
+    assert not any(cluster.node(name).replicas[0].machine.keys for name in cluster.nodes)
+    await writing
+
+
+@on_simulated_cluster()
+async def test_leader_that_is_cut_off_gives_no_backup(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Another may have been elected."""
+    cluster.cut_off("n1")
+    with pytest.raises(grpc.RpcError):
+        await backup_stub(cluster, "n1").BeginBackup(BeginBackupRequest())
+    await cluster.until(lambda: not cluster.node("n1").backups.cuts, within=0.1)
+
+
+@on_simulated_cluster()
+async def test_backup_lasts_while_it_is_read_and_not_when_its_caller_is_gone(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """A chunk may be asked for again; none may be left out."""
+    await kv.put("k", "v")
+    stub = backup_stub(cluster, "n2")
+    request = ReadBackupRequest(backup=(await stub.BeginBackup(BeginBackupRequest())).backup)
+    await asyncio.sleep(KEPT + 1)
+    assert [(await stub.ReadBackup(request)).chunk.keys for _ in range(2)] == [[b"k"]] * 2
+    with pytest.raises(grpc.RpcError, match="next chunk"):
+        await stub.ReadBackup(ReadBackupRequest(backup=request.backup, number=2))
+    await asyncio.sleep(IDLE_MAX + 1)
+    assert not cluster.node("n1").backups.cuts
+    with pytest.raises(grpc.RpcError, match="Begin another"):
+        await stub.ReadBackup(request)
+
+
+@on_simulated_cluster()
+async def test_new_backup_evicts_only_a_backup_whose_client_is_silent(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Reads and heartbeats both protect a backup, also when they arrive through another node than the leader."""
+    await kv.put("k", "v")
+    stub = backup_stub(cluster, "n2")
+    backups = [(await stub.BeginBackup(BeginBackupRequest())).backup for _ in range(CUTS_MAX)]
+    reading, *beating, silent = backups
+    with pytest.raises(grpc.RpcError, match="backups run"):
+        await stub.BeginBackup(BeginBackupRequest())
+    await asyncio.sleep(EVICTABLE_AFTER)
+    await stub.ReadBackup(ReadBackupRequest(backup=reading))
+    for backup in beating:
+        await stub.KeepBackup(KeepBackupRequest(backup=backup))
+    await backup_stub(cluster, "n3").BeginBackup(BeginBackupRequest())
+    with pytest.raises(grpc.RpcError, match="backups run"):
+        await stub.BeginBackup(BeginBackupRequest())
+    with pytest.raises(grpc.RpcError, match="evicted"):
+        await stub.ReadBackup(ReadBackupRequest(backup=silent))
+    for backup in (reading, *beating):
+        assert (await stub.ReadBackup(ReadBackupRequest(backup=backup))).chunk.keys == [b"k"]
+
+
+@on_simulated_cluster()
+async def test_store_that_has_lost_a_row_gives_no_backup_until_it_is_repaired(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """No checksum tells of a row that is not there; the shard's count of keys does."""
+    await kv.put_many({"a": "1", "b": "1"})
+    await cluster.node("n1").flusher.flush()
+    cluster.nodes["n1"].store.commit({0: [(b"da", None)]})
+    stub = backup_stub(cluster, "n2")
+    with pytest.raises(grpc.RpcError, match="1 keys are missing"):
+        await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))
+    await cluster.until(lambda: cluster.nodes["n1"].store.get(0, b"da"))
+
+
+@on_simulated_cluster()
+async def test_new_leader_gives_no_backup_before_it_knows_what_the_last_one_answered(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """It has the entry, but has not heard that it is committed."""
+    await kv.put("k", "v")
+    cluster.nodes["n1"].kill()
+    while not (leaders := [cluster.node(name) for name in ("n2", "n3") if cluster.node(name).replicas[0].is_leader]):
+        await asyncio.sleep(0.0001)
+    assert not leaders[0].replicas[0].machine.keys
+    with pytest.raises(Unavailable, match="no cut of shard 0"):
+        await leaders[0].backups.begin(BeginBackupRequest())
+
+
+@on_simulated_cluster(nodes=1)
+async def test_backup_in_the_middle_of_a_flush_has_its_rows(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """They have left the memory table, and are not in the store yet."""
+    await kv.put("k", "v")
+    node = cluster.node("n1")
+    flushing = asyncio.ensure_future(node.flusher.flush())
+    while not node.tables[0]._frozen:
+        await asyncio.sleep(0)
+    begun = await node.backups.begin(BeginBackupRequest())
+    await flushing
+    assert list(contents(await read_backup(backup_stub(cluster, "n1"), begun))) == [b"k"]

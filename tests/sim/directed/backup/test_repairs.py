@@ -1,0 +1,104 @@
+"""A row that fails its checksum, in whole nodes on virtual time: who finds it, and how it comes back."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvapi.v1.kv_pb2 import IncrementRequest
+from kvclient import AsyncClient, Increment, errors
+from kvnode.errors import DamagedRow
+from kvnode.runtime.repairs import FIRST_SCRUB_AFTER
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+
+
+async def damage(cluster: SimulatedCluster, kv: AsyncClient, *names: str) -> None:
+    """Keys a and b hold 1 in all stores; then b is damaged in some."""
+    await kv.put_many({"a": "1", "b": "1"})
+    await asyncio.sleep(0.5)
+    for name in cluster.nodes:
+        await cluster.node(name).flusher.flush()
+    for name in names:
+        cluster.nodes[name].store.damage(0, b"db")
+
+
+async def await_repair(cluster: SimulatedCluster, value: bytes, *names: str) -> None:
+    """Until these are repaired; all replicas are the same then, and both keys have the value."""
+    await cluster.until(lambda: all(cluster.node(name).repairs.repaired for name in names), within=FIRST_SCRUB_AFTER + 20)
+    await asyncio.sleep(1)
+    machines = [cluster.node(name).replicas[0].machine for name in cluster.nodes]
+    assert len({machine.state_hash for machine in machines}) == 1
+    assert [version.value for machine in machines for _, version in machine.scan(b"", None)] == [value] * 6
+
+
+@pytest.mark.parametrize("names", [("n1",), ("n2",), ("n1", "n2")])
+@on_simulated_cluster()
+async def test_damage_that_nobody_reads_is_found_by_the_scrub(
+    cluster: SimulatedCluster, kv: AsyncClient, names: tuple[str]
+) -> None:
+    """Of the leader, a follower, or both."""
+    await damage(cluster, kv, *names)
+    await await_repair(cluster, b"1", *names)
+
+
+@on_simulated_cluster()
+async def test_read_of_a_damaged_row_is_answered_by_another_replica(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """And the repair begins at once."""
+    await damage(cluster, kv, "n1")
+    assert (await kv.get("b")).value == b"1"
+    await cluster.until(lambda: cluster.node("n1").repairs.repaired, within=2)
+
+
+@pytest.mark.parametrize("name", ["n1", "n2"])
+@on_simulated_cluster()
+async def test_write_that_meets_a_damaged_row_takes_effect_once_everywhere(
+    cluster: SimulatedCluster, kv: AsyncClient, name: str
+) -> None:
+    """While more writes follow."""
+    await damage(cluster, kv, name)
+    for _ in range(20):
+        await kv.txn().then(Increment("a"), Increment("b")).run()
+        await asyncio.sleep(0.02)
+    await await_repair(cluster, b"21", name)
+
+
+@on_simulated_cluster()
+async def test_half_applied_entry_is_neither_read_nor_flushed(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """One entry adds to both keys. Were its first half flushed, a restart would add twice."""
+    await damage(cluster, kv, "n2")
+    node = cluster.node("n2")
+    await node.repairs.stop()
+    stub = cluster.stub("n1")
+    for key in (b"a", b"b"):
+        await stub.Increment(IncrementRequest(key=key, consistency="CONSISTENCY_EVENTUAL"))
+    await cluster.until(lambda: node.replicas[0].machine.torn_by)
+    before = node.store.get(0, b"da")
+    assert node.tables[0].get(b"da") != before
+    with pytest.raises(DamagedRow):
+        node.replicas[0].machine.version(b"a")
+    await node.flusher.flush()
+    assert node.store.get(0, b"da") == before
+
+
+@on_simulated_cluster(nodes=1)
+async def test_only_copy_with_a_damaged_row_serves_all_other_keys(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """A write of that key is refused before it gets into the log."""
+    await damage(cluster, kv, "n1")
+    for ask in (lambda: kv.put("b", "2"), lambda: kv.get("b"), lambda: kv.increment("b")):
+        with pytest.raises(errors.Corrupt):
+            await ask()
+    assert (await kv.increment("a")).value == 2
+    assert cluster.node("n1").repairs.damaged == [0]
+
+
+@on_simulated_cluster()
+async def test_damaged_row_of_expiry_is_not_passed_over_at_the_second_look(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The replica would keep a key that the others delete."""
+    await kv.put("k", "v", ttl=100)
+    node = cluster.node("n1")
+    await node.flusher.flush()
+    node.store.damage(0, next(node.store.scan(0, b"x", b"y"))[0])
+    for _ in range(2):
+        with pytest.raises(DamagedRow):
+            node.replicas[0].machine.expiry.has_due(200_000)

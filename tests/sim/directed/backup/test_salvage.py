@@ -1,0 +1,63 @@
+"""What is made of the disks that are left, and what is said about it."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+
+import pytest
+
+from kvclient import AsyncClient, Put
+from kvclient.hashing import shard_of
+from kvnode.backup.salvage import Remains, Salvage
+from kvnode.errors import UnusableDirectory
+from kvnode.runtime.recovery import replay
+from kvnode.storage.log import Log
+from tests.sim.backups import contents
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.invariants import spread
+
+KEYS = sorted(spread(b"k", 2, 2), key=lambda key: shard_of(key, 2))
+
+
+def remains(cluster: SimulatedCluster, name: str) -> Remains:
+    """Of a node that is killed now."""
+    machine = cluster.nodes[name]
+    machine.kill()
+    recovered = replay(Log(machine.disk, cluster.config.storage.segment_size_bytes).recover())
+    return Remains(recovered.identity, recovered.cluster_map, recovered, machine.store, {})
+
+
+@on_simulated_cluster()
+async def test_salvage_of_several_disks_takes_the_best_log(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """In whichever order they are given; none of another founding."""
+    await kv.put("k", "old")
+    await asyncio.sleep(0.5)
+    behind = remains(cluster, "n3")
+    await kv.put("k", "new")
+    ahead = remains(cluster, "n2")
+    for given, value in (([behind], b"old"), ([behind, ahead], b"new"), ([ahead, behind], b"new")):
+        assert contents(Salvage(given).chunks())[b"k"].value == value
+    behind.cluster_map.history += 1
+    with pytest.raises(UnusableDirectory, match="different clusters"):
+        Salvage([behind, ahead])
+
+
+@on_simulated_cluster(shards=2)
+async def test_transaction_whose_logs_end_anywhere_is_whole_absent_or_named(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Every pair of lengths of the two logs, and a shard that is lost altogether."""
+    await kv.txn().then(*(Put(key, "v") for key in KEYS)).run()
+    await asyncio.sleep(2)
+    left, seen = remains(cluster, "n2"), set()
+    logs = [left.recovered.shard(shard) for shard in (0, 1)]
+    whole = [list(log.entries) for log in logs]
+    for lengths in itertools.product(*(range(len(entries) + 1) for entries in whole)):
+        for log, entries, length in zip(logs, whole, lengths, strict=True):
+            log.entries = entries[:length]
+        found = Salvage([left])
+        keys, words = list(contents(found.chunks())), " ".join(found.header.losses)
+        seen.add(len(keys))
+        assert ("ALL ITS KEYS ARE LOST" in words) == (0 in lengths)
+        assert ("missing in shard" in words) == (len(keys) == 1), (lengths, words)
+        assert len(keys) != 1 or f"(keys: {keys[0].decode()!r}) and missing in shard {1 - KEYS.index(keys[0])}" in words
+    assert seen == {0, 1, 2}

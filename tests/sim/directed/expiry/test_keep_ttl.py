@@ -1,0 +1,210 @@
+"""Writes that keep a key's TTL or lease (invariant 19): the SDK on whole nodes, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import kv_pb2
+from kvclient import AsyncClient, AsyncTransaction, Increment, Put, errors
+from kvnode import level
+from kvnode.api import check_expiry
+from kvnode.errors import Unsupported
+from kvnode.routing.shard_map import ShardMap
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+
+Write = Callable[..., Awaitable[Any]]
+OTHER_SHARDS = [Put(f"other/{number}", "") for number in range(8)]
+
+
+def writes_of(kv: AsyncClient) -> dict[str, Write]:
+    """Return every way to change the value "1" of a key to "2". Each takes the key and the expiry options."""
+
+    async def revision(key: str) -> int:
+        return (await kv.get(key)).revision
+
+    async def compare_and_set(key: str, **options: Any) -> None:
+        await kv.compare_and_set(key, "2", await revision(key), **options)
+
+    async def conditional_put(key: str, **options: Any) -> None:
+        await kv.put(key, "2", if_revision=await revision(key), **options)
+
+    async def conditional_batch(key: str, **options: Any) -> None:
+        await kv.batch().put(key, "2", if_revision=await revision(key), **options).run()
+
+    async def read_and_put(key: str, **options: Any) -> None:
+        async with kv.transaction() as t:
+            await t.get(key)
+            t.put(key, "2", **options)
+
+    async def blind_put(key: str, **options: Any) -> None:
+        async with kv.transaction() as t:
+            t.put(key, "2", **options)
+
+    async def add(key: str, **options: Any) -> None:
+        async with kv.transaction() as t:
+            t.increment(key, **options)
+
+    return {
+        "plain put": lambda key, **options: kv.put(key, "2", **options),
+        "plain eventual put": lambda key, **options: kv.put(key, "2", consistency="eventual", **options),
+        "plain eventual put, 2 acks": lambda key, **options: kv.put(key, "2", consistency="eventual", acks=2, **options),
+        "plain put_many": lambda key, **options: kv.put_many({key: "2"}, **options),
+        "plain batch put": lambda key, **options: kv.batch().put(key, "2", **options).get("other/0").run(),
+        "plain Put": lambda key, **options: kv.txn().then(Put(key, "2", **options)).run(),
+        "plain Put, two phases": lambda key, **options: kv.txn().then(Put(key, "2", **options), *OTHER_SHARDS).run(),
+        "plain t.put": blind_put,
+        "compare_and_set": compare_and_set,
+        "put if_revision": conditional_put,
+        "batch put if_revision": conditional_batch,
+        "t.put after t.get": read_and_put,
+        "increment": kv.increment,
+        "eventual increment": lambda key, **options: kv.increment(key, consistency="eventual", **options),
+        "batch increment": lambda key, **options: kv.batch().increment(key, **options).run(),
+        "Increment": lambda key, **options: kv.txn().then(Increment(key, **options), *OTHER_SHARDS).run(),
+        "t.increment": add,
+    }
+
+
+async def ttls_of(kv: AsyncClient, keys: Any, consistency: Any = "strong") -> dict[str, int | None]:
+    """Return the TTL of each key, rounded to hundreds of seconds."""
+    found = await kv.get_many(keys, consistency=consistency)
+    return {key: value.ttl and round(value.ttl, -2) for key, value in found.items()}
+
+
+@pytest.mark.parametrize(
+    ("before", "options", "after_plain", "after_others"),
+    [
+        (100, {}, None, 100),
+        (100, {"keep_ttl": True}, 100, 100),
+        (100, {"keep_ttl": False}, None, None),
+        (100, {"keep_ttl": False, "ttl": 500}, 500, 500),
+        (100, {"keep_ttl": True, "ttl": 500}, 100, 100),
+        (None, {"keep_ttl": True, "ttl": 500}, 500, 500),
+        (None, {"keep_ttl": True}, None, None),
+    ],
+)
+@on_simulated_cluster(shards=2)
+async def test_every_write_takes_ttl_and_keep_ttl(
+    cluster: SimulatedCluster, kv: AsyncClient, before: Any, options: Any, after_plain: Any, after_others: Any
+) -> None:
+    """Only the default differs: a write that depends on the old value keeps the TTL, and a plain one removes it."""
+    writes = writes_of(kv)
+    await kv.put_many(dict.fromkeys(writes, "1"), ttl=before)
+    await asyncio.sleep(0.3)
+    for key, write in writes.items():
+        await write(key, **options)
+    await asyncio.sleep(0.3)
+    assert {value.text for value in (await kv.get_many(writes)).values()} == {"2"}
+    assert await ttls_of(kv, writes) == {key: after_plain if key.startswith("plain") else after_others for key in writes}
+
+
+@on_simulated_cluster(shards=2)
+async def test_ttl_alone_replaces_the_old_one_except_in_increments(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """A conditional write with `ttl` refreshes a session, and an increment with `ttl` does not extend a window."""
+    writes = writes_of(kv)
+    await kv.put_many(dict.fromkeys(writes, "1"), ttl=100)
+    await asyncio.sleep(0.3)
+    for key, write in writes.items():
+        await write(key, ttl=500)
+    await asyncio.sleep(0.3)
+    assert await ttls_of(kv, writes) == {key: 100 if "ncrement" in key else 500 for key in writes}
+
+
+@on_simulated_cluster(shards=2)
+async def test_kept_expiry_time_is_exact_on_every_replica(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The stored time does not move, also when a follower forwards the write, and watchers see the key expire."""
+
+    def stored() -> list[int]:
+        machines = [replica.machine for name in cluster.nodes for replica in cluster.node(name).replicas.values()]
+        return [version.expires for machine in machines if (version := machine.version(b"k"))]
+
+    await kv.put("k", "1", ttl=5)
+    await asyncio.sleep(0.3)
+    before = stored()
+    for write in writes_of(kv).values():
+        await write("k", keep_ttl=True)
+        await asyncio.sleep(0.1)
+    await cluster.stub("n3").Put(kv_pb2.PutRequest(key_text="k", value_text="forwarded", keep_ttl=True))
+    await asyncio.sleep(0.3)
+    assert stored() == before == [before[0]] * 3
+    async with kv.watch("k", only="delete") as ends:
+        assert (await ends.next()).cause == "expired"
+
+
+@on_simulated_cluster(shards=2)
+async def test_kept_lease_takes_the_key_with_it(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """`compare_and_set` can also attach a key to a lease."""
+    writes = writes_of(kv)
+    async with kv.lease(30) as lease:
+        for key in writes:
+            await kv.compare_and_set(key, "1", 0, lease=lease)
+        await asyncio.sleep(0.3)
+        for key, write in writes.items():
+            await write(key, keep_ttl=True)
+        await asyncio.sleep(0.3)
+        assert {value.text for value in (await kv.get_many(writes)).values()} == {"2"}
+    await asyncio.sleep(0.3)
+    assert await kv.get_many(writes) == dict.fromkeys(writes)
+
+
+@on_simulated_cluster()
+async def test_tentative_value_shows_the_ttl_that_it_will_have(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The accepting node is cut off, and restarts before the writes reach the log."""
+    await kv.put_many({"kept": "1", "removed": "1"}, ttl=1_000)
+    await asyncio.sleep(0.3)
+    cluster.cut_off("n3")
+    stub, eventual = cluster.stub("n3"), kv_pb2.CONSISTENCY_EVENTUAL
+    await stub.Put(kv_pb2.PutRequest(key=b"kept", value=b"2", consistency=eventual, keep_ttl=True))
+    await stub.Increment(kv_pb2.IncrementRequest(key=b"removed", consistency=eventual, keep_ttl=False))
+    shown = [await stub.Get(kv_pb2.GetRequest(key=key, consistency=eventual)) for key in (b"kept", b"removed")]
+    assert [(one.tentative, one.HasField("ttl_ms")) for one in shown] == [(True, True), (True, False)]
+    cluster.nodes["n3"].kill()
+    cluster.nodes["n3"].start()
+    cluster.network.heal()
+    await cluster.until(lambda: cluster.node("n1").replicas[0].machine.version(b"removed").value == b"2")
+    assert (await kv.get("kept")).text == "2"
+    assert await ttls_of(kv, ["kept", "removed"]) == {"kept": 1_000, "removed": None}
+
+
+@on_simulated_cluster()
+async def test_transaction_keeps_what_its_own_earlier_write_left(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Only the last write of a key is sent, but the result is that of all writes in order."""
+    keys = ["given", "removed", "deleted", "twice", "replaced", "added"]
+    await kv.put_many(dict.fromkeys(keys, "1"), ttl=100)
+
+    async def body(t: AsyncTransaction) -> None:
+        t.put("given", "2", ttl=500)
+        t.put("removed", "2")
+        t.put("replaced", "2", ttl=500)
+        t.increment("added", ttl=500, keep_ttl=False)
+        for key in keys[:4]:
+            await t.get(key)
+        t.delete("deleted")
+        t.put("twice", "2")
+        for key in keys[:5]:
+            t.put(key, "3")
+        t.increment("added")
+
+    await kv.run_in_transaction(body)
+    assert list((await ttls_of(kv, keys)).values()) == [500, None, None, 100, None, 500]
+
+
+@on_simulated_cluster(nodes=1)
+async def test_keep_ttl_that_is_no_bool_is_refused(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """`keep_ttl=60` is a slip for `ttl=60`, and would leave a new key without a TTL."""
+    await kv.put("k", "1")
+    for write in writes_of(kv).values():
+        with pytest.raises(errors.InvalidArgument, match="keep_ttl: 60 is neither True nor False"):
+            await write("k", keep_ttl=60)
+
+
+def test_keep_ttl_alone_needs_no_cluster_level() -> None:
+    """`compare_and_set` sends it by default, and must work during a rolling upgrade."""
+    shard_map = ShardMap(1, {"n1": "h:1"}, (("n1",),), level=level.EXPIRY - 1)
+    check_expiry.check_put(kv_pb2.PutRequest(key=b"k", keep_ttl=True), shard_map)
+    with pytest.raises(Unsupported):
+        check_expiry.check_put(kv_pb2.PutRequest(key=b"k", keep_ttl=True, ttl_ms=100), shard_map)

@@ -1,0 +1,181 @@
+"""Keys that expire, and leases, as applications use them: the SDK on whole nodes, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from datetime import timedelta
+from typing import Any
+
+import pytest
+
+from kvclient import AsyncClient, Get, Increment, Key, LeaseEnded, Put, errors
+from kvclient.hashing import shard_of
+from kvnode import limits
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+
+
+@on_simulated_cluster(shards=3)
+async def test_key_with_a_ttl_ends_on_time_however_it_was_written(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """And every read says what is left."""
+    await kv.put("starts the clocks", "", ttl=100)
+    await asyncio.sleep(0.5)
+    began = cluster.loop.now
+    await kv.put("k1", "v", ttl=timedelta(seconds=2))
+    await kv.put("k2", "v", ttl=2, consistency="eventual")
+    await kv.put_many({"k3": "v"}, ttl=2)
+    await kv.batch().put("k4", "v", ttl=2).increment("k5", ttl=2).increment("k6", ttl=2, consistency="eventual").run()
+    await kv.txn().then(Put("k7", json=1, ttl=2), Increment("k8", ttl=2)).run()
+    async with kv.transaction() as transaction:
+        transaction.put("k9", "v", ttl=2)
+    await asyncio.sleep(began + 1.95 - cluster.loop.now)
+    read = [*[item async for item in kv.range(prefix="k")], await kv.get("k1"), *(await kv.txn().then(Get("k7")).run()).results]
+    assert [0 < one.ttl < 1.2 for one in read] == [True] * 11
+    await asyncio.sleep(0.25)
+    assert await kv.count(prefix="k") == 0
+
+
+@pytest.mark.parametrize("consistency", ["strong", "eventual"])
+@on_simulated_cluster()
+async def test_increment_of_a_key_that_expires_keeps_its_time(
+    cluster: SimulatedCluster, kv: AsyncClient, consistency: Any
+) -> None:
+    """So a window of a rate limiter ends, however often it is asked."""
+    for ttl in (3, None, 3):
+        await kv.increment("n", ttl=ttl, consistency=consistency)
+        await asyncio.sleep(0.9)
+    assert (await kv.get("n")).text == "3"
+    await asyncio.sleep(0.5)
+    assert await kv.get("n") is None
+
+
+@on_simulated_cluster(shards=3)
+async def test_lease_keeps_keys_on_all_shards_through_a_rolling_restart(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With one part a shard; when it is left all its keys are gone, also if that takes several entries."""
+    monkeypatch.setattr(limits, "EXPIRE_MAX", 2)
+    monkeypatch.setattr(limits, "LEASES_PAGE_MAX", 2)
+    async with kv.lease(5) as lease:
+        await asyncio.gather(*(kv.put(f"k{number}", "v", lease=lease) for number in range(30)))
+        for sim in cluster.nodes.values():
+            sim.kill()
+            await asyncio.sleep(4)
+            sim.start()
+            await asyncio.sleep(2)
+        lease.check()
+        assert (await kv.count(), [one.ttl async for one in kv.leases()]) == (30, [5, 5, 5])
+    assert await kv.count() == 0
+    with pytest.raises(LeaseEnded):
+        await kv.put("k0", "v", lease=lease)
+
+
+@on_simulated_cluster(shards=3)
+async def test_lease_that_loses_one_part_gives_up_the_others(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """With its next renewal."""
+    async with kv.lease(30) as lease:
+        await asyncio.gather(*(kv.put(f"k{number}", "v", lease=lease) for number in range(30)))
+        part = (await kv.get("k0")).lease
+        assert (await kv.revoke(part), await kv.revoke(part)) == (True, False)
+        assert await lease.lost.wait(12)
+        await asyncio.sleep(0.1)
+        assert await kv.count() == 0
+
+
+@on_simulated_cluster()
+async def test_renewals_of_many_are_few_entries_and_pass_full_queues(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Invariant 21: while the node refuses all else, and the client's operations wait."""
+    leases = [kv.lease(6) for _ in range(200)]
+    await asyncio.gather(*(lease.id_for("k") for lease in leases))
+    monkeypatch.setattr(limits, "PROPOSALS_PER_SHARD_MAX", 0)
+    cluster.node("n1").kv.overload.under_way = 1 << 30
+    monkeypatch.setattr(kv._admissions, "take", lambda _: cluster.loop.create_future())
+    before = cluster.node("n1").replicas[0].applied
+    await asyncio.sleep(20)
+    assert not any(lease.lost for lease in leases)
+    assert cluster.node("n1").replicas[0].applied - before < 35
+
+
+@on_simulated_cluster()
+async def test_many_keys_that_expire_at_once_are_collected_as_fast(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Entry follows entry, and then the shard is quiet again."""
+    monkeypatch.setattr(limits, "EXPIRE_MAX", 4)
+    monkeypatch.setattr(limits, "COLLECT_TOMBSTONES_MAX", 16)
+    machine = cluster.node("n1").replicas[0].machine
+    await kv.put_many({f"k{number}": "v" for number in range(400)}, ttl=1)
+    await cluster.until(lambda: not machine.keys, within=1.5)
+    await cluster.until(lambda: not machine.tombstones, within=4)
+    applied = machine.applied
+    await asyncio.sleep(5)
+    assert machine.applied == applied
+
+
+@on_simulated_cluster(nodes=1)
+async def test_sequential_keys_sort_the_newest_first(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Their names are in the answers."""
+    keys = [(await kv.put("{log}/", "v", sequential=True)).key for _ in range(20)]
+    assert [item.key async for item in kv.range(reverse=True)] == keys
+
+
+@on_simulated_cluster(nodes=1)
+async def test_cluster_of_the_level_before_proposes_nothing_that_expires(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Its nodes may go back to a release that would not understand it."""
+    node = cluster.node("n1")
+    node.shard_map.level, applied = 1, node.replicas[0].applied
+    for attempt in (
+        kv.put("k", "v", ttl=1),
+        kv.put("k", "v", ttl=1, consistency="eventual"),
+        kv.put("{k}", "v", sequential=True),
+        kv.increment("k", ttl=1),
+        kv.txn().else_(Put("k", "v", ttl=1)).run(),
+        kv.lease().id_for("k"),
+        kv.revoke(1024),
+    ):
+        with pytest.raises(errors.Unsupported, match="finish-upgrade"):
+            await attempt
+    await asyncio.sleep(2)
+    assert node.replicas[0].applied == applied
+
+
+@pytest.mark.parametrize(
+    ("options", "field"),
+    [
+        ({"ttl": 0}, "ttl"),
+        ({"ttl": float("nan")}, "ttl"),
+        ({"lease": "mine"}, "lease"),
+        ({"lease": 1025}, "lease"),
+        ({"lease": 1024, "ttl": 1}, "ttl_ms"),
+        ({"lease": 1024, "consistency": "eventual"}, "lease"),
+        ({"sequential": True}, "sequential"),
+    ],
+)
+@on_simulated_cluster(nodes=1)
+async def test_put_with_an_impossible_end_names_the_field(
+    cluster: SimulatedCluster, kv: AsyncClient, options: Any, field: str
+) -> None:
+    """A time of 0 does not mean for ever."""
+    with pytest.raises(errors.InvalidArgument) as refused:
+        await kv.put("k", "v", **options)
+    assert refused.value.field == field
+
+
+@pytest.mark.parametrize("is_revoked", [False, True])
+@on_simulated_cluster(shards=2)
+async def test_key_that_transactions_keep_reading_ends_all_the_same(
+    cluster: SimulatedCluster, kv: AsyncClient, is_revoked: bool
+) -> None:
+    """Their shared locks overlap."""
+    lease, began = kv.lease(60), cluster.loop.now
+    await (kv.put("k", "v", lease=lease) if is_revoked else kv.put("k", "v", ttl=0.1))
+
+    async def read(number: int) -> None:
+        await asyncio.sleep(number * 0.0031)
+        while await kv.txn().if_(Key("k").exists()).then(Put(f"o{number}", "")).run():
+            assert cluster.loop.now - began < (0.27 if is_revoked else 0.5)
+            if number < 4 and cluster.loop.now - began > 0.2:
+                await lease.revoke()
+
+    await asyncio.gather(*(read(number) for number in range(40) if shard_of(b"o%d" % number, 2) != shard_of(b"k", 2)))

@@ -1,0 +1,187 @@
+"""Tests of nodes that start at other addresses than the cluster map has, with whole nodes in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+
+import pytest
+from structlog.testing import capture_logs
+
+from kvapi.v1 import cluster_pb2, failure_detection_pb2, kv_pb2, members_pb2
+from kvclient import AsyncClient
+from kvctl.commands.health import judge
+from kvnode.api.cluster_service import ClusterService
+from kvnode.errors import InvalidRequest, OldCopy, Unavailable
+from kvnode.runtime.transport import PeerUnreachable
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.operators import unsettled
+
+OLD = {f"n{number}": f"127.0.0.1:{7400 + number}" for number in range(1, 6)}
+NEW = {f"n{number}": f"127.0.0.2:{7400 + number}" for number in range(1, 6)}
+
+
+def restart(cluster: SimulatedCluster, addresses: dict[str, str]) -> None:
+    """Kill these nodes, and start them at these addresses."""
+    for name in addresses:
+        cluster.nodes[name].kill()
+    cluster.move(addresses)
+    for name in addresses:
+        cluster.nodes[name].start()
+
+
+async def settle(cluster: SimulatedCluster) -> None:
+    """Wait until all nodes have the same map, with the address that each node has, and call each other there."""
+    await cluster.until(lambda: not unsettled(cluster))
+    nodes = [cluster.node(sim.name) for sim in cluster.live()]
+    links = [link for node in nodes for link in node.membership.detector.reachability.links.values()]
+    await cluster.until(lambda: not any(link.is_failing or link.other_address for link in links))
+
+
+@pytest.mark.parametrize(
+    ("nodes", "addresses"),
+    [
+        (1, {"n1": NEW["n1"]}),
+        (3, {"n1": NEW["n1"]}),
+        (3, {name: NEW[name] for name in ("n1", "n2", "n3")}),
+        (3, {"n1": OLD["n2"], "n2": OLD["n1"]}),
+        (3, {"n1": OLD["n2"], "n2": OLD["n3"], "n3": OLD["n1"]}),
+    ],
+    ids=["alone", "one", "all", "two swap", "all rotate"],
+)
+def test_the_map_follows_nodes_that_move(nodes: int, addresses: dict[str, str]) -> None:
+    """The data are served at the new addresses, and the log tells of the difference and of its end."""
+
+    @on_simulated_cluster(nodes=nodes, shards=2)
+    async def check(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+        await kv.put("key", "before")
+        with capture_logs() as logs:
+            restart(cluster, addresses)
+            await settle(cluster)
+        async with await cluster.client("after") as after:
+            assert (await after.get("key")).value == b"before"
+        told = [(line["log_level"], line.get("configured")) for line in logs if line.get("member") == "n1"]
+        assert ("warning", addresses["n1"]) in told
+        assert ("info", None) in told
+
+    check()
+
+
+@on_simulated_cluster(shards=3)
+async def test_a_client_follows_nodes_that_move_one_by_one(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Only the file of the node that moves is edited. In the end no address that the client was given is in use."""
+    cluster.listed = {name: dict(cluster.network.addresses) for name in cluster.nodes}
+    for name in cluster.nodes:
+        restart(cluster, {name: NEW[name]})
+        await settle(cluster)
+        for number in range(12):
+            await kv.put(f"key/{number}", name)
+    assert (await kv.get("key/0")).value == b"n3"
+
+
+@on_simulated_cluster(nodes=5, shards=5)
+async def test_nodes_that_the_other_files_lack_move_with_the_cluster(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """n4 and n5 were added later: each knows the first three nodes, and no other file names it."""
+    cluster.listed = {node: {name: NEW[name] for name in ("n1", "n2", "n3")} for node in cluster.nodes}
+    restart(cluster, NEW)
+    await settle(cluster)
+
+
+@on_simulated_cluster()
+async def test_a_node_that_was_down_finds_the_nodes_that_moved_meanwhile(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Its map and its file have only old addresses of the others."""
+    cluster.listed = {"n3": dict(cluster.network.addresses)}
+    cluster.nodes["n3"].kill()
+    restart(cluster, {"n1": NEW["n1"], "n2": NEW["n2"]})
+    await cluster.until(lambda: cluster.node("n1").map.epoch == 3)
+    cluster.nodes["n3"].start()
+    await settle(cluster)
+
+
+@on_simulated_cluster()
+async def test_a_stale_file_does_not_replace_a_working_address(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The file's address is tried only while n2 is down, and no client's request is forwarded there."""
+    cluster.listed = {"n1": {**cluster.network.addresses, "n2": NEW["n2"]}}
+    restart(cluster, {"n1": OLD["n1"]})
+    node = cluster.node("n1")
+    for _ in range(100):
+        await asyncio.sleep(0.05)
+        assert node.addresses.of("n2") == OLD["n2"]
+    cluster.nodes["n2"].kill()
+    await cluster.until(lambda: node.addresses.of("n2") == NEW["n2"])
+    with pytest.raises(PeerUnreachable, match="does not answer at its address in the cluster map"):
+        await node.transport.forward("n2", kv_pb2.PutRequest(key=b"key"), 1.0, 1)
+    cluster.nodes["n2"].start()
+    await settle(cluster)
+    assert node.map.epoch == 1
+
+
+@on_simulated_cluster()
+async def test_an_advertised_address_that_does_not_work_stays_out_of_the_map(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """n2 still listens at its old address, so it is called there, and `kvctl health` shows the difference."""
+    restart(cluster, {"n2": NEW["n2"]})
+    cluster.network.addresses["n2"] = OLD["n2"]
+    await asyncio.sleep(10)
+    service = ClusterService(cluster.node("n1"))
+    assert cluster.node("n1").membership.detector.routable("n2")
+    problems = judge(await service.topology(cluster_pb2.TopologyRequest()), {}).problems
+    assert problems[0].startswith(f"n2 advertises {NEW['n2']}, but the cluster map has {OLD['n2']}")
+
+
+def next_start_of(cluster: SimulatedCluster, name: str, address: str) -> failure_detection_pb2.HeartbeatRequest:
+    """Return the first heartbeat to n1 from a copy of a node's data directory that is started at `address`."""
+    node = cluster.node(name)
+    request = failure_detection_pb2.HeartbeatRequest(address=address, lives=[*node.identity.marks, 12345])
+    node.envelopes.seal("n1", request)
+    request.message.from_incarnation += 1
+    return request
+
+
+@on_simulated_cluster()
+async def test_a_copy_that_starts_elsewhere_does_not_displace_the_running_member(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The copy is up to date, so its marks do not give it away. It is refused at first, and then told to end."""
+    request = next_start_of(cluster, "n2", NEW["n2"])
+    node = cluster.node("n1")
+    with pytest.raises(Unavailable, match="as soon as it is certain"):
+        await node.endpoint.handle(copy.copy(request))
+    await asyncio.sleep(1)
+    with pytest.raises(OldCopy, match=f"n2 runs at {OLD['n2']}"):
+        await node.endpoint.handle(request)
+    await asyncio.sleep(5)
+    assert node.membership.detector.routable("n2")
+    assert node.addresses.of("n2") == OLD["n2"]
+
+
+@on_simulated_cluster()
+async def test_one_lost_heartbeat_does_not_let_a_copy_in(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The running member was heard a moment ago."""
+    node = cluster.node("n1")
+    cluster.cut_off("n2")
+    await cluster.until(lambda: node.membership.detector.reachability.links["n2"].is_failing)
+    with pytest.raises(Unavailable):
+        await node.endpoint.handle(next_start_of(cluster, "n2", NEW["n2"]))
+
+
+@pytest.mark.parametrize(("name", "address"), [("n3", NEW["n3"]), ("n2", "no port")])
+@on_simulated_cluster()
+async def test_a_node_may_only_report_a_valid_address_of_its_own(
+    cluster: SimulatedCluster, kv: AsyncClient, name: str, address: str
+) -> None:
+    """With TLS the sender's name is bound to its certificate, so no member can move another."""
+    new_address = members_pb2.Admission(name=name, uid=cluster.node(name).identity.uid, address=address)
+    with pytest.raises(InvalidRequest, match="new_address"):
+        await cluster.node("n2").transport.call("n1", members_pb2.ChangeRequest(new_address=new_address), 1.0)
+
+
+@on_simulated_cluster()
+async def test_a_map_that_reaches_the_wrong_member_does_not_count_as_delivered(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """n2 answers at the address of n3, as it does while two nodes swap addresses."""
+    node = cluster.node("n1")
+    node.transport.set_peers({"n2": OLD["n2"], "n3": OLD["n2"]})
+    assert await node.keeper.exchange() == ["n3"]

@@ -1,0 +1,273 @@
+"""Invariant 27 for calls that are in flight when a right ends, and for nodes that have missed the change."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import access_pb2, access_pb2_grpc, backup_pb2, kv_pb2, kv_pb2_grpc, members_pb2
+from kvclient import AsyncClient
+from kvnode.observe.calls import ACCESS_EPOCH, HOPS
+from kvnode.protocol.placement.cluster_map import successor
+from kvnode.protocol.two_phase_commit.locks import Locks
+from kvnode.routing.context import RequestContext
+from tests.sim.access import PREFIX, SESSION, Admin, Token
+from tests.sim.backups import backup_stub
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.steps import KEY, advance, future_session, outcome
+
+ENDINGS = {"token": "UNAUTHENTICATED", "user": "UNAUTHENTICATED", "role": "PERMISSION_DENIED", "expiry": "UNAUTHENTICATED"}
+
+
+async def end_right(cluster: SimulatedCluster, admin: Admin, token: Token, how: str) -> None:
+    """Take the rights of the user `app` away in one of the `ENDINGS`."""
+    if how == "expiry":
+        for sim in cluster.nodes.values():
+            sim.clock_offset_ms += 2e9
+        await asyncio.sleep(0.3)
+        return
+    changes: dict[str, Any] = {
+        "token": {"revoke_token": token.id},
+        "user": {"delete_user": "app"},
+        "role": {"set_role": {"name": "app", "read": [b"other/"]}},
+    }
+    assert await admin.change(**changes[how]) == []
+
+
+@pytest.mark.parametrize("how", ENDINGS)
+@on_simulated_cluster()
+async def test_waiting_reads_end_as_soon_as_the_right_ends(cluster: SimulatedCluster, kv: AsyncClient, how: str) -> None:
+    """Gets, ranges, counts and batches end on the leader and on a follower, although nothing wakes them."""
+    admin = Admin(cluster)
+    token = await admin.add_user("app", read=[PREFIX])
+    session = await future_session(cluster)
+    get = kv_pb2.GetRequest(key=KEY, consistency=SESSION, session=session)
+    options = {"metadata": token.metadata, "timeout": 600}
+    calls = []
+    for stub in (cluster.stub("n1"), cluster.stub("n2")):
+        calls.append(stub.Get(get, **options))
+        for count_only in (False, True):
+            request = kv_pb2.RangeRequest(prefix=PREFIX, consistency=SESSION, session=session, count_only=count_only)
+            calls.append(stub.Range(request, **options))
+        calls.append(stub.Batch(kv_pb2.BatchRequest(operations=[{"get": get}]), **options))
+    await cluster.until(lambda: cluster.node("n1").kv.in_flight == cluster.node("n2").kv.in_flight == 4)
+    await end_right(cluster, admin, token, how)
+    await cluster.until(lambda: all(call.done() for call in calls), within=0.1)
+    in_batch = "UNAVAILABLE" if how == "role" else ENDINGS[how]
+    assert [await outcome(call) for call in calls] == 2 * [*3 * [ENDINGS[how]], in_batch]
+    assert cluster.node("n1").kv.in_flight == cluster.node("n2").kv.in_flight == 0
+
+
+@on_simulated_cluster()
+async def test_read_is_not_answered_just_after_its_token_has_expired(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The answer is ready before the periodic check for expired credentials runs."""
+    token = await Admin(cluster).add_user("app", read=[PREFIX])
+    request = kv_pb2.GetRequest(key=KEY, consistency=SESSION, session=await future_session(cluster, 1))
+    call = cluster.stub("n1").Get(request, metadata=token.metadata, timeout=20)
+    await cluster.until(lambda: cluster.node("n1").kv.in_flight)
+    cluster.nodes["n1"].clock_offset_ms += 2e9
+    await kv.put(KEY, "new")
+    assert await outcome(call) == "UNAUTHENTICATED"
+
+
+@on_simulated_cluster()
+async def test_change_that_leaves_the_right_does_not_disturb_a_waiting_read(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The user loses another prefix and another token."""
+    admin = Admin(cluster)
+    token = await admin.add_user("app", read=[PREFIX, b"other/"])
+    other = await admin.add_token("app")
+    request = kv_pb2.GetRequest(key=KEY, consistency=SESSION, session=await future_session(cluster))
+    call = cluster.stub("n2").Get(request, metadata=token.metadata, timeout=20)
+    await admin.change(set_role={"name": "app", "read": [PREFIX]})
+    await admin.change(revoke_token=other.id)
+    await advance(kv)
+    assert (await call).value == b"new"
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+@on_simulated_cluster()
+async def test_writes_that_wait_for_a_lock_are_never_proposed(cluster: SimulatedCluster, kv: AsyncClient, node: str) -> None:
+    """This holds on the leader, and for writes that a follower has forwarded."""
+    admin = Admin(cluster)
+    token = await admin.add_user("app", write=[PREFIX])
+    local = cluster.node("n1").local
+    holder = local.locks.age()
+    await local.locks.until_free(local.replicas[0], Locks(writes=(KEY,)), RequestContext(0.0), holder, holder)
+    put = kv_pb2.PutRequest(key=KEY, value=b"by the revoked token")
+    stub = cluster.stub(node)
+    options = {"metadata": token.metadata, "timeout": 20}
+    calls = [
+        stub.Put(put, **options),
+        stub.Txn(kv_pb2.TxnRequest(then=[{"put": put}]), **options),
+        stub.Batch(kv_pb2.BatchRequest(operations=[{"put": put}]), **options),
+    ]
+    await cluster.until(lambda: local.locks.waiting(0) == 3)
+    await admin.change(revoke_token=token.id)
+    await cluster.until(lambda: local.locks.waiting(0) == 0, within=0.1)
+    local.locks.give_back(local.replicas[0], holder)
+    assert [await outcome(call) for call in calls] == 3 * ["OUTCOME_UNKNOWN"]
+    assert await kv.get(KEY) is None
+
+
+@on_simulated_cluster()
+async def test_fast_path_withholds_its_answers_and_does_not_call_a_proposed_write_refused(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The write is in the leader's log when the token expires, and it takes effect."""
+    admin = Admin(cluster)
+    token = await admin.add_user("app", write=[PREFIX])
+    stub = cluster.stub("n1")
+    await stub.Get(kv_pb2.GetRequest(key=KEY), timeout=5)
+    followers = [cluster.nodes[name].group for name in ("n2", "n3")]
+    for follower in filter(None, followers):
+        follower.pause()
+    put = stub.Put(kv_pb2.PutRequest(key=KEY, value=b"proposed"), metadata=token.metadata, timeout=20)
+    get = stub.Get(kv_pb2.GetRequest(key=KEY), metadata=token.metadata, timeout=20)
+    await cluster.until(lambda: cluster.node("n1").kv.in_flight == 2)
+    await end_right(cluster, admin, token, "expiry")
+    for follower in filter(None, followers):
+        follower.resume()
+    assert [await outcome(put), await outcome(get)] == ["OUTCOME_UNKNOWN", "UNAUTHENTICATED"]
+    await cluster.until(lambda: cluster.node("n1").replicas[0].machine.version(KEY))
+
+
+@pytest.mark.parametrize("how", ENDINGS)
+@on_simulated_cluster()
+async def test_idle_watch_ends_as_soon_as_the_right_ends(cluster: SimulatedCluster, kv: AsyncClient, how: str) -> None:
+    """The node frees the watch without waiting for its next event."""
+    admin = Admin(cluster)
+    token = await admin.add_user("app", read=[PREFIX])
+    call = cluster.stub("n2").Watch(metadata=token.metadata)
+    await call.write(kv_pb2.WatchRequest(watch=1, prefix=PREFIX))
+    await call.read()
+    await asyncio.sleep(1)
+    assert cluster.node("n2").watches.count == 1
+    await end_right(cluster, admin, token, how)
+    await cluster.until(lambda: call.done() and not cluster.node("n2").watches.count, within=0.1)
+    assert await outcome(call) == "UNAVAILABLE"
+
+
+@on_simulated_cluster()
+async def test_backup_that_is_being_read_ends_when_its_token_is_revoked(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The chunk is on its way from the shard's leader when the entry node learns of the revocation."""
+    admin = Admin(cluster)
+    token = await admin.add_user("app", read=[b""])
+    stub = backup_stub(cluster, "n3")
+    await cluster.transfer(0, "n2")
+    await kv.put(KEY, "secret")
+    begun = await stub.BeginBackup(backup_pb2.BeginBackupRequest(), metadata=token.metadata, timeout=5)
+    cluster.network.cut("n2", "n3")
+    read = stub.ReadBackup(backup_pb2.ReadBackupRequest(backup=begun.backup), metadata=token.metadata, timeout=20)
+    await admin.change(revoke_token=token.id)
+    assert await outcome(read) == "UNAUTHENTICATED"
+
+
+@on_simulated_cluster()
+async def test_admin_who_revokes_its_own_token_gets_the_answer(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The answer names the nodes that do not know of the revocation, so it must not be withheld."""
+    admin = Admin(cluster)
+    token = await admin.add_token("admin")
+    stub: Any = access_pb2_grpc.AccessStub(admin.channel("n2"))
+    response = await stub.ChangeAccess(access_pb2.ChangeAccessRequest(revoke_token=token.id), metadata=token.metadata)
+    assert response.changed
+
+
+# ---- nodes that have missed the change ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "cuts",
+    [[("n1", "n4"), ("n4", "n1")], [(name, "n4") for name in ("n1", "n2", "n3")], [("n4", "n1"), ("n1", "n4"), ("n3", "n4")]],
+    ids=["one link", "all links to it", "all but one peer"],
+)
+@on_simulated_cluster(nodes=4)
+async def test_rules_reach_a_node_through_any_peer(
+    cluster: SimulatedCluster, kv: AsyncClient, cuts: list[tuple[str, str]]
+) -> None:
+    """n4 holds no replica of shard 0. A node that no peer reaches stays uninformed, and the answer says so."""
+    admin = Admin(cluster)
+    token = await admin.add_user("app", read=[PREFIX])
+    for source, target in cuts:
+        cluster.network.cut(source, target)
+    untold = await admin.change(revoke_token=token.id)
+    knows = cluster.node("n4").map.access.epoch == cluster.node("n1").map.access.epoch
+    assert knows == any(not cluster.network.is_cut(name, "n4") for name in ("n2", "n3"))
+    assert untold == ["n4"]
+
+
+@on_simulated_cluster()
+async def test_node_confirms_a_map_only_when_it_is_durable(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The node has the map from a heartbeat already, but a crash would still make it forget the map."""
+    node = cluster.node("n3")
+    newer = successor(node.map)
+    node.keeper.adopt(newer)
+    batches = node.driver.batches_written
+    await node.keeper.on_introduce(members_pb2.IntroduceRequest(map=newer))
+    assert node.driver.batches_written > batches
+
+
+@on_simulated_cluster(nodes=4)
+async def test_rules_reach_a_node_that_answers_calls_but_makes_none(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The link to the leader of shard 0 is cut, so another peer has to send them."""
+    cluster.node("n4").heartbeats.stop()
+    cluster.network.partition(["n1"], ["n4"])
+    await Admin(cluster).change(set_role={"name": "app"})
+    await cluster.until(lambda: cluster.node("n4").map.access.epoch, within=2)
+
+
+@pytest.mark.parametrize("node", ["n2", "n3"], ids=["leader", "follower"])
+@on_simulated_cluster(shards=2)
+async def test_strong_read_is_not_served_under_older_rules_than_its_quorum_knows(
+    cluster: SimulatedCluster, kv: AsyncClient, node: str
+) -> None:
+    """The node has missed a newer map, and the read is its first contact with a peer that has it."""
+    admin = Admin(cluster)
+    token = await admin.add_user("app", read=[b""])
+    key = next(key for number in range(99) if cluster.node("n1").shard_map.shard_of(key := b"%d" % number) == 1)
+    await cluster.transfer(1, "n2")
+    stub = kv_pb2_grpc.KVStub(admin.channel(node))
+    await stub.Get(kv_pb2.GetRequest(key=key), metadata=token.metadata, timeout=5)
+    revoked = successor(cluster.node("n1").map)
+    revoked.access.epoch += 1
+    revoked.access.ClearField("tokens")
+    for name in ("n1", "n2", "n3"):
+        if name != node:
+            cluster.nodes[name].group.run(cluster.node(name).keeper.adopt, revoked)  # type: ignore[union-attr]
+    cluster.network.cut("n1", node)
+    if node == "n3":  # The map must come with the read, so the heartbeats must not be faster.
+        for name in ("n2", "n3"):
+            cluster.node(name).heartbeats.on_response = lambda peer, response: None
+    assert await outcome(stub.Get(kv_pb2.GetRequest(key=key), metadata=token.metadata, timeout=5)) == "UNAUTHENTICATED"
+
+
+@on_simulated_cluster()
+async def test_forwarded_read_is_not_answered_under_older_rules(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The node that serves it does not know the user, so the entry node has to authorize it again."""
+    admin = Admin(cluster)
+    token = await admin.add_user("app", read=[PREFIX])
+    request = kv_pb2.GetRequest(key=KEY, consistency=SESSION, session=await future_session(cluster))
+    forwarded = ((HOPS, "1"), (ACCESS_EPOCH, str(cluster.node("n1").map.access.epoch)))
+    waiting = cluster.stub("n1").Get(request, metadata=forwarded, timeout=20)
+    await cluster.until(lambda: cluster.node("n1").kv.in_flight)
+    await admin.change(revoke_token=token.id)
+    await advance(kv)
+    late = cluster.stub("n1").Get(request, metadata=forwarded, timeout=20)
+    assert [await outcome(waiting), await outcome(late)] == ["UNAVAILABLE", "UNAVAILABLE"]
+
+
+@on_simulated_cluster()
+async def test_node_that_restarts_with_old_rules_learns_them_from_a_follower(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The link to the leader of shard 0 is cut."""
+    admin = Admin(cluster)
+    token = await admin.add_user("app", read=[PREFIX])
+    cluster.nodes["n3"].kill()
+    assert await admin.change(revoke_token=token.id) == ["n3"]
+    cluster.network.partition(["n1"], ["n3"])
+    cluster.nodes["n3"].start()
+    await asyncio.sleep(1)
+    request = kv_pb2.GetRequest(key=KEY, consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+    assert await outcome(cluster.stub("n3").Get(request, metadata=token.metadata, timeout=5)) == "UNAUTHENTICATED"

@@ -1,0 +1,109 @@
+"""A sequential put never overwrites a key, and no number is given out twice (invariant 29)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from kvapi.v1 import kv_pb2, replication_pb2
+from kvclient import AsyncClient, Put, Range
+from kvnode.shard import rows, sequences
+from kvnode.shard.sequences import sequential_key
+from kvnode.shard.state import Position
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.support.state_machine import Command, Machine, Operation, part, request, txn
+
+PREFIX = b"{mail}/job/"
+SEQUENTIAL_PUT = Operation(put=kv_pb2.PutRequest(key=PREFIX, value=b"new", sequential=True))
+
+
+def put_sequentially(machine: Machine, **more: Any) -> bytes:
+    """Apply a sequential put, and return the name in the response."""
+    result: Any = machine.do(Command(put=replication_pb2.PutCommand(key=PREFIX, value=b"new", sequential=True)), **more)
+    return sequential_key(PREFIX, result.revision + result.sequence_offset)
+
+
+@pytest.mark.parametrize("how", ["put", "transaction", "two phases"])
+@on_simulated_cluster(nodes=1, shards=2)
+async def test_new_keys_are_newer_than_imported_ones_and_replace_none(
+    cluster: SimulatedCluster, kv: AsyncClient, how: str
+) -> None:
+    """The imported numbers are just ahead of this shard's revision. Each answer names the key that was written."""
+    imported = [sequential_key(PREFIX, number) for number in range(20, 30)]
+    await kv.put_many(dict.fromkeys(imported, "old"))
+    others = [Put(f"other/{number}", "") for number in range(4)] if how == "two phases" else []
+    written = []
+    for _ in range(25):
+        if how == "put":
+            written.append((await kv.put(PREFIX, "new", sequential=True)).key)
+        else:
+            written.append((await kv.txn().then(Put(PREFIX, "new", sequential=True), *others).run()).results[0].key)
+    found = [(item.key, item.text) async for item in kv.range(prefix=PREFIX, reverse=True)]
+    assert found == [(key, "old") for key in imported] + [(key, "new") for key in written]
+
+
+def test_numbers_stay_above_imported_ones_that_are_gone() -> None:
+    """The offset is part of flushes and snapshots, and a retry gets its first name."""
+    machine = Machine()
+    machine.put(sequential_key(PREFIX, 500))
+    first = put_sequentially(machine, request=request(b"c", 1))
+    machine.delete(sequential_key(PREFIX, 500))
+    machine.delete(first)
+    machine.collect(machine.applied)
+    assert list(rows.checked(machine.rows(), Position(machine.applied, 1)))
+    machine = machine.reloaded()
+    assert put_sequentially(machine) < first == sequential_key(PREFIX, 501)
+    machine.put(sequential_key(PREFIX, 900))
+    put_sequentially(machine)
+    assert put_sequentially(machine, request=request(b"c", 1)) == first
+
+
+def test_repeated_vote_keeps_its_name_after_the_offset_has_risen() -> None:
+    """The coordinator may hear either vote."""
+    machine = Machine()
+    vote: Any = machine.prepare(txn(1), part(SEQUENTIAL_PUT))
+    machine.put(sequential_key(PREFIX, 500))
+    put_sequentially(machine)
+    assert machine.prepare(txn(1), part(SEQUENTIAL_PUT)) == vote
+    machine.decide(txn(1))
+    assert machine.value(vote.then[0].put.key) == b"new"
+
+
+def test_other_keys_under_the_prefix_do_not_move_the_numbers() -> None:
+    """Some of them end in 16 hexadecimal digits."""
+    machine = Machine()
+    for suffix in (b"0" * 16, b"c0ffee0123456789", b"ffab", b"ff" + b"0" * 15):
+        machine.put(PREFIX + suffix)
+    assert put_sequentially(machine) == sequential_key(PREFIX, machine.applied)
+
+
+def test_taken_name_is_skipped_where_the_search_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Too many other keys share the prefix to find the newest name, but nothing is overwritten."""
+    monkeypatch.setattr(sequences, "SCAN_ROWS_MAX", 1)
+    machine = Machine()
+    for key in (PREFIX + b"ff1", sequential_key(PREFIX, 4), sequential_key(PREFIX, 5)):
+        machine.put(key)
+    assert put_sequentially(machine) == sequential_key(PREFIX, 6)
+
+
+@pytest.mark.parametrize("how", ["put", "transaction"])
+@on_simulated_cluster(nodes=1)
+async def test_sequential_put_waits_for_a_lock_on_its_full_name(cluster: SimulatedCluster, kv: AsyncClient, how: str) -> None:
+    """The locked range covers the names but not the bare prefix. The put must not fill the log with attempts meanwhile."""
+    node = cluster.node("n1")
+    replica = node.replicas[0]
+    locked = part(Operation(range=kv_pb2.RangeRequest(prefix=PREFIX + b"ff")))
+    transaction = {"start": node.stamp(), "id": bytes(16)}
+    vote = Command(hlc=node.stamp(), prepare={"transaction": transaction, "participants": [0], "part": locked})
+    replica.propose([(cluster.loop.create_future(), vote.SerializeToString())], cluster.loop.time())
+    node.driver.wake(0)
+    await cluster.until(lambda: replica.machine.transactions.locks)
+    applied = replica.applied
+    write = kv.put(PREFIX, "v", sequential=True) if how == "put" else kv.txn().then(Put(PREFIX, "v", sequential=True)).run()
+    writing = asyncio.ensure_future(write)
+    await asyncio.sleep(0.5)
+    assert (writing.done(), replica.applied) == (False, applied)
+    await writing
+    assert len((await kv.txn().then(Range(prefix=PREFIX)).run()).results[0].items) == 1

@@ -1,0 +1,122 @@
+"""Clusters of real node processes: the factory, and the fixtures that are built on it.
+
+Most tests take the `cluster` fixture. A module that needs other settings overrides `shared_cluster`. A test that must own its
+cluster, for example because it changes the members, calls `start_cluster`.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+import tomllib
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvclient
+from kvctl.faults import FaultClient
+from kvctl.playground.cluster import Playground, free_base_port
+from tests.support import harness
+
+SHARED_SETTINGS = {
+    "log.level": "debug",
+    "tracing.file": "spans.jsonl",
+    "tracing.sample_ratio": 0.0,
+    "faults.enabled": True,
+    "metrics.listen": "127.0.0.1:0",
+}
+
+
+def create_cluster(
+    directory: Path,
+    nodes: int,
+    shards: int,
+    settings: Mapping[str, Any] | None,
+    transport: str | None = harness.TRANSPORT_OF_NODES,
+    nodes_max: int = 0,
+    *,
+    base_port: int | None = None,
+    command: Sequence[str] | None = None,
+) -> Playground:
+    """Write the configuration of a cluster into `directory`, without starting it.
+
+    The nodes listen from `base_port` on. By default that is a free range with room for `nodes_max` nodes. `command` replaces
+    the command line that starts a node.
+    """
+    port = base_port or free_base_port(max(nodes, nodes_max))
+    return Playground.create(directory, nodes, port, shards=shards, transport=transport, settings=settings, command=command)
+
+
+@contextmanager
+def start_cluster(
+    nodes: int = 3,
+    settings: Mapping[str, Any] | None = None,
+    directory: Path | None = None,
+    shards: int = 8,
+    transport: str | None = harness.TRANSPORT_OF_NODES,
+    prepare: Callable[[Playground], None] = lambda made: None,
+    nodes_max: int = 0,
+) -> Iterator[Playground]:
+    """Run a cluster for the duration of a `with` block, and print the end of its logs if the block fails.
+
+    `prepare` may change the configuration before the nodes start. Without `directory`, the files are temporary.
+    """
+    place = directory or Path(tempfile.mkdtemp(prefix="kvnode-test-"))
+    made = create_cluster(place / "cluster", nodes, shards, settings, transport, nodes_max)
+    try:
+        prepare(made)
+        made.up()
+        yield made
+    except BaseException:
+        harness.print_logs(made)
+        raise
+    finally:
+        made.down(timeout_s=5)
+        if directory is None:
+            shutil.rmtree(place)
+
+
+@pytest.fixture(scope="session")
+def shared_cluster() -> Iterator[Playground]:
+    """Run one cluster per pytest worker: three nodes and eight shards. Each node writes sampled spans to its spans.jsonl."""
+    with start_cluster(settings=SHARED_SETTINGS) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared_cluster: Playground, request: pytest.FixtureRequest) -> Iterator[Playground]:
+    """Provide the shared cluster, healthy and without injected faults, whatever the previous test did to it."""
+    shared_cluster.up()
+    with FaultClient() as faults:
+        for node in shared_cluster.nodes:
+            if tomllib.loads(node.config_path.read_text()).get("faults", {}).get("enabled"):
+                faults.heal(node.address)
+    harness.heal(shared_cluster)
+    failed_before = request.session.testsfailed
+    yield shared_cluster
+    if request.session.testsfailed > failed_before:
+        harness.print_logs(shared_cluster)
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[Playground]:
+    """Run a cluster of one node for the tests of one module."""
+    with start_cluster(nodes=1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def client(cluster: Playground) -> AsyncIterator[kvclient.AsyncClient]:
+    """Connect the asyncio client to `cluster`."""
+    async with harness.connect(cluster) as connected:
+        yield connected
+
+
+@pytest.fixture
+def sync_client(cluster: Playground) -> Iterator[kvclient.Client]:
+    """Connect the blocking client to `cluster`."""
+    with kvclient.connect_sync(cluster.uri) as connected:
+        yield connected

@@ -1,0 +1,22 @@
+"""A node's configuration for a directory of credentials, and what the doctor reports about that directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from kvnode.config.settings import Config
+from kvnode.doctor.certificates import check_certificates
+from kvnode.doctor.subject import look
+
+TOKEN = f"kvt_{'a' * 12}_{'b' * 64}"
+
+
+def config_with(directory: Path) -> Config:
+    """Of n1."""
+    return Config.load(None, {"security.credentials": str(directory)}, {}, "local")
+
+
+def diagnosis(directory: Path) -> str:
+    """What the doctor finds that is not well."""
+    found = check_certificates(look(config_with(directory), "", None))
+    return "; ".join(f"{one.level}: {one.found} {one.advice}" for one in found if one.level != "ok")

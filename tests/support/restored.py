@@ -1,0 +1,38 @@
+"""Playgrounds that come from a backup."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import kvclient
+from kvctl.playground.cluster import Playground
+from tests.support.cluster import create_cluster
+
+
+def kvnode(*arguments: object, exit_code: int = 0) -> subprocess.CompletedProcess[bytes]:
+    """A command of the server's."""
+    done = subprocess.run([sys.executable, "-m", "kvnode", *map(str, arguments)], capture_output=True, timeout=90)
+    assert done.returncode == exit_code, done.stderr.decode()
+    return done
+
+
+def restore(file: Path, cluster: Playground, *more: str, exit_code: int = 0, on: str = "n1") -> str:
+    """Restore on one node, and return the command's standard error."""
+    node = cluster.node(on)
+    return kvnode(
+        "restore", file, "--config", node.config_path, "--node.data_dir", node.data_path, *more, exit_code=exit_code
+    ).stderr.decode()
+
+
+def in_place_of(old: Playground, name: str, shards: int) -> Playground:
+    """Another cluster at the same addresses, which is not started."""
+    port = int(old.endpoints[0].rpartition(":")[2])
+    return create_cluster(old.directory.with_name(name), len(old.names), shards, None, base_port=port)
+
+
+async def everything(kv: kvclient.AsyncClient) -> dict[bytes, Any]:
+    """As `contents` has it."""
+    return {one.key: (one.value, one.revision, one.version) async for one in kv.range(prefix="")}
