@@ -17,7 +17,7 @@ SEEDS ?= 50
 SCENARIO ?= all
 JOBS ?= 2
 # What mostly computes, quick ones first: one process more than there are cores, as some wait for time-outs or for each other.
-COMPUTING := $(wildcard tests/tidy tests/unit tests/scripts tests/fuzz tests/wire tests/sim)
+COMPUTING := $(wildcard tests/tidy tests/unit tests/component tests/scripts tests/fuzz tests/wire tests/sim)
 # What measures how long others must wait: one after the other, so that nothing else bends it.
 ALONE := $(wildcard tests/wire/test_attacks_*.py $(addprefix tests/integration/test_,availability.py stalls.py rolling_restart.py resizing.py rotation.py stopping.py nemesis.py))
 # What waits for time-outs and computes next to nothing: many at once, but beside nothing that computes.
@@ -30,7 +30,7 @@ COMPILED := $(wildcard tests/packaging/test_compiled.py tests/packaging/test_fro
 # Of the clusters' tests what goes through every part of a transport, once more on the one that is not the default.
 ON_BOTH := $(addprefix tests/integration/,test_serve.py test_bad_input.py test_watch.py)
 # What notices first that a dependency behaves otherwise: all that runs without a cluster and without waiting, and one cluster.
-QUICK := tests/unit tests/scripts $(wildcard tests/wire/test_tls_*.py tests/wire/test_interop_*.py) tests/integration/test_serve.py
+QUICK := tests/unit tests/component tests/sim/directed tests/scripts $(wildcard tests/wire/test_tls_*.py tests/wire/test_interop_*.py) tests/integration/test_serve.py
 # Whole machines, with systemd: they need root and namespaces, and are skipped elsewhere.
 MACHINES := $(wildcard tests/systemd)
 # What takes more than a second, and is part of `make test` all the same; of that, the clusters.
@@ -92,7 +92,7 @@ demo: setup ## Start three nodes, break things, and show what the cluster does a
 
 quick: setup ## Check types, and run what answers in two minutes: house rules, unit tests and dialogues, but for the slow ones.
 	$(BIN)/mypy
-	$(PYTEST) -q -p tests.durations --within 0.5 -n $(JOBS) --dist worksteal tests/tidy tests/unit tests/scripts
+	$(PYTEST) -q -p tests.durations --within 0.5 -n $(JOBS) --dist worksteal tests/tidy tests/unit tests/component tests/sim/directed tests/scripts
 
 durations: setup ## Record how long the tests take that `make quick` and `make test` choose from.
 	$(PYTEST) -q -p tests.durations --record -n $(JOBS) --dist worksteal $(COMPUTING)

@@ -1,6 +1,6 @@
 """Runs tests with the lowest version of every dependency that the two pyproject.toml allow.
 
-    python tools/lowest.py            # all unit tests, and a served cluster
+    python tools/lowest.py            # all unit, component and directed tests, and a served cluster
     python tools/lowest.py --quick    # of those, the tests of what touches dependencies: `make test-all` runs them
     python tools/lowest.py --prepare  # only install
 
@@ -28,23 +28,25 @@ CONSTRAINTS = ROOT / "constraints-lowest.txt"
 """The versions of what comes along, `make upgrade` writes them: only a change here changes what is installed."""
 TEST_TOOLS = ("anyio", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "hypothesis", "pyyaml", "ruff", "trustme")
 SERVE, TXN, TRACE = (f"tests/integration/test_{name}.py" for name in ("serve", "transactions", "trace_commands"))
-ALL = ("tests/unit", SERVE, TXN, TRACE)
+ALL = ("tests/unit", "tests/component", "tests/sim/directed", SERVE, TXN, TRACE)
 QUICK = (
     SERVE,  # all of it together, in processes with uvloop
     f"{TXN}::test_txn_over_shards_takes_the_branch_that_its_comparisons_say",
     f"{TRACE}::test_traces_of_all_operations_are_explained_by_their_stages",
     "tests/unit/config/test_settings.py",  # pydantic
     "tests/unit/api",  # grpcio, protobuf
+    "tests/sim/directed/api",
     "tests/unit/security/test_certificates.py",  # cryptography
-    *(f"tests/unit/kvclient/test_{name}.py" for name in ("client", "failures", "hashing", "package", "tracing", "transport")),
-    *(
-        f"tests/unit/kvctl/test_{name}.py" for name in ("process", "stats", "usage_errors")
-    ),  # psutil, typer, rich, prometheus-client
-    *(
-        f"tests/unit/kvctl/bench/test_{name}.py" for name in ("results", "runner", "worker")
-    ),  # hdrhistogram, OpenTelemetry's SDK
+    "tests/unit/kvclient/test_hashing.py",
+    *(f"tests/component/kvclient/test_{name}.py" for name in ("client", "failures", "package", "tracing", "transport")),
+    # psutil, typer, rich, prometheus-client
+    *(f"tests/component/kvctl/test_{name}.py" for name in ("process", "stats", "usage_errors")),
+    *(f"tests/unit/kvctl/bench/test_{name}.py" for name in ("results", "runner")),  # hdrhistogram
+    "tests/component/kvctl/bench/test_worker.py",  # OpenTelemetry's SDK
     *(f"tests/unit/kvctl/traces/test_{name}.py" for name in ("store", "waterfall")),  # duckdb, rich
-    *(f"tests/unit/observe/test_{name}.py" for name in ("logging", "metrics", "metrics_server", "recorder", "tracing")),
+    *(f"tests/unit/observe/test_{name}.py" for name in ("logging", "recorder", "tracing")),
+    "tests/sim/directed/observe/test_metrics.py",
+    "tests/component/observe/test_metrics_server.py",
     "tests/component/runtime/test_grpc_transport.py",
     *(f"tests/unit/storage/test_{name}.py" for name in ("records", "snapshot", "store", "table")),  # google-crc32c, lmdb
 )

@@ -1,4 +1,4 @@
-"""Locks, leases, sessions and mirrors of the blocking client, on real nodes. tests/unit has the same for asyncio."""
+"""Locks, leases, sessions and mirrors of the blocking client, on real nodes. tests/sim/directed covers asyncio."""
 
 from __future__ import annotations
 

@@ -6,7 +6,6 @@ The load is bounded; the bounds on time are generous, since a test machine may b
 from __future__ import annotations
 
 import asyncio
-import random
 import time
 from dataclasses import dataclass, field
 
@@ -223,23 +222,6 @@ async def test_eventual_write_on_a_cut_off_node_converges_or_is_reported_superse
                 assert reported.total >= 1
                 mine = [write for write in reported.writes if write.operation_id == ids[contested]]
                 assert [(write.key, write.superseded_by) for write in mine] == [(contested, strong.revision)]
-    await asyncio.to_thread(harness.await_agreement, cluster)
-
-
-async def test_random_faults_under_load_lose_nothing_acknowledged(cluster: Playground) -> None:
-    """A short storm of kills, freezes and stops of single nodes; afterwards everything acknowledged is there."""
-    rng = random.Random(7)
-    async with harness.connect(cluster) as client:
-        async with harness.Writers(client, "storm", strong=6, eventual=4) as writers:
-            for _ in range(3):
-                name, fault = rng.choice(cluster.names), rng.choice(["kill", "pause", "stop"])
-                await asyncio.sleep(rng.uniform(0.1, 0.5))
-                await asyncio.to_thread(getattr(cluster, fault), name)
-                await asyncio.sleep(rng.uniform(0.1, 1.0))
-                await asyncio.to_thread(cluster.resume if fault == "pause" else cluster.start, name)
-            await writers.acked_after(time.monotonic(), 15)
-        await asyncio.to_thread(harness.heal, cluster)
-        await harness.verify(client, writers.ledger, "storm")
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 

@@ -19,8 +19,8 @@ from kvctl.playground.cluster import free_base_port
 from tests.support import harness
 from tests.support.cluster import create_cluster, start_cluster
 from tests.support.doc_commands import Block, anchors, blocks, difference, inline_commands
+from tests.support.programs import program
 from tests.support.source_files import ROOT
-from tests.wire.test_interop_programs import program
 
 PAGES = pytest.mark.parametrize(
     "page", [ROOT / "docs" / f"{name}.md" for name in ("members", "security", "backup")], ids=lambda page: page.stem

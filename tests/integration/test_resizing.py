@@ -9,11 +9,10 @@ import time
 import pytest
 
 from kvctl.playground.cluster import Playground
-from tests.integration import gaps
-from tests.integration.neighbours import Neighbours
 from tests.integration.test_members import await_rest, kvctl
-from tests.support import harness
+from tests.support import gaps, harness
 from tests.support.cluster import start_cluster
+from tests.support.neighbours import Neighbours
 
 SIZES = [int(size) for size in os.environ.get("KVNODE_TEST_SIZES", "3,5,1").split(",")]
 """Numbers of nodes, one after the other. `3,5,9,3,1` takes more than a minute on two cores."""

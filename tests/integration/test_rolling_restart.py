@@ -10,10 +10,9 @@ import time
 
 import kvclient
 from kvctl.playground.cluster import Playground
-from tests.integration import gaps
-from tests.integration.neighbours import Neighbours
-from tests.support import harness
+from tests.support import gaps, harness
 from tests.support.cluster import start_cluster
+from tests.support.neighbours import Neighbours
 
 STOP_S_MAX = 5.0
 CALLERS = {"put": 16, "eventual": 2, "batch": 2, "txn": 2, "get": 2, "increment": 1}

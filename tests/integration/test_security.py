@@ -34,10 +34,10 @@ from kvnode.api import permissions
 from tests.sim.access import SESSION, session_ahead
 from tests.support import harness
 from tests.support.hypothesis_profile import fuzz
+from tests.support.programs import run
 from tests.support.protobuf_strategies import messages
 from tests.support.secured import kvctl, secured
 from tests.wire.frames import message
-from tests.wire.test_interop_programs import run
 
 FILES = [
     importlib.import_module(f"kvapi.v1.{one.name}")

@@ -19,10 +19,9 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvctl.playground.cluster import Playground
-from tests.integration import gaps
-from tests.integration.neighbours import Neighbours
-from tests.support import harness
+from tests.support import gaps, harness
 from tests.support.cluster import start_cluster
+from tests.support.neighbours import Neighbours
 from tests.wire import frames as h2
 
 STOP_S_MAX = 5.0

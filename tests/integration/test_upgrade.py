@@ -7,6 +7,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import grpc
 import pytest
 
 from kvapi.v1 import cluster_pb2
@@ -32,7 +33,7 @@ async def _finish(cluster: Playground) -> str:
     async with harness.connect_node(cluster.endpoints[0]) as node:
         try:
             answer = await node.cluster.ChangeMembers(wish, timeout=10)
-        except harness.grpc.RpcError as error:
+        except grpc.RpcError as error:
             return str(harness.error_info(error)[0].message)
     return str(answer.decided)
 

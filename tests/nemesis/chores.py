@@ -15,6 +15,7 @@ from kvclient.backup_file import BackupFile
 from kvctl.authority import Authority
 from tests.sim.backups import contents
 from tests.support import harness
+from tests.support.cluster import create_cluster
 from tests.support.restored import everything, restore
 
 from .bank import TOTAL, balance_of
@@ -68,7 +69,7 @@ class BackupRestore(Fault):
     async def _compare(self, board: Board, place: Path) -> None:
         own = board.playground.node("n1").config_path.with_name("credentials")
         settings = {"security.credentials": str(own)} if own.exists() else None
-        new = await asyncio.to_thread(harness.create, place / "new", 1, self.facts["shards"], settings)
+        new = await asyncio.to_thread(create_cluster, place / "new", 1, self.facts["shards"], settings)
         await asyncio.to_thread(restore, place / "backup", new)
         try:
             await asyncio.to_thread(new.up)

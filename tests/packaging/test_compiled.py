@@ -13,7 +13,9 @@ from tests.packaging.stage import ROOT, SYSTEM_PYTHON
 from tools.compiled import PACKAGES
 
 TESTS = (
-    *(f"tests/unit/{name}" for name in ("api", "expiry", "kvwire", "protocol", "routing", "shard", "storage", "watch")),
+    *(f"tests/unit/{name}" for name in ("api", "expiry", "kvwire", "protocol", "routing", "shard", "storage")),
+    *(f"tests/component/{name}" for name in ("kvwire", "storage")),
+    *(f"tests/sim/directed/{name}" for name in ("api", "expiry", "routing", "shard", "watch")),
     "tests/scripts",
 )
 """What goes through compiled modules without a cluster."""

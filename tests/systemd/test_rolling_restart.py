@@ -7,8 +7,8 @@ import time
 from typing import NamedTuple
 
 import kvclient
-from tests.integration import gaps
-from tests.integration.neighbours import Neighbours
+from tests.support import gaps
+from tests.support.neighbours import Neighbours
 from tests.systemd.deployment import Deployment
 
 SHARDS = 8

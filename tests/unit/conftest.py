@@ -25,8 +25,9 @@ FORBIDDEN_CALLS = (
     (subprocess.Popen, ("__init__",)),
     (os, ("fork",)),
 )
-WHOLE_NODE_MODULES = frozenset(("tests.sim.cluster", "tests.sim.machine", "tests.sim.world", "tests.support.in_memory_cluster"))
-"""The simulator's clock and disk are not listed, because they are fakes for a single component."""
+WHOLE_NODES = ("tests.sim.", "tests.support.in_memory_cluster")
+ALLOWED_FAKES = frozenset(("tests.sim.disk", "tests.sim.loop"))
+"""These two parts of the simulator also serve a single component."""
 
 
 def refuse(call: str) -> Callable[..., NoReturn]:
@@ -57,8 +58,9 @@ def imported_test_modules(file: Path) -> frozenset[str]:
 @pytest.fixture(scope="module", autouse=True)
 def _no_sockets_processes_or_whole_nodes(request: pytest.FixtureRequest) -> Iterator[None]:
     """The scope is the module, so that the guard also covers fixtures of that scope."""
-    if modules := WHOLE_NODE_MODULES & imported_test_modules(request.path):
-        pytest.fail(f"a unit test imports {min(modules)}, which runs whole nodes; move it to tests/sim/directed")
+    for module in sorted(imported_test_modules(request.path) - ALLOWED_FAKES):
+        if module.startswith(WHOLE_NODES):
+            pytest.fail(f"a unit test imports {module}, which is for tests of whole nodes; move it to tests/sim/directed")
     with pytest.MonkeyPatch.context() as patch:
         for owner, names in FORBIDDEN_CALLS:
             for name in names:

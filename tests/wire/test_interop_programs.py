@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
 import re
-import shutil
-import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
@@ -17,42 +14,13 @@ import pytest
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
+from tests.support.programs import run
 from tests.wire.certificates import authority
 from tests.wire.frames import message
 from tests.wire.pairs import Context, Wire, path, service, soon, unary_unary
 
 HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"].full_name
 REQUEST_FIELDS = ("content-type: application/grpc", "te: trailers")
-
-
-def program(name: str) -> str:
-    """Where a program is; the test is skipped where it is not."""
-    beside = Path(sys.executable).with_name(name)
-    found = str(beside) if beside.exists() else shutil.which(name)
-    if found is None:
-        pytest.skip(f"{name} is not installed")
-    return found
-
-
-class Done(NamedTuple):
-    """How a program ended."""
-
-    code: int
-    out: str
-    errors: str
-
-
-async def run(name: str, *arguments: object) -> Done:
-    """Run a program to its end."""
-    process = await asyncio.create_subprocess_exec(
-        program(name), *map(str, arguments), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
-    )
-    try:
-        out, errors = await soon(process.communicate(), 25)
-    finally:
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-    return Done(process.returncode or 0, out.decode("utf-8", "replace"), errors.decode("utf-8", "replace"))
 
 
 class Server(NamedTuple):

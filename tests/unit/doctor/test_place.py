@@ -3,11 +3,7 @@
 from __future__ import annotations
 
 import os
-import shutil
-import tempfile
-from collections.abc import Iterator
 from contextlib import closing
-from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,9 +14,7 @@ from kvnode.doctor.place import check_directory, check_file_system, check_space,
 from kvnode.storage.store import LmdbStore
 from tests.support.doctor_subjects import SEGMENT_SIZE_BYTES, make_subject, state_of, stopped_node
 
-NOBODY = 65534
 GIB = 1024**3
-root_only = pytest.mark.skipif(os.geteuid() != 0, reason="only root can look as another user")
 
 MOUNTINFO = """\
 22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw,discard
@@ -30,15 +24,6 @@ MOUNTINFO = """\
 43 42 0:40 / /srv/with\\040space rw - nfs4 host:/export rw
 garbage
 """
-
-
-@pytest.fixture
-def open_path() -> Iterator[Path]:
-    """A directory that every user may enter."""
-    path = Path(tempfile.mkdtemp(prefix="kvnode-test-"))
-    path.chmod(0o755)
-    yield path
-    shutil.rmtree(path)
 
 
 def test_directory_of_a_stopped_node_is_fine_and_left_alone(tmp_path: Path) -> None:
@@ -76,22 +61,6 @@ def test_directory_that_is_a_file_is_a_problem(tmp_path: Path) -> None:
     (found,) = check_directory(make_subject(tmp_path / "n1"))
     assert (found.level, found.found) == (Level.PROBLEM, f"the data directory {tmp_path}/n1 is not a directory")
     assert found.advice == "Remove it, or correct node.data_dir"
-
-
-@root_only
-def test_directory_is_looked_at_as_the_service_sees_it(open_path: Path) -> None:
-    """Root may do everything; what counts is what the service's user may."""
-    missing = replace(make_subject(open_path / "n1"), uid=NOBODY)
-    (found,) = check_directory(missing)
-    assert found.level == Level.WARNING
-    assert f"{open_path}/n1 is not there, and nobody may not make it in {open_path}" in found.found
-    assert f"install -d -o nobody -m 700 {open_path}/n1" in found.advice
-    (open_path / "n1").mkdir(mode=0o700)
-    (found,) = check_directory(missing)
-    assert (found.level, "nobody may not write there" in found.found) == (Level.PROBLEM, True)
-    os.chown(open_path / "n1", NOBODY, NOBODY)
-    (found,) = check_directory(missing)
-    assert found == ("data directory", Level.OK, f"{open_path}/n1 of user nobody, looked at by root, not in use", "")
 
 
 def test_space_that_suffices_is_told(tmp_path: Path) -> None:

@@ -2,19 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import shutil
-import tempfile
-from collections.abc import Iterator
-from dataclasses import replace
-from pathlib import Path
-
 import pytest
 
 from kvnode.config.layers import ConfigError
 from kvnode.doctor.finding import Level
-from kvnode.doctor.settings import check_invalid, check_readable, check_settings, is_loopback, is_open
-from tests.support.doctor_subjects import MEMBERS, make_config, make_subject
+from kvnode.doctor.settings import check_invalid, check_settings, is_loopback, is_open
+from tests.support.doctor_subjects import MEMBERS, make_config
 
 LOCAL = {f"cluster__members.{name}": f"127.0.0.1:740{name[1]}" for name in MEMBERS}
 
@@ -115,27 +108,3 @@ def test_configuration_with_mistakes_is_a_problem_for_each() -> None:
 def test_address_of_each_kind_is_told_apart(address: str, loopback: bool, open_to_all: bool) -> None:
     """Loopback, private, public, all."""
     assert (is_loopback(address), is_open(address)) == (loopback, open_to_all)
-
-
-@pytest.fixture
-def open_path() -> Iterator[Path]:
-    """A directory that every user may enter."""
-    path = Path(tempfile.mkdtemp(prefix="kvnode-test-"))
-    path.chmod(0o755)
-    yield path
-    shutil.rmtree(path)
-
-
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can look as another user")
-def test_configuration_that_the_service_cannot_read_is_a_problem(open_path: Path) -> None:
-    """Root can read it; the user who will run the node cannot."""
-    path = open_path / "n1.toml"
-    path.write_text("")
-    path.chmod(0o600)
-    subject = replace(make_subject(open_path), config_path=str(path), uid=65534)
-    (found,) = check_readable(subject)
-    assert found.level == Level.PROBLEM
-    assert f"{path} cannot be read by nobody" in found.found
-    path.chmod(0o644)
-    assert check_readable(subject) == []
-    assert check_readable(make_subject(open_path)) == []

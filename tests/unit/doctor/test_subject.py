@@ -8,11 +8,9 @@ from pathlib import Path
 import pytest
 
 from kvnode.doctor import subject
-from kvnode.doctor.subject import as_user, holder, look
+from kvnode.doctor.subject import holder, look
 from kvnode.storage.disk import claim
 from tests.support.doctor_subjects import make_config
-
-root_only = pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 
 
 def test_holder_of_a_claimed_directory_is_this_process(tmp_path: Path) -> None:
@@ -59,17 +57,3 @@ def test_user_of_the_service_is_whoever_has_the_directory(tmp_path: Path, monkey
     monkeypatch.setattr(subject, "SERVICE_USER", "nobody")
     assert look(make_config(tmp_path / "n1"), "").uid == (65534 if os.geteuid() == 0 else os.geteuid())
     assert look(make_config(tmp_path), "", 7).uid == 7
-
-
-@root_only
-def test_user_that_root_becomes_is_another_in_all_respects() -> None:
-    """Its groups, too; and root stays root."""
-    before = os.getgroups()
-    os.setgroups([4242])
-    try:
-        said = as_user(65534, lambda: f"{os.getresuid()} {os.getresgid()} {4242 in os.getgroups()}")
-    finally:
-        os.setgroups(before)
-    assert said == f"{(65534,) * 3} {(65534,) * 3} False"
-    assert as_user(0, lambda: str(os.geteuid())) == "0"
-    assert as_user(65534, lambda: str(as_user(1, lambda: "never"))) == "None"

@@ -1,7 +1,7 @@
 """Random schedules over pure replicas: loss, duplication, reordering, slow disks, crashes; and what must hold throughout.
 
-`python -m tests.unit.shard.random_schedule FIRST LAST` runs the seeds FIRST to LAST - 1 and prints those that fail; one seed alone
-prints what happened.
+`python -m tests.unit.shard.random_schedule FIRST LAST` runs the seeds FIRST to LAST - 1 and prints those that fail; one seed
+alone prints what happened.
 
 Checked (Ongaro 2014, figure 3.2, and docs/guarantees.md): election safety; leader completeness; nothing applied anywhere that
 is not durable on a majority; the same entry and the same state hash at an index everywhere; acknowledged strong writes keep

@@ -13,7 +13,7 @@ KEPT_SEEDS = (54, 1720, 3415)
 
 @pytest.mark.parametrize("first", range(0, 200, SEEDS_PER_TEST))
 def test_random_schedules_with_faults_keep_every_promise(first: int) -> None:
-    """Loss, duplication, reordering, slow disks, crashes. A failure names its seed: `python -m tests.unit.shard.random_schedule SEED`."""
+    """Loss, duplication, reordering, slow disks, crashes. A failure prints the command that replays its seed."""
     for seed in range(first, first + SEEDS_PER_TEST):
         run(seed)
 

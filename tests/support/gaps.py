@@ -18,7 +18,7 @@ import pytest
 
 import kvclient
 from kvclient.hashing import shard_of
-from tests.integration.neighbours import Neighbours
+from tests.support.neighbours import Neighbours
 
 LAG_INTERVAL_S = 0.005
 VALUE = b"value"

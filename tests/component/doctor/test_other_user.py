@@ -1,0 +1,77 @@
+"""The doctor, run by root, checks access as the service's user. It forks a process for that."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from kvnode.doctor.finding import Level
+from kvnode.doctor.place import check_directory
+from kvnode.doctor.settings import check_readable
+from kvnode.doctor.subject import as_user
+from tests.support.doctor_subjects import make_subject
+
+NOBODY = 65534
+
+
+root_only = pytest.mark.skipif(os.geteuid() != 0, reason="only root can look as another user")
+
+
+@pytest.fixture
+def open_path() -> Iterator[Path]:
+    """A directory that every user may enter."""
+    path = Path(tempfile.mkdtemp(prefix="kvnode-test-"))
+    path.chmod(0o755)
+    yield path
+    shutil.rmtree(path)
+
+
+@root_only
+def test_directory_is_looked_at_as_the_service_sees_it(open_path: Path) -> None:
+    """Root may do everything; what counts is what the service's user may."""
+    missing = replace(make_subject(open_path / "n1"), uid=NOBODY)
+    (found,) = check_directory(missing)
+    assert found.level == Level.WARNING
+    assert f"{open_path}/n1 is not there, and nobody may not make it in {open_path}" in found.found
+    assert f"install -d -o nobody -m 700 {open_path}/n1" in found.advice
+    (open_path / "n1").mkdir(mode=0o700)
+    (found,) = check_directory(missing)
+    assert (found.level, "nobody may not write there" in found.found) == (Level.PROBLEM, True)
+    os.chown(open_path / "n1", NOBODY, NOBODY)
+    (found,) = check_directory(missing)
+    assert found == ("data directory", Level.OK, f"{open_path}/n1 of user nobody, looked at by root, not in use", "")
+
+
+@root_only
+def test_configuration_that_the_service_cannot_read_is_a_problem(open_path: Path) -> None:
+    """Root can read it; the user who will run the node cannot."""
+    path = open_path / "n1.toml"
+    path.write_text("")
+    path.chmod(0o600)
+    subject = replace(make_subject(open_path), config_path=str(path), uid=65534)
+    (found,) = check_readable(subject)
+    assert found.level == Level.PROBLEM
+    assert f"{path} cannot be read by nobody" in found.found
+    path.chmod(0o644)
+    assert check_readable(subject) == []
+    assert check_readable(make_subject(open_path)) == []
+
+
+@root_only
+def test_user_that_root_becomes_is_another_in_all_respects() -> None:
+    """Its groups, too; and root stays root."""
+    before = os.getgroups()
+    os.setgroups([4242])
+    try:
+        said = as_user(65534, lambda: f"{os.getresuid()} {os.getresgid()} {4242 in os.getgroups()}")
+    finally:
+        os.setgroups(before)
+    assert said == f"{(65534,) * 3} {(65534,) * 3} False"
+    assert as_user(0, lambda: str(os.geteuid())) == "0"
+    assert as_user(65534, lambda: str(as_user(1, lambda: "never"))) == "None"

@@ -1,0 +1,42 @@
+"""Finds and runs third-party programs, such as grpcurl and h2load."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+import sys
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+
+def program(name: str) -> str:
+    """Where a program is; the test is skipped where it is not."""
+    beside = Path(sys.executable).with_name(name)
+    found = str(beside) if beside.exists() else shutil.which(name)
+    if found is None:
+        pytest.skip(f"{name} is not installed")
+    return found
+
+
+class Done(NamedTuple):
+    """How a program ended."""
+
+    code: int
+    out: str
+    errors: str
+
+
+async def run(name: str, *arguments: object) -> Done:
+    """Run a program to its end."""
+    process = await asyncio.create_subprocess_exec(
+        program(name), *map(str, arguments), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+    )
+    try:
+        out, errors = await asyncio.wait_for(process.communicate(), 25)
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            process.kill()
+    return Done(process.returncode or 0, out.decode("utf-8", "replace"), errors.decode("utf-8", "replace"))
