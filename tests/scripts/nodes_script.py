@@ -76,7 +76,7 @@ class ScriptNodes(ExitStack):
         self._cluster.outside(0.0, self._cluster.nodes[name].start)
 
     def _say(self, text: str) -> None:
-        self.output.append(f"{self._stand.loop.now - self._began:4.1f} s  {text}")
+        self.output.append(f"{self._cluster.loop.now - self._began:4.1f} s  {text}")
 
     def do_cut(self, name: str) -> None:
         """A node hears no other."""
@@ -176,7 +176,7 @@ class ScriptNodes(ExitStack):
         """Who stands in it, and how many events all nodes have sent so far."""
         line = " ".join(ticket.text for ticket in self._run(self._kv.holders("job", limit=99)))
         self._say(
-            f"line: {line}; woken so far: {sum(self._stand.node(name).watches.events_sent for name in self._stand.nodes)}"
+            f"line: {line}; woken so far: {sum(self._cluster.node(name).watches.events_sent for name in self._cluster.nodes)}"
         )
 
     # ---- watches ----------------------------------------------------------------------------------------------------

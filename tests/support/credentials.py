@@ -12,11 +12,11 @@ TOKEN = f"kvt_{'a' * 12}_{'b' * 64}"
 
 
 def config_with(directory: Path) -> Config:
-    """Of n1."""
+    """Return the configuration of n1 with these credentials."""
     return Config.load(None, {"security.credentials": str(directory)}, {}, "local")
 
 
 def diagnosis(directory: Path) -> str:
-    """What the doctor finds that is not well."""
+    """Return the warnings and problems that the doctor reports."""
     found = check_certificates(look(config_with(directory), "", None))
     return "; ".join(f"{one.level}: {one.found} {one.advice}" for one in found if one.level != "ok")

@@ -20,7 +20,7 @@ PROGRAM = get_command(app)
 
 @dataclass
 class Result:
-    """What a command did."""
+    """The exit code and the output of a command."""
 
     code: int
     out: str
@@ -72,5 +72,5 @@ class Screen(io.TextIOWrapper):
 
     @property
     def shown(self) -> bytes:
-        """What was written."""
+        """The bytes that were written."""
         return self.raw_bytes.getvalue()

@@ -13,7 +13,7 @@ import pytest
 
 
 def program(name: str) -> str:
-    """Where a program is; the test is skipped where it is not."""
+    """Return the path of a program, or skip the test if it is not installed."""
     beside = Path(sys.executable).with_name(name)
     found = str(beside) if beside.exists() else shutil.which(name)
     if found is None:
@@ -22,7 +22,7 @@ def program(name: str) -> str:
 
 
 class Done(NamedTuple):
-    """How a program ended."""
+    """The exit code and the output of a program."""
 
     code: int
     out: str

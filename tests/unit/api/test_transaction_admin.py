@@ -24,7 +24,7 @@ PREPARED, COMMITTING = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED, two_phas
 
 
 def admin(harness: TwoPhaseHarness) -> TransactionAdmin:
-    """Of a node with the harness's parts."""
+    """Build the service of a node from the harness's parts."""
     node: Any = SimpleNamespace(
         shard_map=harness.map, replicas=harness.replicas, local=harness.local, two_phase=harness.two_phase, me=Origin("1", 1)
     )
