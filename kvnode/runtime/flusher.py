@@ -184,8 +184,25 @@ class Flusher:
             uncut_bytes = self._log.size_bytes
             cut = await self._log_worker.submit(self._log.cut, flushed, segment)
             self._log_size_bytes -= max(0, uncut_bytes - self._log.size_bytes)
+            self._unpin_log()
             logger.debug("flushed", rows=sum(len(part) for part in rows.values()), segments_cut=cut)
             return True
+
+    def _unpin_log(self) -> None:
+        """Write the entries of stalled shards again, so that the next flush can cut the log (invariant 31).
+
+        A shard without a majority would otherwise make the log grow by everything that the other shards write.
+        """
+        pinning = [self._replicas[shard] for shard in self._log.pinned_by if shard in self._replicas]
+        # Entries that are written behind a snapshot's mark would revive the log that the snapshot has replaced.
+        stalled = [replica for replica in pinning if replica.applied == replica.flushed and not replica.installing]
+        size_bytes = sum(replica.size_bytes_after(replica.flushed) for replica in stalled)
+        room_bytes = 0 if self._driver.out_of_space else min(self._space.storage.segment_size_bytes, self._log.room_bytes) // 2
+        self._space.is_log_pinned = bool(stalled) and size_bytes > room_bytes
+        if not self._space.is_log_pinned:
+            for replica in stalled:
+                replica.raft.save_again(replica.flushed)
+                self._driver.wake(replica.shard)
 
     def _commit(self, part: Mapping[Shard, Iterable[Change]], gives_way: bool) -> None:
         """Commit on the store's thread, and try once more if there is no space.

@@ -6,18 +6,19 @@ data and does everything else. Being *out of space* (`Driver.out_of_space`) is t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import structlog
 
 from kvapi.v1.failure_detection_pb2 import SpaceReport
+from kvapi.v1.replication_pb2 import LogEntry
 from kvnode.errors import DamagedRow, NoSpace, Overloaded, Unavailable
 from kvnode.protocol.eventual.holder import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
-from kvnode.shard.growth import Growth
+from kvnode.shard.growth import Growth, adds_data
 from kvnode.shard.replica import Replica
 from kvnode.storage.capacity import capacity_of
 from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
@@ -34,8 +35,10 @@ logger = structlog.get_logger(__name__)
 MEASURE_INTERVAL: Seconds = 0.25
 SETTLE_TIME: Seconds = 2.0
 """Writes that were admitted before a node became full arrive within this time."""
-SNAPSHOT_REFUSAL_TIME: Seconds = 10.0
-"""The time for which a node reports that it is stuck after it had no room for a snapshot."""
+REFUSAL_TIME: Seconds = 10.0
+"""The time for which a node reports that it is stuck after it had no room for an entry or a snapshot."""
+OVERRUN_TIME: Seconds = 1.0
+"""The time for which a replica takes no entries after it had no room for one."""
 STUCK_TIME: Seconds = 5.0
 """The time for which tombstones are kept for a follower that is stuck."""
 FLUSH_SIZE_BYTES_MIN = 16 * 1024
@@ -95,6 +98,8 @@ class Space:
         self.proposed_bytes: Callable[[], int] = lambda: 0
         self.has_flush_failed = False
         self.is_compacting = False
+        self.is_log_pinned = False
+        """True if a stalled shard keeps the log from being cut, and its entries are too large to be written again."""
         self.is_full = False
         self.headroom_bytes = 0
         """The bytes that writes may still add before the next step. Intake subtracts what it admits."""
@@ -122,9 +127,13 @@ class Space:
         self._file_growth = FileGrowth(self.usage)
         self._has_unusable_pages = False
         self._full_since: Seconds = 0.0
-        self._used_when_full: dict[NodeName, int] = {}
+        self._growth_room_bytes = 0
+        """The bytes that entries from other leaders may add before the next step."""
+        self._backlog_room_bytes = 0
+        """The bytes of committed entries that the log and the next flush can take before the next step."""
+        self._overrun_until: dict[Shard, Seconds] = {}
         self._used_when_settled = 0
-        self._snapshot_refused_until: Seconds = 0.0
+        self._stuck_until: Seconds = 0.0
         self.step()
 
     # ---- accounting -------------------------------------------------------------------------------------------------
@@ -141,9 +150,7 @@ class Space:
         self._unflushed_held_bytes = sum(replica.unflushed_held_bytes for replica in replicas if replica.holder.size)
         memtable_bytes = sum(table.unflushed_bytes for table in self._tables.values())
         self.used_bytes = self.usage.used_bytes + memtable_bytes + self._unflushed_held_bytes
-        # A node that is cut off cannot apply its last entries, so its log keeps a second copy of every eventual write.
-        is_log_pinned = self._log.is_pinned and any(replica.holder.size for replica in replicas)
-        self._pinned_log_bytes = self._log.size_bytes if is_log_pinned else 0
+        self._pinned_log_bytes = self._log.size_bytes if self.is_log_pinned else 0
         self.headroom_bytes = limit_bytes - self.used_bytes - self.proposed_bytes() - self._pinned_log_bytes
         self._has_unusable_pages = self._file_growth.is_excessive(self.usage, limit_bytes, reserve_bytes)
         hysteresis_bytes = reserve_bytes // 8 if self.is_full else 0
@@ -152,12 +159,13 @@ class Space:
             self._used_when_settled = self.used_bytes
         store_bytes = max(self.usage.file_bytes, self.used_bytes + reserve_bytes // 2)
         self._log.allowance_bytes = self.capacity.directory_bytes - store_bytes
-        is_stuck = self._driver.out_of_space or now < self._snapshot_refused_until
+        is_stuck = self._driver.out_of_space or now < self._stuck_until
         for replica in replicas:
-            is_overrun = self._is_overrun(replica)
-            replica.raft.on_disk_full(self._driver.out_of_space or is_overrun)
-            is_stuck = is_stuck or is_overrun
+            replica.raft.on_disk_full(self._driver.out_of_space or now < self._overrun_until.get(replica.shard, now))
         self._step_eventual()
+        unapplied_bytes = sum(replica.size_bytes_after(replica.applied) for replica in replicas)
+        self._growth_room_bytes = limit_bytes + 3 * reserve_bytes // 8 - self.used_bytes - unapplied_bytes
+        self._backlog_room_bytes = max(1, self._step_room_bytes - unapplied_bytes)
         room_bytes = min(self.headroom_bytes + reserve_bytes // 4, self._step_room_bytes)
         self.report = SpaceReport(
             used_bytes=self.used_bytes,
@@ -198,16 +206,12 @@ class Space:
     def _set_full(self, is_full: bool) -> None:
         if is_full and not self.is_full:
             self._full_since = self._driver.time()
-            self._used_when_full = {self._me: self.used_bytes}
             self._used_when_settled = self.used_bytes
             self.is_restricted = True
             logger.error("the store is full", error=self._explain())
         elif self.is_full and not is_full:
             logger.info("the store has room again", used_bytes=self.used_bytes, limit_bytes=self.capacity.limit_bytes)
         self.is_full = is_full
-        if is_full:
-            for name, report in self._peers.items():
-                self._used_when_full.setdefault(name, report.used_bytes)
 
     # ---- peers ------------------------------------------------------------------------------------------------------
 
@@ -248,18 +252,38 @@ class Space:
             return False  # Collection would supersede acknowledged writes that only wait for room.
         return self.is_full or self._driver.time() > self._stuck_since[peer] + STUCK_TIME
 
-    def _is_overrun(self, replica: Replica) -> bool:
-        """Return True if this full follower must stop taking entries that the others keep adding.
+    # ---- entries from other leaders (`shard.room.Room`) --------------------------------------------------------------
 
-        It takes them again when its leader has shrunk, or when the shard needs it for a majority.
+    def entries_to_take(self, shard: Shard, entries: Sequence[LogEntry], committed: int) -> int:
+        """Return how many of a leader's new entries fit. The first `committed` of them are committed already.
+
+        A backlog was admitted without regard to this node, so the node takes it in steps, and only while it keeps most of its
+        reserve for its other shards. It never refuses an entry that it is needed to commit: no delete could pass that entry.
         """
-        leader = replica.raft.leader
-        if not self.is_full or leader not in self._peers or not self.majority_has_room(replica):
-            return False
-        reserve_bytes = self.capacity.reserve_bytes
-        own_growth = self.used_bytes - self._used_when_full[self._me]
-        leader_growth = self._peers[leader].used_bytes - self._used_when_full[leader]
-        return own_growth > reserve_bytes // 4 and leader_growth > reserve_bytes // 8
+        for count, entry in enumerate(entries):
+            size_bytes = len(entry.data)
+            is_committed = count < committed
+            if is_committed and self._backlog_room_bytes <= 0:
+                return count
+            if size_bytes > self._growth_room_bytes and adds_data(entry.data):
+                replica = self._driver.replicas[shard]
+                if is_committed or self._others_have_room(replica):
+                    self._on_overrun(replica)
+                    return count
+            self._growth_room_bytes -= size_bytes
+            self._backlog_room_bytes -= size_bytes + self.usage.page_bytes
+        return len(entries)
+
+    def _others_have_room(self, replica: Replica) -> bool:
+        voters = replica.raft.voters
+        votes = {name: name != self._me and self.has_room(name) and self._detector.routable(name) for name in voters}
+        return replica.raft.configuration.has_won(votes)
+
+    def _on_overrun(self, replica: Replica) -> None:
+        now = self._driver.time()
+        self._overrun_until[replica.shard] = now + OVERRUN_TIME
+        self._stuck_until = now + REFUSAL_TIME
+        replica.raft.on_disk_full(True)
 
     # ---- pending eventual writes (`shard.room.Room`) -----------------------------------------------------------------
 
@@ -361,7 +385,7 @@ class Space:
         elif self.has_flush_failed:
             found += ", but its last flush did not fit"
         elif self._pinned_log_bytes:
-            found += f", but its log takes another {mib(self._pinned_log_bytes)} until it has caught up with its peers"
+            found += f", but its log takes another {mib(self._pinned_log_bytes)} until all its shards commit again"
         return f"{found}. {STILL_WORKS}. Delete keys, or {advice}"
 
     def check_snapshot(self, replica: Replica, sender: NodeName, size_bytes: int) -> None:
@@ -376,7 +400,7 @@ class Space:
     @property
     def is_short_for_snapshots(self) -> bool:
         """Return True if snapshots must be staged one at a time."""
-        return self.is_full or self._driver.time() < self._snapshot_refused_until
+        return self.is_full or self._driver.time() < self._stuck_until
 
     def _snapshot_bytes_max(self) -> int:
         return self.capacity.size_bytes - self.capacity.reserve_bytes // 2
@@ -389,7 +413,7 @@ class Space:
         """Record that a snapshot did not fit, so that the leaders stop counting on this node."""
         if self._will_fit(replica, sender):
             self._disk.release_ballast()
-        self._snapshot_refused_until = self._driver.time() + SNAPSHOT_REFUSAL_TIME
+        self._stuck_until = self._driver.time() + REFUSAL_TIME
 
     # ---- flushes and the ballast ------------------------------------------------------------------------------------
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import Enum
 
+from google.protobuf.message import DecodeError
+
 from kvapi.v1 import replication_pb2
 
 
@@ -40,3 +42,12 @@ def growth_of(command: replication_pb2.Command, exists: Callable[[bytes], bool])
     if kinds == {"delete"} and any(exists(one.delete.key) for one in operations):
         return Growth.FREES
     return Growth.RESIDUE
+
+
+def adds_data(entry_data: bytes) -> bool:
+    """Return True if applying a log entry may store a value or a lease."""
+    try:
+        command = replication_pb2.Command.FromString(entry_data)
+    except DecodeError:
+        return True
+    return any(not write.deletion for write in command.sequence.writes) or growth_of(command, bool) is Growth.ADDS

@@ -107,7 +107,7 @@ class Replica:
         """In which term it led, and when it had applied all that was committed, the last time."""
         self._held_rows = HeldRows()
         self.room: Room | None = None
-        """Limits the eventual writes that it takes from peers and sequences. None means no limit."""
+        """Limits the entries and eventual writes that it takes from peers and sequences. None means no limit."""
 
     def _term_start(self) -> bytes:
         command = replication_pb2.Command(hlc=self.clock())
@@ -155,6 +155,11 @@ class Replica:
     def sequencing_bytes(self) -> int:
         """The size of the eventual writes that this leader has put into the log and not applied yet."""
         return self._sequencer.in_flight_bytes
+
+    def size_bytes_after(self, index: Index) -> int:
+        """Return the size of the entries behind `index`, which must not be below the flushed index."""
+        log = self.raft.log
+        return sum(len(log.entry(later).data) for later in range(max(index, log.offset) + 1, log.last_index + 1))
 
     def age_ms(self) -> int:
         """What an entry says of the shard's age that is proposed now: every one must that gives a key or a lease its time."""
@@ -226,7 +231,24 @@ class Replica:
             result = replication_pb2.ShardAppendResult(shard=self.shard, term=self.raft.term, out_of_space=True)
             self.raft.out_answers.append(Answer(token, result))
             return
+        is_shortened = self._shorten(append)
         self.raft.on_append(sender, append, token, now)
+        if is_shortened:
+            result = self.raft.out_answers[-1].message
+            result.out_of_space = result.success
+            result.wants_snapshot = result.success and self.raft.disk_full
+
+    def _shorten(self, append: replication_pb2.ShardAppend) -> bool:
+        """Remove the new entries for which the node has no room. Return True if there were any."""
+        last_index = self.raft.log.last_index
+        known = last_index - append.previous_index
+        if self.room is None or not 0 <= known < len(append.entries) or append.term < self.raft.term:
+            return False
+        count = known + self.room.entries_to_take(self.shard, append.entries[known:], append.commit - last_index)
+        if count == len(append.entries):
+            return False
+        del append.entries[count:]
+        return True
 
     def on_eventual(self, batch: replication_pb2.EventualBatch, token: object, now: Seconds) -> None:
         """A peer's eventual writes: answered with what is held once that is durable."""

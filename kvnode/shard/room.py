@@ -1,15 +1,18 @@
-"""The interface through which a replica asks its node how many bytes of eventual writes fit (invariant 31)."""
+"""The interface through which a replica asks its node how many entries and eventual writes fit (invariant 31)."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Protocol
 
+from kvapi.v1 import replication_pb2
 from kvnode.types import Shard
 
 
 class Room(Protocol):
-    """Limits the pending writes that a node takes from its peers and puts into the log. `runtime.space` implements it."""
+    """Limits what a node takes from its peers and puts into the log. `runtime.space` implements it."""
 
+    def entries_to_take(self, shard: Shard, entries: Sequence[replication_pb2.LogEntry], committed: int) -> int: ...
     def bytes_to_hold(self, shard: Shard) -> int: ...
     def on_held(self, size_bytes: int) -> None: ...
     def bytes_to_sequence(self, shard: Shard) -> int: ...

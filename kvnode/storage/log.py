@@ -41,7 +41,7 @@ _RESERVE_SIZE_BYTES_MIN: Final = 2048
 
 
 class _Segment:
-    """What is known about one file. `largest`: each shard's largest entry index in it."""
+    """What is known about one file. `largest`: each shard's largest entry index in it that no later record replaces."""
 
     __slots__ = ("largest", "name", "number", "size_bytes", "used_bytes")
 
@@ -77,8 +77,9 @@ class Log:
         self._node_records: dict[int, NodeRecord] = {}
         self._recovered = False
         self._is_starting = False
-        self.is_pinned = False
-        """Whether the last cut had to keep an old segment because it has entries that are not applied."""
+        self.pinned_by: list[Shard] = []
+        """The shards whose unflushed entries made the last cut keep an old segment."""
+        self._last_indexes: dict[Shard, Index] = {}
 
     @property
     def active_segment(self) -> int:
@@ -318,12 +319,19 @@ class Log:
         for record in batch:
             if isinstance(record, EntryRecord):
                 shard, index = record.shard, record.index
-                if index > largest.get(shard, 0):
-                    largest[shard] = index
+                if index <= self._last_indexes.get(shard, 0):
+                    self._supersede(shard, index)
+                largest[shard] = self._last_indexes[shard] = index
             elif type(record) is HardStateRecord:
                 self._hard_states[record.shard] = record
             elif type(record) is NodeRecord and record.kind < records.NODE_KINDS_KEPT:
                 self._node_records[record.kind] = record
+
+    def _supersede(self, shard: Shard, index: Index) -> None:
+        """Record that recovery will not need the earlier records of `index` and above, because a later record replaces them."""
+        for segment in self._segments.values():
+            if segment.largest.get(shard, 0) >= index:
+                segment.largest[shard] = index - 1
 
     # Cutting.
 
@@ -335,19 +343,18 @@ class Log:
         Call it only with what a *synced* flush covers.
         """
         removed = 0
-        is_pinned = False
+        pinned_by: list[Shard] = []
         for number, segment in list(self._segments.items()):
             if segment is self._active or number >= eventual_flushed_before_segment:
                 break
-            if any(index > flushed.get(shard, 0) for shard, index in segment.largest.items()):
-                is_pinned = True
+            if pinned_by := [shard for shard, index in segment.largest.items() if index > flushed.get(shard, 0)]:
                 break
             # One by one, each durably: a crash must not leave a gap between the segments.
             self._disk.remove(segment.name)
             self._disk.sync_directory()
             del self._segments[number]
             removed += 1
-        self.is_pinned = is_pinned
+        self.pinned_by = pinned_by
         if removed and not self._spare_size_bytes:
             self.reserve_spare()  # At once, before the store or another program takes the space.
         return removed

@@ -142,6 +142,10 @@ class Raft:
         self._entries_saved = self.log.last_index
         return due
 
+    def save_again(self, after: Index) -> None:
+        """Hand out all entries behind `after` for writing once more, so that their earlier records can be deleted."""
+        self._entries_saved = min(self._entries_saved, after)
+
     def on_durable(self, index: Index, term: Term, hard_term: Term, now: Seconds) -> None:
         """Everything handed out for writing up to entry (index, term) and hard state `hard_term` is on disk."""
         self._durable_term = max(self._durable_term, hard_term)

@@ -27,6 +27,8 @@ if TYPE_CHECKING:
 T = TypeVar("T", int, float)
 
 CLOSE_ENTRIES_MAX: Final = 1_000
+SHORT_RETRY: Final[Seconds] = 0.05
+"""The pause before the next append after a broken connection, or after a follower has taken only some of the entries."""
 COMMIT_NEWS_DELAY: Final[Seconds] = 0.01
 """How long a new commit index waits for an append to travel with, before followers hear of it by an empty one."""
 
@@ -176,12 +178,16 @@ def on_append_failed(r: Raft, peer: NodeName, now: Seconds) -> None:
     """The connection broke: what was on its way may be lost. Find the match anew."""
     progress = r.progress.get(peer)
     if progress is not None and progress.mode is not Mode.SNAPSHOT:
-        if progress.mode is Mode.REPLICATE:
-            progress.probe(progress.match + 1)
-        # A probe is asked again where it was: a match of 0 means "not known yet", and probing from there would ask for a
-        # snapshot of a follower that was only down, as soon as this log has lost its first entry.
-        progress.waiting, progress.retry_at = True, now + 0.05
-        r.deadline = min(r.deadline, progress.retry_at)
+        _probe_later(r, progress, now + SHORT_RETRY)
+
+
+def _probe_later(r: Raft, progress: Progress, retry_at: Seconds) -> None:
+    if progress.mode is Mode.REPLICATE:
+        progress.probe(progress.match + 1)
+    # A probe is asked again where it was: a match of 0 means "not known yet", and probing from there would ask for a
+    # snapshot of a follower that was only down, as soon as this log has lost its first entry.
+    progress.waiting, progress.retry_at = True, retry_at
+    r.deadline = min(r.deadline, retry_at)
 
 
 def on_append_result(r: Raft, peer: NodeName, result: replication_pb2.ShardAppendResult, now: Seconds) -> None:
@@ -198,13 +204,15 @@ def on_append_result(r: Raft, peer: NodeName, result: replication_pb2.ShardAppen
             maybe_commit(r, now)
             _maybe_tell_successor(r, now)
             _maybe_tell_watched(r)
-        if progress.next <= r.log.last_index:
+        if result.wants_snapshot and progress.mode is not Mode.SNAPSHOT:
+            progress.mode = Mode.SNAPSHOT
+            r.out_snapshot_to.append(peer)
+        elif result.out_of_space:
+            _probe_later(r, progress, now + SHORT_RETRY)
+        elif progress.next <= r.log.last_index:
             r.append_wanted[peer] = None
     elif result.out_of_space:
-        if progress.mode is Mode.REPLICATE:
-            progress.probe(progress.match + 1)
-        progress.waiting, progress.retry_at = True, now + r.settings.probe_retry
-        r.deadline = min(r.deadline, progress.retry_at)
+        _probe_later(r, progress, now + r.settings.probe_retry)
     elif (
         progress.mode is not Mode.SNAPSHOT
         and result.index > progress.match

@@ -12,6 +12,12 @@ MUTANTS = (
         (Change("kvnode.runtime.space", "        if growth is Growth.ESSENTIAL:\n", "        if growth:\n"),),
     ),
     Mutant(
+        "follower-takes-any-backlog",
+        "A follower that catches up takes every entry, although the entries were admitted without regard to its disk.",
+        ("space",),
+        (Change("kvnode.shard.replica", "is_shortened = self._shorten(append)", "is_shortened = False"),),
+    ),
+    Mutant(
         "full-store-rejects-deletes",
         "A delete counts as a write that adds data.",
         ("space",),

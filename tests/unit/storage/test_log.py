@@ -129,15 +129,20 @@ def test_log_cut_keeps_hard_states_and_node_records(machine: Machine) -> None:
     assert machine.recovered()[1][:3] == kept
 
 
-def test_log_cut_after_a_conflict_keeps_the_segment_of_the_larger_index(machine: Machine) -> None:
-    """Entries replaced by smaller indexes still bind their segment: the largest index counts, not the last."""
+@pytest.mark.parametrize("is_in_later_segment", [False, True])
+def test_log_cut_ignores_entries_that_a_later_record_replaces(machine: Machine, is_in_later_segment: bool) -> None:
+    """A segment is kept for the entries below a conflict, and not for those that the conflict removed."""
     log, _ = machine.recovered()
-    log.write([*entries(100, 1), *entries(50, 1)])
+    log.write(entries(48, 5) if is_in_later_segment else [*entries(48, 5), *entries(50, 1)])
     for i in range(1, 200, 10):
         log.write(entries(i, 10, shard=2))
+    if is_in_later_segment:
+        log.write(entries(50, 1))
+    needed = 49 if is_in_later_segment else 50
     assert log.active_segment > 2
-    assert log.cut({1: 99, 2: 1000}, 3) == 0
-    assert log.cut({1: 100, 2: 1000}, 3) == 2
+    assert log.cut({1: needed - 1, 2: 1000}, 3) == 0
+    assert log.pinned_by == [1]
+    assert log.cut({1: needed, 2: 1000}, 3) == 2
 
 
 def test_log_without_space_refuses_entries_before_writing_and_takes_hard_states(machine: Machine) -> None:
