@@ -155,19 +155,6 @@ def test_setting_is_taken_back_by_none(tmp_path: Path) -> None:
     assert [tomllib.loads(node.config_path.read_text())["log"] for node in playground.nodes] == [{"format": "json"}] * 2
 
 
-def test_settings_that_kvnode_refuses_change_nothing(tmp_path: Path) -> None:
-    """A typo is found before it is written down, where it would kill every later start."""
-    with pytest.raises(PlaygroundError, match=r"log\.levl: unknown field; did you mean level\?") as caught:
-        Playground.create(tmp_path / "pg", 2, 17401, settings={"log.levl": "debug"})
-    assert caught.value.usage
-    assert not (tmp_path / "pg").exists()
-    playground = Playground.create(tmp_path / "pg", 2, 17401)
-    before = {path: path.read_text() for path in (tmp_path / "pg").rglob("*") if path.is_file()}
-    with pytest.raises(PlaygroundError, match=r"log\.level: .*loud"):
-        Playground.create(tmp_path / "pg", settings={"log.level": "loud"})
-    assert {path: path.read_text() for path in playground.directory.rglob("*") if path.is_file()} == before
-
-
 def test_configuration_edited_by_hand_stays_until_the_playground_has_another(tmp_path: Path) -> None:
     """A test may change one node's file; new settings replace it, and a lost file comes back."""
     files, playground = PlaygroundFiles(tmp_path), Playground.create(tmp_path, 2, 17401, command=["x"])

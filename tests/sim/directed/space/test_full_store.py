@@ -27,10 +27,10 @@ SMALL = 5 * MIB
 VALUE = bytes(40_000)
 
 
-async def limit(stand: SimulatedCluster, capacity_bytes: int, *names: str) -> None:
+async def limit(cluster: SimulatedCluster, capacity_bytes: int, *names: str) -> None:
     """Give the named nodes, or all, a disk of that size, and wait until they have noticed it."""
-    for name in names or stand.nodes:
-        stand.nodes[name].limit_disk(capacity_bytes)
+    for name in names or cluster.nodes:
+        cluster.nodes[name].limit_disk(capacity_bytes)
     await asyncio.sleep(1)
 
 
@@ -62,29 +62,29 @@ async def eventually(write: Callable[[], Awaitable[object]]) -> None:
             await asyncio.sleep(0.2)
 
 
-async def empty(stand: SimulatedCluster, kv: AsyncClient, keys: list[str], **options: Any) -> None:
+async def empty(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str], **options: Any) -> None:
     """Delete the keys, and wait until a write is accepted and every node has room."""
     for key in keys:
         await kv.delete(key, **options)
     await eventually(lambda: kv.put("again", VALUE))
-    await stand.until(lambda: all(stand.node(sim.name).space.has_room(sim.name) for sim in stand.live()))
+    await cluster.until(lambda: all(cluster.node(sim.name).space.has_room(sim.name) for sim in cluster.live()))
 
 
 @pytest.mark.parametrize("consistency", ["strong", "eventual"])
 @on_simulated_cluster(shards=2)
-async def test_full_store_is_emptied_by_deletes(stand: SimulatedCluster, kv: AsyncClient, consistency: str) -> None:
+async def test_full_store_is_emptied_by_deletes(cluster: SimulatedCluster, kv: AsyncClient, consistency: str) -> None:
     """Deletes are accepted at the limit, and writes resume by themselves."""
-    await limit(stand, SMALL)
+    await limit(cluster, SMALL)
     keys = await fill(kv, consistency=consistency)
     assert 1.7 * MIB < len(keys) * len(VALUE) < 2.2 * MIB
-    await empty(stand, kv, keys, consistency=consistency)
+    await empty(cluster, kv, keys, consistency=consistency)
     assert await kv.count(prefix="fill/") == 0
 
 
 @on_simulated_cluster(shards=2)
-async def test_full_store_rejects_every_write_that_adds_data(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_full_store_rejects_every_write_that_adds_data(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The fast path, the ordinary path, transactions and leases get the same answer, with the numbers."""
-    await limit(stand, SMALL)
+    await limit(cluster, SMALL)
     keys = await fill(kv)
 
     async def delete_and_put(txn: AsyncTransaction) -> None:
@@ -108,12 +108,12 @@ async def test_full_store_rejects_every_write_that_adds_data(stand: SimulatedClu
 
 
 @on_simulated_cluster(shards=2)
-async def test_full_store_keeps_transactions_locks_and_elections_working(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_full_store_keeps_transactions_locks_and_elections_working(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """A lock outlives its TTL and a lost leader, and a transaction reads and deletes across shards."""
-    await limit(stand, SMALL)
+    await limit(cluster, SMALL)
     async with kv.lock("held", ttl=10) as lock:
         keys = await fill(kv)
-        stand.nodes["n1"].kill("the test")
+        cluster.nodes["n1"].kill("the test")
         await asyncio.sleep(25)
         assert not lock.lost
     assert await kv.count(prefix="") == len(keys)
@@ -128,9 +128,9 @@ async def test_full_store_keeps_transactions_locks_and_elections_working(stand: 
 
 
 @on_simulated_cluster(nodes=1)
-async def test_full_store_is_emptied_by_expiry(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_full_store_is_emptied_by_expiry(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Keys expire at the limit, without any client."""
-    await limit(stand, SMALL)
+    await limit(cluster, SMALL)
     await fill(kv, ttl=20)
     await asyncio.sleep(25)
     assert await kv.count(prefix="fill/") == 0
@@ -138,11 +138,11 @@ async def test_full_store_is_emptied_by_expiry(stand: SimulatedCluster, kv: Asyn
 
 
 @on_simulated_cluster(nodes=1)
-async def test_full_store_cuts_its_log_under_endless_deletes(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_full_store_cuts_its_log_under_endless_deletes(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Deletes of missing keys write more to the log than the disk holds, well within one flush interval."""
-    await limit(stand, SMALL)
+    await limit(cluster, SMALL)
     await fill(kv)
-    log = stand.node("n1").log
+    log = cluster.node("n1").log
     first = log.active_segment
     number = 0
     while log.active_segment < first + 3:
@@ -155,12 +155,12 @@ async def test_full_store_cuts_its_log_under_endless_deletes(stand: SimulatedClu
 
 
 @on_simulated_cluster()
-async def test_uncollected_tombstones_cannot_use_up_the_reserve(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_uncollected_tombstones_cannot_use_up_the_reserve(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """A follower that takes no entries holds up collection. Deletes that free nothing stop, and real ones continue."""
-    await limit(stand, SMALL)
+    await limit(cluster, SMALL)
     keys = await fill(kv)
-    follower = next(name for name in stand.nodes if name != stand.leader().name)
-    stand.node(follower).replicas[0].installing = True
+    follower = next(name for name in cluster.nodes if name != cluster.leader().name)
+    cluster.node(follower).replicas[0].installing = True
 
     async def delete_missing_keys() -> None:
         for number in range(0, 2000, 20):
@@ -173,57 +173,57 @@ async def test_uncollected_tombstones_cannot_use_up_the_reserve(stand: Simulated
 
 
 @on_simulated_cluster()
-async def test_leader_with_room_does_not_fill_a_majority(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_leader_with_room_does_not_fill_a_majority(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The followers' limit counts, so they can still commit deletes."""
-    await limit(stand, SMALL, "n2", "n3")
+    await limit(cluster, SMALL, "n2", "n3")
     keys = await fill(kv)
     with pytest.raises(NoSpace, match="full: n2, n3"):
         await kv.put("new", "1")
-    await empty(stand, kv, keys)
+    await empty(cluster, kv, keys)
 
 
 @on_simulated_cluster()
-async def test_one_small_node_falls_behind_and_catches_up_after_deletes(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_one_small_node_falls_behind_and_catches_up_after_deletes(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """It hands over its leadership and keeps its reserve, while the others fill up to their own limit."""
-    await limit(stand, 8 * MIB)
-    await limit(stand, SMALL, "n1")
+    await limit(cluster, 8 * MIB)
+    await limit(cluster, SMALL, "n1")
     keys = await fill(kv)
-    small = stand.node("n1")
+    small = cluster.node("n1")
     assert len(keys) * len(VALUE) > 3.5 * MIB
     assert not small.replicas[0].is_leader
     assert small.space.used_bytes < small.space.capacity.size_bytes
-    await empty(stand, kv, keys)
-    await stand.until(lambda: small.replicas[0].machine.keys == 1)
+    await empty(cluster, kv, keys)
+    await cluster.until(lambda: small.replicas[0].machine.keys == 1)
 
 
 @on_simulated_cluster()
 async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(
-    stand: SimulatedCluster, kv: AsyncClient
+    cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """It rejects a snapshot that would take its reserve, and keeps nothing of it."""
-    await limit(stand, 3 * MIB, "n3")
-    stand.nodes["n3"].kill("the test")
-    await limit(stand, SMALL, "n1", "n2")
+    await limit(cluster, 3 * MIB, "n3")
+    cluster.nodes["n3"].kill("the test")
+    await limit(cluster, SMALL, "n1", "n2")
     keys = await fill(kv)
-    stand.nodes["n3"].start()
-    await stand.until(lambda: (node := stand.nodes["n3"].node) and node.space.report.is_stuck)
-    follower = stand.node("n3")
-    await stand.until(lambda: not any(name.startswith("snapshot") for name in follower.disk.names()))
-    await empty(stand, kv, keys)
-    await stand.until(lambda: follower.replicas[0].machine.keys == 1)
+    cluster.nodes["n3"].start()
+    await cluster.until(lambda: (node := cluster.nodes["n3"].node) and node.space.report.is_stuck)
+    follower = cluster.node("n3")
+    await cluster.until(lambda: not any(name.startswith("snapshot") for name in follower.disk.names()))
+    await empty(cluster, kv, keys)
+    await cluster.until(lambda: follower.replicas[0].machine.keys == 1)
 
 
 @on_simulated_cluster()
-async def test_snapshot_that_waits_for_the_log_does_not_block_flushes(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_snapshot_that_waits_for_the_log_does_not_block_flushes(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """On a full disk the snapshot's mark needs a flush to cut the log. That flush must keep the snapshot's rows."""
-    sim = stand.nodes["n3"]
+    sim = cluster.nodes["n3"]
     await kv.put("key", "old")
     await asyncio.sleep(0.5)
-    stand.cut_off("n3")
+    cluster.cut_off("n3")
     for _ in range(5):
         await kv.put("key", "new")
-    await stand.node("n1").flusher.flush()
-    follower = stand.node("n3")
+    await cluster.node("n1").flusher.flush()
+    follower = cluster.node("n3")
     has_room = asyncio.Event()
     write_mark = follower.driver.write_snapshot_mark
 
@@ -233,28 +233,28 @@ async def test_snapshot_that_waits_for_the_log_does_not_block_flushes(stand: Sim
 
     follower.driver.write_snapshot_mark = write_mark_late  # type: ignore[assignment]
     commits = sim.store.commits
-    stand.network.heal()
-    await stand.until(lambda: follower.replicas[0].installing and sim.store.commits > commits)
+    cluster.network.heal()
+    await cluster.until(lambda: follower.replicas[0].installing and sim.store.commits > commits)
     await asyncio.wait_for(follower.flusher.flush(), 5)
     has_room.set()
-    await stand.until(lambda: follower.snapshots.installed)
+    await cluster.until(lambda: follower.snapshots.installed)
     version = follower.replicas[0].machine.version(b"key")
     assert version is not None
     assert version.value == b"new"
 
 
 @on_simulated_cluster(nodes=1)
-async def test_node_that_restarts_on_an_exhausted_disk_gets_out_by_itself(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_node_that_restarts_on_an_exhausted_disk_gets_out_by_itself(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Another program has taken the space of the log's next segment, and the only segment fills up."""
-    sim = stand.nodes["n1"]
-    await limit(stand, SMALL)
+    sim = cluster.nodes["n1"]
+    await limit(cluster, SMALL)
     keys = await fill(kv)
     sim.kill("the test")
     sim.disk.remove("log-spare")
     sim.limit_disk(SMALL - sim.disk.free_bytes() + MIB // 4)
     sim.start()
-    await stand.until(lambda: sim.node is not None)
-    log = stand.node("n1").log
+    await cluster.until(lambda: sim.node is not None)
+    log = cluster.node("n1").log
     first = log.active_segment
     while log.active_segment == first:
         await eventually(lambda: kv.delete("x" * 400))
@@ -264,54 +264,54 @@ async def test_node_that_restarts_on_an_exhausted_disk_gets_out_by_itself(stand:
 
 
 @on_simulated_cluster(nodes=1)
-async def test_deletes_are_accepted_while_flushes_do_not_fit(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_deletes_are_accepted_while_flushes_do_not_fit(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The disk shrinks under unflushed writes. Deleting them lets the flush succeed."""
     keys = [f"fill/{number}" for number in range(10)]
     for key in keys:
         await kv.put(key, VALUE)
-    await limit(stand, 2 * MIB + 100_000)
-    space = stand.node("n1").space
-    await stand.until(lambda: space.has_flush_failed)
+    await limit(cluster, 2 * MIB + 100_000)
+    space = cluster.node("n1").space
+    await cluster.until(lambda: space.has_flush_failed)
     for key in keys:
         await kv.delete(key)
     await eventually(lambda: kv.put("again", "1"))
 
 
 @on_simulated_cluster(nodes=1)
-async def test_node_starts_although_its_log_is_exhausted(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_node_starts_although_its_log_is_exhausted(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The running node has written small records until none fitted, and the disk has no byte left."""
-    sim = stand.nodes["n1"]
+    sim = cluster.nodes["n1"]
     await kv.put("key", "value")
-    log = stand.node("n1").log
-    await limit(stand, 0)
+    log = cluster.node("n1").log
+    await limit(cluster, 0)
     for size_bytes in (20_000, 1):
         with suppress(OutOfSpace):
             while True:
                 log.write([NodeRecord(ALIVE_RECORD, b"1".ljust(size_bytes))])
     sim.kill("the test")
     sim.start()
-    await stand.until(lambda: sim.node is not None, within=5)
+    await cluster.until(lambda: sim.node is not None, within=5)
 
 
 @on_simulated_cluster(nodes=1)
-async def test_store_without_a_usable_limit_names_the_settings(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_store_without_a_usable_limit_names_the_settings(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Deleting keys cannot help when the log's segments take the whole disk."""
-    await limit(stand, 2 * MIB + 10_000)
+    await limit(cluster, 2 * MIB + 10_000)
     with pytest.raises(NoSpace, match=r"storage\.segment_size_bytes.*storage\.ballast_size_bytes") as raised:
         await kv.put("key", VALUE)
     assert "Lower those settings, or enlarge the file system" in str(raised.value)
 
 
 @on_simulated_cluster(nodes=1)
-async def test_revocation_waits_for_a_flush_that_is_behind(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_revocation_waits_for_a_flush_that_is_behind(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Its deletes would make the next flush larger than the space that is left."""
-    stub = stand.stub("n1")
-    node = stand.node("n1")
+    stub = cluster.stub("n1")
+    node = cluster.node("n1")
     granted = await stub.Grant(kv_pb2.GrantRequest(key=b"key", ttl_ms=600_000), timeout=2)
     async with node.flusher.lock:
         for number in range(35):
             await kv.put(f"fill/{number}", VALUE)
-        await limit(stand, SMALL)
+        await limit(cluster, SMALL)
         revocation = asyncio.ensure_future(stub.Revoke(kv_pb2.RevokeRequest(lease=granted.lease), timeout=5))
         await asyncio.sleep(1)
         assert granted.lease in node.replicas[0].machine.expiry.leases.living
@@ -319,13 +319,15 @@ async def test_revocation_waits_for_a_flush_that_is_behind(stand: SimulatedClust
 
 
 @on_simulated_cluster(nodes=4, shards=4)
-async def test_shard_is_given_up_although_its_rows_cannot_be_deleted_at_once(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_shard_is_given_up_although_its_rows_cannot_be_deleted_at_once(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """LMDB needs free pages even for a delete. The node tries again instead of stopping."""
-    store = stand.nodes["n4"].store
-    holdings = stand.node("n4").holdings
+    store = cluster.nodes["n4"].store
+    holdings = cluster.node("n4").holdings
     store.size_bytes_max = -1
-    removal = asyncio.ensure_future(remove(stand, "n4"))
-    await stand.until(lambda: not holdings.replicas)
+    removal = asyncio.ensure_future(remove(cluster, "n4"))
+    await cluster.until(lambda: not holdings.replicas)
     await asyncio.sleep(3)
     assert holdings.stored
     store.size_bytes_max = MIB
@@ -334,13 +336,13 @@ async def test_shard_is_given_up_although_its_rows_cannot_be_deleted_at_once(sta
 
 
 @on_simulated_cluster(shards=2)
-async def test_node_short_of_space_stages_one_snapshot_at_a_time(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_node_short_of_space_stages_one_snapshot_at_a_time(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """A second snapshot waits for the first. If the first is abandoned, its file is removed and the second begins."""
-    await limit(stand, SMALL)
+    await limit(cluster, SMALL)
     await fill(kv)
     await asyncio.sleep(3)
-    leaders = {stand.leader(shard).name for shard in range(2)}
-    follower = stand.node(min(set(stand.nodes) - leaders))
+    leaders = {cluster.leader(shard).name for shard in range(2)}
+    follower = cluster.node(min(set(cluster.nodes) - leaders))
     assert follower.space.is_full
 
     async def offer(shard: int) -> list[str]:

@@ -13,9 +13,9 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, fill, limit
 
 
-async def fill_alone(stand: SimulatedCluster, name: str, value: bytes = VALUE, count_max: int = 500) -> list[str]:
+async def fill_alone(cluster: SimulatedCluster, name: str, value: bytes = VALUE, count_max: int = 500) -> list[str]:
     """Send eventual puts to one node until it is full, and return the acknowledged keys."""
-    stub = stand.stub(name)
+    stub = cluster.stub(name)
     keys: list[str] = []
     while len(keys) < count_max:
         key = f"pending/{name}/{len(keys)}"
@@ -28,16 +28,16 @@ async def fill_alone(stand: SimulatedCluster, name: str, value: bytes = VALUE, c
     return keys
 
 
-def assert_reserve_is_left(stand: SimulatedCluster) -> None:
+def assert_reserve_is_left(cluster: SimulatedCluster) -> None:
     """Require that every node can log, and has at least a third of its reserve."""
-    for name in stand.nodes:
-        node = stand.node(name)
+    for name in cluster.nodes:
+        node = cluster.node(name)
         capacity = node.space.capacity
         assert not node.driver.out_of_space, name
         assert node.space.used_bytes < capacity.size_bytes - capacity.reserve_bytes // 3, name
 
 
-async def drain(stand: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> None:
+async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> None:
     """Delete each of the keys once a strong read shows it, and wait until no node holds a write or is full."""
     waiting = list(keys)
     async with asyncio.timeout(120):
@@ -46,71 +46,75 @@ async def drain(stand: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> No
                 await kv.delete(key)
                 waiting.remove(key)
             await asyncio.sleep(0.5)
-    await empty(stand, kv, [])
-    await stand.until(lambda: not any(one.holder.size for name in stand.nodes for one in stand.node(name).replicas.values()))
+    await empty(cluster, kv, [])
+    await cluster.until(
+        lambda: not any(one.holder.size for name in cluster.nodes for one in cluster.node(name).replicas.values())
+    )
 
 
 @on_simulated_cluster(shards=2)
-async def test_writes_of_a_returning_node_wait_until_a_full_majority_has_room(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_writes_of_a_returning_node_wait_until_a_full_majority_has_room(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The deletes that make room must not let collection supersede the writes that still wait."""
-    await limit(stand, SMALL)
-    stand.cut_off("n3")
-    pending = await fill_alone(stand, "n3")
-    stand.nodes["n3"].kill("the test")
-    stand.network.heal()
+    await limit(cluster, SMALL)
+    cluster.cut_off("n3")
+    pending = await fill_alone(cluster, "n3")
+    cluster.nodes["n3"].kill("the test")
+    cluster.network.heal()
     keys = await fill(kv)
-    stand.nodes["n3"].start()
+    cluster.nodes["n3"].start()
     await asyncio.sleep(6)
-    assert_reserve_is_left(stand)
+    assert_reserve_is_left(cluster)
     for key in keys[:5]:
         await kv.delete(key)
     await asyncio.sleep(10)
     for key in keys[5:]:
         await kv.delete(key)
-    await drain(stand, kv, pending)
+    await drain(cluster, kv, pending)
 
 
 @on_simulated_cluster(shards=2)
-async def test_nodes_that_are_all_full_of_pending_writes_can_be_emptied(stand: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_nodes_that_are_all_full_of_pending_writes_can_be_emptied(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The reserve lets a few writes at a time into the log, and deleting those makes room for the next."""
-    await limit(stand, SMALL)
-    stand.network.partition(["n1"], ["n2"], ["n3"])
+    await limit(cluster, SMALL)
+    cluster.network.partition(["n1"], ["n2"], ["n3"])
     await asyncio.sleep(3)
-    pending = [key for name in stand.nodes for key in await fill_alone(stand, name)]
-    stand.network.heal()
+    pending = [key for name in cluster.nodes for key in await fill_alone(cluster, name)]
+    cluster.network.heal()
     await asyncio.sleep(6)
-    assert_reserve_is_left(stand)
-    await drain(stand, kv, pending)
+    assert_reserve_is_left(cluster)
+    await drain(cluster, kv, pending)
 
 
 @on_simulated_cluster()
 async def test_pending_writes_do_not_keep_the_tombstones_that_leave_no_room_for_them(
-    stand: SimulatedCluster, kv: AsyncClient
+    cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """Deleting long keys with empty values frees nothing until they are collected, and collection waits for pending writes."""
-    await limit(stand, 3 * MIB)
-    stand.cut_off("n3")
-    await fill_alone(stand, "n3")
-    stand.nodes["n3"].kill("the test")
-    stand.network.heal()
+    await limit(cluster, 3 * MIB)
+    cluster.cut_off("n3")
+    await fill_alone(cluster, "n3")
+    cluster.nodes["n3"].kill("the test")
+    cluster.network.heal()
     keys = [f"{number:0400}" for number in range(100)]
     for key in keys:
         await kv.put(key, b"")
     await fill(kv)
-    stand.nodes["n3"].start()
+    cluster.nodes["n3"].start()
     await asyncio.sleep(5)
     for key in keys:
         await kv.delete(key)
-    await stand.until(lambda: not stand.node(stand.leader().name).replicas[0].machine.tombstones, within=10)
+    await cluster.until(lambda: not cluster.node(cluster.leader().name).replicas[0].machine.tombstones, within=10)
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
 @on_simulated_cluster()
-async def test_pending_writes_count_once(stand: SimulatedCluster, kv: AsyncClient, is_flushed: bool) -> None:
+async def test_pending_writes_count_once(cluster: SimulatedCluster, kv: AsyncClient, is_flushed: bool) -> None:
     """They are in use from the moment they are accepted, and a flush writes only those that the store lacks."""
-    stand.cut_off("n3")
-    await fill_alone(stand, "n3", count_max=10)
-    node = stand.node("n3")
+    cluster.cut_off("n3")
+    await fill_alone(cluster, "n3", count_max=10)
+    node = cluster.node("n3")
     if is_flushed:
         await node.flusher.flush()
         assert node.replicas[0].local_rows() == []
@@ -120,15 +124,15 @@ async def test_pending_writes_count_once(stand: SimulatedCluster, kv: AsyncClien
 
 @on_simulated_cluster()
 async def test_node_that_is_cut_off_with_an_uncommitted_entry_keeps_its_reserve(
-    stand: SimulatedCluster, kv: AsyncClient
+    cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """The entry keeps the log from being cut, and the node needs room in the log to learn that entry's fate."""
-    await limit(stand, 10 * MIB)
-    stand.cut_off("n1")
+    await limit(cluster, 10 * MIB)
+    cluster.cut_off("n1")
     with pytest.raises(grpc.RpcError):
-        await stand.stub("n1").Put(kv_pb2.PutRequest(key=b"uncommitted"), timeout=1)
-    pending = await fill_alone(stand, "n1")
-    assert not stand.node("n1").log.is_short
-    assert_reserve_is_left(stand)
-    stand.network.heal()
-    await drain(stand, kv, pending)
+        await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"uncommitted"), timeout=1)
+    pending = await fill_alone(cluster, "n1")
+    assert not cluster.node("n1").log.is_short
+    assert_reserve_is_left(cluster)
+    cluster.network.heal()
+    await drain(cluster, kv, pending)

@@ -16,10 +16,10 @@ from tests.support.sparse_store import make_sparse
 
 
 @contextmanager
-def sparse_store(stand: SimulatedCluster, directory: Path) -> Iterator[tuple[LmdbStore, Compaction]]:
+def sparse_store(cluster: SimulatedCluster, directory: Path) -> Iterator[tuple[LmdbStore, Compaction]]:
     """Provide a store with partly empty pages, and make it the one that n1 repacks and compacts."""
-    node = stand.node("n1")
-    worker = stand.nodes["n1"].store_worker
+    node = cluster.node("n1")
+    worker = cluster.nodes["n1"].store_worker
     assert worker is not None
     with closing(LmdbStore(directory, 64 * MIB)) as store:
         make_sparse(store)
@@ -29,11 +29,11 @@ def sparse_store(stand: SimulatedCluster, directory: Path) -> Iterator[tuple[Lmd
 
 @on_simulated_cluster(nodes=1)
 async def test_node_repacks_when_it_is_full_and_no_reader_pins_pages(
-    stand: SimulatedCluster, kv: AsyncClient, tmp_path: Path
+    cluster: SimulatedCluster, kv: AsyncClient, tmp_path: Path
 ) -> None:
     """Under a backup, a repack would only grow the file."""
-    with sparse_store(stand, tmp_path) as (store, _):
-        await limit(stand, SMALL)
+    with sparse_store(cluster, tmp_path) as (store, _):
+        await limit(cluster, SMALL)
         with store.snapshot(0):
             for number in range(2):
                 store.commit({1: [(b"%d" % number, b"")]})
@@ -41,18 +41,18 @@ async def test_node_repacks_when_it_is_full_and_no_reader_pins_pages(
             await fill(kv)
             await asyncio.sleep(3)
             assert store.usage() == before
-        await stand.until(lambda: store.usage().used_bytes < 0.8 * before.used_bytes)
+        await cluster.until(lambda: store.usage().used_bytes < 0.8 * before.used_bytes)
 
 
 @on_simulated_cluster(nodes=1)
 async def test_flush_uses_the_pages_that_the_previous_commit_freed(
-    stand: SimulatedCluster, kv: AsyncClient, tmp_path: Path
+    cluster: SimulatedCluster, kv: AsyncClient, tmp_path: Path
 ) -> None:
     """The file has room for two copies of the rows, and each flush rewrites all of them."""
     with closing(LmdbStore(tmp_path, 2 * MIB + MIB // 2)) as store:
         store.add_checksums()
-        flusher = stand.node("n1").flusher
-        stand.nodes["n1"].store.commit = store.commit  # type: ignore[method-assign]
+        flusher = cluster.node("n1").flusher
+        cluster.nodes["n1"].store.commit = store.commit  # type: ignore[method-assign]
         for value in (b"a", b"b", b"c"):
             for number in range(10):
                 await kv.put(f"key/{number}", value * 100_000)
@@ -61,15 +61,15 @@ async def test_flush_uses_the_pages_that_the_previous_commit_freed(
 
 @on_simulated_cluster(nodes=1)
 async def test_compaction_repacks_if_the_bytes_in_use_do_not_fit(
-    stand: SimulatedCluster, kv: AsyncClient, tmp_path: Path
+    cluster: SimulatedCluster, kv: AsyncClient, tmp_path: Path
 ) -> None:
     """The disk has room for the rows, but not for their partly empty pages."""
-    sim = stand.nodes["n1"]
-    with sparse_store(stand, tmp_path) as (store, compaction):
+    sim = cluster.nodes["n1"]
+    with sparse_store(cluster, tmp_path) as (store, compaction):
         before = store.usage()
-        await limit(stand, SMALL)
+        await limit(cluster, SMALL)
         sim.limit_disk(SMALL - sim.disk.free_bytes() + before.used_bytes + MARGIN_BYTES_MIN // 2)
         compaction.start()
-        await stand.until(lambda: not compaction.status.running)
+        await cluster.until(lambda: not compaction.status.running)
         assert not compaction.status.error
         assert store.size_bytes < 0.6 * before.file_bytes

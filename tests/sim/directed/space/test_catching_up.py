@@ -9,9 +9,9 @@ import pytest
 
 from kvclient import AsyncClient
 from kvclient.hashing import shard_of
-from tests.sim.stand import Stand, on_a_stand
-from tests.unit.space.test_full_store import MIB, SMALL, VALUE, empty, limit
-from tests.unit.space.test_pending_writes import assert_reserve_is_left
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, limit
+from tests.sim.directed.space.test_pending_writes import assert_reserve_is_left
 
 
 def keys_of(shard: int, number: int) -> list[str]:
@@ -19,55 +19,59 @@ def keys_of(shard: int, number: int) -> list[str]:
     return list(islice((key for n in count() if shard_of((key := f"key/{n}").encode(), 2) == shard), number))
 
 
-async def write_behind_its_back(stand: Stand, kv: AsyncClient, keys: list[str]) -> None:
+async def write_behind_its_back(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> None:
     """Write the keys while n3 is cut off, and let the leaders keep all entries, so that n3 is offered the whole backlog."""
-    await limit(stand, SMALL, "n3")
+    await limit(cluster, SMALL, "n3")
     for name in ("n1", "n2"):
-        stand.node(name).flusher._entries_retained = 10_000
-    stand.cut_off("n3")
+        cluster.node(name).flusher._entries_retained = 10_000
+    cluster.cut_off("n3")
     for key in keys:
         await kv.put(key, VALUE)
-    stand.network.heal()
+    cluster.network.heal()
     await asyncio.sleep(10)
 
 
-@on_a_stand(shards=2)
-async def test_follower_takes_a_backlog_that_fits_in_steps(stand: Stand, kv: AsyncClient) -> None:
+@on_simulated_cluster(shards=2)
+async def test_follower_takes_a_backlog_that_fits_in_steps(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The backlog is larger than a log segment and the reserve, and needs no snapshot."""
-    await write_behind_its_back(stand, kv, keys_of(0, 45))
-    assert stand.node("n3").replicas[0].machine.keys == 45
-    assert not stand.node("n3").snapshots.installed
+    await write_behind_its_back(cluster, kv, keys_of(0, 45))
+    assert cluster.node("n3").replicas[0].machine.keys == 45
+    assert not cluster.node("n3").snapshots.installed
 
 
-@on_a_stand(shards=2)
-async def test_follower_stops_in_a_backlog_and_still_commits_deletes_of_other_shards(stand: Stand, kv: AsyncClient) -> None:
+@on_simulated_cluster(shards=2)
+async def test_follower_stops_in_a_backlog_and_still_commits_deletes_of_other_shards(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """A backlog of one shard must not put the whole node out of space."""
     (other,) = keys_of(1, 1)
     await kv.put(other, VALUE)
-    await write_behind_its_back(stand, kv, keys_of(0, 150))
-    assert_reserve_is_left(stand)
-    stand.nodes["n2"].kill("the test")
+    await write_behind_its_back(cluster, kv, keys_of(0, 150))
+    assert_reserve_is_left(cluster)
+    cluster.nodes["n2"].kill("the test")
     assert await kv.delete(other)
 
 
-@on_a_stand(shards=2)
-async def test_follower_without_room_for_its_backlog_gets_a_snapshot_after_deletes(stand: Stand, kv: AsyncClient) -> None:
+@on_simulated_cluster(shards=2)
+async def test_follower_without_room_for_its_backlog_gets_a_snapshot_after_deletes(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The deletes lie behind puts that never fit, and the leader's log is not cut."""
     keys = keys_of(0, 150)
-    await write_behind_its_back(stand, kv, keys)
-    await empty(stand, kv, keys)
-    await stand.until(lambda: stand.node("n3").replicas[0].applied == stand.node("n1").replicas[0].applied)
+    await write_behind_its_back(cluster, kv, keys)
+    await empty(cluster, kv, keys)
+    await cluster.until(lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied)
 
 
 @pytest.mark.parametrize("is_restarted", [False, True])
-@on_a_stand(shards=2)
+@on_simulated_cluster(shards=2)
 async def test_uncommitted_entry_does_not_keep_the_log_from_being_cut(
-    stand: Stand, kv: AsyncClient, is_restarted: bool
+    cluster: SimulatedCluster, kv: AsyncClient, is_restarted: bool
 ) -> None:
     """The other shard writes twice the disk's size through the log, and the stalled entry survives a power failure."""
-    await limit(stand, SMALL)
+    await limit(cluster, SMALL)
     (stalled,), (busy,) = keys_of(0, 1), keys_of(1, 1)
-    raft = stand.node("n1").replicas[0].raft
+    raft = cluster.node("n1").replicas[0].raft
     raft.holds_commit = True
     put = asyncio.create_task(kv.put(stalled, "kept", timeout=120))
     for _ in range(10 * MIB // len(VALUE)):
@@ -75,11 +79,11 @@ async def test_uncommitted_entry_does_not_keep_the_log_from_being_cut(
         await asyncio.sleep(0.05)
     assert raft.commit < raft.log.last_index
     if is_restarted:
-        for sim in stand.nodes.values():
+        for sim in cluster.nodes.values():
             sim.lose_power()
-        for sim in stand.nodes.values():
+        for sim in cluster.nodes.values():
             sim.start()
-        await stand.until(lambda: (node := stand.nodes["n2"].node) and node.replicas[0].machine.keys == 1)
+        await cluster.until(lambda: (node := cluster.nodes["n2"].node) and node.replicas[0].machine.keys == 1)
     else:
         raft.holds_commit = False
         await kv.put(keys_of(0, 2)[1], "")
