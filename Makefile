@@ -16,27 +16,23 @@ MINUTES ?= 2
 SEEDS ?= 50
 SCENARIO ?= all
 JOBS ?= 2
-# What mostly computes, quick ones first: one process more than there are cores, as some wait for time-outs or for each other.
-COMPUTING := $(wildcard tests/tidy tests/unit tests/component tests/scripts tests/fuzz tests/wire tests/sim)
-# What measures how long others must wait: one after the other, so that nothing else bends it.
-ALONE := $(wildcard tests/wire/test_attacks_*.py $(addprefix tests/integration/test_,availability.py stalls.py rolling_restart.py resizing.py rotation.py stopping.py nemesis.py))
-# What waits for time-outs and computes next to nothing: many at once, but beside nothing that computes.
-WAITING := $(wildcard tests/wire/test_keepalive_*.py tests/wire/test_backoff_*.py)
-# Clusters of real processes, of installed ones too: they wait for each other half of the time, so that a few files at once keep
-# two cores busy.
-REAL := $(wildcard tests/nemesis tests/integration tests/packaging)
-# Tests that compile, or repeat other tests on compiled modules. They use both cores, so no cluster runs beside them.
-COMPILED := $(wildcard tests/packaging/test_compiled.py tests/packaging/test_from_source.py)
-# Of the clusters' tests what goes through every part of a transport, once more on the one that is not the default.
-ON_BOTH := $(addprefix tests/integration/,test_serve.py test_bad_input.py test_watch.py)
-# What notices first that a dependency behaves otherwise: all that runs without a cluster and without waiting, and one cluster.
-QUICK := tests/unit tests/component tests/sim/directed tests/scripts $(wildcard tests/wire/test_tls_*.py tests/wire/test_interop_*.py) tests/integration/test_serve.py
-# Whole machines, with systemd: they need root and namespaces, and are skipped elsewhere.
-MACHINES := $(wildcard tests/systemd)
-# What takes more than a second, and is part of `make test` all the same; of that, the clusters.
-ESSENTIAL := $(shell grep -s '^tests/' tests/essential.txt)
-ESSENTIAL_REAL := $(filter tests/integration/%,$(ESSENTIAL))
-SHORT := -p tests.durations --within 1
+# Most tests wait for part of their time, so there are more pytest workers than cores.
+WORKERS ?= 4
+PARALLEL = -n $(WORKERS) --dist worksteal
+# Tests that start clusters share them within a file.
+PARALLEL_FILES = -n $(WORKERS) --dist loadfile
+# These tests run on the sources. `make test` leaves out those with the marker `slow`.
+SOURCE_TESTS := $(addprefix tests/,tidy unit component scripts fuzz wire sim nemesis)
+# These tests run on the compiled wheels. `make test` runs those with the marker `smoke`.
+WHEEL_TESTS := $(addprefix tests/,integration packaging systemd)
+# These tests of the sources are repeated on the compiled wheels, because mypyc gives some Python code another meaning.
+REPEATED_TESTS := $(addprefix tests/,unit scripts sim/directed component/kvwire component/storage)
+# With PYTHONSAFEPATH, `python -m kvnode` does not find the sources in the working directory.
+WHEEL_PYTHON := PYTHONSAFEPATH=1 PATH="$(CURDIR)/.venv-wheel/bin:$(CURDIR)/$(BIN):$$PATH" .venv-wheel/bin/python
+WHEEL_PYTEST := $(WHEEL_PYTHON) -m pytest -o pythonpath=
+# These tests notice first that a dependency behaves differently.
+DEPENDENCY_TESTS := tests/unit tests/component tests/sim/directed tests/scripts tests/integration/test_serve.py \
+	$(wildcard tests/wire/test_tls_*.py tests/wire/test_interop_*.py)
 # Where `make install` puts things, each below DESTDIR, and the interpreter that installed nodes run with.
 DESTDIR ?=
 appdir ?= /opt/kvnode
@@ -45,30 +41,33 @@ unitdir ?= /usr/lib/systemd/system
 sysusersdir ?= /usr/lib/sysusers.d
 tmpfilesdir ?= /usr/lib/tmpfiles.d
 examplesdir ?= /usr/share/kvnode/examples
+# A directory with the result of `make wheels`, which `make install` then takes instead of compiling.
+WHEELS ?=
 SYSTEM_PYTHON ?= /usr/bin/python3
 INSTALLER = "$(SYSTEM_PYTHON)" -B tools/install.py
 DIRECTORIES := destdir appdir bindir unitdir sysusersdir tmpfilesdir examplesdir
 destdir = $(DESTDIR)
-WITHOUT = $(addprefix --ignore=,$(1))
 # Tests start nodes and kvctl by the hundred: Python may keep what it compiled, whatever the caller's environment says.
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup upgrade newest run demo test test-all stage check fmt lint type proto proto-check tidy unit unit-lowest packaging wheels install uninstall scripts fuzz fuzz-wire sim sim-replay sim-soak mutants nemesis integration systemd-test bench bench-wire curves prepare clean compiled interpreted quick durations oracle
+.PHONY: $(shell awk -F ':' '/^[a-z-]+:/ { print $$1 }' $(MAKEFILE_LIST))
 
 help: ## Print this list.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 setup: $(STAMP) ## Make .venv with the server, the client, kvctl and the development tools; quick when nothing changed.
 
-# A dependency without a wheel for this Python needs its own build requirements, so only our packages skip build isolation.
-$(STAMP): constraints.txt pyproject.toml client/pyproject.toml
+$(BIN)/pip:
 	@test -n "$(PYTHON)" || { echo "kvnode needs Python 3.11 or newer; none was found. Say PYTHON=/path/to/python3." >&2; exit 1; }
 	@"$(PYTHON)" -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
 		|| { echo "kvnode needs Python 3.11 or newer; $(PYTHON) is older. Say PYTHON=/path/to/python3.11." >&2; exit 1; }
-	@test -x $(BIN)/pip || { $(VENV_OF_PYTHON); } \
+	@{ $(VENV_OF_PYTHON); } \
 		|| { rm -rf $(VENV); echo "An environment needs Python's venv module: on Debian, apt-get install python3-venv." >&2; exit 1; }
+
+# A dependency without a wheel for this Python needs its own build requirements, so only our packages skip build isolation.
+$(STAMP): constraints.txt pyproject.toml client/pyproject.toml | $(BIN)/pip
 	$(BIN)/python -B -c 'from tools import wheels; print(*wheels.requirements("kvnode[dev]", "kvnode-client[cli]"), sep="\n")' \
 		> $(VENV)/requirements.txt
 	$(INSTALL) setuptools --requirement $(VENV)/requirements.txt
@@ -77,12 +76,12 @@ $(STAMP): constraints.txt pyproject.toml client/pyproject.toml
 
 upgrade: setup ## Move constraints.txt to the newest versions that pyproject.toml allows, show what moved, and run all tests.
 	$(BIN)/python tools/upgrade.py
-	$(MAKE) --no-print-directory test-all
+	$(MAKE) --no-print-directory test test-slow
 
 newest: ## Run the quick tests with the newest version of everything, whatever constraints.txt says, in .venv-newest.
 	"$(PYTHON)" -m venv --clear .venv-newest
 	.venv-newest/bin/python -m pip install --quiet --disable-pip-version-check -e "./client[cli]" -e ".[dev]"
-	.venv-newest/bin/python -m pytest -q -n $(JOBS) --dist worksteal $(QUICK)
+	.venv-newest/bin/python -m pytest -q -n $(JOBS) --dist worksteal $(DEPENDENCY_TESTS)
 
 run: setup ## Run a one-node cluster in the foreground on 127.0.0.1:7401, for trying things out; data in build/local.
 	$(BIN)/kvnode run --preset local --node.data_dir build/local
@@ -90,40 +89,41 @@ run: setup ## Run a one-node cluster in the foreground on 127.0.0.1:7401, for tr
 demo: setup ## Start three nodes, break things, and show what the cluster does about it; TRANSPORT=kvwire or grpcio.
 	$(BIN)/kvctl demo $(if $(TRANSPORT),--transport $(TRANSPORT))
 
-quick: setup ## Check types, and run what answers in two minutes: house rules, unit tests and dialogues, but for the slow ones.
+quick: setup ## Check types, and run the house rules, the unit tests and the dialogues, except for the slow ones.
 	$(BIN)/mypy
-	$(PYTEST) -q -p tests.durations --within 0.5 -n $(JOBS) --dist worksteal tests/tidy tests/unit tests/component tests/sim/directed tests/scripts
+	$(PYTEST) -q $(PARALLEL) -m "not slow" tests/tidy tests/unit tests/scripts
 
-durations: setup ## Record how long the tests take that `make quick` and `make test` choose from.
-	$(PYTEST) -q -p tests.durations --record -n $(JOBS) --dist worksteal $(COMPUTING)
+test: ## The first tier, within seven minutes: set up, check, and run the fast tests and a few real clusters.
+	$(MAKE) --no-print-directory --jobs 3 --output-sync=target wheel-venv lint type proto-check test-sources
+	$(WHEEL_PYTEST) $(PARALLEL_FILES) -m smoke $(WHEEL_TESTS)
 
-test: export KVNODE_OPT_LEVEL = 0
-test: ## Within ten minutes: `make check`, the tests that take under a second, and those of tests/essential.txt.
-	$(MAKE) --no-print-directory --jobs 2 --output-sync=target stage check
-	$(PYTEST) $(SHORT) -n 3 --dist worksteal $(filter-out tests/tidy,$(COMPUTING)) tests/nemesis $(call WITHOUT,$(ALONE) $(WAITING))
-	$(PYTEST) $(SHORT) $(filter tests/wire/%,$(ALONE))
-	$(PYTEST) $(SHORT) -n 4 --dist worksteal $(WAITING)
-	$(PYTEST) -n 2 --dist worksteal $(filter-out tests/packaging/% $(ESSENTIAL_REAL),$(ESSENTIAL))
-	PYTEST_ADDOPTS="$(SHORT)" $(PYTEST) $(filter tests/packaging/%,$(ESSENTIAL))
-	KVNODE_TRANSPORT=other $(PYTEST) tests/integration/test_serve.py
-	$(PYTEST) -n 3 --dist loadfile $(ESSENTIAL_REAL)
+test-sources: setup
+	$(PYTEST) -q $(PARALLEL) -m "not slow" $(SOURCE_TESTS)
 
-test-all: ## Check, and run all tests: about 45 minutes on two cores.
-	$(MAKE) --no-print-directory --jobs 2 --output-sync=target prepare lint type proto-check
-	$(PYTEST) -n 3 --dist worksteal $(COMPUTING) $(call WITHOUT,$(ALONE) $(WAITING))
-	$(PYTEST) $(ALONE)
-	$(PYTEST) -n 4 --dist worksteal $(WAITING)
-	$(PYTEST) $(COMPILED)
-	$(PYTEST) -n 3 --dist loadfile $(REAL) $(call WITHOUT,$(ALONE) $(COMPILED))
-	KVNODE_TRANSPORT=other $(PYTEST) -n 2 --dist loadfile $(ON_BOTH)
+test-slow: wheel-venv workflows ## The second tier: every deterministic test that `make test` leaves out. `make tools` installs what it needs.
+	$(PYTEST) -q $(PARALLEL) -m slow $(SOURCE_TESTS)
+	$(WHEEL_PYTEST) -q $(PARALLEL) -m "not slow and not interpreted" $(REPEATED_TESTS)
 	$(BIN)/python tools/lowest.py --quick
-	$(PYTEST) -n 2 --dist loadfile $(MACHINES)
+	KVNODE_TRANSPORT=grpcio $(WHEEL_PYTEST) -q $(PARALLEL_FILES) -m "not any_transport" tests/integration
+	$(WHEEL_PYTEST) $(PARALLEL_FILES) -m "not smoke" $(WHEEL_TESTS)
 
-stage: ## Make the installation that tests need, in build/.
-	"$(PYTHON)" -m tests.packaging.stage
+tools: ## Install the programs that `make test-slow` needs. It needs Debian or Ubuntu, root and micromamba.
+	.ci/install-tools
 
-prepare: stage setup ## Make that, and an environment with the lowest versions of all dependencies.
-	$(BIN)/python tools/lowest.py --prepare
+workflows: ## Check the GitHub Actions workflows with actionlint.
+	PATH="$$PATH:build/tools/bin" actionlint -shellcheck= -pyflakes= .github/workflows/*.yml
+
+compiled-wheels: | $(BIN)/pip
+	$(BIN)/python -B -m tests.packaging.stage wheels
+
+wheel-venv: compiled-wheels setup ## Make .venv-wheel, in which the tests with real processes run on the compiled wheels.
+	$(BIN)/python -m tests.packaging.stage venv
+
+coverage: export COVERAGE_DIRECTORY = $(CURDIR)/build/coverage
+coverage: setup ## Measure line and branch coverage, including subprocesses, of all tests or of TESTS; see build/coverage/index.html.
+	rm -rf $(COVERAGE_DIRECTORY)
+	$(BIN)/coverage run -m pytest -q $(PARALLEL_FILES) --timeout 900 $(or $(TESTS),$(SOURCE_TESTS) tests/integration); \
+		status=$$?; $(BIN)/python tools/coverage_report.py && exit $$status
 
 check: lint type proto-check tidy ## Everything that needs no running code: style, types, protos, house rules.
 
@@ -153,14 +153,17 @@ unit: setup ## Run the unit tests.
 unit-lowest: setup ## Run the unit tests, and a cluster, with the lowest versions of all dependencies that pyproject.toml allows.
 	$(BIN)/python tools/lowest.py
 
-packaging: setup prepare ## Test the wheels, `make install` and `make uninstall`.
-	$(PYTEST) -q tests/packaging
+packaging: wheel-venv ## Test the wheels, `make install` and `make uninstall`.
+	$(WHEEL_PYTEST) -q tests/packaging
 
 scripts: setup ## Run the golden dialogues of the protocols.
 	$(PYTEST) -q tests/scripts
 
 fuzz: setup ## Feed arbitrary and damaged bytes to all that reads from outside, EXAMPLES (10) times as often, for a round or SECONDS (60).
 	$(BIN)/python -m tests.fuzz.run --seconds $(or $(SECONDS),60) --factor $(or $(EXAMPLES),10)
+
+properties: setup ## Run the property tests outside tests/fuzz with new random examples.
+	$(PYTEST) -q $(PARALLEL) -m hypothesis --hypothesis-profile random tests/unit tests/component
 
 fuzz-wire: setup ## Fuzz the transport guided by coverage (atheris, which is installed for it), each role for SECONDS (60).
 	$(INSTALL) -e ".[fuzz]"
@@ -177,17 +180,17 @@ sim-replay: setup ## Run a SEED of a SCENARIO again; WITHOUT="kill,pause" leaves
 sim-soak: setup ## Run as many fresh seeds as MINUTES (2) permit; failures do not end it.
 	$(BIN)/python -m tests.sim.run --minutes $(MINUTES) --scenario $(SCENARIO) --keep-going --places
 
-nemesis: setup ## Break real nodes for MINUTES (2) under load, and judge what clients saw; SEED=... repeats a run's choices.
-	$(BIN)/python -m tests.nemesis.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+nemesis: wheel-venv ## Break real nodes for MINUTES (2) under load, and judge what clients saw; SEED=... repeats a run's choices.
+	$(WHEEL_PYTHON) -m tests.nemesis.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-mutants: setup ## Put about a hundred known bugs into the product, or ONLY one, one at a time: the simulator must find 95 % of them.
+mutants: setup ## Put known bugs into the product, or ONLY one, one at a time: the simulator must find 95 % of them.
 	$(BIN)/python -m tests.sim.mutants $(if $(ONLY),--only $(ONLY))
 
-integration: setup ## Run the tests with real processes and real disks; TRANSPORT=kvwire or grpcio carries gRPC in them.
-	KVNODE_TRANSPORT=$(TRANSPORT) $(PYTEST) -q tests/integration
+integration: wheel-venv ## Run the tests with real processes and real disks; TRANSPORT=kvwire or grpcio carries gRPC in them.
+	KVNODE_TRANSPORT=$(TRANSPORT) $(WHEEL_PYTEST) -q $(PARALLEL_FILES) tests/integration
 
-systemd-test: stage setup ## Run the tests of units on machines with a real systemd, made of namespaces; they need root.
-	$(PYTEST) -q $(MACHINES)
+systemd-test: wheel-venv ## Run the tests of units on machines with a real systemd, made of namespaces; they need root.
+	$(WHEEL_PYTEST) -q tests/systemd
 
 oracle: setup ## Ask grpcio all that kvwire is asked, after a change of the tests or of grpcio; until then `make test` does it each time.
 	WIRE_ORACLE=1 $(PYTEST) -q -n $(JOBS) --dist worksteal tests/wire
@@ -212,12 +215,12 @@ wheels: setup ## Build the wheels of kvnode and kvnode-client into dist/.
 	$(BIN)/python tools/wheels.py dist
 
 install: ## Install kvnode in /opt/kvnode, its programs and systemd's files; below DESTDIR if given. Also an upgrade.
-	@$(INSTALLER) install $(foreach name,$(DIRECTORIES),--$(name)="$($(name))")
+	@$(INSTALLER) install --wheels="$(WHEELS)" $(foreach name,$(DIRECTORIES),--$(name)="$($(name))")
 
 uninstall: ## Remove what `make install` put there; never configuration and data.
 	@$(INSTALLER) uninstall $(foreach name,$(DIRECTORIES),--$(name)="$($(name))")
 
 clean: ## Remove everything that is built, .venv too.
-	rm -rf $(VENV) .venv-proto .venv-lowest .venv-newest build client/build dist *.egg-info client/*.egg-info
+	rm -rf $(VENV) .venv-proto .venv-lowest .venv-newest .venv-wheel build client/build dist *.egg-info client/*.egg-info
 	rm -rf .mypy_cache .pytest_cache .ruff_cache .hypothesis
 	find kvnode client tests tools -name __pycache__ -type d -prune -exec rm -rf {} +

@@ -1,11 +1,10 @@
-"""What all tests share: no setting of the caller's environment reaches them, nor how another one logged, and no example
-of a property is too slow."""
+"""Options and fixtures of all tests. They isolate each test from the caller's environment and from earlier logging settings."""
 
 from __future__ import annotations
 
 import gc
 import os
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import pytest
 import structlog
@@ -13,10 +12,26 @@ from hypothesis import settings
 
 from tests.support.loggers import forget_configured_loggers
 
-settings.register_profile("tests", deadline=None)
+settings.register_profile("tests", deadline=None, derandomize=True)
+settings.register_profile("random", deadline=None, derandomize=False)
 settings.load_profile("tests")
 # Where a proxy leads to the web, tests still reach what they start themselves (urllib and grpcio's plain channels obey it).
 os.environ["no_proxy"] = ",".join(filter(None, (os.environ.get("no_proxy"), "127.0.0.1", "localhost")))
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add `--no-skips`."""
+    parser.addoption("--no-skips", action="store_true", help="fail the tests that would be skipped")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Turn skips into failures under `--no-skips`."""
+    report = yield
+    if report.skipped and item.config.getoption("--no-skips") and isinstance(report.longrepr, tuple):
+        report.outcome = "failed"
+        report.longrepr = f"--no-skips: {report.longrepr[2]}"
+    return report
 
 
 @pytest.fixture(autouse=True)

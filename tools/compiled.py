@@ -25,7 +25,7 @@ BUILD = "build/compiled"
 OFF = "KVNODE_COMPILED"
 """Environment variable: 0 makes plain wheels, as for a machine without a compiler."""
 OPT_LEVEL = "KVNODE_OPT_LEVEL"
-"""Environment variable: the C compiler's -O, 2 by default. `make test` says 0: what mypyc writes is the same."""
+"""Environment variable: the C compiler's -O, 2 by default."""
 
 CLIENT = (
     "kvclient/hashing.py",

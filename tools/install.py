@@ -89,16 +89,18 @@ def main(arguments: list[str]) -> int:
         )
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("action", choices=["install", "uninstall"])
+    parser.add_argument("--wheels", default="", help="install the wheels in this directory instead of building them")
     for option in fields(Layout):
         parser.add_argument(f"--{option.name}", default=option.default)
     given = vars(parser.parse_args(arguments))
     action = given.pop("action")
+    prebuilt = given.pop("wheels")
     if given["destdir"]:
         given["destdir"] = os.path.abspath(given["destdir"]).rstrip("/")
     layout = Layout(**given)
     os.umask(0o022)  # all may read, and only the owner may write
     try:
-        install(layout) if action == "install" else uninstall(layout)
+        install(layout, Path(prebuilt) if prebuilt else None) if action == "install" else uninstall(layout)
     except PermissionError as error:
         sys.exit(
             f"{action}: {error.filename}: permission denied. Run it as root, or below a directory of yours: DESTDIR=stage."
@@ -110,7 +112,7 @@ def main(arguments: list[str]) -> int:
     return 0
 
 
-def install(layout: Layout) -> None:
+def install(layout: Layout, prebuilt: Path | None = None) -> None:
     """Put everything in its place. Whatever fails before the link is turned over leaves the present installation as it is."""
     _check(layout)
     before, files = layout.manifest(), _unit_files(layout)
@@ -119,7 +121,7 @@ def install(layout: Layout) -> None:
     tree = layout.here(environment)
     tree.mkdir(parents=True)  # never over another one, which may be in use
     try:
-        _make_environment(tree, environment)
+        _make_environment(tree, environment, prebuilt)
         (tree / MANIFEST).write_text("".join(f"{path}\n" for path in placed))
     except BaseException:
         shutil.rmtree(tree, ignore_errors=True)
@@ -180,7 +182,7 @@ def _check(layout: Layout) -> None:
         raise PermissionError(13, "", str(layout.link.parent))
 
 
-def _make_environment(tree: Path, environment: str) -> None:
+def _make_environment(tree: Path, environment: str, prebuilt: Path | None) -> None:
     """A virtual environment in `tree` that believes to be in `environment`: both wheels, what they need, and no pip."""
     with tempfile.TemporaryDirectory(prefix="kvnode-install-") as scratch:
         interpreter = os.path.realpath(sys.executable)  # python3.11: with another one the environment is of no use
@@ -189,15 +191,18 @@ def _make_environment(tree: Path, environment: str) -> None:
         _run(interpreter, "-m", "venv", builder.parent.parent)
         _run(interpreter, "-m", "venv", "--without-pip", tree)
         pip = [builder, "-m", "pip", "--disable-pip-version-check", "--quiet", "--python", tree / "bin" / "python"]
-        _say("building the wheels")
-        if any(wheel.stem.endswith("-any") for wheel in wheels.build(builder, Path(scratch, "wheels"))):
+        built = prebuilt or Path(scratch, "wheels")
+        if prebuilt is None:
+            _say("building the wheels")
+            wheels.build(builder, built)
+        if any(built.glob("kvnode*-any.whl")):
             _say("there is no C compiler, or no Python.h: nodes will run at about two thirds of the speed")
             _say("on Debian: apt-get install gcc python3-dev, then install again")
         _say("installing what kvnode needs; this may take a minute")
         needed = wheels.requirements("kvnode", "kvnode-client[cli]")
         _run(*pip, "install", "--no-compile", "--constraint", wheels.CONSTRAINTS, *needed)
         _say("installing kvnode")
-        only_ours = ["--no-index", "--no-deps", "--find-links", Path(scratch, "wheels")]
+        only_ours = ["--no-index", "--no-deps", "--find-links", built]
         _run(*pip, "install", "--no-compile", *only_ours, "kvnode", "kvnode-client")
         _run(*pip, "check")
         _say("compiling")

@@ -1,8 +1,7 @@
 """Runs tests with the lowest version of every dependency that the two pyproject.toml allow.
 
     python tools/lowest.py            # all unit, component and directed tests, and a served cluster
-    python tools/lowest.py --quick    # of those, the tests of what touches dependencies: `make test-all` runs them
-    python tools/lowest.py --prepare  # only install
+    python tools/lowest.py --quick    # of those, the tests of what touches dependencies: `make test-slow` runs them
 
 Owns `.venv-lowest`. A lower bound that nobody tries is a guess: this is what makes it a promise. Needs the network once.
 """
@@ -57,11 +56,8 @@ def main(arguments: list[str]) -> int:
     """Install, run, and return pytest's exit code."""
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--quick", action="store_true")
-    parser.add_argument("--prepare", action="store_true")
     options = parser.parse_args(arguments)
     python = environment()
-    if options.prepare:
-        return 0
     tests = QUICK if options.quick else ALL
     return subprocess.run([python, "-m", "pytest", "-q", "-n", "2", "--dist", "loadfile", *tests], cwd=ROOT).returncode
 

@@ -54,15 +54,17 @@ def build(python: Path, target: Path, backend_of: Sequence[str] = (), compiled: 
     """
     wanted = backend_of or [*build_requirements(), f"--constraint={CONSTRAINTS}"]
     with tempfile.TemporaryDirectory(prefix="kvnode-wheels-") as scratch:
-        sources, made, backend = Path(scratch, "sources"), Path(scratch, "wheels"), Path(scratch, "backend")
+        sources, made, builder = Path(scratch, "sources"), Path(scratch, "wheels"), Path(scratch, "builder")
         copy_sources(sources)
         copies = [sources / place for place in PROJECTS.values()]
-        pip: list[str | Path] = [python, "-m", "pip", "--quiet", "--disable-pip-version-check"]
-        commands = (
-            [*pip, "install", "--no-compile", "--target", backend, *wanted],
+        # mypyc generates other code when it can see the types of installed packages, so the builder is a new environment.
+        pip: list[str | Path] = [python, "-m", "pip", "--quiet", "--disable-pip-version-check", "--python", builder]
+        commands: tuple[list[str | Path], ...] = (
+            [python, "-m", "venv", "--without-pip", builder],
+            [*pip, "install", "--no-compile", *wanted],
             [*pip, "wheel", "--no-build-isolation", "--no-deps", "--wheel-dir", made, *copies],
         )
-        environment = ENVIRONMENT | {"PYTHONPATH": str(backend)} | ({} if compiled else {"KVNODE_COMPILED": "0"})
+        environment = ENVIRONMENT | ({} if compiled else {"KVNODE_COMPILED": "0"})
         for command in commands:  # once for both, where pip's own isolation would install setuptools for each
             if subprocess.run(command, env=environment).returncode:
                 sys.exit("wheels: they could not be built; pip says why above")

@@ -17,7 +17,7 @@ def main() -> int:
     """The exit status of the first round that failed; 0, if none did."""
     parser = argparse.ArgumentParser(prog="python -m tests.fuzz.run", description=__doc__)
     parser.add_argument("--seconds", type=float, default=60.0, help="no new round begins after so long")
-    parser.add_argument("--factor", type=int, default=10, help="so many times the examples of make test-all in each round")
+    parser.add_argument("--factor", type=int, default=10, help="so many times the examples of CI in each round")
     parser.add_argument("--seed", type=int, help="one round with the seed that a failed round printed")
     parser.add_argument("-k", dest="keyword", default="fuzz", help="only tests with this in their names, as pytest's -k")
     options = parser.parse_args()

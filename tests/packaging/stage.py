@@ -1,6 +1,9 @@
-"""kvnode as `make install` leaves it on a machine, below a directory of its own; made once for each content of the checkout.
+"""Builds what users get, once for each content of the checkout: the wheels, an environment with them, and an installation.
 
-Owns `build/stage-*` and `build/wheels-*`. Who uses a stage must not change it. Its programs name the interpreter in
+    python -m tests.packaging.stage wheels    # only compile
+    python -m tests.packaging.stage venv      # install the wheels into .venv-wheel, in which the tests with real processes run
+
+Tests must not change the results, which are kept in `build/`. The programs of a stage name the interpreter in
 /opt/kvnode-VERSION-TIME in their first lines, so they run where the stage's /opt is mounted at /opt; elsewhere
 `python_of(stage) -m kvnode` runs the same.
 """
@@ -14,23 +17,24 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from tools import wheels
-from tools.compiled import OPT_LEVEL
+from tools.compiled import OFF, OPT_LEVEL
 from tools.lowest import lowest
 
 ROOT = Path(__file__).resolve().parents[2]
 BUILD = ROOT / "build"
 SYSTEM_PYTHON = "/usr/bin/python3"
-INSTALLED = (
-    *("Makefile", "README.md", "constraints.txt", "pyproject.toml", "client", "kvnode", "systemd"),
-    *("setup.py", "tools/compiled.py", "tools/install.py", "tools/mypyc.ini", "tools/wheels.py"),
-)
-"""What goes into an installation, and into the wheels."""
+VENV = ROOT / ".venv-wheel"
+WHEEL_INPUTS = (*wheels.COPIED, "constraints.txt", "tools/wheels.py")
+STAGE_INPUTS = (*WHEEL_INPUTS, "Makefile", "systemd", "tools/install.py")
 UNUSED_S_MAX = 3600.0
+_BUILD_SETTINGS = (os.environ.get(OPT_LEVEL), os.environ.get(OFF))
+"""Read at import, because tests run without the KVNODE_ variables."""
 _PROBE = "import sys, ensurepip, venv; sys.exit(sys.version_info < (3, 11))"
 
 
@@ -47,7 +51,28 @@ def why_not() -> str:
 @functools.cache
 def staged() -> Path:
     """The directory that was DESTDIR. Blocks while this or another process makes it; fails with what `make` said."""
-    return _made_once("stage", lambda target: make("install", target))
+    version = subprocess.check_output([SYSTEM_PYTHON, "-c", "import sys; print(sys.implementation.cache_tag)"], text=True)
+    variables = [f"WHEELS={compiled_wheels()}"] if version.strip() == sys.implementation.cache_tag else []
+    return _made_once("stage", STAGE_INPUTS, lambda target: make("install", target, *variables))
+
+
+def compiled_wheels() -> Path:
+    """Return the directory with both wheels for this interpreter, compiled as `make install` compiles them."""
+    return _made_once("compiled-wheels", WHEEL_INPUTS, lambda target: wheels.build(Path(sys.executable), target))
+
+
+def make_venv() -> None:
+    """Install the compiled wheels into `VENV`, which takes all other packages from the environment that runs this function."""
+    built_in = compiled_wheels()
+    stamp = VENV / ".wheels"
+    if stamp.exists() and stamp.read_text() == str(built_in):
+        return
+    subprocess.run([sys.executable, "-m", "venv", "--clear", "--without-pip", VENV], check=True)
+    pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--python", str(VENV)]
+    subprocess.run([*pip, "install", "--no-deps", "--no-index", *built_in.glob("*.whl")], env=wheels.ENVIRONMENT, check=True)
+    # Both directories come after the wheels in sys.path. Python ignores the editable installs in a directory that a .pth names.
+    next(VENV.glob("lib/*/site-packages")).joinpath("tests.pth").write_text(f"{sysconfig.get_path('purelib')}\n{ROOT}\n")
+    stamp.write_text(str(built_in))
 
 
 @functools.cache
@@ -55,7 +80,9 @@ def built() -> dict[str, Path]:
     """Both wheels, as "kvnode" and "kvnode_client", as a machine without a compiler makes them, and with the lowest setuptools;
     `make install` takes a tested one, and compiles."""
     backend = [lowest(requirement) for requirement in wheels.build_requirements() if not requirement.startswith("mypy")]
-    directory = _made_once("wheels", lambda target: wheels.build(Path(sys.executable), target, backend, compiled=False))
+    directory = _made_once(
+        "wheels", WHEEL_INPUTS, lambda target: wheels.build(Path(sys.executable), target, backend, compiled=False)
+    )
     return {wheel.name.partition("-")[0]: wheel for wheel in directory.iterdir()}
 
 
@@ -77,9 +104,9 @@ def make(target: str, destdir: Path, *variables: str, checkout: Path = ROOT) -> 
     return done.stdout
 
 
-def _made_once(kind: str, make_in: Callable[[Path], object]) -> Path:
+def _made_once(kind: str, inputs: tuple[str, ...], make_in: Callable[[Path], object]) -> Path:
     """A directory that is made when the checkout's content is new, by one process, and kept."""
-    made = BUILD / f"{kind}-{_fingerprint()}"
+    made = BUILD / f"{kind}-{_fingerprint(inputs)}"
     BUILD.mkdir(exist_ok=True)
     with (BUILD / f"{kind}.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -93,15 +120,15 @@ def _made_once(kind: str, make_in: Callable[[Path], object]) -> Path:
 
 
 @functools.cache
-def _fingerprint() -> str:
-    content = hashlib.sha256(f"{os.path.realpath(SYSTEM_PYTHON)} {os.environ.get(OPT_LEVEL)}".encode())
-    for file in _files():
+def _fingerprint(inputs: tuple[str, ...]) -> str:
+    content = hashlib.sha256(f"{os.path.realpath(SYSTEM_PYTHON)} {sys.implementation.cache_tag} {_BUILD_SETTINGS}".encode())
+    for file in _files(inputs):
         content.update(f"{file.relative_to(ROOT)}\0".encode() + hashlib.sha256(file.read_bytes()).digest())
     return content.hexdigest()[:16]
 
 
-def _files() -> Iterator[Path]:
-    for name in INSTALLED:
+def _files(inputs: tuple[str, ...]) -> Iterator[Path]:
+    for name in inputs:
         found = ROOT / name
         inside = sorted(found.rglob("*")) if found.is_dir() else [found]
         yield from (
@@ -117,4 +144,4 @@ def _remove_unused(kind: str) -> None:
 
 
 if __name__ == "__main__":
-    print(why_not() or staged())
+    {"wheels": compiled_wheels, "venv": make_venv}[sys.argv[1]]()

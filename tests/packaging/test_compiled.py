@@ -1,65 +1,57 @@
-"""The installed modules are compiled, and do what the sources say: the same tests, dialogues and simulated runs."""
+"""The tests with real processes run on the compiled wheels, and compiled nodes behave like interpreted ones."""
 
 from __future__ import annotations
 
 import os
 import subprocess
 import sys
+from importlib import import_module
 from pathlib import Path
 
+import psutil
 import pytest
 
-from tests.packaging.stage import ROOT, SYSTEM_PYTHON
-from tools.compiled import PACKAGES
-
-TESTS = (
-    *(f"tests/unit/{name}" for name in ("api", "expiry", "kvwire", "protocol", "routing", "shard", "storage")),
-    *(f"tests/component/{name}" for name in ("kvwire", "storage")),
-    *(f"tests/sim/directed/{name}" for name in ("api", "expiry", "routing", "shard", "watch")),
-    "tests/scripts",
-)
-"""What goes through compiled modules without a cluster."""
+from tests.packaging.stage import ROOT, VENV
+from tests.support.cluster import start_cluster
+from tools.compiled import PACKAGES, can_compile
 
 
-@pytest.fixture(scope="module")
-def compiled(stage: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A directory with the installed packages, and nothing else of the installation."""
-    version = subprocess.run(
-        [SYSTEM_PYTHON, "-c", "import sys; print(*sys.version_info[:2])"], stdout=subprocess.PIPE, text=True
-    )
-    if version.stdout.split() != [str(part) for part in sys.version_info[:2]]:
-        pytest.skip(f"{SYSTEM_PYTHON} is another version than {sys.executable}, which cannot load what was compiled for it")
-    packages = next((stage / "opt/kvnode/lib").iterdir()) / "site-packages"
-    if not list(packages.glob("kvnode/**/*.so")):
-        pytest.skip("there is no C compiler, or no Python.h: what is installed is interpreted")
-    place = tmp_path_factory.mktemp("compiled")
-    for package in ("kvapi", "kvclient", "kvctl", "kvnode", "kvwire"):
-        (place / package).symlink_to(packages / package)
-    return place
+@pytest.fixture(autouse=True)
+def _on_compiled_wheels() -> None:
+    if Path(sys.prefix) != VENV:
+        pytest.skip("the wheels are not installed in this environment: run make packaging")
+    if not can_compile():
+        pytest.skip("there is no C compiler, or no Python.h: on Debian, apt-get install gcc python3-dev")
 
 
-def test_installed_modules_are_those_that_shall_be_compiled(compiled: Path) -> None:
-    """Each of them, and beside it its source, for tracebacks."""
+@pytest.mark.smoke
+def test_listed_modules_are_compiled_and_keep_their_sources() -> None:
+    """Tracebacks need the source beside each extension module."""
     for module in (module for modules in PACKAGES.values() for module in modules):
-        source = compiled / module
-        assert source.exists()
-        assert list(source.parent.glob(f"{source.stem}.cpython-*.so")), module
+        loaded = Path(str(import_module(module.removesuffix(".py").replace("/", ".")).__file__))
+        assert loaded.suffix == ".so", module
+        assert loaded.with_name(Path(module).name).exists(), module
 
 
-def test_compiled_modules_pass_the_tests_of_the_sources(compiled: Path) -> None:
-    """What mypyc makes of them means the same."""
-    options = ["-q", "-n", "3", "--dist", "worksteal", "-p", "no:cacheprovider", "-o", f"pythonpath={compiled} ."]
-    done = subprocess.run([sys.executable, "-m", "pytest", *options, *TESTS], cwd=ROOT, capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout[-10_000:]
+@pytest.mark.smoke
+def test_nodes_of_test_clusters_run_the_compiled_wheels() -> None:
+    """`python -m kvnode` would run the sources instead if the working directory, the checkout, came first in sys.path."""
+    with start_cluster(nodes=1) as cluster:
+        libraries = [Path(one.path) for one in psutil.Process(cluster.node("n1").pid).memory_maps()]
+    compiled = [path for path in libraries if path.is_relative_to(VENV) and path.suffix == ".so"]
+    assert {path.relative_to(VENV).parts[3] for path in compiled} >= {"kvnode", "kvwire"}
 
 
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize(("scenario", "seed"), [("crashes", "3"), ("transactions", "42"), ("watches", "1"), ("expiry", "1")])
-def test_compiled_nodes_do_the_same_as_interpreted_ones_in_the_simulator(compiled: Path, scenario: str, seed: str) -> None:
-    """Message by message: the whole trace has the same hash."""
+def test_compiled_nodes_do_the_same_as_interpreted_ones_in_the_simulator(scenario: str, seed: str) -> None:
+    """The traces have the same hash, so every message is the same."""
 
     def run(*packages: Path) -> list[str]:
         command = [sys.executable, "-P", "-m", "tests.sim.unwitnessed", scenario, seed]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, packages))}
         return subprocess.check_output(command, env=environment, text=True).split()
 
-    assert run(compiled, ROOT) == ["True", *run(ROOT, ROOT / "client")[1:]]
+    compiled, interpreted = run(), run(ROOT, ROOT / "client")
+    assert (compiled[0], interpreted[0]) == ("True", "False")
+    assert compiled[1:] == interpreted[1:]

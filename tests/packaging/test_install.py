@@ -136,7 +136,7 @@ def moments(monkeypatch: pytest.MonkeyPatch) -> None:
 def installs_stage(stage: Path, moments: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Installations take the stage's environment in place of building one."""
 
-    def make_environment(tree: Path, environment: str) -> None:
+    def make_environment(tree: Path, environment: str, prebuilt: Path | None) -> None:
         before = f"/opt/{os.readlink(stage / 'opt/kvnode')}"
         copy_of((stage / "opt/kvnode").resolve(), tree)
         for file in [tree / "pyvenv.cfg", *(tree / "bin").iterdir(), tree / install.MANIFEST]:
@@ -152,7 +152,7 @@ def installs_stage(stage: Path, moments: None, monkeypatch: pytest.MonkeyPatch) 
 @pytest.fixture
 def installs_nothing(moments: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Installations make an environment in which nothing is installed."""
-    monkeypatch.setattr(install, "_make_environment", lambda tree, environment: None)
+    monkeypatch.setattr(install, "_make_environment", lambda *arguments: None)
 
 
 def test_upgrade_under_a_running_node_leaves_it_what_it_was_started_from(
@@ -170,7 +170,7 @@ def test_upgrade_under_a_running_node_leaves_it_what_it_was_started_from(
     cluster = create_cluster(room / "node", 1, 2, None, command=command)
     with cluster, kvclient.connect_sync(cluster.uri) as kv:
         kv.put("before", "upgrade")
-        monkeypatch.setattr(install, "_make_environment", lambda tree, environment: None)
+        monkeypatch.setattr(install, "_make_environment", lambda *arguments: None)
         install.install(layout)
         second = layout.link.resolve()
         assert second != first
@@ -204,7 +204,7 @@ def test_upgrade_that_fails_leaves_the_present_installation(
     install.install(layout)
     before = layout.link.resolve()
 
-    def fail(tree: Path, environment: str) -> None:
+    def fail(tree: Path, environment: str, prebuilt: Path | None) -> None:
         (tree / "half").write_text("made")
         raise OSError(errno.ENOSPC, "no space left on device")
 

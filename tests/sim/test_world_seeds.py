@@ -1,11 +1,8 @@
-"""Whole nodes through faults: kept seeds, fresh ones, and that a seed decides everything."""
+"""Whole nodes through faults: kept seeds, and that a seed decides everything. `make sim-soak` runs new seeds."""
 
 from __future__ import annotations
 
 import io
-import os
-import secrets
-import time
 from pathlib import Path
 from typing import Any
 
@@ -15,16 +12,12 @@ import kvnode.runtime.driver
 from kvclient import AsyncClient
 from kvnode.config.settings import Log
 from kvnode.observe.logging import configure_logging
-from tests.sim.faults import SCENARIOS
 from tests.sim.run import command, hash_elsewhere
 from tests.sim.simulation import Result, simulate
 
 ROOT = Path(__file__).parents[2]
-BUDGET_S = float(os.environ.get("KVNODE_SIM_SECONDS", "10"))
-"""Processor time for fresh seeds: as many are run as fit."""
-SEEDS = os.environ.get("KVNODE_SIM_SEEDS", "")
-"""Fresh seeds by name, instead of random ones: "17 18 19"."""
-
+FIRST_TIER = {("members", "x108"), ("backup", "fa8335.1"), ("transactions", "68")}
+"""The kept seeds that `make test` runs."""
 SDK_SEEDS = ("297", "421", "4", "5", "10", "12", "17")
 """Of the scenario `transactions`, with clients that ask through the SDK."""
 
@@ -33,10 +26,10 @@ pytestmark = pytest.mark.timeout(400)
 """Of processor time they take a few seconds each; of a busy machine more."""
 
 
-def _kept() -> list[tuple[str, str]]:
+def _kept() -> list[Any]:
     lines = (ROOT / "tests" / "seeds" / "seeds.txt").read_text().splitlines()
-    words = [line.split() for line in lines if line and not line.startswith("#")]
-    return [(scenario, seed) for scenario, seed, *_ in words]
+    seeds = [tuple(line.split()[:2]) for line in lines if line and not line.startswith("#")]
+    return [pytest.param(*seed, marks=() if seed in FIRST_TIER else pytest.mark.slow) for seed in seeds]
 
 
 def _demand_ok(result: Result) -> None:
@@ -44,22 +37,10 @@ def _demand_ok(result: Result) -> None:
     assert result.ok, f"{shown}\n{result.tail}\nreplay: {command(result)}"
 
 
-@pytest.mark.parametrize(("scenario", "seed"), _kept(), ids=[f"{scenario}-{seed}" for scenario, seed in _kept()])
+@pytest.mark.parametrize(("scenario", "seed"), _kept())
 def test_world_kept_seed_passes_every_check(scenario: str, seed: str) -> None:
     """A schedule that once broke a promise keeps it now."""
     _demand_ok(simulate(seed, scenario))
-
-
-def test_world_fresh_seeds_pass_every_check() -> None:
-    """Schedules that nobody has seen keep every promise: new ones each time, or those of KVNODE_SIM_SEEDS."""
-    started, fresh = time.process_time(), secrets.token_hex(3)
-    seeds = SEEDS.split() or [f"{fresh}.{number}" for number in range(10_000)]
-    scenarios = secrets.SystemRandom().sample(list(SCENARIOS), len(SCENARIOS))
-    for number, seed in enumerate(seeds):
-        if not SEEDS and time.process_time() - started > BUDGET_S:
-            break
-        for scenario in scenarios if SEEDS else [scenarios[number % len(scenarios)]]:
-            _demand_ok(simulate(seed, scenario))
 
 
 @pytest.mark.parametrize(("scenario", "seed", "has_sdk"), [("crashes", "3", False), ("transactions", "42", True)])

@@ -1,10 +1,7 @@
-"""Marks tests that put a stand-in of their own in the place of a class that may be compiled: such a class takes none."""
+"""Tells whether the tests run on the compiled wheels or on the sources."""
 
 from __future__ import annotations
-
-import pytest
 
 from kvnode.protocol.raft import core
 
 IS_COMPILED = not str(core.__file__).endswith(".py")
-INTERPRETED_ONLY = pytest.mark.skipif(IS_COMPILED, reason="compiled classes take no stand-ins; the simulator covers this")

@@ -25,17 +25,14 @@ from google.rpc import error_details_pb2, status_pb2
 import kvclient
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2_grpc, members_pb2, message_pb2
 from kvclient.hashing import shard_of
-from kvclient.transport import TRANSPORT_DEFAULT, TRANSPORTS, async_channel
+from kvclient.transport import TRANSPORT_DEFAULT, async_channel
 from kvctl.playground.cluster import Playground
 from kvctl.probe import ClusterProbe
 
 Answer = TypeVar("Answer")
 
 TRANSPORT_OF_NODES = os.environ.get("KVNODE_TRANSPORT") or None
-"""What carries gRPC to nodes and between them in these tests: "kvwire", "grpcio", or "other", the one that is not the default;
-None: the nodes' own default."""
-if TRANSPORT_OF_NODES == "other":
-    TRANSPORT_OF_NODES = next(name for name in TRANSPORTS if name != TRANSPORT_DEFAULT)
+"""The transport of the nodes in these tests: "kvwire", "grpcio", or None for the default."""
 TRANSPORT = TRANSPORT_OF_NODES or TRANSPORT_DEFAULT
 """The same for the clients."""
 CONVERGENCE_TIMEOUT_S = 40.0

@@ -1,6 +1,6 @@
 """How many examples a fuzz test tries, and from which seed.
 
-Within `make test-all` the examples are always the same few, so that a failure there is a change of the code and not of luck.
+Within CI the examples are always the same few, so that a failure there is a change of the code and not of luck.
 `make fuzz` sets `KVNODE_FUZZ_FACTOR`: that many times more examples, other ones each time, and the blob that replays a failure.
 """
 
@@ -15,7 +15,7 @@ FACTOR = int(os.environ.get("KVNODE_FUZZ_FACTOR", "0"))
 
 
 def fuzz(examples: int) -> settings:
-    """The settings of a test that tries so many examples in `make test-all`."""
+    """The settings of a test that tries so many examples in CI."""
     return settings(
         max_examples=examples * max(1, FACTOR),
         derandomize=not FACTOR,

@@ -14,7 +14,6 @@ import kvwire
 from kvwire.core import frames, limits
 from kvwire.server.connection import ServerConnection
 from tests.support import wire_cores as cores
-from tests.support.compilation import INTERPRETED_ONLY
 from tests.wire import frames as h2
 
 BLOCK = h2.block(h2.request_fields("/wire.test.Service/Method"))
@@ -31,7 +30,7 @@ def counting(**sizes: int) -> tuple[ServerConnection, list[str]]:
     return server, told
 
 
-@INTERPRETED_ONLY
+@pytest.mark.interpreted
 @pytest.mark.parametrize(
     ("limit", "sent"),
     [
@@ -53,7 +52,7 @@ def test_flood_of_one_kind_is_counted_once_and_ends_the_connection(limit: str, s
     assert told == [limit]
 
 
-@INTERPRETED_ONLY
+@pytest.mark.interpreted
 def test_stream_beyond_the_bound_is_counted_and_the_connection_goes_on() -> None:
     """Each of them, by itself."""
     server, told = counting(streams_max=1)
@@ -62,7 +61,7 @@ def test_stream_beyond_the_bound_is_counted_and_the_connection_goes_on() -> None
     assert told == ["streams", "streams"]
 
 
-@INTERPRETED_ONLY
+@pytest.mark.interpreted
 def test_call_with_too_many_metadata_is_counted_and_the_connection_goes_on() -> None:
     """More than announced, less than what ends a connection."""
     server, told = counting()
@@ -74,7 +73,7 @@ def test_call_with_too_many_metadata_is_counted_and_the_connection_goes_on() -> 
     assert told == ["metadata"]
 
 
-@INTERPRETED_ONLY
+@pytest.mark.interpreted
 def test_connection_that_holds_too_much_is_counted_as_memory() -> None:
     """The one that is closed for it."""
     server, told = counting(memory_bytes=50_000)

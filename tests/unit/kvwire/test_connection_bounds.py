@@ -11,10 +11,9 @@ from kvwire.core.connection import Connection
 from kvwire.core.stream import framed
 from kvwire.server.connection import ServerConnection
 from tests.support import wire_cores as cores
-from tests.support.compilation import INTERPRETED_ONLY
 from tests.wire import frames as h2
 
-pytestmark = INTERPRETED_ONLY
+pytestmark = pytest.mark.interpreted
 
 BLOCK = h2.block(h2.request_fields("/wire.test.Service/Method"))
 

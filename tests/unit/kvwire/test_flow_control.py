@@ -16,7 +16,6 @@ from kvwire.client.stream import ClientStream
 from kvwire.core import frames, limits
 from kvwire.core.stream import PREFIX_SIZE, Stream
 from tests.support import wire_cores as cores
-from tests.support.compilation import INTERPRETED_ONLY
 from tests.support.hypothesis_profile import fuzz
 
 LARGE_BYTES = 300_000
@@ -192,7 +191,7 @@ def _little_room() -> Any:
     patch.undo()
 
 
-@INTERPRETED_ONLY
+@pytest.mark.interpreted
 @fuzz(60)
 @given(steps=steps)
 @example(

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvwire.core import frames
 from kvwire.core.stream import framed
 from tests.support import wire_cores as cores
-from tests.support.compilation import INTERPRETED_ONLY
 from tests.support.hypothesis_profile import fuzz
 from tests.wire import frames as h2
 
@@ -55,7 +55,7 @@ def test_header_block_of_any_size_is_cut_into_frames_that_make_it_again(
     assert all(number == stream and len(payload) <= size_max for _, _, number, payload in parts)
 
 
-@INTERPRETED_ONLY
+@pytest.mark.interpreted
 @fuzz(60)
 @given(st.lists(st.binary(max_size=400), max_size=6), st.lists(st.integers(1, 400), min_size=1, max_size=12), st.randoms())
 def test_conversation_that_is_cut_anywhere_is_read_as_if_it_came_whole(

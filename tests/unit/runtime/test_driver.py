@@ -19,9 +19,8 @@ from kvnode.shard.events import Events
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord
 from kvnode.types import Entry, HardState, Origin
-from tests.support.compilation import INTERPRETED_ONLY
 
-pytestmark = INTERPRETED_ONLY
+pytestmark = pytest.mark.interpreted
 
 
 class SlowWorker:

@@ -11,7 +11,6 @@ from kvapi.v1.replication_pb2 import EventualWrite
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import write_of
 from kvnode.shard.sequencer import Sequencer
-from tests.support.compilation import INTERPRETED_ONLY
 
 GATHER_FOR = 0.01
 
@@ -22,7 +21,7 @@ class Nothing(list[Any]):
     size_bytes = 0
 
 
-@INTERPRETED_ONLY
+@pytest.mark.interpreted
 @pytest.mark.parametrize(("writes", "size", "entries"), [(256, 1, 4), (1, 1 << 20, 4), (1, 1, 3 * 256 + 1)])
 def test_only_a_few_entries_worth_are_under_way_at_once(writes: int, size: int, entries: int) -> None:
     """The next one follows when one of them has taken effect."""

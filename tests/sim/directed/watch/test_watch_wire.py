@@ -16,7 +16,6 @@ from kvnode.protocol.raft.leader import COMMIT_NEWS_DELAY
 from kvnode.watch import page
 from kvnode.watch.filter import Filter
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.support.compilation import INTERPRETED_ONLY
 
 
 async def begin(call: Any, **fields: Any) -> kv_pb2.WatchResponse:
@@ -32,7 +31,7 @@ def counted(monkeypatch: pytest.MonkeyPatch, method: str) -> list[object]:
     return calls
 
 
-@INTERPRETED_ONLY
+@pytest.mark.interpreted
 @on_simulated_cluster(nodes=1)
 async def test_event_for_many_is_encoded_once_and_sent_in_turns(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
@@ -168,7 +167,7 @@ async def test_large_requests_take_bounded_memory_and_time(
         await call.write(kv_pb2.WatchRequest(stop=True))
 
 
-@INTERPRETED_ONLY
+@pytest.mark.interpreted
 @on_simulated_cluster(nodes=1)
 async def test_large_entry_is_not_held_against_every_filter_at_once(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
@@ -215,7 +214,7 @@ async def test_tokens_with_extreme_numbers_stop_no_node(cluster: SimulatedCluste
         call.cancel()
 
 
-@INTERPRETED_ONLY
+@pytest.mark.interpreted
 @on_simulated_cluster(nodes=1)
 async def test_defect_in_one_watch_ends_its_stream_and_no_other(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch

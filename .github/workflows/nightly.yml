@@ -1,0 +1,33 @@
+# Searches for new faults with random inputs. Every step is a make target, so it runs locally in the same way.
+name: nightly
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  search:
+    name: make ${{ matrix.target }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 300
+    strategy:
+      fail-fast: false
+      matrix:
+        target:
+          - sim-soak MINUTES=60
+          - nemesis MINUTES=20
+          - fuzz SECONDS=1200
+          - fuzz-wire SECONDS=600
+          - properties
+          - mutants
+          - newest
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: make ${{ matrix.target }} PYTHON=python
