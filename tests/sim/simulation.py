@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, Protocol, TextIO
 
 from kvclient import Change, KvError
 from kvnode.protocol.raft import leader
-from tests.loggers import forget_configured_loggers
+from tests.support.loggers import forget_configured_loggers
 
 from .access import Revocations, authenticate_sdk_clients
 from .agreement import demand_progress, disagreement
