@@ -211,3 +211,16 @@ async def test_watch_that_fails_to_open_keeps_the_token_of_all_shards(cluster: S
     with pytest.raises(errors.Compacted):
         await watch.open()
     assert watch.token == token.SerializeToString()
+
+
+@pytest.mark.parametrize("reachable", ["n1", "n2", "n3"])
+@on_simulated_cluster()
+async def test_watch_with_resync_that_opens_too_slowly_is_not_told_compacted(
+    cluster: SimulatedCluster, kv: AsyncClient, reachable: str
+) -> None:
+    """One node has forgotten the history, and the others are silent. A lock's waiter would give up on `Compacted`."""
+    token = await missed(cluster, kv)
+    forget(cluster, reachable)
+    cluster.network.partition(["c"], [name for name in cluster.nodes if name != reachable])
+    with pytest.raises(errors.DeadlineExceeded):
+        await kv.watch(prefix="", resume=token, timeout=0.3).open()
