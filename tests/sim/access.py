@@ -112,7 +112,7 @@ class Revocations:
 
     def start(self) -> None:
         """Begin to issue and revoke tokens."""
-        self._stubs = {name: kv_pb2_grpc.KVStub(self._admin.channel(name, "holder")) for name in self._world.founders}
+        self._stubs = {name: kv_pb2_grpc.KVStub(self._admin.channel(name, "holder")) for name in self._world.nodes}
         self._tasks = [self._world.loop.create_task(self._run()) for _ in range(3)]
 
     async def stop(self) -> None:
@@ -160,7 +160,7 @@ class Revocations:
                 untold[:] = await self._admin.change(revoke_token=token.id)
                 self._world.counts["revocations"] += 1
                 uninformed = list(untold)
-                untold += self._removed()
+                untold += self._non_members()
                 writer = self._stubs[self._rng.choice(self._world.founders)]
                 await writer.Put(kv_pb2.PutRequest(key=key, value=b"secret " + key), timeout=2)
                 # A strong read consults a majority of its shard, so an informed node takes part unless too many are uninformed.
@@ -171,8 +171,8 @@ class Revocations:
         finally:
             await asyncio.gather(*reads)
 
-    def _removed(self) -> list[str]:
-        """Return the founders that some node knows to be removed. A change of the rules is not sent to them."""
+    def _non_members(self) -> list[str]:
+        """Return the machines that are no members in some node's map. A change of the rules may not be sent to them."""
         maps = [sim.node.map for sim in self._world.nodes.values() if sim.node is not None]
         return [name for name in self._stubs if any(member_of(one, name) is None for one in maps)]
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from kvapi.v1 import election_pb2
 from kvnode.protocol.raft.role import Role
-from kvnode.shard.superseded import operation_id, parse_operation_id
+from kvnode.shard.superseded import parse_operation_id
 from kvnode.storage.records import HardStateRecord, Record
 from kvnode.types import Hlc, Index, NodeName, Seconds, Shard, Term
 
@@ -135,7 +135,7 @@ class Promises:
         others = [other for other in self._world.nodes.values() if other is not sim and not other.lost]
         for origin, sequences in sim.durable.shard(shard).eventual.items():
             for sequence in sequences:
-                operation = operation_id(shard, origin, sequence)
+                operation = self._world.witness.operation_id(shard, origin, sequence)
                 if operation not in self._world.witness.stamps and not any(
                     sequence in other.durable.shard(shard).eventual.get(origin, {}) for other in others
                 ):

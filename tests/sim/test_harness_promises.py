@@ -12,6 +12,7 @@ from kvapi.v1 import election_pb2, kv_pb2, message_pb2, two_phase_commit_pb2
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.role import Role
+from kvnode.shard.superseded import operation_id
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import EntryRecord, HardStateRecord
 from kvnode.types import Origin
@@ -143,7 +144,7 @@ def test_leader_that_ends_the_change_by_which_it_leaves_is_found(configuration: 
 def test_eventual_write_that_goes_with_a_shard_is_found(placed: dict[str, None], held_by: list[str], passes: bool) -> None:
     """n1 gives the shard up, and held a write."""
     world = FakeWorld()
-    world.witness = SimpleNamespace(stamps=placed)
+    world.witness = SimpleNamespace(stamps=placed, operation_id=operation_id)
     for name in held_by:
         world.nodes[name].durable.model.eventual = {Origin("n1", 1): {7: None}}
     Promises(world).check_given_up(world.nodes["n1"], 0)  # type: ignore[arg-type]

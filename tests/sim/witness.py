@@ -92,6 +92,7 @@ class Witness:
         """The clocks of each eventual write that got its place, whether it took effect or not."""
         self.revisions: dict[bytes, Index] = {}
         """The last revision of each key."""
+        self._operation_suffix = ""
         self._marks: set[tuple[NodeName, Shard, Index]] = set()
         """The snapshots whose mark a node has logged."""
         self._token_cut_down: dict[str, None] = {}
@@ -109,8 +110,13 @@ class Witness:
             written = self.written.setdefault(shard_of(key, self._world.config.cluster.shards), [])
             written.append(Written(index, len(written) + 1, "put", key, value, None, False))
 
+    def operation_id(self, shard: Shard, origin: Origin, sequence: int) -> str:
+        """Return the id of an eventual write as clients see it. After a restore it also names the cluster's generation."""
+        return operation_id(shard, origin, sequence) + self._operation_suffix
+
     def watch(self, sim: SimNode, node: Node) -> None:
         """Hangs the checks into a node that was just built."""
+        self._operation_suffix = node.shard_map.operation_suffix
         write = node.log.write
 
         def write_and_note(records: Any) -> None:
@@ -206,7 +212,7 @@ class Witness:
             if cut_down:
                 write: Any = replica._accepted[-1].result
                 origin = write.origin
-                self._token_cut_down[operation_id(replica.shard, origin, write.sequence)] = None
+                self._token_cut_down[self.operation_id(replica.shard, origin, write.sequence)] = None
 
         replica.accept = accept_and_note  # type: ignore[method-assign]
 
@@ -240,7 +246,7 @@ class Witness:
                     self._world.violate("one value per revision", f"key {event.key!r} has revision {revision} again")
                 self.revisions[event.key] = revision
                 if revision != event.place and event.source.cause == kv_pb2.EVENT_CAUSE_EVENTUAL:
-                    self.lowered_revisions[f"{replica.shard}.{event.source.name}"] = revision
+                    self.lowered_revisions[f"{replica.shard}.{event.source.name}{self._operation_suffix}"] = revision
 
     def _check_hash(self, sim: SimNode, replica: Replica) -> bool:
         """True if this is the first replica at its applied index."""
@@ -292,11 +298,13 @@ class Witness:
             place_eventual(index, now, eventual)
             placed.clear()
             origin = eventual.origin
-            self.operation_ids[eventual.value] = operation_id(shard, origin, eventual.sequence)
-            self.stamps[operation_id(shard, origin, eventual.sequence)] = Stamped(eventual.hlc, min(eventual.hlc, now + SKEW))
+            self.operation_ids[eventual.value] = self.operation_id(shard, origin, eventual.sequence)
+            self.stamps[self.operation_id(shard, origin, eventual.sequence)] = Stamped(
+                eventual.hlc, min(eventual.hlc, now + SKEW)
+            )
             lost = machine.superseded.get((origin, eventual.sequence))
             if lost is not None and lost.revision == index and is_first():
-                self.superseded[operation_id(shard, origin, eventual.sequence)] = (index, lost.outcome.by)
+                self.superseded[self.operation_id(shard, origin, eventual.sequence)] = (index, lost.outcome.by)
                 self._world.counts["superseded"] += 1
                 note("superseded", eventual.key, eventual.value, None, True)
 
@@ -312,7 +320,7 @@ class Witness:
         self._world.counts["eventual applied"] += 1
         if write.change is not None:
             self.placed_values[write.value] = revision
-        name = operation_id(shard, write.origin, write.sequence)
+        name = self.operation_id(shard, write.origin, write.sequence)
         tie = f"{write.origin.node}\0{write.origin.incarnation:020d}"
         return replace(applied, base=write.base, origin=tie, operation_id=name, place=0)
 

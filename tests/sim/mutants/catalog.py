@@ -2,7 +2,22 @@
 
 from __future__ import annotations
 
-from . import access, backups, commits, disks, elections, eventual, expiry, members, replication, requests, space, watches
+from . import (
+    access,
+    backups,
+    commits,
+    disks,
+    elections,
+    eventual,
+    expiry,
+    fast_path,
+    members,
+    replication,
+    requests,
+    restores,
+    space,
+    watches,
+)
 from .mutant import Mutant
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -16,7 +31,9 @@ MUTANTS: tuple[Mutant, ...] = (
     *watches.MUTANTS,
     *expiry.MUTANTS,
     *backups.MUTANTS,
+    *restores.MUTANTS,
     *access.MUTANTS,
+    *fast_path.MUTANTS,
     *space.MUTANTS,
 )
 

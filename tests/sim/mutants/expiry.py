@@ -78,4 +78,25 @@ MUTANTS = (
         "self.late_reason if self.is_late else",
         "self.late_reason if False else",
     ),
+    _mutant(
+        "waiter-trusts-its-wakeup",
+        "A waiter takes the lock when the ticket ahead of it goes, though that may have been another waiter's.",
+        "kvclient._async.lock",
+        'await ticket.refresh(limit, await ticket.wait(ticket.key, ticket.ahead[-1].key + b"\\0"))',
+        'await ticket.wait(ticket.key, ticket.ahead[-1].key + b"\\0")\n            ticket.ahead.pop()',
+    ),
+    _mutant(
+        "semaphore-reads-one-ticket",
+        "A caller reads only the nearest ticket ahead when it joins, so a semaphore always seems to have a free slot.",
+        "kvclient._async.lock",
+        "await ticket.join(self._value(), limit)",
+        "await ticket.join(self._value(), 1)",
+    ),
+    _mutant(
+        "holder-keeps-a-waiters-lease",
+        "A holder's lease stays provisional, so the holder never notices that it was not renewed in time.",
+        "kvclient._async.renewals",
+        "        lease.is_provisional = False\n",
+        "",
+    ),
 )

@@ -63,7 +63,9 @@ class Mutant:
 
 def path_of(module: str) -> Path:
     """Where a module's source is."""
-    return (ROOT / "client" if module.startswith("kvclient") else ROOT).joinpath(*module.split(".")).with_suffix(".py")
+    return (
+        (ROOT / "client" if module.startswith(("kvclient", "kvctl")) else ROOT).joinpath(*module.split(".")).with_suffix(".py")
+    )
 
 
 class _Loader(importlib.machinery.SourceFileLoader):
