@@ -81,17 +81,18 @@ class Mix(NamedTuple):
     queues: bool = False
     small_disks: bool = False
     is_light: bool = False
-    """Whether all clients are few and slow. Half of the ordinary ones then use the SDK in every run."""
+    """Whether the ordinary clients are few and slow. Half of them then use the SDK in every run."""
+    think_time_factor: float = 1.0
 
 
-_MIGRATION = Mix(watchers=2, holders=2, backup_pause_s_mean=0.5, queues=True, is_light=True)
+_MIGRATION = Mix(watchers=2, holders=2, backup_pause_s_mean=0.5, queues=True, is_light=True, think_time_factor=5.0)
 MIXES = {
     "transactions": Mix(transactions=True),
     "counters": Mix(sums=True),
     "watches": Mix(transactions=True, watchers=5),
     "expiry": Mix(holders=4),
     "backup": Mix(transactions=True, backup_pause_s_mean=0.08),
-    "access": Mix(access=True),
+    "access": Mix(access=True, is_light=True),
     "dates": Mix(is_light=True),
     "restore": _MIGRATION,
     "import": _MIGRATION,
@@ -168,7 +169,7 @@ class Simulation:
             is_successor=legacy is not None,
         )
         self._is_light = mix.is_light
-        self.world.think_time_factor = 5.0 if mix.is_light else 1.0
+        self.world.think_time_factor = mix.think_time_factor
         if mix.access or self._is_doomed:
             authenticate_sdk_clients(self.world)
         self.rng, self.loop, self.scenario = rng, loop, scenario
