@@ -25,6 +25,15 @@ OWN = ALL + b"own/"
 SHARED = ALL + b"shared/"
 """The user may read these keys, but not write them."""
 FOREIGN = ALL + b"foreign/"
+CHANGES: tuple[dict[str, Any], ...] = (
+    {"set_role": {"name": USER, "write": [OWN]}},
+    {"set_role": {"name": USER, "read": [OWN, SHARED]}},
+    {"set_user": {"name": USER}},
+    {"delete_user": USER},
+    {"revoke_token": ""},
+    {},
+)
+"""The ways in which the user loses a right. Without a change, the token expires."""
 CALLERS = 4
 REQUESTS_MAX = 25
 """The number of requests that one caller sends with one token."""
@@ -54,9 +63,11 @@ class Tenants:
         self._task = self._world.loop.create_task(self._run(), name="tenants")
 
     async def stop(self) -> None:
-        """Wait for the end of the current round."""
+        """End with two rounds of each change in the healed cluster. Under heavy faults, few rounds get a token."""
         self._is_running = False
         await self._task
+        for change in 2 * CHANGES:
+            await self._try_round(change)
 
     def _any_node(self) -> str:
         return self._rng.choice([sim.name for sim in self._world.nodes.values() if sim.belongs])
@@ -64,22 +75,15 @@ class Tenants:
     async def _run(self) -> None:
         while self._is_running:
             await self._world.sleep(self._rng.uniform(0.0, 0.5) * self._world.think_time_factor)
-            self._admin.node = self._any_node()
-            with contextlib.suppress(grpc.RpcError):
-                await self._round()
+            await self._try_round(self._rng.choice(CHANGES))
 
-    async def _round(self) -> None:
+    async def _try_round(self, change: dict[str, Any]) -> None:
+        self._admin.node = self._any_node()
+        with contextlib.suppress(grpc.RpcError):
+            await self._round(change)
+
+    async def _round(self, change: dict[str, Any]) -> None:
         world = self._world
-        change = self._rng.choice(
-            (
-                {"set_role": {"name": USER, "write": [OWN]}},
-                {"set_role": {"name": USER, "read": [OWN, SHARED]}},
-                {"set_user": {"name": USER}},
-                {"delete_user": USER},
-                {"revoke_token": ""},
-                {},  # The token expires.
-            )
-        )
         token = await self._admin.add_user(USER, 1e6 if change else 0.05, read=[SHARED], write=[OWN])
         if "revoke_token" in change:
             change = {"revoke_token": token.id}

@@ -14,10 +14,29 @@ from kvnode.config.settings import Log
 from kvnode.observe.logging import configure_logging
 from tests.sim.run import command, hash_elsewhere
 from tests.sim.simulation import Result, simulate
+from tests.sim.wire import FAST_PATH
 
 ROOT = Path(__file__).parents[2]
 FIRST_TIER = {("members", "x108"), ("backup", "fa8335.1"), ("transactions", "68")}
 """The kept seeds that `make test` runs."""
+PURPOSES = {
+    "backup": ("links of the chain", "backups verified, restored and exported"),
+    "access": ("revocations", "rights taken away", "watch events of tenants", "answers checked against the access rules"),
+    "dates": (FAST_PATH,),
+    "restore": ("restored keys read", "watches of a lost cluster resumed", "tokens of a lost cluster presented"),
+    "import": ("keys imported", "sequential puts"),
+    "everything": (
+        "transactions ok",
+        "eventual applied",
+        "keys expired",
+        "locks acquired",
+        "rights taken away",
+        "backups verified, restored and exported",
+        "changes of replicas",
+        "writes rejected by a full store",
+    ),
+}
+"""The events that the kept seeds of a scenario must have. A workload whose requests all fail would pass every check."""
 SDK_SEEDS = ("297", "421", "4", "5", "10", "12", "17")
 """Of the scenario `transactions`, with clients that ask through the SDK."""
 
@@ -40,7 +59,9 @@ def _demand_ok(result: Result) -> None:
 @pytest.mark.parametrize(("scenario", "seed"), _kept())
 def test_world_kept_seed_passes_every_check(scenario: str, seed: str) -> None:
     """A schedule that once broke a promise keeps it now."""
-    _demand_ok(simulate(seed, scenario))
+    result = simulate(seed, scenario)
+    _demand_ok(result)
+    assert [event for event in PURPOSES.get(scenario, ()) if not result.counts[event]] == []
 
 
 @pytest.mark.parametrize(("scenario", "seed", "has_sdk"), [("crashes", "3", False), ("transactions", "42", True)])
