@@ -22,6 +22,7 @@ from kvnode.errors import KvnodeError
 from .backup_files import RESTORES, damaged, exported, rows_of, verifies, why_not_exported, why_not_restored
 from .client import Client
 from .faults import WRONG_DATE_MS
+from .machine import SimNode
 from .serializability import Seen
 from .transactions import TransactionWorkload
 from .wire import SimulatedChannel
@@ -29,6 +30,8 @@ from .world import World
 
 CHAIN = b"chain"
 RESTORE_INTERVAL_S = 1.0
+RISKY_PLACES = ("becomes leader", "before freezing")
+"""A node's state is incomplete for about a millisecond after these, which backups at random times would rarely meet."""
 CLOCK_STROBE_MS_MAX = 60_000
 """A clock may be so far off for a moment without being seen."""
 
@@ -78,12 +81,17 @@ class Backups:
         self.files: list[bytes] = []
         """The backups that were verified and restored."""
         self._restore_at = 0.0
+        self._stubs: dict[str, Any] = {}
+        self._aims_at = 0.0
+        """The time from which the next risky place starts a backup."""
         self.session_token = b""
         """The token of the chain's last write."""
 
     def start(self) -> None:
         """Begins to write, and to take backups."""
-        self._tasks = [self._world.loop.create_task(work) for work in (self._write_chain(), self._take_all(), self._take_all())]
+        self._stubs = {name: backup_stub(self._world, name) for name in self._world.nodes}
+        self._tasks = [self._world.loop.create_task(work) for work in (self._write_chain(), self._take_all())]
+        self._world.places.on_reached = self._on_place
 
     async def stop(self) -> None:
         """Waits for the last answers."""
@@ -105,16 +113,27 @@ class Backups:
             await self._world.sleep(self._rng.choice((0.0, 0.0, 0.2 * self._world.think_time_factor)))
 
     async def _take_all(self) -> None:
-        stubs = [backup_stub(self._world, name) for name in self._world.founders]
         while self._running:
             await self._world.sleep(self._rng.expovariate(1 / self._pause_s_mean))
-            try:
-                await self._take(self._rng.choice(stubs))
-                self._world.counts["backups"] += 1
-            except grpc.RpcError as error:
-                self._world.counts[f"backups given up: {error.code().name}"] += 1
-                if error.code() is grpc.StatusCode.DATA_LOSS:
-                    self._world.violate("a backup finds all keys of an undamaged store", str(error.details()))
+            await self._try(self._rng.choice([sim.name for sim in self._world.nodes.values() if sim.belongs]))
+
+    def _on_place(self, sim: SimNode | None, place: str) -> None:
+        if place in RISKY_PLACES and sim is not None and self._world.loop.now >= self._aims_at:
+            self._aims_at = self._world.loop.now + self._pause_s_mean
+            self._world.outside(0.0, self._start_one, sim.name)
+
+    def _start_one(self, node: str) -> None:
+        if self._running:
+            self._tasks.append(self._world.loop.create_task(self._try(node)))
+
+    async def _try(self, node: str) -> None:
+        try:
+            await self._take(self._stubs[node])
+            self._world.counts["backups"] += 1
+        except grpc.RpcError as error:
+            self._world.counts[f"backups given up: {error.code().name}"] += 1
+            if error.code() is grpc.StatusCode.DATA_LOSS:
+                self._world.violate("a backup finds all keys of an undamaged store", str(error.details()))
 
     async def _take(self, stub: Any) -> None:
         before = self._acknowledged

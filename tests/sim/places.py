@@ -134,6 +134,8 @@ def _messages(between_nodes: Iterable[str], from_clients: Iterable[str]) -> tupl
 
 
 OF_BACKUPS = _messages(("Hold", "Release", "ReadCut", "KeepCut"), ("BeginBackup", "ReadBackup", "KeepBackup", "EndBackup"))
+OF_REPAIRS = _messages(("Repair",), ())
+"""Only a store that lacks rows leads there, which no fault brings about, but a mutant can."""
 OF_ACCESS = _messages((), ("ChangeAccess",))
 COMMON = (
     *_messages(BETWEEN_NODES, FROM_CLIENTS),
@@ -143,7 +145,7 @@ COMMON = (
     *_both(STEPS),
     *ROLES,
 )
-PLACES = (*COMMON, *OF_BACKUPS, *OF_ACCESS)
+PLACES = (*COMMON, *OF_BACKUPS, *OF_ACCESS, *OF_REPAIRS)
 """All names. A run that reaches another one fails."""
 
 
@@ -164,6 +166,7 @@ class Places:
         self.reached: Counter[str] = Counter()
         self.deaths: Counter[str] = Counter()
         self.running = True
+        self.on_reached: Callable[[SimNode | None, str], None] = lambda sim, name: None
         self._die = die
         self._planned: dict[str, bool] = {}
 
@@ -174,6 +177,7 @@ class Places:
     def reach(self, sim: SimNode | None, name: str) -> bool:
         """A node comes to a place; True: it is dead now."""
         self.reached[name] += 1
+        self.on_reached(sim, name)
         if name not in self._planned or sim is None or not (sim.up or sim.starting) or not self.running:
             return False
         power = self._planned[name]

@@ -44,6 +44,9 @@ class Queues:
             if not self.is_waiting:
                 with contextlib.suppress(KvError):
                     await client.kv.put(client.rng.choice(QUEUES), self._tag + b"%d" % number, sequential=True, timeout=1)
+        for queue in QUEUES:  # An import may have ended only just now.
+            with contextlib.suppress(KvError):
+                await client.kv.put(queue, self._tag + b"last", sequential=True, timeout=1)
         await client.kv.close()
 
     def _on_written(self, written: Written, cause: int) -> None:

@@ -229,6 +229,13 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         else:
             await invariant.step(self)
 
+    async def _read_back(self, record: Transaction, token: bytes) -> None:
+        """Read a key of the transaction at once. Half of the reads are strong, which the fast path serves."""
+        if self.rng.random() < 0.5:
+            await self.get(self.rng.choice(list(record.writes)))
+        else:
+            await super()._read_back(record, token)
+
     def _check_token(self, record: Transaction) -> None:
         """The SDK sends what overlapping operations left one after the other, which is their union."""
 

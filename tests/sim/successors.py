@@ -20,13 +20,14 @@ from kvclient.hashing import shard_of
 from kvctl import key_lines
 from kvctl.commands import exchange
 from kvnode.errors import KvnodeError
+from kvnode.shard.sequences import sequential_key
 
 from .access import Admin
 from .backup_files import RESTORES, exported, restore_into, rows_of
 from .backups import CHAIN
 from .client import Client
 from .holders import Holders
-from .queues import Queues
+from .queues import QUEUES, Queues
 from .rights import REVOKED_RIGHTS
 from .sdk_client import SdkClient
 from .witness import Written
@@ -35,6 +36,7 @@ from .world import World
 NOTHING_TAKEN_OVER = "no session of a lost cluster is served"
 IMPORTS = "an import writes every line, except those of locks"
 FOREIGN_TICKET = key_lines.Item(b"lock/{mutex}/fffffffffffffff0", b"a ticket in a file that another tool wrote")
+OLD_ITEM = key_lines.Item(sequential_key(QUEUES[0], 1 << 30), b"an item of a cluster that has run for long")
 
 
 @dataclass
@@ -119,7 +121,7 @@ class Successor:
 
     async def _import(self, client: SdkClient) -> None:
         """Do what `kvctl import` does, with the asynchronous client. After an error, go on as with `--from-line`."""
-        data = exported(self._legacy.backup) + key_lines.encoded(*FOREIGN_TICKET)
+        data = exported(self._legacy.backup) + key_lines.encoded(*FOREIGN_TICKET) + key_lines.encoded(*OLD_ITEM)
         from_line = 1
         while True:
             lines = key_lines.Lines(io.BytesIO(data))
