@@ -206,6 +206,19 @@ class _FromStandardLibrary(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         try:
             level = min((number for number in _LEVELS.values() if number >= record.levelno), default=50)
-            get_logger(record.name).log(level, record.getMessage(), exc_info=record.exc_info)
+            if _is_send_to_closed_call(record):
+                get_logger(record.name).debug(record.getMessage())
+            else:
+                get_logger(record.name).log(level, record.getMessage(), exc_info=record.exc_info)
         except Exception:
             self.handleError(record)
+
+
+def _is_send_to_closed_call(record: logging.LogRecord) -> bool:
+    """Return True if grpcio reports that it could not send a response or a status, because the client has gone.
+
+    grpcio ignores that failure if it has already noticed the closed call, and otherwise logs it as an error with a traceback.
+    The exception's class is private. With another message, the same class reports a misuse of the API, which stays an error.
+    """
+    error = record.exc_info[1] if record.exc_info else None
+    return type(error).__name__ == "ExecuteBatchError" and str(error).startswith('Failed "execute_batch"')

@@ -43,6 +43,7 @@ class _Time:
 
     def __init__(self, world: World) -> None:
         self.monotonic = self.time = world.loop.time
+        self.monotonic_ns = self.time_ns = lambda: round(world.loop.time() * 1e9)
 
 
 class _Os:

@@ -97,7 +97,8 @@ def until(probe: Callable[[], Answer], timeout_s: float = CONVERGENCE_TIMEOUT_S,
     """The first true answer of `probe`. Blocks."""
     deadline = time.monotonic() + timeout_s
     while not (answer := probe()):
-        assert time.monotonic() < deadline, f"{what} is not there after {timeout_s:.0f} s"
+        if time.monotonic() > deadline:
+            raise AssertionError(f"{what} is not there after {timeout_s:.0f} s")
         time.sleep(POLL_INTERVAL_S)
     return answer
 

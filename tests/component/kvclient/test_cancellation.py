@@ -10,6 +10,7 @@ import pytest
 
 import kvclient
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, Fault
+from tests.support.fake_network import on_fake_network
 
 pytestmark = pytest.mark.usefixtures("carried_by")
 
@@ -124,6 +125,7 @@ async def test_cancel_while_pausing_before_a_retry_ends_at_once(cluster: FakeClu
     assert NO_LEADER.retry_after_ms == 1
 
 
+@on_fake_network
 async def test_timeout_around_an_operation_is_a_cancellation_like_any_other(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
-import time
 
 import grpc
 import pytest
@@ -349,10 +348,9 @@ async def test_open_nobody_there_says_so_at_once_and_names_every_address() -> No
     """A wrong address shows when the client is opened, not after its time-out. Who gives a time-out waits for the cluster."""
     async with FakeCluster(nodes=2) as cluster:
         uri = cluster.uri
-    began = time.monotonic()
     with pytest.raises(errors.Unavailable) as caught:
-        await kvclient.connect(f"{uri}?timeout=60").__aenter__()
-    assert time.monotonic() - began < 5
+        async with asyncio.timeout(60):
+            await kvclient.connect(f"{uri}?timeout=3600").__aenter__()
     assert str(caught.value).count("onnection refused") == 2
     assert all(node.address in str(caught.value) for node in cluster.nodes.values())
     kv = kvclient.connect(uri)

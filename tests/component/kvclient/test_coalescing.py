@@ -10,6 +10,7 @@ import kvclient
 from kvclient import errors
 from kvclient._requests import VALUE_SIZE_BYTES_MAX
 from tests.support.fake_cluster import FakeCluster, Fault
+from tests.support.fake_network import on_fake_network
 
 
 async def one_node_busy(cluster: FakeCluster, kv: kvclient.AsyncClient) -> tuple[asyncio.Event, list[asyncio.Task[object]]]:
@@ -18,7 +19,7 @@ async def one_node_busy(cluster: FakeCluster, kv: kvclient.AsyncClient) -> tuple
     node.faults.extend(Fault(stall=event) for _ in range(2))
     tasks: list[asyncio.Task[object]] = [asyncio.create_task(kv.get(f"busy{number}")) for number in range(2)]
     while node.calls["Get"] < 2:
-        await asyncio.sleep(0)
+        await asyncio.sleep(0.001)
     return event, tasks
 
 
@@ -47,6 +48,7 @@ async def test_single_caller_is_never_held_back() -> None:
         assert (cluster.calls("Get"), cluster.calls("Batch")) == (5, 0)
 
 
+@on_fake_network
 async def test_queued_operation_with_a_short_deadline_is_definite_and_never_sent() -> None:
     """What never left is certain not to have happened, and its deadline is its own, not the batch's."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
@@ -62,6 +64,7 @@ async def test_queued_operation_with_a_short_deadline_is_definite_and_never_sent
         assert await kv.get("k") is None
 
 
+@on_fake_network
 async def test_sent_operation_with_a_short_deadline_does_not_shorten_the_others() -> None:
     """One member of a batch gives up after sending: for it the outcome is unknown, the others get their answers."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:

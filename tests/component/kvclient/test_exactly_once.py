@@ -23,6 +23,7 @@ from tests.support.fake_cluster import (
     Fault,
     Refusal,
 )
+from tests.support.fake_network import on_fake_network
 from tests.support.fake_transactions import expired
 
 Write = Callable[[Any], Awaitable[Any]]
@@ -127,6 +128,7 @@ async def test_write_one_after_the_other_acknowledges_all_before(cluster: FakeCl
     assert (last.sequence, last.acknowledged) == (5, 4)
 
 
+@on_fake_network
 async def test_write_leader_frozen_takes_a_share_of_the_time_and_happens_once(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:

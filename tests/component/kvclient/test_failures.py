@@ -10,6 +10,7 @@ import pytest
 import kvclient
 from kvclient import errors
 from tests.support.fake_cluster import NO_LEADER, OVERLOADED, FakeCluster, Fault, Refusal
+from tests.support.fake_network import on_fake_network
 
 pytestmark = pytest.mark.usefixtures("carried_by")
 
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.usefixtures("carried_by")
 async def noticed(kv: kvclient.AsyncClient, node: str) -> None:
     """Wait until the client's end of the connection to a stopped node is down too: before that, a write may get lost in it."""
     while kv._pool.connections[node].channel.get_state() is grpc.ChannelConnectivity.READY:
-        await asyncio.sleep(0)
+        await asyncio.sleep(0.001)
 
 
 async def test_put_after_an_election_follows_the_answer_to_the_new_leader(
@@ -68,6 +69,7 @@ async def test_get_answer_lost_is_read_again_elsewhere(cluster: FakeCluster, kv:
     assert leader.calls["Get"] == 1
 
 
+@on_fake_network
 async def test_put_deadline_passes_in_flight_is_outcome_unknown(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
     """A write that was sent and not answered in time may have happened."""
     event = asyncio.Event()
@@ -79,6 +81,7 @@ async def test_put_deadline_passes_in_flight_is_outcome_unknown(cluster: FakeClu
     event.set()
 
 
+@on_fake_network
 async def test_get_deadline_passes_is_deadline_exceeded(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
     """A read that is late is only late."""
     event = asyncio.Event()
@@ -90,6 +93,7 @@ async def test_get_deadline_passes_is_deadline_exceeded(cluster: FakeCluster, kv
     event.set()
 
 
+@on_fake_network
 async def test_get_stalled_node_is_left_after_a_share_of_the_time(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
     """A node that hangs does not eat the whole deadline of a read: another one answers."""
     await kv.put("k", "v")
@@ -119,6 +123,7 @@ async def test_put_leader_down_is_retried_and_succeeds_with_the_next_leader(
     assert (value.text, value.version) == ("2", 2)
 
 
+@on_fake_network
 async def test_client_restarted_node_is_used_again(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
     """While the leader is down another node forwards; soon after it is back, operations go straight to it again."""
     await kv.put("k", "1")

@@ -13,8 +13,10 @@ from kvclient import errors
 from kvclient._backend import sync
 from kvclient._window import UNDER_WAY_AT_FIRST, UNDER_WAY_MAX
 from tests.support.fake_cluster import OVERLOADED, FakeCluster, Fault, running_cluster
+from tests.support.fake_network import on_fake_network
 
 
+@on_fake_network
 async def test_what_waits_in_the_client_keeps_its_time_a_callers_own_time_out_holds_for_all() -> None:
     """The bound is taken by writes that a node does not answer: the next one waits longer than it may take, and succeeds."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(f"{cluster.uri}?timeout=1") as kv:
@@ -25,7 +27,7 @@ async def test_what_waits_in_the_client_keeps_its_time_a_callers_own_time_out_ho
             batch.put(f"busy{number}", "x")
         busy = asyncio.create_task(batch.run(timeout=60))
         while not cluster.calls("Batch"):
-            await asyncio.sleep(0)
+            await asyncio.sleep(0.001)
         patient = asyncio.create_task(kv.put("patient", "x"))
         with pytest.raises(errors.NotSentInTime) as late:
             await kv.put("hurried", "x", timeout=1.3)

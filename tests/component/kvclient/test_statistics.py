@@ -15,6 +15,7 @@ from kvclient._requests import Call, get_call, put_call
 from kvclient._statistics import Counters
 from kvclient.types import Consistency
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, Fault, running_cluster
+from tests.support.fake_network import on_fake_network
 
 Counts = dict[tuple[str, str], dict[str, int]]
 
@@ -125,6 +126,7 @@ async def test_statistics_of_a_cancelled_batch_count_what_had_its_outcome_and_wh
         assert counts(kv.statistics()) == {("put", "STRONG"): {"OK": 1, "CancelledError": 1}}
 
 
+@on_fake_network
 async def test_statistics_of_a_client_without_a_cluster_count_its_failures() -> None:
     """An operation that never came to an attempt has failed like any other."""
     async with FakeCluster(nodes=1) as cluster:

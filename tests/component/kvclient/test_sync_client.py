@@ -6,8 +6,8 @@ import asyncio
 import linecache
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from types import FrameType
 from typing import Any
 
@@ -16,6 +16,7 @@ import pytest
 import kvclient
 from kvclient import errors
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, Fault, running_cluster
+from tests.support.harness import until
 
 Running = tuple[FakeCluster, Callable[[Any], Any]]
 
@@ -247,14 +248,21 @@ def interrupted_at(line: int, operate: Callable[[], Any]) -> bool:
 def test_sync_client_interrupted_anywhere_works_on(running: Running) -> None:
     """Time limits and Ctrl-C raise between any two lines: the next operation finds a slot, a queue and a name for itself."""
     cluster, _ = running
-    with kvclient.connect_sync(f"{cluster.uri}?timeout=1&pipeline=1") as kv:
+    with kvclient.connect_sync(f"{cluster.uri}?timeout=60&pipeline=1") as kv:
+
+        def put_briefly() -> None:
+            # The slot of an interrupted call is reclaimed after its timeout, which is therefore short and may expire.
+            with suppress(errors.DeadlineExceeded, errors.OutcomeUnknown):
+                kv.put("k", "1", timeout=1)
+
+        def is_idle_after_a_put() -> bool:
+            kv.put("k", "3")
+            return not any(one._lane.in_flight or one._lane.queued for one in kv._pool.connections.values())
+
         kv.put("k", "0")
         line = 1
-        while interrupted_at(line, lambda: kv.put("k", "1")):
-            kv.put("k", "2", timeout=4)
+        while interrupted_at(line, put_briefly):
+            kv.put("k", "2")
             line += 1
         assert line > 50
-        time_is_over = time.monotonic() + 5
-        while any(connection._lane.in_flight or connection._lane.queued for connection in kv._pool.connections.values()):
-            assert time.monotonic() < time_is_over
-            kv.put("k", "3", timeout=4)
+        until(is_idle_after_a_put, what="a client without calls in flight")

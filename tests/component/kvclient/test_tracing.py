@@ -22,6 +22,7 @@ from kvclient._requests import VALUE_SIZE_BYTES_MAX
 from kvclient._tracing import LINKS_MAX, Place, Tracing
 from kvclient.types import Consistency
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, FakeNode, Fault, running_cluster
+from tests.support.fake_network import on_fake_network
 
 
 class Trace:
@@ -93,7 +94,7 @@ async def _busy(cluster: FakeCluster, kv: kvclient.AsyncClient) -> tuple[asyncio
     node.faults.extend(Fault(stall=event) for _ in range(2))
     tasks: list[asyncio.Task[Any]] = [asyncio.create_task(kv.get("busy")) for _ in range(2)]
     while node.calls["Get"] < 2:
-        await asyncio.sleep(0)
+        await asyncio.sleep(0.001)
     return event, tasks
 
 
@@ -156,6 +157,7 @@ async def test_stages_of_a_first_operation_say_that_it_waited_for_the_map(cluste
     assert _facts(span)["kvnode.consistency"] == "eventual"
 
 
+@on_fake_network
 async def test_stages_of_a_first_operation_nobody_answers_end_with_the_error() -> None:
     """It never came to an attempt."""
     traced = Trace()
@@ -466,6 +468,7 @@ async def test_cancelled_at_any_moment_every_operation_is_covered_by_its_stages(
     assert len(traced.spans("Put")) == 24 * 8 - 2  # Two were cancelled before their first step: they never began.
 
 
+@on_fake_network
 async def test_operation_that_runs_out_of_time_says_where() -> None:
     """In the queue it never left; under way it is the call that took too long."""
     traced = Trace()

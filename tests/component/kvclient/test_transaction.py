@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from dataclasses import replace
 
 import pytest
@@ -12,6 +11,7 @@ import kvclient
 from kvclient import errors
 from kvclient._backend import async_ as backend
 from tests.support.fake_cluster import CONFLICT, OUTCOME_UNKNOWN, FakeCluster, Fault
+from tests.support.fake_network import on_fake_network
 
 
 async def text_of(kv: kvclient.AsyncClient, key: str) -> str | None:
@@ -246,13 +246,14 @@ async def test_run_in_transaction_conflict_of_the_server_is_run_again_after_grow
         assert 0.01 * 2**number <= pause <= 0.02 * 2**number
 
 
+@on_fake_network
 async def test_run_in_transaction_time_is_up_raises_the_last_conflict(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
     """Within the time given, for all of it together, and never much longer."""
     cluster.leader_of("n").refusals.extend((lambda kind, key: kind == "txn", CONFLICT) for _ in range(1_000))
-    started = time.monotonic()
+    started = asyncio.get_running_loop().time()
     with pytest.raises(errors.Conflict) as caught:
         await kv.run_in_transaction(increment, timeout=1.0)  # Attempts until 0.6 s; the next pause would be as long.
-    assert time.monotonic() - started < 2
+    assert asyncio.get_running_loop().time() - started < 1.02
     assert caught.value.reason == "CONFLICT"
     assert cluster.calls("Txn") > 1
     cluster.leader_of("n").refusals.clear()
@@ -261,6 +262,7 @@ async def test_run_in_transaction_time_is_up_raises_the_last_conflict(cluster: F
         await kv.run_in_transaction(increment)  # At once: the pause that is asked for would outlast the time.
 
 
+@on_fake_network
 async def test_run_in_transaction_late_after_a_conflict_raises_the_conflict(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:
@@ -281,13 +283,14 @@ async def test_run_in_transaction_late_after_a_conflict_raises_the_conflict(
     with pytest.raises(errors.Conflict):
         await kv.run_in_transaction(body, timeout=0.6)
     assert lost == 2
-    started = time.monotonic()
+    started = asyncio.get_running_loop().time()
     with pytest.raises(errors.DeadlineExceeded):
         await kv.run_in_transaction(increment, timeout=0.02)
-    assert time.monotonic() - started < 1
+    assert asyncio.get_running_loop().time() - started < 0.04
     event.set()
 
 
+@on_fake_network
 async def test_run_in_transaction_other_errors_pass_and_unknown_outcomes_are_not_repeated(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:

@@ -79,7 +79,7 @@ async def test_connect_sync_with_a_proxy_in_the_environment_goes_straight_to_the
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_put_nobody_listening_certainly_did_not_happen(transport: str) -> None:
+async def test_put_nobody_listening_certainly_did_not_happen(transport: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The transport's own word that it could not connect makes a failed write definite."""
     async with FakeCluster(nodes=2) as cluster, kvclient.connect(f"{cluster.uri}?transport={transport}") as kv:
         await kv.put("k", "1", consistency="eventual")
@@ -88,8 +88,11 @@ async def test_put_nobody_listening_certainly_did_not_happen(transport: str) -> 
         for connection in kv._pool.connections.values():
             while connection.channel.get_state().name == "READY":
                 await asyncio.sleep(0)
+        # The first backoff would outlast the timeout, so the client gives up when it has tried each node.
+        monkeypatch.setattr("kvclient._retry.BACKOFF_S_MIN", 3600)
+        monkeypatch.setattr("kvclient._retry.BACKOFF_S_MAX", 3600)
         with pytest.raises(errors.Unavailable) as caught:
-            await kv.put("k", "2", consistency="eventual", timeout=0.5)
+            await kv.put("k", "2", consistency="eventual", timeout=60)
         assert caught.value.definite
         assert caught.value.reason == "CONNECT_FAILED"
 

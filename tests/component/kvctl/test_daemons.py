@@ -13,6 +13,7 @@ from kvctl.playground.cluster import Playground, PlaygroundError
 from kvctl.playground.daemons import free_base_port
 from kvctl.playground.files import PlaygroundFiles
 from kvctl.playground.process import ProcessState
+from tests.support.harness import until
 
 SLEEPER = ["/bin/sh", "-c", "echo started with {config}; exec sleep 60"]
 STUBBORN = ["/bin/sh", "-c", "trap '' TERM; echo deaf; while :; do sleep 0.01; done"]
@@ -156,9 +157,4 @@ def test_identity_in_the_environment_does_not_reach_the_daemons(make: Make, monk
 
 def wait_log(playground: Playground, text: str) -> None:
     """Wait until every node has written a text: the program is up."""
-    import time
-
-    deadline = time.monotonic() + 5.0
-    while not all(text in playground.log_tail(node.name) for node in playground.nodes):
-        assert time.monotonic() < deadline, [playground.log_tail(node.name) for node in playground.nodes]
-        time.sleep(0.001)
+    until(lambda: all(text in playground.log_tail(node.name) for node in playground.nodes), what=f"{text!r} in every log")

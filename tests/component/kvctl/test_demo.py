@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+from types import SimpleNamespace
 
 import pytest
 from rich.console import Console
@@ -12,6 +13,13 @@ import kvclient
 from kvctl.demo.load import EVENTUAL_PUT, STRONG_GET, STRONG_PUT, Latencies, Load, longest_gap_s
 from kvctl.demo.story import Story, ms, span
 from tests.support.fake_cluster import FakeCluster, Refusal
+from tests.support.fake_network import run_on_fake_network
+
+
+@pytest.fixture(autouse=True)
+def virtual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give the load the clock of the event loop."""
+    monkeypatch.setattr("kvctl.demo.load.time", SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time()))
 
 
 async def run_load(cluster: FakeCluster, operations: int = 60, timeout_s: float = 5.0) -> Load:
@@ -38,7 +46,7 @@ def test_load_records_every_operation_and_every_promise() -> None:
             assert len(busy) == 1
             assert len(load.ledger.acks) == len(load.ledger.strong)
 
-    asyncio.run(scenario())
+    run_on_fake_network(scenario())
 
 
 def test_load_notices_a_strong_read_that_misses_an_acknowledged_write() -> None:
@@ -55,7 +63,7 @@ def test_load_notices_a_strong_read_that_misses_an_acknowledged_write() -> None:
             await load._get(STRONG_GET)
             assert load.ledger.stale_strong_reads == [b"load/strong/0000001"]
 
-    asyncio.run(scenario())
+    run_on_fake_network(scenario())
 
 
 def test_load_keeps_puts_of_unknown_outcome_apart() -> None:
@@ -73,7 +81,7 @@ def test_load_keeps_puts_of_unknown_outcome_apart() -> None:
             assert len(load.ledger.unknown) == failed[STRONG_PUT] > 0
             assert not load.ledger.strong
 
-    asyncio.run(scenario())
+    run_on_fake_network(scenario())
 
 
 def test_latencies_say_what_was_recorded() -> None:

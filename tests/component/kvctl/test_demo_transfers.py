@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from types import SimpleNamespace
 
 import grpc
 import pytest
@@ -12,11 +13,13 @@ import kvclient
 from kvclient.hashing import shard_of
 from kvctl.demo.transfers import SUCCESS, TELLERS, TOTAL, Transfer, Transfers
 from tests.support.fake_cluster import OUTCOME_UNKNOWN, FakeCluster, Fault, Refusal
+from tests.support.fake_network import run_on_fake_network
 
 
 @pytest.fixture(autouse=True)
 def in_a_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Transfers one upon another."""
+    """Shorten the pauses between transfers, and give them the clock of the event loop."""
+    monkeypatch.setattr("kvctl.demo.transfers.time", SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time()))
     monkeypatch.setattr("kvctl.demo.transfers.TELLER_PAUSE_S", 0.001)
     monkeypatch.setattr("kvctl.demo.transfers.AUDITOR_PAUSE_S", 0.001)
 
@@ -39,7 +42,7 @@ def play(disturb: Callable[[FakeCluster, Transfers], Awaitable[None]], timeout_s
                 node.faults.clear()
             return transfers, await transfers.balanced()
 
-    return asyncio.run(scenario())
+    return run_on_fake_network(scenario())
 
 
 def reports(transfers: Transfers) -> set[str]:
@@ -79,7 +82,7 @@ def test_volley_that_waited_too_long_waits_again(monkeypatch: pytest.MonkeyPatch
             assert len(transfers.book) > called, "the last was under way"
 
     monkeypatch.setattr("kvctl.demo.transfers.TELLER_PAUSE_S", 0.2)
-    asyncio.run(scenario())
+    run_on_fake_network(scenario())
 
 
 def test_transfer_whose_answer_is_lost_reports_success_and_happens_once() -> None:

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import io
 import sys
-import time
+from dataclasses import replace
 from pathlib import Path
 
 import grpc
 import pytest
 
 from tests.component.kvctl.admin_cluster import AdminCluster
-from tests.support.fake_cluster import NO_SPACE, OVERLOADED, Refusal
+from tests.support.fake_cluster import NO_LEADER, NO_SPACE, OVERLOADED, Refusal
 from tests.support.kvctl_runner import Run, Screen
+
+AFTER_THE_TIMEOUT_MS = 3_600_000
+"""A retry delay that makes kvctl give up at once."""
 
 
 def test_put_and_get_round_trip_as_text(run: Run, cluster: AdminCluster) -> None:
@@ -331,8 +334,8 @@ def test_put_that_is_refused_exits_with_the_code_of_its_reason(
 ) -> None:
     """Scripts can tell what went wrong without reading the message. What may have happened is 5."""
     for _ in range(50):
-        cluster.refuse_next(refusal)
-    result = run("put", "k", "v", "-o", "json", "--timeout", "0.8")
+        cluster.refuse_next(replace(refusal, retry_after_ms=AFTER_THE_TIMEOUT_MS))
+    result = run("put", "k", "v", "-o", "json")
     assert (result.code, result.out) == (code, "")
     assert result.error["exit_code"] == code
     assert result.error["message"]
@@ -340,18 +343,18 @@ def test_put_that_is_refused_exits_with_the_code_of_its_reason(
 
 def test_put_without_a_leader_exits_with_4_and_says_what_to_do(run: Run, cluster: AdminCluster) -> None:
     """The message names the key, the hint the next step."""
-    cluster.leaders = [None] * 4
-    result = run("put", "k", "v", "--timeout", "1")
+    for _ in range(50):
+        cluster.refuse_next(replace(NO_LEADER, retry_after_ms=AFTER_THE_TIMEOUT_MS))
+    result = run("put", "k", "v")
     assert result.code == 4
     assert "'k'" in result.err
     assert "hint:" in result.err
 
 
-def test_get_where_nobody_listens_exits_with_4(run: Run) -> None:
+def test_get_where_nobody_listens_exits_with_4(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """A cluster that is not there is unavailable, and the error names the address."""
-    began = time.monotonic()
+    monkeypatch.setattr("kvctl.command.TIMEOUT_S", 3600.0)  # The command must not wait for its timeout.
     result = run("get", "k", "--endpoints", "127.0.0.1:9,127.0.0.1:11")
-    assert time.monotonic() - began < 3.0  # of the five seconds that a command has
     assert result.code == 4
     assert "no node answers at 127.0.0.1:9, 127.0.0.1:11: connection refused" in result.err
     assert "kvctl cluster up" in result.err

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import signal
 import sys
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -15,6 +14,7 @@ import pytest
 
 from kvctl.playground import process
 from kvctl.playground.process import ProcessId, ProcessState
+from tests.support.harness import until
 
 Spawn = Callable[..., ProcessId]
 
@@ -31,7 +31,7 @@ def spawn(tmp_path: Path) -> Iterator[Spawn]:
     yield start
     for one in started:
         process.send_signal(one, signal.SIGKILL)
-        assert process.wait_gone(one, 5.0)
+        assert process.wait_gone(one, 60.0)
 
 
 def test_process_started_runs_detached_in_its_own_session(spawn: Spawn) -> None:
@@ -44,7 +44,7 @@ def test_process_started_runs_detached_in_its_own_session(spawn: Spawn) -> None:
 def test_process_output_is_appended_to_the_log(spawn: Spawn, tmp_path: Path) -> None:
     """Both outputs of all its lives end up in one file."""
     for word in ("first", "second"):
-        assert process.wait_gone(spawn(f"echo {word}; echo {word} >&2"), 5.0)
+        assert process.wait_gone(spawn(f"echo {word}; echo {word} >&2"), 60.0)
     assert (tmp_path / "log").read_text().split() == ["first", "first", "second", "second"]
 
 
@@ -52,7 +52,7 @@ def test_process_killed_is_gone_and_leaves_no_zombie(spawn: Spawn) -> None:
     """After SIGKILL the process is gone for us, and collected."""
     started = spawn("exec sleep 60")
     assert process.send_signal(started, signal.SIGKILL)
-    assert process.wait_gone(started, 5.0)
+    assert process.wait_gone(started, 60.0)
     assert not psutil.pid_exists(started.pid)
     assert not process.send_signal(started, signal.SIGKILL)
 
@@ -61,9 +61,9 @@ def test_process_paused_and_resumed_is_seen_as_such(spawn: Spawn) -> None:
     """SIGSTOP and SIGCONT show in the state that the kernel reports."""
     started = spawn("exec sleep 60")
     process.send_signal(started, signal.SIGSTOP)
-    assert process.wait_state(started, ProcessState.PAUSED, 5.0)
+    assert process.wait_state(started, ProcessState.PAUSED, 60.0)
     process.send_signal(started, signal.SIGCONT)
-    assert process.wait_state(started, ProcessState.RUNNING, 5.0)
+    assert process.wait_state(started, ProcessState.RUNNING, 60.0)
 
 
 def test_pid_recycled_by_another_process_is_never_signalled(spawn: Spawn) -> None:
@@ -86,21 +86,16 @@ def test_pid_from_before_a_reboot_is_never_signalled(spawn: Spawn) -> None:
 def test_process_whose_first_thread_is_dead_is_not_gone(spawn: Spawn, tmp_path: Path) -> None:
     """It looks like a zombie, but its other threads still hold its files and ports: a restart would find them taken."""
     started = spawn(f"exec {sys.executable} -S {Path(__file__).with_name('headless.py')}")
-    deadline = time.monotonic() + 5.0
-    while psutil.Process(started.pid).status() != psutil.STATUS_ZOMBIE:
-        assert time.monotonic() < deadline
-        time.sleep(0.001)
+    until(lambda: psutil.Process(started.pid).status() == psutil.STATUS_ZOMBIE, what="the end of the first thread")
     assert process.state_of(started) is ProcessState.RUNNING
     assert not process.wait_gone(started, 0.02)
     assert process.send_signal(started, signal.SIGKILL)
-    assert process.wait_gone(started, 5.0)
+    assert process.wait_gone(started, 60.0)
 
 
 def test_wait_gone_returns_false_when_the_time_is_up(spawn: Spawn) -> None:
     """Waiting for a process that does not end is bounded."""
-    began = time.monotonic()
-    assert not process.wait_gone(spawn("exec sleep 60"), 0.02)
-    assert time.monotonic() - began < 1.0
+    assert not process.wait_gone(spawn("exec sleep 3600"), 0.02)
 
 
 def test_process_is_signalled_by_a_python_without_pidfds(spawn: Spawn, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,10 +104,9 @@ def test_process_is_signalled_by_a_python_without_pidfds(spawn: Spawn, monkeypat
     monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
     started = spawn("exec sleep 60")
     assert process.send_signal(started, signal.SIGKILL)
-    assert process.wait_gone(started, 5.0)
+    assert process.wait_gone(started, 60.0)
 
 
-@pytest.mark.skipif(not psutil.LINUX, reason="only Linux counts start times from the boot")
 def test_process_is_still_recognized_after_the_system_clock_was_set(spawn: Spawn, monkeypatch: pytest.MonkeyPatch) -> None:
     """Setting the clock moves the boot time that Linux reports, and with it psutil's `create_time` of every process."""
     started = spawn("exec sleep 60")

@@ -187,11 +187,10 @@ def test_stats_as_json_have_every_sample(run: Run, cluster: AdminCluster) -> Non
 def test_stats_raw_are_the_text_of_one_node(run: Run, cluster: AdminCluster) -> None:
     """Of the one that is named, or of the first that answers; nothing in it commands a terminal."""
     cluster.nodes["n1"].metrics, cluster.nodes["n2"].metrics = text(puts=1), text(puts=2)
-    patient = ("--timeout", "60")  # (A node that takes long on a busy machine is passed over.)
-    assert run("stats", "--raw", *patient).out == text(puts=1)
+    assert run("stats", "--raw").out == text(puts=1)
     assert run("stats", "--raw", "--node", "n2").out == text(puts=2)
     cluster.nodes["n1"].metrics = 'kvnode_x{a="\x1b[2J"} 1\n'
-    assert run("stats", "--raw", *patient).out == 'kvnode_x{a="\\x1b[2J"} 1\n'
+    assert run("stats", "--raw").out == 'kvnode_x{a="\\x1b[2J"} 1\n'
 
 
 def test_stats_of_an_unknown_node_are_a_usage_error(run: Run, cluster: AdminCluster) -> None:

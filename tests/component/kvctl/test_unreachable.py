@@ -20,6 +20,12 @@ from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 
 
+@pytest.fixture(autouse=True)
+def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a listener that a busy machine delays from being reported as silent."""
+    monkeypatch.setattr(unreachable, "LOOK_S_MAX", 60.0)
+
+
 @contextlib.contextmanager
 def listener(answer: Callable[[socket.socket], None]) -> Iterator[str]:
     """The address of somebody who takes connections, and does this with each."""

@@ -19,6 +19,12 @@ from kvnode.observe.metrics_server import SCRAPES_MAX, MetricsServer, parse
 METRICS = b"GET /metrics HTTP/1.1\r\nHost: h\r\n\r\n"
 
 
+@pytest.fixture(autouse=True)
+def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a scrape that a busy machine delays from being answered with 503."""
+    monkeypatch.setattr(metrics_server, "LOOP_WAIT_MAX", 60.0)
+
+
 class Loop:
     """A node's event loop that runs what it is told to only when the test says so, or at once."""
 
@@ -185,9 +191,8 @@ async def test_reading_that_fails_is_500_with_the_error() -> None:
         assert split(await one.ask())[0] == 200
 
 
-async def test_scrapes_beyond_a_few_at_once_are_503(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scrapes_beyond_a_few_at_once_are_503() -> None:
     """The first ones wait for the node and get their values; those beyond are refused at once."""
-    monkeypatch.setattr(metrics_server, "LOOP_WAIT_MAX", 60.0)
     async with served(answers=False) as one:
         first = [asyncio.ensure_future(one.ask()) for _ in range(SCRAPES_MAX)]
         while len(one.loop.waiting) < SCRAPES_MAX:

@@ -107,8 +107,8 @@ def pair(request: pytest.FixtureRequest) -> Any:
 async def test_peer_that_answers_is_heard_in_every_kind_of_call(pair: tuple[str, str]) -> None:
     """A call, a stream with its order, a snapshot in parts, and a client's request with its metadata."""
     async with world(pair) as (it, transport):
-        assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 5)).incarnation == 7
-        rounds = await asyncio.gather(*(transport.call("n2", fd.HeartbeatRequest(round=n), 5) for n in range(50)))
+        assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 60)).incarnation == 7
+        rounds = await asyncio.gather(*(transport.call("n2", fd.HeartbeatRequest(round=n), 60) for n in range(50)))
         assert [answer.round for answer in rounds] == list(range(50))
         parts = Background(float, int, 1).on_loop(replication_pb2.InstallSnapshotRequest(shard=n) for n in range(3))
         assert (await transport.install_snapshot("n2", parts, 5)).success
@@ -136,7 +136,7 @@ async def test_peer_that_refuses_is_told_from_one_that_is_not_there(pair: tuple[
     """Its own error arrives as itself, with what it says."""
     async with world(pair) as (_, transport):
         with pytest.raises(NotLeader) as caught:
-            await transport.call("n2", fd.ProbeRequest(), 5)
+            await transport.call("n2", fd.ProbeRequest(), 60)
         assert caught.value.metadata["leader"] == "n3"
 
 
@@ -153,10 +153,10 @@ async def test_peer_that_does_not_listen_has_refused(pair: tuple[str, str]) -> N
 async def test_peer_that_dies_is_lost_and_found_when_it_is_back(pair: tuple[str, str]) -> None:
     """A stream that was open and ends without its answer was lost; once the peer listens again, it is reached again."""
     async with world(pair) as (it, transport):
-        await transport.call("n2", fd.HeartbeatRequest(round=1), 5)
+        await transport.call("n2", fd.HeartbeatRequest(round=1), 60)
         it.peer.is_silent = True
         it.peer.asked.clear()
-        unanswered = asyncio.ensure_future(transport.call("n2", fd.HeartbeatRequest(round=2), 5))
+        unanswered = asyncio.ensure_future(transport.call("n2", fd.HeartbeatRequest(round=2), 60))
         await it.peer.asked.wait()
         await it.server.stop(None)
         with pytest.raises(PeerUnreachable) as caught:
@@ -164,10 +164,10 @@ async def test_peer_that_dies_is_lost_and_found_when_it_is_back(pair: tuple[str,
         assert (caught.value.refused, caught.value.lost) == (False, True)
         it.peer.is_silent = False
         await it.start()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(60):
             while True:
                 try:
-                    assert (await transport.call("n2", fd.HeartbeatRequest(round=3), 5)).round == 3
+                    assert (await transport.call("n2", fd.HeartbeatRequest(round=3), 60)).round == 3
                     break
                 except PeerUnreachable:
                     await asyncio.sleep(0.01)
@@ -192,7 +192,7 @@ async def test_peer_behind_a_slow_network_is_reached(pair: tuple[str, str]) -> N
     async with await asyncio.start_server(connect, "127.0.0.1", 0) as way:
         made._port = way.sockets[0].getsockname()[1]
         transport = made.connect()
-        assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 3)).alive
+        assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 60)).alive
         await transport.close()
         await made.server.stop(None)
 
@@ -211,7 +211,7 @@ async def test_peer_that_says_nothing_takes_its_connection_with_it(pair: tuple[s
             await under_way
         assert (caught.value.refused, caught.value.lost) == (False, True)
         it.peer.is_silent = False
-        assert (await transport.call("n2", fd.HeartbeatRequest(round=2), 5)).round == 2
+        assert (await transport.call("n2", fd.HeartbeatRequest(round=2), 60)).round == 2
 
 
 async def test_call_cancelled_by_its_caller_is_cancelled_and_harms_nobody(pair: tuple[str, str]) -> None:
@@ -224,7 +224,7 @@ async def test_call_cancelled_by_its_caller_is_cancelled_and_harms_nobody(pair: 
         with pytest.raises(asyncio.CancelledError):
             await victim
         it.peer.is_silent = False
-        assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 5)).alive
+        assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 60)).alive
 
 
 async def test_call_that_takes_too_long_is_unreachable_and_not_refused(pair: tuple[str, str]) -> None:
@@ -248,7 +248,7 @@ async def test_peer_that_is_just_back_is_reached_by_an_introduction(pair: tuple[
     async with world(pair) as (it, transport):
         await it.server.stop(None)
         with pytest.raises(PeerUnreachable, match="UNAVAILABLE"):
-            await transport.call("n2", members_pb2.IntroduceRequest(), 5)
+            await transport.call("n2", members_pb2.IntroduceRequest(), 60)
         await it.start()
         with pytest.raises(PeerUnreachable, match="UNIMPLEMENTED"):  # (This peer's own word.)
-            await transport.call("n2", members_pb2.IntroduceRequest(), 5)
+            await transport.call("n2", members_pb2.IntroduceRequest(), 60)

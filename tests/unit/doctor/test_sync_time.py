@@ -14,6 +14,7 @@ from kvnode.doctor import sync_time
 from kvnode.doctor.finding import Level
 from kvnode.doctor.sync_time import check_sync_time, check_sync_time_bounded, judge, measure, percentile
 from tests.support.doctor_subjects import make_subject
+from tests.support.harness import until
 
 
 @pytest.mark.parametrize(
@@ -100,4 +101,4 @@ async def test_probe_of_a_disk_that_hangs_is_given_up(tmp_path: Path, monkeypatc
         hangs.set()
     assert found.level == Level.PROBLEM
     assert "The disk hangs" in found.advice
-    assert seen == [True]
+    assert until(lambda: seen, what="the probe's thread") == [True]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,17 +13,20 @@ from kvclient._backend import sync
 from kvclient._requests import txn_call
 from kvclient.errors import InvalidArgument
 from kvclient.expressions import Put
+from tests.support.virtual_time import in_virtual_time
 
 
 @pytest.mark.parametrize("is_short", [True, False])
+@in_virtual_time
 async def test_outcome_nobody_sets_it_the_wait_ends_at_its_deadline(is_short: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a timer of its own and with a shared one: not before the deadline, and hardly after it."""
     monkeypatch.setattr(backend, "SHORT_S", 1.0 if is_short else 0.0)
     alarm = backend.Alarm()
-    deadline = time.monotonic() + 0.03
-    async with asyncio.timeout(5):
-        await asyncio.gather(*(backend.Outcome(alarm).wait(deadline) for _ in range(3)))
-    assert time.monotonic() > deadline - 0.002
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(backend, "time", SimpleNamespace(monotonic=loop.time))
+    deadline = loop.time() + 0.03
+    await asyncio.gather(*(backend.Outcome(alarm).wait(deadline) for _ in range(3)))
+    assert deadline - 0.002 < loop.time() < deadline + 0.011
     assert alarm._slots == {}
 
 
@@ -44,10 +48,10 @@ async def test_outcome_set_or_cancelled_leaves_nothing_with_the_alarm() -> None:
 async def test_gate_full_lets_in_whoever_waited_first_or_nobody_after_the_deadline() -> None:
     """Places are given back to those who wait; a deadline ends the wait; cancelling one who waits loses no place."""
     gate = backend.Gate(1)
-    assert await gate.enter(time.monotonic() + 5)
+    assert await gate.enter(time.monotonic() + 60)
     assert await gate.enter(time.monotonic() + 0.005) is False
-    victim = asyncio.ensure_future(gate.enter(time.monotonic() + 5))
-    waiting = asyncio.ensure_future(gate.enter(time.monotonic() + 5))
+    victim = asyncio.ensure_future(gate.enter(time.monotonic() + 60))
+    waiting = asyncio.ensure_future(gate.enter(time.monotonic() + 60))
     await asyncio.sleep(0)
     victim.cancel()
     gate.leave()

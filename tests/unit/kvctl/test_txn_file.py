@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-import time
 
 import pytest
 from hypothesis import given
@@ -13,6 +12,7 @@ from hypothesis import strategies as st
 from kvctl.failures import ExitCode, Failure
 from kvctl.output import Encoding
 from kvctl.txn_file import Comparison, Operation, Transaction, parse_transaction
+from tests.support.steps import count_steps
 
 EXAMPLE = """
 # sell the last one
@@ -206,14 +206,16 @@ def test_words_are_what_the_shell_rules_of_python_say(words: list[str]) -> None:
         assert parse(f"then put k {line}").then[0].value == expected[0].encode()
 
 
-def test_file_with_a_large_value_is_read_at_once() -> None:
-    """A value of a mebibyte takes no longer than it must, quoted or not."""
+@pytest.mark.parametrize("form", ["{}", "'{}'", '"{}"', "{}'"])
+def test_large_value_is_not_parsed_character_by_character(form: str) -> None:
+    """A value of a mebibyte takes few interpreter steps, whether it is quoted or not."""
     value = "v" * (1 << 20)
-    began = time.monotonic()
-    for line in (f"then put k {value}", f"then put k '{value}'", f'then put k "{value}"', f"then put k {value}'"):
+
+    def read() -> None:
         with contextlib.suppress(Failure):
-            assert parse(line).then[0].value == value.encode()
-    assert time.monotonic() - began < 2.0
+            assert parse(f"then put k {form.format(value)}").then[0].value == value.encode()
+
+    assert count_steps(read) < len(value) // 10
 
 
 @pytest.mark.parametrize(

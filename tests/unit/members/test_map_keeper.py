@@ -13,6 +13,7 @@ from kvnode import level
 from kvnode.members import map_keeper
 from kvnode.members.map_keeper import MapKeeper
 from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, successor
+from tests.support.virtual_time import in_virtual_time
 
 MAP = found({name: Founder(f"{name}:1", f"uid-{name}") for name in ("n1", "n2", "n3")}, 1, 2, 7, level.NEWEST)
 
@@ -48,6 +49,7 @@ def keeper_of_n3(peers: Peers, followed: list[int]) -> MapKeeper:
     return MapKeeper(MAP, "", *stubs, lambda known: followed.append(known.epoch))
 
 
+@in_virtual_time
 async def test_removed_member_asks_again_whoever_refuses_it_later(monkeypatch: pytest.MonkeyPatch) -> None:
     """n1 knows already that n3 is no member, refuses it, and dies; n2 does not know it yet when it is asked first."""
     monkeypatch.setattr(map_keeper, "TELL_PAUSE", 0.0)

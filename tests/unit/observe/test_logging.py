@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from grpc._cython import cygrpc
 from opentelemetry import trace
 from opentelemetry.context import attach, detach
 
@@ -105,6 +106,18 @@ def test_standard_library_records_go_the_same_way() -> None:
     slow, failed, *_ = lines(stream)
     assert (slow["component"], slow["event"], slow["level"]) == ("asyncio", "slow callback: 120 ms", "warning")
     assert failed["exception"].endswith("OSError: gone")
+
+
+@pytest.mark.parametrize(
+    ("message", "level"), [('Failed "execute_batch": (operations)', "debug"), ("Failed grpc_call_start_batch: 8", "error")]
+)
+def test_grpcio_send_to_a_client_that_has_gone_is_not_an_error(message: str, level: str) -> None:
+    """A client may disconnect at any moment. Only a misuse of grpcio is logged with a traceback."""
+    stream = io.BytesIO()
+    configure_logging(Log(level="debug"), node="n1", stream=stream)
+    logging.getLogger("grpc._cython.cygrpc").error("raised in core", exc_info=cygrpc.ExecuteBatchError(message))
+    (line,) = lines(stream)
+    assert (line["level"], "exception" in line) == (level, level == "error")
 
 
 def test_console_format_is_for_people() -> None:

@@ -11,6 +11,7 @@ import pytest
 from kvnode.process import supervision
 from kvnode.process.service_manager import ServiceManager
 from kvnode.process.supervision import Supervision, replaying
+from tests.support.virtual_time import in_virtual_time
 
 
 class RecordingManager(ServiceManager):
@@ -60,8 +61,8 @@ class HeldWorker:
 class World:
     """A supervised node of which every part can be stopped."""
 
-    def __init__(self) -> None:
-        self.manager = RecordingManager(watchdog_timeout=0.04)
+    def __init__(self, watchdog_timeout: float = 0.04) -> None:
+        self.manager = RecordingManager(watchdog_timeout=watchdog_timeout)
         self.worker = HeldWorker()
         self.ticking = True
         self.ticks = 0
@@ -106,6 +107,16 @@ async def test_signs_of_life_come_while_all_parts_move(world: World) -> None:
     world.supervision.start()
     await world.manager.wait_for("WATCHDOG=1", 3)
     assert len(world.worker.waiting) >= 3
+
+
+@in_virtual_time
+async def test_signs_of_life_come_four_times_per_watchdog_timeout() -> None:
+    """One late sign therefore does not make systemd end the node."""
+    world = World(watchdog_timeout=30)
+    world.supervision.start()
+    await asyncio.sleep(31)
+    world.supervision.stop()
+    assert world.manager.told.count("WATCHDOG=1") == 4
 
 
 async def test_ticker_that_died_ends_the_signs_of_life(world: World) -> None:

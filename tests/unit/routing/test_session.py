@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import nullcontext
 
 import pytest
@@ -14,6 +13,7 @@ from kvnode.routing import session
 from kvnode.shard.replica import Replica
 from kvnode.types import Origin
 from tests.support.pure_cluster import PureCluster
+from tests.support.steps import count_steps
 
 
 @pytest.fixture
@@ -123,8 +123,11 @@ def test_bytes_that_are_no_token_are_refused(token: bytes) -> None:
 
 def test_tokens_that_name_very_many_shards_are_read_in_one_pass(replica: Replica) -> None:
     """A client's token of 64 KiB must not hold the event loop for seconds, joined with others or carried on by an answer."""
-    token = kv_pb2.SessionToken(positions=[{"shard": n, "revision": n} for n in range(7_000)]).SerializeToString()
-    started = time.process_time()
-    assert len(session.decode(session.joined([token])).positions) == 7_000
-    assert len(session.decode(session.advance(token, replica, 1, 1, {}, 0)).positions) == 7_000
-    assert time.process_time() - started < 1.0
+
+    def read(shards: int) -> None:
+        token = kv_pb2.SessionToken(positions=[{"shard": n, "revision": n} for n in range(shards)]).SerializeToString()
+        assert len(session.decode(session.joined([token])).positions) == shards
+        assert len(session.decode(session.advance(token, replica, 1, 1, {}, 0)).positions) == shards
+
+    assert count_steps(lambda: read(1_000)) < 3 * count_steps(lambda: read(500))
+    read(7_000)

@@ -10,10 +10,12 @@ import pytest
 
 from kvapi.v1 import election_pb2
 from kvnode.runtime.peers import PeerLink
+from tests.support.virtual_time import in_virtual_time
 
 
 @pytest.mark.parametrize("is_back", [False, True], ids=["it is gone", "it has come back, empty"])
 @pytest.mark.parametrize("is_sent", [False, True], ids=["before it is sent", "before the answer"])
+@in_virtual_time
 async def test_vote_that_a_former_replica_asked_for_concerns_nobody(is_sent: bool, is_back: bool) -> None:
     """A replica campaigns, and the next map has its shard elsewhere: the node goes on, and nobody counts the answer."""
     counted, errors, answer = list[object](), list[BaseException](), asyncio.get_running_loop().create_future()

@@ -15,6 +15,7 @@ from kvnode.runtime import snapshots
 from kvnode.runtime.background import Background
 from kvnode.runtime.snapshots import Snapshots
 from kvnode.runtime.transport import PeerUnreachable
+from tests.support.virtual_time import in_virtual_time
 
 Request = replication_pb2.InstallSnapshotRequest
 PARTS = [Request(offset=1), Request(offset=2), Request(offset=3, done=True)]
@@ -66,6 +67,7 @@ async def test_snapshot_of_a_shard_that_was_given_up_while_it_waited_for_its_tur
     assert not peer.ended
 
 
+@in_virtual_time
 async def test_snapshot_that_takes_longer_than_a_stall_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
     """A large shard takes hours; each part says that it goes on."""
     monkeypatch.setattr(snapshots, "STALLED_AFTER", 1.0)
@@ -73,6 +75,7 @@ async def test_snapshot_that_takes_longer_than_a_stall_arrives(monkeypatch: pyte
     assert response.success
 
 
+@in_virtual_time
 async def test_peer_that_takes_no_more_of_a_snapshot_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else its shard would have one copy fewer for as long as the peer hangs, and others wait for their turn."""
     monkeypatch.setattr(snapshots, "STALLED_AFTER", 0.05)
@@ -83,6 +86,7 @@ async def test_peer_that_takes_no_more_of_a_snapshot_is_given_up(monkeypatch: py
     assert peer.ended
 
 
+@in_virtual_time
 async def test_snapshots_for_a_failed_peer_give_way_to_one_that_waits() -> None:
     """A dead host says nothing, so each attempt at it lasts; the follower behind them may be what the majority lacks."""
     sender: Any = sender_to(Peer(0, 0.0))

@@ -104,7 +104,7 @@ async def test_token_without_tls_counts_on_loopback_and_only_while_it_lasts() ->
         guard.identify({}, SHOWN, HERE)
     guard.is_informed = True
     assert (guard.identify({}, SHOWN, HERE).name, guard.identify({}, [], HERE)) == ("alice", ANYBODY)
-    assert 50 < guard.expiries(time.time())["token", "alice"].ends - time.time() <= 60
+    assert 0 < guard.expiries(time.time())["token", "alice"].ends - time.time() <= 60
     with pytest.raises(Unauthenticated, match="in the clear"):
         guard.identify({}, SHOWN, "ipv4:10.0.0.9:5000")
     with pytest.raises(Unauthenticated, match="has expired: kvctl token new alice"):

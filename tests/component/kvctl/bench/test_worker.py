@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import itertools
 import json
 from array import array
 from collections import Counter
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +23,8 @@ from kvctl.bench.worker import Go, Stop, Worker, _Flushes, flush_moments
 from tests.sim.loop import SimulatedLoop, run
 from tests.support.bench_plans import plan
 from tests.support.fake_cluster import NO_SPACE, OVERLOADED, FakeCluster
+
+PR_GET_TIMERSLACK = 30
 
 
 def keys_in(cluster: FakeCluster) -> dict[bytes, bytes]:
@@ -170,20 +174,12 @@ def test_flushes_after_the_measured_time_say_so() -> None:
     assert run(main, 1) == [*[(0, True)] * 4, *[(1, True)] * 2, (1, False), (1, False)]
 
 
-def test_precise_loop_wakes_up_punctually() -> None:
-    """Of many short sleeps the best are late by less than a tenth of what asyncio's own loop has to add (up to 1 ms)."""
-
-    async def main() -> list[float]:
-        loop, late = asyncio.get_running_loop(), []
-        for _ in range(50):
-            due, woken = loop.time() + 0.0003, loop.create_future()
-            loop.call_at(due, woken.set_result, None)
-            await woken
-            late.append(loop.time() - due)
-        return late
-
-    loop = precise_loop()
-    try:
-        assert min(loop.run_until_complete(main())) < 100e-6
-    finally:
-        loop.close()
+def test_precise_loop_does_not_round_timers_to_milliseconds(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The loop asks the kernel for exactly the remaining time, and lowers the thread's timer slack to 1 µs."""
+    waits: list[float] = []
+    with closing(precise_loop()) as loop:
+        monkeypatch.setattr(loop, "time", lambda: sum(waits))
+        monkeypatch.setattr("select.select", lambda *arguments: waits.append(arguments[-1]))
+        loop.run_until_complete(asyncio.sleep(0.0003))
+    assert waits == [0.0003]
+    assert ctypes.CDLL(None).prctl(PR_GET_TIMERSLACK, 0, 0, 0, 0) == 1_000
