@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import random
 import shutil
-import time
 from contextlib import nullcontext
 from pathlib import Path
 
@@ -35,7 +34,7 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
             await kv.put_many({f"large/{number}": random.randbytes(300_000) for number in range(12)})
             await kv.put("expires", "1", ttl=500)
             async with harness.Writers(kv, "load") as writers:
-                await writers.acked_after(time.monotonic(), 30)
+                await writers.progress()
                 before = dict(writers.ledger.strong)
                 saving = asyncio.create_task(asyncio.to_thread(kvctl, old, "backup", file, "--hold-ms", 300))
 

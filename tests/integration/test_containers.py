@@ -29,7 +29,7 @@ def unshare() -> list[str]:
                 return command
         except FileNotFoundError:
             break
-    pytest.skip("this user may not make a process namespace here")
+    pytest.skip("`unshare` is missing, or may not create a PID namespace here")
 
 
 @contextmanager
@@ -72,7 +72,7 @@ def test_process_1_told_to_stop_while_it_starts_ends_at_once(unshare: list[str],
     with container(unshare, tmp_path, "--config", str(endless)) as (outer, node):
         until(lambda: handles(node, signal.SIGTERM), what="a handler for SIGTERM")
         os.kill(node, signal.SIGTERM)
-        assert outer.wait(10) == 0, (tmp_path / "log").read_text()
+        assert outer.wait(60) == 0, (tmp_path / "log").read_text()
 
 
 def test_process_1_that_serves_leaves_no_orphan_behind_and_stops_in_order(unshare: list[str], tmp_path: Path) -> None:
@@ -83,5 +83,5 @@ def test_process_1_that_serves_leaves_no_orphan_behind_and_stops_in_order(unshar
         os.kill(orphan, signal.SIGTERM)
         until(lambda: not children(node), what="the end of an orphan")
         os.kill(node, signal.SIGTERM)
-        assert outer.wait(10) == 0
+        assert outer.wait(60) == 0
         assert "stopped" in (tmp_path / "log").read_text()

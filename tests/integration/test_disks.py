@@ -98,7 +98,7 @@ async def test_follower_behind_the_cut_log_gets_a_snapshot_and_agrees(cluster: P
         await asyncio.to_thread(harness.await_agreement, cluster)
         async with harness.connect_node(cluster.node("n3").address) as node:
             for key, value in list(written.items())[::100]:
-                answer = await node.kv.Get(kv_pb2.GetRequest(key=key, consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=5)
+                answer = await node.kv.Get(kv_pb2.GetRequest(key=key, consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=30)
                 assert answer.value == value
                 assert answer.served.node == "n3"
         await _check(client, written, "snap/away")
@@ -381,7 +381,7 @@ async def test_full_disk_of_one_node_leaves_the_cluster_writing() -> None:
 
             async def all_shards() -> bool:
                 for number in range(100):
-                    await client.put(f"one/{number}", os.urandom(60_000), timeout=5)
+                    await client.put(f"one/{number}", os.urandom(60_000), timeout=30)
                 return harness.statuses(cluster)["n1"].store_full
 
             await harness.until_async(all_shards, 40, "a round of writes while n1 has no space")

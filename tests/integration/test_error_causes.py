@@ -96,7 +96,7 @@ def test_command_with_an_expired_certificate_says_so(
 ) -> None:
     """These commands reach the node in different ways."""
     act_as(Issued("admin", AUTHORITY, begins=-9 * DAY, ends=-DAY), tmp_path, monkeypatch)
-    result = run(*command.split(), "--dir", str(cluster.directory), "--timeout", "1")
+    result = run(*command.split(), "--dir", str(cluster.directory), "--timeout", "5")
     assert "tls.crt has expired at" in " ".join(f"{result.out} {result.err}".split())
 
 
@@ -104,7 +104,7 @@ def test_command_with_an_expired_certificate_says_so(
 async def test_both_clients_name_a_foreign_certificate(cluster: Playground, transport: str) -> None:
     """The second address refuses connections, which does not hide the cause."""
     credentials = Issued("admin", Issued("other")).credentials(AUTHORITY)
-    uri = f"{cluster.uri},127.0.0.1:9?timeout=2&transport={transport}"
+    uri = f"{cluster.uri},127.0.0.1:9?timeout=5&transport={transport}"
 
     async def with_asyncio() -> None:
         async with kvclient.connect(uri, credentials=credentials) as kv:

@@ -31,6 +31,7 @@ def run(cluster: Playground, *words: object, text: str = "") -> subprocess.Compl
 
 def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
     """They begin together, at a barrier; no thread of the client is left."""
+    before = set(threading.enumerate())
     with kvclient.connect_sync(cluster.uri) as kv, ThreadPoolExecutor(4) as pool:
         kv.put("under-lock", "0")
 
@@ -43,8 +44,8 @@ def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
 
         list(pool.map(count, range(4)))
         assert (kv.get("under-lock").text, next(kv.leaders("threads"))) == ("40", None)
-    for thread in (thread for thread in threading.enumerate() if thread.name.startswith("kvclient")):
-        thread.join(5)
+    for thread in (thread for thread in set(threading.enumerate()) - before if thread.name.startswith("kvclient")):
+        thread.join(60)
         assert not thread.is_alive()
 
 

@@ -45,14 +45,14 @@ async def _leads_nothing(cluster: Playground, name: str) -> bool:
     return status is not None and all(shard.role != kv_pb2.ROLE_LEADER for shard in status.shards)
 
 
-async def _put_at(cluster: Playground, name: str, value: bytes, timeout: float = 2.0, **more: Any) -> kv_pb2.PutResponse:
+async def _put_at(cluster: Playground, name: str, value: bytes, timeout: float = 30.0, **more: Any) -> kv_pb2.PutResponse:
     """A write through one node."""
     async with harness.connect_node(cluster.node(name).address) as node:
         answer: kv_pb2.PutResponse = await node.kv.Put(kv_pb2.PutRequest(key=KEY, value=value, **more), timeout=timeout)
         return answer
 
 
-async def _get_at(cluster: Playground, name: str, timeout: float = 2.0, **more: Any) -> bytes:
+async def _get_at(cluster: Playground, name: str, timeout: float = 30.0, **more: Any) -> bytes:
     async with harness.connect_node(cluster.node(name).address) as node:
         answer = await node.kv.Get(kv_pb2.GetRequest(key=KEY, **more), timeout=timeout)
         return bytes(answer.value)
@@ -66,15 +66,15 @@ async def test_leader_partitioned_away_is_replaced_and_follows_again_when_healed
     await _put_at(cluster, lone, b"before")
     said = await asyncio.to_thread(_kvctl, cluster, "fault", "partition", lone)
     assert said.count(": cut") == 4, said
-    await harness.until_async(lambda: _put_at(cluster, others[0], b"during"), what="a write without the old leader")
+    await harness.until_async(lambda: _put_at(cluster, others[0], b"during", timeout=2), what="a write without the old leader")
     await harness.until_async(lambda: _leads_nothing(cluster, lone), what="the end of its leaderships")
-    for call in (_get_at(cluster, lone), _put_at(cluster, lone, b"lost")):
+    for call in (_get_at(cluster, lone, timeout=1), _put_at(cluster, lone, b"lost", timeout=1)):
         with pytest.raises(grpc.RpcError):
             await call
     assert await _get_at(cluster, others[1]) == b"during"
     async with harness.connect_node(cluster.node(lone).address) as node:
         alone = kv_pb2.PutRequest(key=b"alone", value=b"1", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
-        await node.kv.Put(alone, timeout=2)
+        await node.kv.Put(alone, timeout=30)
     healed = await asyncio.to_thread(_kvctl, cluster, "fault", "heal")
     assert healed.count("healed") == 4, healed
     await harness.until_async(lambda: _get_at(cluster, lone), what="a strong read at the healed node")
@@ -86,16 +86,22 @@ async def test_leader_partitioned_away_is_replaced_and_follows_again_when_healed
 
 
 async def test_node_that_hears_nobody_steps_down_while_its_requests_arrive(cluster: Playground, faults: FaultClient) -> None:
-    """One way only, injected at one node: what comes to it is lost, answers too. It cannot lead; the fault ends by itself."""
+    """One way only, injected at one node: what comes to it is lost, answers too. It cannot lead."""
     lone = await asyncio.to_thread(harness.leader_name, cluster, KEY)
     address, other = cluster.node(lone).address, next(name for name in cluster.names if name != lone)
-    begun = faults.inject(address, cut(direction="in"), for_s=6)
-    assert begun.duration_ms == 6000
+    faults.inject(address, cut(direction="in"), for_s=600)
     await harness.until_async(lambda: _leads_nothing(cluster, lone), what="the end of its leaderships")
-    await harness.until_async(lambda: _put_at(cluster, other, b"one way"), what="a write without it")
-    await harness.until_async(lambda: asyncio.to_thread(lambda: not faults.active(address)), what="the fault's own end")
+    await harness.until_async(lambda: _put_at(cluster, other, b"one way", timeout=2), what="a write without it")
+    faults.heal(address)
     await asyncio.to_thread(cluster.wait_caught_up, lone)
     await asyncio.to_thread(harness.await_agreement, cluster)
+
+
+def test_fault_with_a_duration_ends_by_itself(cluster: Playground, faults: FaultClient) -> None:
+    """A forgotten fault does not stay."""
+    address = cluster.node("n1").address
+    assert faults.inject(address, link_fault("n2", delay_ms=1), for_s=0.2).duration_ms == 200
+    harness.until(lambda: not faults.active(address), what="the end of the fault")
 
 
 async def test_slow_links_make_writes_slow_and_lose_none(cluster: Playground, faults: FaultClient) -> None:
@@ -105,13 +111,12 @@ async def test_slow_links_make_writes_slow_and_lose_none(cluster: Playground, fa
     for node in cluster.nodes:
         faults.inject(node.address, link_fault(delay_ms=100, jitter_ms=50, direction="out"))
     leader = await asyncio.to_thread(harness.leader_name, cluster, KEY)
-    began = time.monotonic()
-    await harness.until_async(lambda: _put_at(cluster, leader, b"slow"), what="a slow write")
-    assert time.monotonic() - began >= 0.1
+    with pytest.raises(grpc.RpcError):  # A round trip between nodes takes at least 100 ms now.
+        await _put_at(cluster, leader, b"too slow", timeout=0.09)
+    await _put_at(cluster, leader, b"slow")
     faults.inject(cluster.node(leader).address, link_fault(loss=0.2, direction="out"))
     async with harness.connect(cluster) as client, harness.Writers(client, "slow", strong=6, eventual=2) as writers:
-        await writers.acked_after(time.monotonic(), 20)
-        await asyncio.sleep(3)
+        await writers.progress(15)
     for node in cluster.nodes:
         faults.heal(node.address)
     async with harness.connect(cluster) as client:
@@ -148,46 +153,40 @@ async def test_follower_that_its_full_disk_leaves_behind_has_the_leader_read(clu
     async with harness.connect(cluster) as client, harness.connect_node(follower.address) as node:
         await client.put(KEY, "missed")
         get = kv_pb2.GetRequest(key=KEY)
-        assert (await node.kv.Get(get, timeout=5)).value == b"missed"
-        assert (await node.kv.Range(kv_pb2.RangeRequest(prefix=KEY), timeout=5)).items[0].value == b"missed"
-        assert (await node.kv.Txn(kv_pb2.TxnRequest(then=[{"get": get}]), timeout=5)).results[0].get.value == b"missed"
+        assert (await node.kv.Get(get, timeout=30)).value == b"missed"
+        assert (await node.kv.Range(kv_pb2.RangeRequest(prefix=KEY), timeout=30)).items[0].value == b"missed"
+        assert (await node.kv.Txn(kv_pb2.TxnRequest(then=[{"get": get}]), timeout=30)).results[0].get.value == b"missed"
         with pytest.raises(grpc.RpcError, match="no disk space"):  # (Forwarded as often as may be.)
-            await node.kv.Get(get, timeout=5, metadata=[("kvnode-hops", "2")])
+            await node.kv.Get(get, timeout=30, metadata=[("kvnode-hops", "2")])
 
 
 async def test_slow_disks_make_writes_slow_and_leave_the_event_loop_alone(cluster: Playground, faults: FaultClient) -> None:
-    """A write waits for the log's write and its sync; meanwhile the nodes answer other calls at once."""
+    """A write waits for the log's write and its sync; meanwhile the nodes answer other calls."""
     async with harness.connect(cluster) as client:
         await client.put(KEY, "fast")
         for node in cluster.nodes:
-            faults.inject(node.address, disk_fault(delay_ms=200))
-        began = time.monotonic()
-        writing = asyncio.create_task(client.put(KEY, "slow", timeout=10))
-        longest_s = 0.0
-        async with harness.connect_node(cluster.node("n1").address) as node:
-            while not writing.done():
-                asked = time.monotonic()
-                await node.cluster.Topology(cluster_pb2.TopologyRequest(), timeout=2)
-                longest_s = max(longest_s, time.monotonic() - asked)
-                await asyncio.sleep(0.01)
+            faults.inject(node.address, disk_fault(delay_ms=60_000))
+        writing = asyncio.create_task(client.put(KEY, "slow"))
+        await asyncio.wait([writing], timeout=0.5)
+        for node in cluster.nodes:
+            async with harness.connect_node(node.address) as stubs:
+                await stubs.cluster.Topology(cluster_pb2.TopologyRequest(), timeout=30)
+        assert not writing.done()
+        for node in cluster.nodes:
+            faults.heal(node.address)
         await writing
-        assert time.monotonic() - began >= 0.4
-        assert longest_s < 0.2
-        for healed in cluster.nodes:
-            faults.heal(healed.address)
 
 
 async def test_failed_sync_stops_the_node_and_nothing_is_lost(cluster: Playground, faults: FaultClient) -> None:
     """As after a real I/O error: the node ends with a message, the others go on, and the node comes back with what it had."""
     async with harness.connect(cluster) as client, harness.Writers(client, "fail", strong=4) as writers:
-        await writers.acked_after(time.monotonic(), 10)
+        await writers.progress()
         victim = await asyncio.to_thread(harness.leader_name, cluster, writers.BUSY)
         faults.inject(cluster.node(victim).address, disk_fault(fail=True))
-        failed_at = time.monotonic()
         await asyncio.to_thread(
-            harness.until, lambda: next(node for node in cluster.nodes if node.name == victim).state == "died", 15, "its end"
+            harness.until, lambda: next(node for node in cluster.nodes if node.name == victim).state == "died", what="its end"
         )
-        await writers.acked_after(failed_at, 15)
+        await writers.progress()
     line = await asyncio.to_thread(harness.await_log, cluster, victim, "fatal")
     assert "an injected fault" in line
     await asyncio.to_thread(cluster.start, victim)
@@ -201,21 +200,23 @@ async def test_wrong_clock_shows_in_the_nodes_stamps(cluster: Playground, faults
     """Five seconds ahead at one node: its hybrid logical clock follows, the others' do not, and it never goes back."""
     faults.inject(cluster.node("n2").address, clock_fault(offset_ms=5000))
 
-    async def ahead_ms(name: str) -> float:
+    async def clock_ms(name: str) -> int:
         async with harness.connect_node(cluster.node(name).address) as node:
-            answer = await node.cluster.Topology(cluster_pb2.TopologyRequest(), timeout=2)
-            return (answer.hlc >> 16) - time.time() * 1000  # type: ignore[no-any-return]
+            answer = await node.cluster.Topology(cluster_pb2.TopologyRequest(), timeout=30)
+            return int(answer.hlc >> 16)
 
-    await harness.until_async(lambda: _is_ahead(ahead_ms), what="a clock that is ahead")
-    for name in ("n1", "n3"):
-        assert await ahead_ms(name) < 1000
+    async def is_ahead(name: str, by_ms: int) -> bool:
+        # The local clock is read last, so a delay can only make the node seem less far ahead.
+        return await clock_ms(name) - time.time() * 1000 > by_ms
+
+    await harness.until_async(lambda: is_ahead("n2", 4000), what="a clock that is ahead")
+    assert [await is_ahead(name, 1000) for name in ("n1", "n3")] == [False, False]
+    before_healing = await clock_ms("n2")
     faults.heal(cluster.node("n2").address)
-    assert await ahead_ms("n2") > 2000
+    latest = await clock_ms("n2")
+    assert latest >= before_healing
     await harness.until_async(lambda: _put_at(cluster, "n2", b"after"), what="a write afterwards")
-
-
-async def _is_ahead(ahead_ms: Any) -> bool:
-    return bool(await ahead_ms("n2") > 4000)
+    await harness.eventually(lambda: time.time() * 1000 > latest, "the time of n2's stamps, which the next test relies on,")
 
 
 def test_fault_out_of_bounds_is_refused_with_its_field(cluster: Playground, faults: FaultClient) -> None:
@@ -238,7 +239,7 @@ async def test_node_that_was_not_told_to_serves_no_faults() -> None:
         async with harness.connect_node(address) as node:
             stub: Any = fault_pb2_grpc.FaultStub(node.channel)
             with pytest.raises(grpc.RpcError) as caught:
-                await stub.InjectFault(fault_pb2.InjectFaultRequest(fault=cut()), timeout=2)
+                await stub.InjectFault(fault_pb2.InjectFaultRequest(fault=cut()), timeout=30)
             assert caught.value.code() is grpc.StatusCode.UNIMPLEMENTED
         with grpc.insecure_channel(address) as channel:
             services = await asyncio.to_thread(ProtoReflectionDescriptorDatabase(channel).get_services)

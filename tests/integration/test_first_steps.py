@@ -9,7 +9,7 @@ from pathlib import Path
 from kvctl.playground.cluster import free_base_port
 from kvctl.probe import ClusterProbe
 from tests.integration.test_pages import run
-from tests.support.cluster import start_cluster
+from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.support.source_files import ROOT
 
 
@@ -47,7 +47,7 @@ def test_readme_cluster_with_certificates_runs_from_the_generated_files(tmp_path
 
 def test_new_cluster_starts_with_balanced_leaders() -> None:
     """The first elections spread the leaders. Rebalancing is postponed, so that it cannot repair the result."""
-    with start_cluster(settings={"election.rebalance_after_ms": 600_000}) as cluster:
+    with start_cluster(settings=STABLE_LEADERS) as cluster:
         with ClusterProbe({node.name: node.address for node in cluster.nodes}) as probe:
             shards = probe.topology(["n1"])["n1"].shards
         assert sorted(Counter(shard.leader for shard in shards).values()) == [2, 3, 3]

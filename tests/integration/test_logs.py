@@ -50,7 +50,7 @@ async def test_trace_of_a_client_goes_through_every_node_that_serves_it(cluster:
     via = next(name for name in cluster.names if name != leader)
     async with harness.connect_node(cluster.node(via).address) as node:
         put = kv_pb2.PutRequest(key=key, value=b"1")
-        await node.kv.Put(put, timeout=5, metadata=(("traceparent", TRACEPARENT),))
+        await node.kv.Put(put, timeout=30, metadata=(("traceparent", TRACEPARENT),))
 
     def of_trace(name: str) -> list[dict[str, Any]]:
         return [span for span in _spans(cluster, name) if span["traceId"] == TRACE_ID]
@@ -72,7 +72,7 @@ async def test_log_line_of_a_request_carries_its_trace_id(cluster: Playground) -
     async with harness.connect_node(cluster.endpoints[0]) as node:
         for number in range(5):
             metadata = (("traceparent", f"00-{trace_id}-b7ad6b716920333{number}-00"),)
-            await node.kv.Put(kv_pb2.PutRequest(key=b"logged", value=b"1"), timeout=5, metadata=metadata)
+            await node.kv.Put(kv_pb2.PutRequest(key=b"logged", value=b"1"), timeout=30, metadata=metadata)
     lines = harness.log_lines(cluster, "n1")
     with_ids = [line for line in lines if "trace_id" in line]
     assert all(re.fullmatch(r"[0-9a-f]{32}", line["trace_id"]) for line in with_ids)

@@ -65,7 +65,7 @@ def test_peers_and_clients_follow_a_name_to_its_new_ip_address(tmp_path: Path) -
     hosts.touch()
     namespace = ["unshare", "--map-root-user", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', str(hosts)]
     if not shutil.which("unshare") or subprocess.run([*namespace, "true"], capture_output=True, check=False).returncode:
-        pytest.skip("this user may not make a mount namespace here")
+        pytest.skip("`unshare` is missing, or may not create a mount namespace here")
     command = [*namespace, sys.executable, "-m", "tests.integration.renamed_host", str(hosts)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=DNS_WAIT_S_MAX, check=True)
     assert len(json.loads(done.stdout)) == 2 * len(TRANSPORTS)

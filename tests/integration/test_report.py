@@ -28,7 +28,7 @@ from kvctl.traces.latency import read_latency
 from kvctl.traces.words import duration_words
 from tests.integration import browser
 from tests.support import harness
-from tests.support.cluster import start_cluster
+from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.support.synthetic_traces import Scene, trace_id_of, write
 
 PUT = ("put", kv_pb2.CONSISTENCY_STRONG, "")
@@ -63,7 +63,9 @@ def made(tmp_path_factory: pytest.TempPathFactory, chromium: browser.Browser) ->
     """A page of a cluster that served some load, lost a node to a crash and got it back."""
     directory = tmp_path_factory.mktemp("report")
     clients = directory / "clients.jsonl"
-    with start_cluster(settings={"tracing.sample_ratio": 1.0, "tracing.kept_per_second_max": 1000}) as cluster:
+    with start_cluster(
+        settings={**STABLE_LEADERS, "tracing.sample_ratio": 1.0, "tracing.kept_per_second_max": 1000}
+    ) as cluster:
         killed = asyncio.run(_load(cluster, clients))
         with Admin(cluster.endpoints, 10) as admin:
             snapshot = read_latency(admin)

@@ -1,4 +1,4 @@
-"""All nodes restarted, one right after the other, under load: nobody's operation fails, and no write waits for half a second.
+"""All nodes restarted, one right after the other, under load: no operation fails.
 
 Nobody waits between two nodes until the first has caught up: who restarts units with a service manager does not, either.
 """
@@ -6,62 +6,47 @@ Nobody waits between two nodes until the first has caught up: who restarts units
 from __future__ import annotations
 
 import asyncio
-import time
 
 import kvclient
-from kvctl.playground.cluster import Playground
+from kvctl.admin import Admin
+from kvctl.availability.ask import collect
+from kvctl.availability.merge import availability
 from tests.support import gaps, harness
-from tests.support.cluster import start_cluster
-from tests.support.neighbours import Neighbours
+from tests.support.cluster import STABLE_LEADERS, start_cluster
 
-STOP_S_MAX = 5.0
 CALLERS = {"put": 16, "eventual": 2, "batch": 2, "txn": 2, "get": 2, "increment": 1}
 """Two puts a shard. One counter, which one caller increments, shows whether a transaction was executed twice."""
 
 
-async def test_rolling_restart_under_load_fails_nothing_and_keeps_no_write_waiting() -> None:
-    """Strong and eventual writes, batches, and transactions over shards, through both clients, and through one that is
-    connected to the leader of its one shard alone: all are acknowledged; no strong write waits for more than 500 ms; each node
-    stops within 5 s, and in good order; in the end all replicas agree."""
-    with Neighbours() as neighbours, start_cluster() as cluster:
-        with kvclient.connect_sync(cluster.uri) as blocking:
+async def test_rolling_restart_under_load_fails_nothing_and_transfers_leaderships() -> None:
+    """Every operation is acknowledged, each node hands shards over and stops in order, and in the end all replicas agree.
+
+    The load uses both clients, and a third client that is connected only to the leader of its one shard.
+    """
+    with start_cluster(settings=STABLE_LEADERS) as cluster:
+        with kvclient.connect_sync(f"{cluster.uri}?timeout={harness.REQUEST_TIMEOUT_S}") as blocking:
             async with harness.connect(cluster) as client, harness.connect(cluster) as lonely:
                 async with (
                     gaps.Load(client, cluster.shards, CALLERS) as load,
                     gaps.Load(lonely, cluster.shards, {"put": 1}, name="lonely") as single,
                 ):
                     with gaps.blocking_writer(blocking, load.record, cluster.shards):
-                        await asyncio.sleep(1.0)
-                        began = load.record.mark("as usual")
-                        await asyncio.sleep(1.5)
-                        restarted_at = load.record.mark("restart")
-                        stops = await asyncio.to_thread(restart_all, cluster, load.record)
-                        await asyncio.sleep(0.5)
-                        ended = time.monotonic()
+                        await asyncio.gather(load.progress(), single.progress())
+                        for name in cluster.names:
+                            await asyncio.to_thread(cluster.stop, name)
+                            await asyncio.to_thread(cluster.start, name)
+                        await asyncio.gather(load.progress(), single.progress())
                 record = load.record
-                increments = sum(write.error is None for write in record.writes if write.writer.startswith("increment"))
-                failed = [*record.failed, *single.record.failed]
-                assert not failed, gaps.table(failed[:10], record, began)
-                assert await load.counted() == [increments, increments]
-                present = {item.key async for item in client.range(prefix="gaps/", keys_only=True, timeout=30)}
-                assert not record.acknowledged.keys() - present
-        assert max(stops.values()) < STOP_S_MAX, stops
+                assert [*record.failed, *single.record.failed] == []
+                assert await load.counted() == [record.succeeded["increment 0"]] * 2
+                present = {item.key async for item in client.range(prefix="gaps/", keys_only=True)}
+                assert not record.acknowledged - present
         for name in cluster.names:
-            assert [line["event"] for line in harness.log_lines(cluster, name) if line["event"] in ("stopped", "stopping")] == [
-                "stopping",
-                "stopped",
-            ]
+            events = [line["event"] for line in harness.log_lines(cluster, name)]
+            assert [event for event in events if event in ("stopped", "stopping")] == ["stopping", "stopped"]
         await asyncio.to_thread(harness.await_agreement, cluster)
-    for each in (record, single.record):
-        gaps.demand_no_pause(each, (began, restarted_at), (restarted_at, ended), neighbours)
-
-
-def restart_all(cluster: Playground, record: gaps.Record) -> dict[str, float]:
-    """Stops each node, and starts it until it answers; the seconds that each stop took."""
-    stops = {}
-    for name in cluster.names:
-        record.mark(f"{name} stops")
-        stops[name] = cluster.stop(name)
-        record.mark(f"{name} starts")
-        cluster.start(name)
-    return stops
+        with Admin(cluster.endpoints, harness.REQUEST_TIMEOUT_S) as admin:
+            collected = collect(admin)
+        shards = availability(collected.answers, collected.missing, collected.replicas).shards
+        # Rebalancing is off, so only a node that stops transfers a leadership.
+        assert {one.previous for shard in shards for one in shard.elections if one.cause == "TRANSFER"} == set(cluster.names)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack
 from functools import partial
@@ -41,7 +40,7 @@ async def reload(cluster: Playground, plain: str, writers: harness.Writers) -> N
     await asyncio.to_thread(Playground.create, cluster.directory, settings=SETTINGS | {"security.plain": plain})
     for node in cluster.nodes:
         await await_line(cluster, [node.name], f"security.plain = '{plain}'", partial(os.kill, node.pid, signal.SIGHUP))
-        await writers.acked_after(time.monotonic() + 0.2, 20)
+        await writers.progress(5)
 
 
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
@@ -50,7 +49,7 @@ async def test_cluster_under_load_gets_tls_and_another_authority_without_a_faile
     with start_cluster(directory=tmp_path, shards=4, transport="kvwire") as cluster:
         authority = certify(cluster)
         admin = Credentials.read(authority.directory / "admin")
-        uri = f"{cluster.uri}?timeout=10&transport={transport}"
+        uri = f"{cluster.uri}?timeout=30&transport={transport}"
         async with AsyncExitStack() as stack:
             plain = await stack.enter_async_context(kvclient.connect(uri))
             async with harness.Writers(plain, "plain") as before:
@@ -58,7 +57,7 @@ async def test_cluster_under_load_gets_tls_and_another_authority_without_a_faile
                 await reload(cluster, "accept", before)
             kv = await stack.enter_async_context(kvclient.connect(uri, credentials=admin))
             old = await stack.enter_async_context(async_channel(transport, cluster.endpoints[0], (), admin))
-            health = old.unary_stream("/grpc.health.v1.Health/Watch")(b"", timeout=60)
+            health = old.unary_stream("/grpc.health.v1.Health/Watch")(b"", timeout=600)
             await health.read()
             changes = await stack.enter_async_context(kv.watch(prefix="last"))
             async with harness.Writers(kv, "secure") as after:
@@ -67,7 +66,7 @@ async def test_cluster_under_load_gets_tls_and_another_authority_without_a_faile
                     await plain.get("k")
                 for step in (authority.trust, authority.sign, authority.retire):
                     await await_line(cluster, cluster.names, "certificates reloaded", step)
-                    await after.acked_after(time.monotonic() + LOOK_INTERVAL_S, 20)
+                    await after.progress(delay_s=LOOK_INTERVAL_S)
                 with pytest.raises(grpc.RpcError, match="UNAVAILABLE"):
                     await health.read()
                 wrong_key = partial((authority.directory / "n1/tls.key").write_bytes, admin.key)

@@ -33,6 +33,7 @@ from kvctl.playground.cluster import Playground
 from kvnode.api import permissions
 from tests.sim.access import SESSION, session_ahead
 from tests.support import harness
+from tests.support.cluster import STABLE_LEADERS
 from tests.support.hypothesis_profile import fuzz
 from tests.support.programs import run
 from tests.support.protobuf_strategies import messages
@@ -134,6 +135,12 @@ class House:
         last = response.results[-1] if isinstance(response, kv_pb2.BatchResponse) and response.results else response
         return (isinstance(last, kv_pb2.BatchResult | kv_pb2.WatchResponse) and last.error.reason) or "OK"
 
+    def disconnect(self) -> None:
+        """Close all channels. After a node has been down, they would fail calls until their backoff ends."""
+        for channel in self.channels.values():
+            channel.close()
+        self.channels.clear()
+
     def connect(self, credentials: Credentials, transport: str = "kvwire") -> kvclient.AsyncClient:
         """The SDK."""
         return kvclient.connect(f"{self.cluster.uri}?timeout=20&transport={transport}", credentials=credentials)
@@ -147,13 +154,18 @@ def path_of(method: Any) -> str:
 @pytest.fixture(scope="module", params=TRANSPORTS)
 def house(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
     """All is logged and traced. Writes are audited only with grpcio, since they would not take the short way."""
-    settings = {"faults.enabled": True, "log.level": "debug", "tracing.sample_ratio": 1.0, "tracing.file": "spans.jsonl"}
+    settings: dict[str, Any] = {
+        **STABLE_LEADERS,
+        "faults.enabled": True,
+        "log.level": "debug",
+        "tracing.sample_ratio": 1.0,
+        "tracing.file": "spans.jsonl",
+    }
     settings["security.audit_writes"] = request.param == "grpcio"
     with secured(tmp_path_factory.mktemp("house"), settings, request.param) as (cluster, authority):
         made = House(cluster, authority, request.param)
         yield made
-        for channel in made.channels.values():
-            channel.close()
+        made.disconnect()
 
 
 def test_every_method_and_nested_operation_of_the_descriptors_has_a_rule() -> None:
@@ -414,6 +426,7 @@ def test_planted_secrets_are_in_no_log_trace_metric_or_error(house: House) -> No
         house.cluster.stop(node.name)  # (Which writes all that waits.)
         said += [node.log_path.read_text(), node.log_path.with_name("spans.jsonl").read_text()]
     house.cluster.up()
+    house.disconnect()
     everything = "".join(said)
     assert "may not write key b'other/planted'" in house.cluster.node("n3").log_path.read_text()
     assert "kvnode_certificate_expires_seconds" in everything
@@ -423,16 +436,16 @@ def test_planted_secrets_are_in_no_log_trace_metric_or_error(house: House) -> No
 
 def test_node_that_was_down_or_is_full_lets_nobody_in_who_may_not(house: House) -> None:
     """A revocation names it; and it does not go by its disk when it is back."""
-    for channel in house.channels.values():
-        channel.close()
-    house.channels.clear()
     shown = house.who["missed"] = house.token("writer")
     house.cluster.stop("n3")
     assert kvctl(house.cluster, "token", "revoke", shown.token[4:16], "-t", 30)["untold"] == ["n3"]
     house.cluster.start("n3")
+    house.disconnect()
     assert house.outcome("missed", "KV.Get", {"key": b"shop/a", "consistency": 1}, "n3") in ("UNAUTHENTICATED", "UNAVAILABLE")
     house.call("admin", "Fault.InjectFault", {"fault": {"disk": {"full": True}, "duration_ms": 60_000}}, "n3")
     harness.until(lambda: house.outcome("writer", "KV.Put", {"key": b"shop/a", "consistency": 1}, "n3") == "NO_SPACE")
     assert {house.outcome("writer", name, request, "n3") for _, name, request in places(b"other/a")} == {DENIED}
     assert house.outcome("writer", "Fault.Heal", {}, "n3") == DENIED
     house.call("admin", "Fault.Heal", {}, "n3")
+    harness.heal(house.cluster)
+    harness.restore_preferred_leaders(house.cluster)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
 
 from kvclient.credentials import DIRECTORY_VARIABLE
+from tests.support import harness
 from tests.support.cluster import create_cluster
 from tests.support.pki import DAY, Issued
 from tests.support.secured import SETTINGS, kvctl
@@ -23,18 +23,12 @@ def test_health_follows_the_share_of_the_lifetime_that_is_left(tmp_path: Path, m
     def give(share_left: float) -> None:
         Issued("n1", authority, begins=(share_left - 1) * DAY, ends=share_left * DAY).write(directory)
 
-    def wait_for_log(words: str) -> None:
-        deadline = time.monotonic() + 60
-        while words not in directory.with_name("log.jsonl").read_text():
-            assert time.monotonic() < deadline, f"the node has not logged {words!r}"
-            time.sleep(0.05)
-
     give(1 / 3)
     with cluster:
         assert kvctl(cluster, "health", "--wait", 30)["warnings"] == []
         give(1 / 10)
-        wait_for_log("ends in 2 hours")
+        harness.await_log(cluster, "n1", "ends in 2 hours")
         assert "n1: the certificate of the node ends in 2 hours" in kvctl(cluster, "health")["warnings"][0]
         give(1 / 50)
-        wait_for_log(" minutes: kvctl cert renew")
+        harness.await_log(cluster, "n1", " minutes: kvctl cert renew")
         assert " minutes: kvctl cert renew" in kvctl(cluster, "health", exit_code=4)["problems"][0]

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -96,12 +97,22 @@ def test_kill_during_a_compaction_loses_nothing() -> None:
             kv.put(f"key/{number}", bytes(1_000_000))
         store = cluster.node("n1").data_path / "store"
         command = [sys.executable, "-m", "kvctl", "--endpoints", cluster.uri, "node", "compact"]
-        with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as running:
-            while not any(store.glob("copy-*")):
-                assert running.poll() is None, "the compaction ended before it could be interrupted"
+
+        def is_frozen_during_a_compaction() -> bool:
+            # The compaction may finish before this process gets to look. In that case the test starts another one.
+            running = commands.enter_context(harness.running(*command))
+            while running.poll() is None and not any(store.glob("copy-*")):
                 time.sleep(0.001)
+            cluster.pause("n1")
+            if any(store.glob("copy-*")):
+                return True
+            cluster.resume("n1")
+            assert running.wait(60) == 0
+            return False
+
+        with ExitStack() as commands:
+            harness.until(is_frozen_during_a_compaction, what="a compaction in progress")
             cluster.kill("n1")
-        assert running.returncode != 0
         assert any(store.glob("copy-*"))
         cluster.start("n1")
         assert kv.count(prefix="key/", timeout=20) == 60

@@ -1,4 +1,8 @@
-"""SIGTERM ends a node in less than 5 s with exit code 0, whatever its clients and peers do; and every call is answered."""
+"""SIGTERM ends a node with exit code 0, whatever its clients and peers do, and every call is answered.
+
+Each phase of a stop has its own timeout. The node under test has no limit on their sum, which a busy machine could exceed, so a
+phase that waits forever fails the test. test_daemon_stop.py tests that limit, and benchmarks/pauses.py measures stops.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,6 @@ import json
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from typing import Any
@@ -21,10 +24,13 @@ from kvapi.v1 import cluster_pb2, kv_pb2
 from kvctl.playground.cluster import Playground
 from tests.support import gaps, harness
 from tests.support.cluster import start_cluster
-from tests.support.neighbours import Neighbours
 from tests.wire import frames as h2
 
-STOP_S_MAX = 5.0
+NODE_WITHOUT_STOP_LIMIT = """
+import sys, kvnode.__main__, kvnode.process.daemon
+kvnode.process.daemon.STOP_MAX = 3600.0
+sys.exit(kvnode.__main__.main())
+"""
 VICTIM, OTHER = "n2", "n3"
 WATCHERS = 10
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
@@ -35,7 +41,7 @@ async def victim(cluster: Playground) -> AsyncIterator[subprocess.Popen[bytes]]:
     """A node of the cluster as a child of this process, whose exit code can be seen; it leads a part of the shards again."""
     await asyncio.to_thread(cluster.stop, VICTIM)
     node = cluster.node(VICTIM)
-    command = [sys.executable, "-m", "kvnode", "run", "--config", str(node.config_path)]
+    command = [sys.executable, "-c", NODE_WITHOUT_STOP_LIMIT, "run", "--config", str(node.config_path)]
     with node.log_path.open("ab") as log:
         daemon = await asyncio.to_thread(subprocess.Popen, command, cwd=node.data_path.parent, stdout=log, stderr=log)
     try:
@@ -45,16 +51,15 @@ async def victim(cluster: Playground) -> AsyncIterator[subprocess.Popen[bytes]]:
                 answer = await stubs.cluster.Status(cluster_pb2.StatusRequest(), timeout=1)
                 return any(shard.role == kv_pb2.ROLE_LEADER for shard in answer.shards)
 
-            await harness.until_async(leads, 20, f"{VICTIM} leading a shard again")
+            await harness.until_async(leads, what=f"{VICTIM} leading a shard again")
         yield daemon
     finally:
         daemon.kill()
         daemon.wait()
 
 
-async def watch(channel: grpc.aio.Channel) -> tuple[list[int], str]:
-    """What a watcher of the node's health is told, and how that ends."""
-    told: list[int] = []
+async def watch(channel: grpc.aio.Channel, told: list[int]) -> tuple[list[int], str]:
+    """Watch the node's health, and append each status to `told`. Return the statuses and the reason why the stream ended."""
     try:
         async for response in health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest()):
             told.append(response.status)
@@ -63,12 +68,12 @@ async def watch(channel: grpc.aio.Channel) -> tuple[list[int], str]:
     return told, "the end"
 
 
-async def reflect(channel: grpc.aio.Channel) -> Any:
-    """How a reflection stream ends that asks one question and waits for another idea."""
+async def open_reflection(channel: grpc.aio.Channel) -> Any:
+    """Return a reflection stream that has answered one request and stays open."""
     call: Any = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo()  # type: ignore[no-untyped-call]
     await call.write(reflection_pb2.ServerReflectionRequest(list_services=""))
     await call.read()
-    return await call.read()
+    return call
 
 
 def never_reads(address: str) -> Iterator[socket.socket]:
@@ -76,7 +81,7 @@ def never_reads(address: str) -> Iterator[socket.socket]:
     host, _, port = address.rpartition(":")
     asked = h2.message(kv_pb2.RangeRequest(prefix=b"gaps/", limit=1000).SerializeToString())
     for _ in range(3):
-        stuck = socket.create_connection((host, int(port)), 5)
+        stuck = socket.create_connection((host, int(port)), 30)
         stuck.sendall(h2.PREFACE + h2.settings({h2.INITIAL_WINDOW_SIZE: 0}))
         for stream in range(1, 40, 2):
             path, body = ("/grpc.health.v1.Health/Watch", h2.message()) if stream == 1 else ("/kvapi.v1.KV/Range", asked)
@@ -91,36 +96,34 @@ def last_events(cluster: Playground) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("peers", ["well", "frozen"])
-async def test_node_stops_in_time_under_heavy_load_with_open_streams_and_callers_that_never_read(peers: str) -> None:
+async def test_node_stops_under_heavy_load_with_open_streams_and_callers_that_never_read(peers: str) -> None:
     """64 writers; watchers hear NOT_SERVING before their streams end; nobody's write fails, also where a peer has just frozen,
     so that there is no majority without the node that stops: what it could not answer is asked again of others.
 
     An eventual write that the frozen peer had taken is another matter: nobody can say whether it was done.
     """
     writers = {"put": 64} if peers == "frozen" else {"put": 64, "eventual": 2}
-    with Neighbours(), start_cluster(settings={"election.rebalance_after_ms": 500}) as cluster:
-        async with victim(cluster) as daemon, harness.connect(cluster, timeout_s=30) as client, AsyncExitStack() as stack:
+    with start_cluster(settings={"election.rebalance_after_ms": 500}) as cluster:
+        async with victim(cluster) as daemon, harness.connect(cluster, timeout_s=60) as client, AsyncExitStack() as stack:
             load = await stack.enter_async_context(gaps.Load(client, cluster.shards, writers, pause_s=0.0))
             address = cluster.node(VICTIM).address
             stubs = [await stack.enter_async_context(harness.connect_node(address)) for _ in range(WATCHERS)]
-            watching = [asyncio.create_task(watch(one.channel)) for one in stubs]
-            reflecting = asyncio.create_task(reflect(stubs[0].channel))
-            await asyncio.sleep(1.0)
+            statuses: list[list[int]] = [[] for _ in stubs]
+            watching = [asyncio.create_task(watch(one.channel, told)) for one, told in zip(stubs, statuses, strict=True)]
+            reflecting = asyncio.ensure_future((await open_reflection(stubs[0].channel)).read())
+            await harness.eventually(lambda: all(statuses), "the first status of every watcher")
+            await load.progress(8)
             for stuck in never_reads(address):
                 stack.enter_context(closing(stuck))
+            await load.progress(2)
             if peers == "frozen":
                 await asyncio.to_thread(cluster.pause, OTHER)
-            await asyncio.sleep(0.2)
-            began = time.monotonic()
             daemon.terminate()
-            code = await asyncio.to_thread(daemon.wait, 30)
-            took = time.monotonic() - began
+            code = await asyncio.to_thread(daemon.wait, harness.REQUEST_TIMEOUT_S)
             if peers == "frozen":
                 await asyncio.to_thread(cluster.resume, OTHER)
             assert await reflecting is grpc.aio.EOF
             assert [await one for one in watching] == [([SERVING, NOT_SERVING], "the node is stopping")] * WATCHERS
         assert code == 0
-        assert took < STOP_S_MAX
         assert last_events(cluster)["event"] == "stopped"
-        assert not load.record.failed, gaps.table(load.record.failed[:10], load.record, began)
-        assert len(load.record.writes) > 500
+        assert load.record.failed == []

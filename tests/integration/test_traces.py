@@ -26,7 +26,7 @@ from kvctl.traces.tree import Trace, build, coverage
 from tests.support import harness
 from tests.support.cluster import start_cluster
 
-TRACE_ID, PARENT = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
+TRACE_ID, PARENT = "22222f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 COVERED_MIN = 0.95
 
 
@@ -129,7 +129,7 @@ async def test_eventual_write_is_linked_to_its_later_convergence_on_every_node(c
     follower = next(name for name in cluster.names if name != leader)
     async with harness.connect_node(cluster.node(follower).address) as node:
         put = kv_pb2.PutRequest(key=key, value=b"1", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
-        await node.kv.Put(put, timeout=5, metadata=(("traceparent", f"00-{trace_id}-{PARENT}-01"),))
+        await node.kv.Put(put, timeout=30, metadata=(("traceparent", f"00-{trace_id}-{PARENT}-01"),))
 
     def linked() -> bool:
         later = [span for span in spans_of(cluster) if any(link.trace_id == trace_id for link in span.links)]
@@ -151,10 +151,10 @@ async def test_superseded_write_leaves_a_trace_though_nobody_samples(cluster: Pl
         harness.connect_node(cluster.node(follower).address) as behind,
     ):
         for number in range(200):
-            strong = asyncio.ensure_future(ahead.kv.Put(kv_pb2.PutRequest(key=key, value=b"s%d" % number), timeout=5))
+            strong = asyncio.ensure_future(ahead.kv.Put(kv_pb2.PutRequest(key=key, value=b"s%d" % number), timeout=30))
             eventual = kv_pb2.PutRequest(key=key, value=b"e", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
-            await asyncio.gather(strong, behind.kv.Put(eventual, timeout=5))
-            answer = await behind.cluster.Traces(observability_pb2.TracesRequest(), timeout=5)
+            await asyncio.gather(strong, behind.kv.Put(eventual, timeout=30))
+            answer = await behind.cluster.Traces(observability_pb2.TracesRequest(), timeout=30)
             names = {span.attributes.get("kvnode.outcome") for span in decode(answer.lines, Reading())}
             if "superseded" in names:
                 break

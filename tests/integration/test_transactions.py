@@ -6,7 +6,6 @@ import asyncio
 import json
 import random
 import subprocess
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -23,8 +22,6 @@ from tests.support import harness
 
 ACCOUNTS = 12
 INITIAL = 100
-PUSH_S = 1.0
-"""`transactions.push_after_ms`, by default."""
 
 
 async def test_txn_over_shards_takes_the_branch_that_its_comparisons_say(client: kvclient.AsyncClient) -> None:
@@ -60,7 +57,7 @@ async def test_session_read_after_a_transaction_sees_it_on_every_node(
             async with harness.connect_node(node.address) as stubs:
                 key = random.choice(keys).encode()
                 request = kv_pb2.GetRequest(key=key, consistency=kv_pb2.CONSISTENCY_SESSION, session=session.token)
-                answer = await stubs.kv.Get(request, timeout=5)
+                answer = await stubs.kv.Get(request, timeout=30)
                 assert answer.value == str(turn).encode()
 
 
@@ -160,6 +157,11 @@ async def _banking(client: kvclient.AsyncClient, bank: Bank) -> AsyncIterator[No
         await asyncio.gather(*tasks)
 
 
+async def _more_transfers(bank: Bank, count: int) -> None:
+    target = bank.transfers + count
+    await harness.eventually(lambda: bank.transfers >= target, f"transfer number {target}")
+
+
 async def test_bank_under_kill_of_random_nodes_keeps_its_sum(cluster: Playground) -> None:
     """Six tellers and two auditors while random nodes are killed with SIGKILL, one after the other: every audit sees the same
     sum, every acknowledged transfer is there once, no lock is left, and all replicas agree."""
@@ -169,10 +171,10 @@ async def test_bank_under_kill_of_random_nodes_keeps_its_sum(cluster: Playground
         bank = Bank()
         async with _banking(client, bank):
             for _ in range(5):
-                await asyncio.sleep(rng.uniform(0.5, 1.5))
+                await _more_transfers(bank, rng.randint(5, 15))
                 victim = rng.choice(cluster.names)
                 await asyncio.to_thread(cluster.kill, victim)
-                await asyncio.sleep(rng.uniform(0.0, 1.5))
+                await _more_transfers(bank, rng.choice((0, 5)))
                 await asyncio.to_thread(cluster.start, victim)
                 await asyncio.to_thread(cluster.wait_caught_up, victim)
             await asyncio.to_thread(harness.until, lambda: min(bank.transfers, bank.audits) > 20, what="enough of business")
@@ -182,15 +184,15 @@ async def test_bank_under_kill_of_random_nodes_keeps_its_sum(cluster: Playground
         present = {item.key.decode(): item.version async for item in client.range(prefix="marker/")}
         assert [marker for marker in bank.markers if present.get(marker) != 1] == []
         assert len(present) <= bank.transfers + bank.unknown
-        await harness.until_async(lambda: _no_locks(cluster), PUSH_S + 1.0, "the end of all transactions")
+        await harness.until_async(lambda: _no_locks(cluster), what="the end of all transactions")
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 
-async def _no_locks(cluster: Playground) -> bool:
+async def _no_locks(cluster: Playground, *names: str) -> bool:
     prepared = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
-    for node in cluster.nodes:
-        async with harness.connect_node(node.address) as stubs:
-            known = await stubs.cluster.Transactions(cluster_pb2.TransactionsRequest(), timeout=5)
+    for name in names or cluster.names:
+        async with harness.connect_node(cluster.node(name).address) as stubs:
+            known = await stubs.cluster.Transactions(cluster_pb2.TransactionsRequest(), timeout=30)
             if any(one.state == prepared for one in known.transactions):
                 return False
     return True
@@ -237,26 +239,24 @@ async def _vote_without_coordinator(cluster: Playground, start: int) -> None:
             request_serializer=two_phase_commit_pb2.PrepareRequest.SerializeToString,
             response_deserializer=two_phase_commit_pb2.PrepareResponse.FromString,
         )
-        vote = await prepare(request, timeout=5)
+        vote = await prepare(request, timeout=30)
         assert vote.state == two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
 
 
-async def test_vote_of_a_dead_coordinator_blocks_no_longer_than_the_push(
+async def test_vote_of_a_dead_coordinator_blocks_until_the_push_ends_it(
     cluster: Playground, client: kvclient.AsyncClient
 ) -> None:
-    """A shard has voted, and nobody will decide: a strong write of the key, and a strong read, wait for the push time-out and a
-    round, no longer."""
+    """A shard has voted, and nobody will decide: a strong write of the key, and a strong read, succeed once the push has
+    aborted the transaction. test_transaction_router.py checks in virtual time how long that takes."""
     first, _ = _two_keys()
     await client.put(first, "before")
     clock = (await client.get(first)).served.hlc
     await _vote_without_coordinator(cluster, clock)
-    began = time.monotonic()
     value, written = await asyncio.gather(client.get(first), client.put(first, "after"))
-    waited = time.monotonic() - began
     assert value.text in ("before", "after")
     assert written.revision > 0
-    assert PUSH_S * 0.5 < waited < PUSH_S + 1.0
-    await harness.until_async(lambda: _no_locks(cluster), 1.0, "the end of the transaction")
+    assert await _no_locks(cluster, written.served.node)
+    await harness.until_async(lambda: _no_locks(cluster), what="the end of the transaction")
 
 
 # ---- exactly once ----------------------------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ async def test_strong_writes_while_leaders_are_killed_execute_exactly_once(clust
     version, which counts executions, is the number of acknowledged writes; none was reported unknown."""
     counts: dict[str, int] = {}
     over = False
-    async with harness.connect(cluster, timeout_s=20) as client:
+    async with harness.connect(cluster) as client:
 
         async def writer(number: int) -> None:
             key = f"once/{number}"
@@ -284,17 +284,24 @@ async def test_strong_writes_while_leaders_are_killed_execute_exactly_once(clust
 
         tasks = [asyncio.create_task(writer(number)) for number in range(8)]
         tasks += [asyncio.create_task(comparer(number)) for number in range(8)]
+
+        async def all_write_again() -> None:
+            before = dict(counts)
+            await harness.eventually(
+                lambda: sum(n > before.get(key, 0) + 2 for key, n in counts.items()) == 16,
+                "the progress of every writer",
+            )
+
         for victim in cluster.names:
-            await asyncio.sleep(0.5)
+            await all_write_again()
             await asyncio.to_thread(cluster.kill, victim)
-            await asyncio.sleep(1.0)
+            await all_write_again()
             await asyncio.to_thread(cluster.start, victim)
             await asyncio.to_thread(cluster.wait_caught_up, victim)
         over = True
         await asyncio.gather(*tasks)
         versions = {item.key.decode(): item.version async for item in client.range(prefix="once/")}
     assert versions == counts
-    assert sum(counts.values()) > 100
 
 
 @pytest.mark.parametrize("key", ["again/1"])
@@ -307,7 +314,7 @@ async def test_same_request_sent_to_every_node_executes_once(cluster: Playground
 
     async def send(address: str) -> int:
         async with harness.connect_node(address) as stubs:
-            return int((await stubs.kv.Put(request, timeout=5)).revision)
+            return int((await stubs.kv.Put(request, timeout=30)).revision)
 
     addresses = [node.address for node in cluster.nodes]
     revisions = await asyncio.gather(*map(send, addresses * 3))

@@ -77,9 +77,9 @@ async def _roll(cluster: Playground) -> None:
             assert f"of level {NEWEST + 1} now" in await _finish(cluster)
             for name in cluster.names:  # New leaders begin their terms with what the old release does not know.
                 await _restart(cluster, name)
+        await harness.eventually(lambda: written > 100 or writer.done(), "the hundredth write")
         stop.set()
         await writer
-        assert written > 100
         harness.await_agreement(cluster)
     await asyncio.to_thread(cluster.stop, "n3")
     with pytest.raises(PlaygroundError) as refused:

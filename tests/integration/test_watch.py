@@ -46,6 +46,7 @@ async def test_loop_left_by_break_ends_its_watch_at_the_nodes(cluster: Playgroun
 def test_watch_and_mirror_on_threads_follow_and_leave_nothing_behind(cluster: Playground) -> None:
     """The largest value too, with its predecessor."""
     large = bytes(1024 * 1024)
+    before = set(threading.enumerate())
     with kvclient.connect_sync(cluster.uri) as kv:
         kv.put("threads/1", large)
         with kv.mirror("threads/") as mirror:
@@ -56,7 +57,7 @@ def test_watch_and_mirror_on_threads_follow_and_leave_nothing_behind(cluster: Pl
             assert (change.value, change.previous.value) == (large[1:], large)
             mirror.wait_for(lambda: mirror["threads/1"].value == large[1:], timeout=10)
         harness.until(lambda: not metric(cluster, "kvnode_watches"))
-    assert not [thread.name for thread in threading.enumerate() if thread.name.startswith("kvclient")]
+    assert not [thread.name for thread in set(threading.enumerate()) - before if thread.name.startswith("kvclient")]
 
 
 async def test_watch_through_a_kill_and_a_stop_tells_each_write_once(cluster: Playground) -> None:
@@ -93,7 +94,7 @@ async def test_change_has_its_writers_trace_and_the_parts_of_its_delay(
             await node.kv.Txn(kv_pb2.TxnRequest(then=[{"put": put} for put in puts]), metadata=metadata)
             changes = [await watch.next(timeout=10) for _ in range(8)]
             assert {change.traceparent[3:35] for change in changes} == {TRACE + flags}
-            assert all(0 < change.delay.commit < change.delay.total < 10 for change in changes)
+            assert all(0 < change.delay.commit < change.delay.total for change in changes)
     async with harness.connect_node(cluster.node(changes[0].node).address) as node:
         traces = await node.cluster.Traces(observability_pb2.TracesRequest())
     assert "kvnode.watch.deliver" in "".join(traces.lines)

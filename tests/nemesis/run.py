@@ -161,7 +161,7 @@ class _Run:
         planned = schedule(self.plan.seed, self.plan.seconds, list(self.board.addresses), list(self.plan.faults))
         nemesis = asyncio.create_task(execute(self.board, planned, over))
         try:
-            waiting = asyncio.create_task(asyncio.sleep(self.plan.seconds - self.recorder.now()))
+            waiting = asyncio.create_task(asyncio.sleep(self.plan.seconds))
             await asyncio.wait((waiting, *tasks), return_when=asyncio.FIRST_COMPLETED)
             waiting.cancel()
             over.set()

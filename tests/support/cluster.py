@@ -21,7 +21,19 @@ from kvctl.faults import FaultClient
 from kvctl.playground.cluster import Playground, free_base_port
 from tests.support import harness
 
+STABLE_LEADERS = {
+    "election.timeout_ms_min": 3_000,
+    "election.timeout_ms_max": 4_000,
+    "election.rebalance_after_ms": 600_000,
+    "failure_detection.silence_ms_min": 3_000,
+    "failure_detection.silence_ms_max": 4_000,
+}
+"""Settings under which leaders move only when a test makes them, even if a process is descheduled for two seconds.
+
+A test needs them if it calls nodes without the SDK's retries, or depends on which node leads.
+"""
 SHARED_SETTINGS = {
+    **STABLE_LEADERS,
     "log.level": "debug",
     "tracing.file": "spans.jsonl",
     "tracing.sample_ratio": 0.0,
@@ -88,13 +100,17 @@ def shared_cluster() -> Iterator[Playground]:
 
 @pytest.fixture
 def cluster(shared_cluster: Playground, request: pytest.FixtureRequest) -> Iterator[Playground]:
-    """Provide the shared cluster, healthy and without injected faults, whatever the previous test did to it."""
+    """Provide the shared cluster, healthy and without injected faults, whatever the previous test did to it.
+
+    Each shard is led by its first replica.
+    """
     shared_cluster.up()
     with FaultClient() as faults:
         for node in shared_cluster.nodes:
             if tomllib.loads(node.config_path.read_text()).get("faults", {}).get("enabled"):
                 faults.heal(node.address)
     harness.heal(shared_cluster)
+    harness.restore_preferred_leaders(shared_cluster)
     failed_before = request.session.testsfailed
     yield shared_cluster
     if request.session.testsfailed > failed_before:
@@ -118,5 +134,5 @@ async def client(cluster: Playground) -> AsyncIterator[kvclient.AsyncClient]:
 @pytest.fixture
 def sync_client(cluster: Playground) -> Iterator[kvclient.Client]:
     """Connect the blocking client to `cluster`."""
-    with kvclient.connect_sync(cluster.uri) as connected:
+    with kvclient.connect_sync(f"{cluster.uri}?timeout={harness.REQUEST_TIMEOUT_S}") as connected:
         yield connected

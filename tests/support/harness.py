@@ -13,7 +13,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, TypeVar
@@ -26,6 +26,7 @@ import kvclient
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2_grpc, members_pb2, message_pb2
 from kvclient.hashing import shard_of
 from kvclient.transport import TRANSPORT_DEFAULT, TRANSPORTS, async_channel
+from kvctl.admin import Admin
 from kvctl.playground.cluster import Playground
 from kvctl.probe import ClusterProbe
 
@@ -38,7 +39,9 @@ if TRANSPORT_OF_NODES == "other":
     TRANSPORT_OF_NODES = next(name for name in TRANSPORTS if name != TRANSPORT_DEFAULT)
 TRANSPORT = TRANSPORT_OF_NODES or TRANSPORT_DEFAULT
 """The same for the clients."""
-CONVERGENCE_TIMEOUT_S = 40.0
+CONVERGENCE_TIMEOUT_S = 60.0
+REQUEST_TIMEOUT_S = 30.0
+"""These two timeouts only turn a hang into a failure. No test should come near them."""
 POLL_INTERVAL_S = 0.05
 SMALL_STORAGE: Mapping[str, Any] = {
     "storage.segment_size_bytes": 256 * 1024,
@@ -56,7 +59,7 @@ def small_file_system(size_bytes: int) -> Iterator[Path]:
         try:
             subprocess.run(command, capture_output=True, check=True)
         except (FileNotFoundError, subprocess.CalledProcessError) as error:
-            pytest.skip(f"a file system cannot be mounted here: {error}")
+            pytest.skip(f"`mount` cannot mount a tmpfs here: {error}")
         try:
             yield Path(directory)
         finally:
@@ -119,7 +122,16 @@ async def until_async(
     raise AssertionError(f"{what} is not there after {timeout_s:.0f} s: {last}")
 
 
-def connect(cluster: Playground, timeout_s: float = 5.0, transport: str = TRANSPORT) -> kvclient.AsyncClient:
+async def eventually(condition: Callable[[], object], what: str) -> None:
+    """Wait until `condition` is true, while other tasks run. `what` names it in the error."""
+
+    async def probe() -> object:
+        return condition()
+
+    await until_async(probe, what=what)
+
+
+def connect(cluster: Playground, timeout_s: float = REQUEST_TIMEOUT_S, transport: str = TRANSPORT) -> kvclient.AsyncClient:
     """The SDK's asynchronous client."""
     return kvclient.connect(f"{cluster.uri}?timeout={timeout_s}&transport={transport}")
 
@@ -152,7 +164,7 @@ async def cluster_map(node: NodeStubs, cluster_id: str) -> members_pb2.ClusterMa
         response_deserializer=members_pb2.IntroduceResponse.FromString,
     )
     stranger = message_pb2.Message(from_node="test", cluster_id=cluster_id, from_uid="test")
-    answer: members_pb2.IntroduceResponse = await introduce(members_pb2.IntroduceRequest(message=stranger), timeout=5)
+    answer: members_pb2.IntroduceResponse = await introduce(members_pb2.IntroduceRequest(message=stranger), timeout=30)
     return answer.map
 
 
@@ -179,15 +191,22 @@ def leader_name(cluster: Playground, key: bytes) -> str:
     return until(ask, what=f"a leader for {key!r}")
 
 
-def await_preferred_leaders(cluster: Playground) -> None:
-    """Waits until each shard is led by its first replica: from then on leaderships stay where they are, without new faults."""
-    with ClusterProbe({node.name: node.address for node in cluster.nodes}) as probe:
+def restore_preferred_leaders(cluster: Playground) -> None:
+    """Transfer each shard to its first replica, and wait until all nodes know these leaders."""
+    addresses = {node.name: node.address for node in cluster.nodes}
+    with ClusterProbe(addresses) as probe, Admin(cluster.endpoints, REQUEST_TIMEOUT_S) as admin:
 
-        def is_so() -> bool:
-            known = probe.topology(cluster.names).values()
-            return bool(known) and all(place.leader == place.replicas[0] for one in known for place in one.shards)
+        def are_restored() -> bool:
+            views = probe.topology(cluster.names).values()
+            moves = {place.shard: place for view in views for place in view.shards if place.leader != place.replicas[0]}
+            for place in moves.values():
+                if place.leader:
+                    request = cluster_pb2.TransferLeadershipRequest(shard=place.shard, to=place.replicas[0])
+                    with suppress(grpc.RpcError):  # The view may be outdated; the next round looks again.
+                        admin.cluster(addresses[place.leader]).TransferLeadership(request, timeout=REQUEST_TIMEOUT_S)
+            return len(views) == len(addresses) and not moves
 
-        until(is_so, what="every shard's preferred leader")
+        until(are_restored, what="every shard's preferred leader")
 
 
 def statuses(cluster: Playground) -> dict[str, cluster_pb2.StatusResponse]:
@@ -228,8 +247,8 @@ class Ledger:
     eventual: dict[bytes, tuple[bytes, str]] = field(default_factory=dict)
     """Value and operation id."""
     unknown: dict[bytes, bytes] = field(default_factory=dict)
-    acked: list[tuple[float, float, bytes]] = field(default_factory=list)
-    """Strong writes: when they began, when they were acknowledged, the key."""
+    acked: list[tuple[float, bytes]] = field(default_factory=list)
+    """The start time and the key of each acknowledged strong write."""
     errors: list[kvclient.KvError] = field(default_factory=list)
 
 
@@ -277,19 +296,18 @@ class Writers:
             else:
                 if kind == "strong":
                     ledger.strong[key] = value
-                    ledger.acked.append((began, time.monotonic(), key))
+                    ledger.acked.append((began, key))
                 else:
                     ledger.eventual[key] = value, result.operation_id
             await asyncio.sleep(self._pause_s)
 
-    async def acked_after(self, moment: float, timeout_s: float) -> float:
-        """Wait for an acknowledgement of a strong write to the busy shard that began after `moment`; seconds since then."""
-
-        async def seen() -> float:
-            times = [end for began, end, key in self.ledger.acked if began >= moment and self.BUSY in key]
-            return min(times, default=0.0)
-
-        return await until_async(seen, timeout_s, "an acknowledged strong write to the busy shard") - moment
+    async def progress(self, writes: int = 1, delay_s: float = 0.0) -> None:
+        """Wait until the busy shard has acknowledged `writes` strong writes that began at least `delay_s` after this call."""
+        moment = time.monotonic() + delay_s
+        await eventually(
+            lambda: sum(began >= moment and self.BUSY in key for began, key in self.ledger.acked) >= writes,
+            f"the acknowledgement of {writes} strong writes to the busy shard",
+        )
 
 
 async def verify(client: kvclient.AsyncClient, ledger: Ledger, name: str) -> None:

@@ -106,7 +106,7 @@ class Deployment:
 
     # ---- from inside -------------------------------------------------------------------------------------------------
 
-    def with_client(self, work: Callable[[kvclient.AsyncClient], Awaitable[Answer]], timeout_s: float = 10.0) -> Answer:
+    def with_client(self, work: Callable[[kvclient.AsyncClient], Awaitable[Answer]], timeout_s: float = 30.0) -> Answer:
         """What `work` answers, given a client that is on this machine."""
 
         async def connected() -> Answer:

@@ -23,9 +23,11 @@ def begun(one_host: Deployment) -> str:
     """A node is started that cannot run, and fails while the other tests of this module run; answers when, as a mark."""
     # (All drop-ins come before that: whenever units are loaded again, systemd forgets how often they have been started.)
     python = "ExecStart=\nExecStart=/opt/kvnode/bin/python -c"
-    one_host.machine.add_drop_in(HANGING, "hangs", f"[Service]\nTimeoutStartSec=1s\nRestart=no\n{python} {SLEEP!r}\n")
+    one_host.machine.add_drop_in(HANGING, "hangs", f"[Service]\nTimeoutStartSec=5s\nRestart=no\n{python} {SLEEP!r}\n")
     one_host.machine.add_drop_in(DISK_FAILED, "fails", f"[Service]\n{python} 'import sys; sys.exit(74)'\n")
     one_host.write_configuration("n9", {"security.open_to_everyone": "true"}, alone_at=NOWHERE)
+    one_host.machine.run("systemctl", "stop", HOPELESS)  # This fixture runs again if other modules ran in between.
+    one_host.machine.run("systemctl", "reset-failed", HOPELESS, check=False)
     since = one_host.machine.mark()
     one_host.machine.run("systemctl", "start", "--no-block", HOPELESS)
     return since

@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 
+from tests.support.harness import until
 from tests.support.source_files import ROOT
 from tests.systemd.lab import requirements
 from tests.systemd.lab.machine import Machine, control_groups_of, remove_leftovers
@@ -35,10 +35,7 @@ def test_machine_whose_maker_is_killed_ends_with_it(installed: Path, tmp_path: P
         systemd = Path(f"/proc/{int(maker.stdout.readline())}")
         assert systemd.exists()
         maker.kill()
-        deadline = time.monotonic() + TIMEOUT_S
-        while systemd.exists():
-            assert time.monotonic() < deadline, "the machine outlives its maker"
-            time.sleep(0.05)
+        until(lambda: not systemd.exists(), what="the end of the machine")
         # (Not waited for yet, it still has its number: tests beside this one leave its control groups alone.)
         assert len(control_groups_of(maker.pid)) == 1
     remove_leftovers()

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
-import time
 
 import kvclient
+from tests.support import gaps
 from tests.systemd.deployment import Deployment
 from tests.systemd.lab.journal import ERROR, Entry
 
@@ -63,49 +63,45 @@ def test_nodes_killed_all_at_once_come_back_with_every_acknowledged_write(host: 
 
 
 def test_node_that_hangs_is_ended_by_the_watchdog_and_started_again(host: Deployment) -> None:
-    """A stopped process gives no sign of life. The journal says so, and where each of its threads was; the data is whole."""
+    """A node whose disk hangs gives no sign of life. The journal says so, and where each thread was; no data is lost.
+
+    SIGSTOP would not do as the hang. systemd sends SIGCONT after SIGABRT, so the main thread would run on while another thread
+    prints its stack, and that stack would often be incomplete.
+    """
     machine = host.machine
-    machine.add_drop_in("kvnode@n2.service", "watchdog", "[Service]\nWatchdogSec=2s\n")
+    machine.add_drop_in("kvnode@n2.service", "watchdog", "[Service]\nWatchdogSec=5s\nEnvironment=KVNODE_FAULTS__ENABLED=true\n")
     host.stop("n2")
     host.start_all()
     keys = [f"hung/{number}" for number in range(20)]
     host.with_client(lambda client: _write(client, keys))
     before, since = host.restarts("n2"), machine.mark()
-    machine.run("kill", "-STOP", str(host.pid("n2")))
+    machine.run("kvctl", "--endpoints", host.addresses["n2"], "fault", "disk", "n2", "--delay", "60000")
+    host.with_client(lambda client: _write(client, keys))
     host.await_restart("n2", before)
     said = [entry.message for entry in machine.journal("kvnode@n2", since=since)]
-    assert any("Watchdog timeout (limit 2s)!" in message for message in said)
+    machine.remove_drop_in("kvnode@n2.service", "watchdog")
+    host.stop("n2")  # The next test must not inherit the short watchdog timeout.
+    host.start_all()
+    assert any("Watchdog timeout (limit 5s)!" in message for message in said)
     assert any("Failed with result 'watchdog'" in message for message in said)
     assert "Fatal Python error: Aborted" in said
     assert any(re.match(r'  File ".*kvnode/process/daemon.py", line \d+ in run_node', message) for message in said)
-    machine.remove_drop_in("kvnode@n2.service", "watchdog")
     assert host.with_client(lambda client: _missing(client, keys)) == []
 
 
-def test_node_under_load_stops_in_order_and_within_5_s(host: Deployment) -> None:
+def test_node_under_load_stops_in_order(host: Deployment) -> None:
     """It says that it stops, hands over what it leads, ends with 0, and is not started again."""
     host.start_all()
     most = max(host.names, key=host.leads)
     since, unit = host.machine.mark(), f"kvnode@{most}"
 
-    async def stop_under_load(client: kvclient.AsyncClient) -> float:
-        over = asyncio.Event()
-
-        async def load(writer: int) -> None:
-            while not over.is_set():
-                await client.put(f"load/{writer}", "x")
-
-        async with asyncio.TaskGroup() as group:
-            for writer in range(16):
-                group.create_task(load(writer))
-            await asyncio.sleep(0.2)
-            began = time.monotonic()
+    async def stop_under_load(client: kvclient.AsyncClient) -> gaps.Record:
+        async with gaps.Load(client, 8, {"put": 16}, pause_s=0.0, name="stop") as load:
+            await load.progress()
             await asyncio.to_thread(host.stop, most)
-            took = time.monotonic() - began
-            over.set()
-        return took
+        return load.record
 
-    assert host.with_client(stop_under_load) < 5
+    assert host.with_client(stop_under_load).failed == []
     shown = host.machine.show(unit, "ActiveState", "Result", "ExecMainStatus")
     assert shown == {"ActiveState": "inactive", "Result": "success", "ExecMainStatus": "0"}
     entries = host.machine.journal(unit, since=since)

@@ -25,7 +25,7 @@ WORKSTATION, HOSTS = "workstation", ("kv1", "kv2", "kv3", "kv4")
 BLOCKS = blocks(PAGE.read_text())
 SECTIONS = list(dict.fromkeys(block.section for block in BLOCKS))
 OWN_PROGRAMS = ("kvctl", "kvnode")
-SOON_S = 20.0
+SOON_S = 60.0
 POLL_INTERVAL_S = 0.1
 QUICK = """
 [Unit]
@@ -47,7 +47,7 @@ class Walk:
         """Execute what is left up to there; each section needs what those before it have done."""
         if self._failed:
             pytest.fail(f"not reached: {self._failed} failed", pytrace=False)
-        last = max(number for number, block in enumerate(self._left) if block.section == section)
+        last = max((number for number, block in enumerate(self._left) if block.section == section), default=-1)
         steps, self._left = self._left[: last + 1], self._left[last + 1 :]
         for block in steps:
             self._failed = f"{PAGE}:{block.line}"

@@ -250,19 +250,19 @@ def test_sync_client_interrupted_anywhere_works_on(running: Running) -> None:
     cluster, _ = running
     with kvclient.connect_sync(f"{cluster.uri}?timeout=60&pipeline=1") as kv:
 
-        def put_briefly() -> None:
-            # The slot of an interrupted call is reclaimed after its timeout, which is therefore short and may expire.
+        def try_put() -> bool:
+            # A lost slot is reclaimed by the first attempt after its timeout, which is therefore short and may expire.
             with suppress(errors.DeadlineExceeded, errors.OutcomeUnknown):
-                kv.put("k", "1", timeout=1)
+                return bool(kv.put("k", "1", timeout=1))
+            return False
 
-        def is_idle_after_a_put() -> bool:
-            kv.put("k", "3")
+        def is_idle() -> bool:
             return not any(one._lane.in_flight or one._lane.queued for one in kv._pool.connections.values())
 
         kv.put("k", "0")
         line = 1
-        while interrupted_at(line, put_briefly):
-            kv.put("k", "2")
+        while interrupted_at(line, try_put):
+            until(try_put, what=f"a put after an interruption at line {line}")
             line += 1
         assert line > 50
-        until(is_idle_after_a_put, what="a client without calls in flight")
+        until(lambda: try_put() and is_idle(), what="a client without calls in flight")

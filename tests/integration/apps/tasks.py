@@ -1,6 +1,7 @@
 """A Celery application whose parent process uses the client that the children of its pool inherit."""
 
 import os
+import signal
 import time
 
 from celery import Celery
@@ -8,7 +9,7 @@ from celery.worker.request import Request
 
 import kvclient
 
-kv = kvclient.connect_sync(os.environ["APP_URI"])
+kv = kvclient.connect_sync(os.environ["APP_URI"] + "?timeout=30")
 kv.get("celery/at-import")
 app = Celery(broker="filesystem://")
 app.conf.broker_transport_options = {
@@ -28,7 +29,7 @@ class RecordedRequest(Request):
 @app.task(name="count")
 def count():
     """Count under a lock."""
-    with kv.lock("celery", ttl=5):
+    with kv.lock("celery", ttl=60):
         found = kv.get("celery/count")
         kv.put("celery/count", str(int(found.text) + 1 if found else 1))
 
@@ -36,5 +37,8 @@ def count():
 @app.task(name="overrun", time_limit=1, Request=RecordedRequest)
 def overrun():
     """Hold the lock until the pool kills this process."""
+    # The pool sends SIGTERM, and SIGKILL 0.1 s later. A child that is exiting at that moment may hold the lock of the pool's
+    # result queue, which then blocks every later child. A sleeping child holds no such lock, and cannot release its own.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with kv.lock("celery", ttl=5):
         time.sleep(60)

@@ -136,7 +136,8 @@ class Machine:
         """The first true answer of `probe`. Blocks."""
         deadline = time.monotonic() + timeout_s
         while not (answer := probe()):
-            assert time.monotonic() < deadline, f"{what}: not within {timeout_s:.0f} s"
+            if time.monotonic() > deadline:
+                raise AssertionError(f"{what}: not within {timeout_s:.0f} s")
             time.sleep(POLL_INTERVAL_S)
         return answer
 

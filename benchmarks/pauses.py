@@ -1,0 +1,129 @@
+"""Measures how long planned work makes clients wait.
+
+    python benchmarks/pauses.py [restart] [resize] [flush]
+
+restart: three nodes are restarted, one right after the other. resize: a cluster grows from one node to three and five, and
+shrinks to one. In both, 16 callers write to all shards through the SDK. Bounds: no write fails or waits for 500 ms, and a node
+stops within 5 s. flush: a thread commits 20,000 rows to LMDB. Bound: 99 % of the event loop's iterations take less than 10 ms,
+and none takes 100 ms. The bounds assume an otherwise idle machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import itertools
+import random
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from measure import cluster, kvctl, machine, summary, verdict
+
+import kvclient
+from kvctl.playground.cluster import Playground
+from kvnode.runtime.background import Background
+from kvnode.storage.store import LmdbStore
+
+CALLERS = 16
+WAIT_S_MAX = 0.5
+STOP_S_MAX = 5.0
+
+
+async def write_during(name: str, playground: Playground, work: Callable[[], None]) -> dict[str, bool]:
+    """Run `work` on a thread while callers write, and return which bounds hold."""
+    waits: list[float] = []
+    errors: list[kvclient.KvError] = []
+
+    async def write(caller: int) -> None:
+        for count in itertools.count():
+            if working.done():
+                return
+            began = time.monotonic()
+            try:
+                await client.put(f"pauses/{caller}/{count}", "value")
+            except kvclient.KvError as error:
+                errors.append(error)
+            waits.append(time.monotonic() - began)
+            await asyncio.sleep(0.02)
+
+    async with kvclient.connect(playground.uri) as client:
+        working = asyncio.ensure_future(asyncio.to_thread(work))
+        await asyncio.gather(working, *map(write, range(CALLERS)))
+    print(summary(f"{name}: strong put", waits, "s"))
+    return {
+        f"{name}: no write fails ({len(errors)} do)": not errors,
+        f"{name}: no write waits for {WAIT_S_MAX} s": max(waits) < WAIT_S_MAX,
+    }
+
+
+async def restart() -> dict[str, bool]:
+    """Restart each node without waiting for the previous one to catch up."""
+    stops: list[float] = []
+
+    def work() -> None:
+        for name in playground.names:
+            stops.append(playground.stop(name))
+            playground.start(name)
+
+    with cluster() as playground:
+        claims = await write_during("restart", playground, work)
+    print(summary("restart: stop", stops, "s"))
+    return claims | {f"restart: each node stops within {STOP_S_MAX} s": max(stops) < STOP_S_MAX}
+
+
+async def resize() -> dict[str, bool]:
+    """Add four nodes to a cluster of one, and remove them again."""
+
+    def work() -> None:
+        for _ in range(4):
+            kvctl(playground, "cluster", "add")
+        kvctl(playground, "node", "copies", 1, "--wait")
+        for name in reversed(playground.names[1:]):
+            kvctl(playground, "cluster", "remove", name)
+
+    with cluster(nodes=1) as playground:
+        return await write_during("resize", playground, work)
+
+
+async def flush() -> dict[str, bool]:
+    """Commit rows on a thread, as an urgent flush does, and time each iteration of the event loop."""
+    rng = random.Random(1)
+    rows = {rng.randbytes(20): rng.randbytes(150) for _ in range(20_000)}
+    urgent = Background(time.perf_counter, int, 1).on_thread(rows.items(), lambda: True)
+    with tempfile.TemporaryDirectory() as directory:
+        store = LmdbStore(Path(directory), 256 << 20)
+        moments = [time.perf_counter()]
+        commit = asyncio.get_running_loop().run_in_executor(None, store.commit, {1: urgent})
+        while not commit.done():
+            await asyncio.sleep(0)
+            moments.append(time.perf_counter())
+        await commit
+        store.close()
+    pauses_ms = sorted(1000 * (later - earlier) for earlier, later in itertools.pairwise(moments))
+    print(summary("flush: iteration of the event loop", pauses_ms, "ms"))
+    return {
+        "flush: 99 % of the iterations take less than 10 ms": pauses_ms[len(pauses_ms) * 99 // 100] < 10,
+        "flush: no iteration takes 100 ms": pauses_ms[-1] < 100,
+    }
+
+
+def main() -> int:
+    """Run the measurements that the command line names, or all of them."""
+    known = {one.__name__: one for one in (restart, resize, flush)}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", metavar="|".join(known))
+    names = parser.parse_args().names or list(known)
+    if unknown := set(names) - set(known):
+        parser.error(f"unknown measurement {unknown.pop()!r}; choose from {', '.join(known)}")
+    print(machine())
+    claims: dict[str, bool] = {}
+    for name in names:
+        claims |= asyncio.run(known[name]())
+    return verdict(claims)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
