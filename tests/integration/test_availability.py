@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import re
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -26,7 +27,6 @@ from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 
 SHARDS = 4
-SILENCE_MS_MIN = STABLE_LEADERS["failure_detection.silence_ms_min"]
 SILENCE_MS_MAX = STABLE_LEADERS["failure_detection.silence_ms_max"]
 TICK_MS = 50
 """A node records what happened, and takes its own state, so often."""
@@ -223,8 +223,9 @@ def assert_node_agrees(found: Availability, fault: Fault) -> None:
     # a failure in itself. A goodbye is in the node's own record at once. (Records have whole milliseconds.)
     assert fault.begin[0] - (1 if planned else SILENCE_MS_MAX) <= outage.span.from_ms <= fault.noticed
     if fault.what == "freeze":
-        # Only silence reveals a frozen node, and that silence is part of the outage.
-        assert outage.span.from_ms <= fault.noticed - SILENCE_MS_MIN + TICK_MS
+        # The silence that revealed the frozen node is part of the outage.
+        (silence_ms,) = re.findall(r"silent for (\d+) ms", outage.why)
+        assert outage.span.from_ms <= fault.noticed - int(silence_ms) + TICK_MS
     # It ends when the node serves: not before it was started, and not after the schedule saw it ACTIVE everywhere.
     assert fault.end[0] - 1 <= outage.span.to_ms <= fault.end[1]
     # The figures follow: of one outage, MTTR is its length, and MTTF all the rest of the time.

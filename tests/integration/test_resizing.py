@@ -14,7 +14,7 @@ from tests.support.cluster import start_cluster
 
 SIZES = [int(size) for size in os.environ.get("KVNODE_TEST_SIZES", "3,5,1").split(",")]
 """Numbers of nodes, one after the other. `3,5,9,3,1` takes more than a minute on two cores."""
-CALLERS = {"put": 8, "eventual": 2, "batch": 1, "txn": 1, "get": 1, "session": 1, "increment": 1}
+CALLERS = {"put": 4, "eventual": 2, "batch": 1, "txn": 1, "get": 1, "session": 1, "increment": 1}
 """A put for each shard. One counter, which one caller increments, shows whether a transaction was executed twice."""
 
 
@@ -32,7 +32,7 @@ def resize(cluster: Playground, size: int) -> None:
 @pytest.mark.timeout(400)
 async def test_cluster_grows_and_shrinks_under_load_and_nobody_notices() -> None:
     """Every operation of the SDK is acknowledged, nothing is lost or done twice, and in the end all replicas agree."""
-    with start_cluster(nodes=1, nodes_max=max(SIZES)) as cluster:
+    with start_cluster(nodes=1, shards=4, nodes_max=max(SIZES)) as cluster:
         async with harness.connect(cluster) as client:
             async with gaps.Load(client, cluster.shards, CALLERS, pause_s=0.03) as load:
                 await load.progress()

@@ -106,7 +106,6 @@ async def test_traces_of_all_operations_are_explained_by_their_stages(cluster: P
         operations = ("put", "get", "delete", "txn", "batch", "range")
         assert {(operation, view) for operation in operations for view in ("client", "server")} <= kinds
         worst = min(covered, key=lambda one: one.share)
-        print("WORST", sorted(one.share for one in covered)[:5])
         assert worst.share >= COVERED_MIN, f"{worst.share:.1%} of {worst.node.span.operation}, trace {worst.node.span.trace_id}"
         for trace in store.traces():
             for request in trace.requests():

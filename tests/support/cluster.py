@@ -28,9 +28,10 @@ STABLE_LEADERS = {
     "failure_detection.silence_ms_min": 3_000,
     "failure_detection.silence_ms_max": 4_000,
 }
-"""Settings under which leaders move only when a test makes them, even if a process is descheduled for two seconds.
+"""Settings under which leaders move only when a test makes them, even if a process is descheduled for a second.
 
-A test needs them if it calls nodes without the SDK's retries, or depends on which node leads.
+A test needs them if it calls nodes without the SDK's retries, or depends on which node leads. The transport still
+drops a peer that answers no ping for about two seconds, and no setting changes that.
 """
 SHARED_SETTINGS = {
     **STABLE_LEADERS,
