@@ -176,10 +176,14 @@ class Node:
     def _hold(self, recovered: Recovered) -> None:
         """The shards that the map gives to this node, and those that it was giving up when it stopped."""
         holdings = self.holdings
+        marks = []
         for shard, place in enumerate(self.map.shards):
             found = recovered.shard(shard)
             if self.me.node in replicas_of(place) or holdings.has_left(shard, found):
                 holdings.open(shard, place.now.voters, found)
+                if mark := found.missing_mark(shard, holdings.replicas[shard].raft.log):
+                    marks.append(mark)
+        self.log.write_at_start(marks)
 
     def _wire(self, recovered: Recovered) -> None:
         config, ports = self.config, self.ports

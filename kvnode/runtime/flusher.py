@@ -108,7 +108,7 @@ class Flusher:
         if self.is_full or self._space.has_flush_failed or self._space.wants_flush(self._log.size_bytes - self._log_size_bytes):
             return True
         age = self._driver.loop.time() - self._flushed_at
-        if age >= SHORT_INTERVAL and self._log.is_short:
+        if age >= SHORT_INTERVAL and (self._log.is_short or self._space.is_log_pinned):
             return True
         old = age >= (min(self.interval, SHORT_INTERVAL) if self._space.is_full else self.interval)
         # (Not every entry writes into the table before it is frozen: votes, ends and results do not.)
@@ -196,7 +196,7 @@ class Flusher:
         pinning = [self._replicas[shard] for shard in self._log.pinned_by if shard in self._replicas]
         # Entries that are written behind a snapshot's mark would revive the log that the snapshot has replaced.
         stalled = [replica for replica in pinning if replica.applied == replica.flushed and not replica.installing]
-        size_bytes = sum(replica.size_bytes_after(replica.flushed) for replica in stalled)
+        size_bytes = sum(replica.raft.log.size_bytes_after(replica.flushed) for replica in stalled)
         room_bytes = 0 if self._driver.out_of_space else min(self._space.storage.segment_size_bytes, self._log.room_bytes) // 2
         self._space.is_log_pinned = bool(stalled) and size_bytes > room_bytes
         if not self._space.is_log_pinned:

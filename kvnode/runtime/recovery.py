@@ -126,6 +126,16 @@ class ShardRecovery:
         offset = max(first, flushed - entries_retained)
         return RaftLog(offset, entries[offset - first].term, entries[offset - first + 1 :])
 
+    def missing_mark(self, shard: Shard, log: RaftLog) -> EntryRecord | None:
+        """Return the mark to write before any entry, if a crash came between a snapshot's installation and its mark.
+
+        `log` is the result of `self.log`. Without the mark, the next start would take new entries for a continuation of the
+        entries that the snapshot contradicts, and discard both (invariant 1).
+        """
+        if any(entry.index == log.offset and entry.term != log.offset_term for entry in self.entries):
+            return EntryRecord(shard, log.offset, log.offset_term, SNAPSHOT_MARK, b"")
+        return None
+
 
 @dataclass(slots=True)
 class Recovered:

@@ -163,7 +163,7 @@ class Space:
         for replica in replicas:
             replica.raft.on_disk_full(self._driver.out_of_space or now < self._overrun_until.get(replica.shard, now))
         self._step_eventual()
-        unapplied_bytes = sum(replica.size_bytes_after(replica.applied) for replica in replicas)
+        unapplied_bytes = sum(replica.raft.log.size_bytes_after(replica.applied) for replica in replicas)
         self._growth_room_bytes = limit_bytes + 3 * reserve_bytes // 8 - self.used_bytes - unapplied_bytes
         self._backlog_room_bytes = max(1, self._step_room_bytes - unapplied_bytes)
         room_bytes = min(self.headroom_bytes + reserve_bytes // 4, self._step_room_bytes)
@@ -257,27 +257,32 @@ class Space:
     def entries_to_take(self, shard: Shard, entries: Sequence[LogEntry], committed: int) -> int:
         """Return how many of a leader's new entries fit. The first `committed` of them are committed already.
 
-        A backlog was admitted without regard to this node, so the node takes it in steps, and only while it keeps most of its
-        reserve for its other shards. It never refuses an entry that it is needed to commit: no delete could pass that entry.
+        A backlog was admitted without regard to this node, so the node takes it in steps, and only while it keeps a part of its
+        reserve for deletes.
         """
+        replica = self._driver.replicas[shard]
         for count, entry in enumerate(entries):
             size_bytes = len(entry.data)
             is_committed = count < committed
             if is_committed and self._backlog_room_bytes <= 0:
                 return count
-            if size_bytes > self._growth_room_bytes and adds_data(entry.data):
-                replica = self._driver.replicas[shard]
-                if is_committed or self._others_have_room(replica):
-                    self._on_overrun(replica)
-                    return count
+            excess_bytes = size_bytes - self._growth_room_bytes
+            if excess_bytes > 0 and adds_data(entry.data) and not self._must_take(replica, is_committed, excess_bytes):
+                self._on_overrun(replica)
+                return count
             self._growth_room_bytes -= size_bytes
-            self._backlog_room_bytes -= size_bytes + self.usage.page_bytes
+            if is_committed:
+                self._backlog_room_bytes -= size_bytes + self.usage.page_bytes
         return len(entries)
 
-    def _others_have_room(self, replica: Replica) -> bool:
-        voters = replica.raft.voters
-        votes = {name: name != self._me and self.has_room(name) and self._detector.routable(name) for name in voters}
-        return replica.raft.configuration.has_won(votes)
+    def _must_take(self, replica: Replica, is_committed: bool, excess_bytes: int) -> bool:
+        """Return True if the shard needs this node to take an entry beyond its room, because no delete could pass it."""
+        others = [name for name in replica.raft.voters if name != self._me and self._detector.routable(name)]
+        if not is_committed:
+            others = [name for name in others if self.has_room(name)]
+        elif excess_bytes > self.capacity.reserve_bytes // 4:
+            return False  # Admission has limited the uncommitted entries, but nothing limits a backlog.
+        return not replica.raft.configuration.has_won({name: name in others for name in replica.raft.voters})
 
     def _on_overrun(self, replica: Replica) -> None:
         now = self._driver.time()

@@ -156,11 +156,6 @@ class Replica:
         """The size of the eventual writes that this leader has put into the log and not applied yet."""
         return self._sequencer.in_flight_bytes
 
-    def size_bytes_after(self, index: Index) -> int:
-        """Return the size of the entries behind `index`, which must not be below the flushed index."""
-        log = self.raft.log
-        return sum(len(log.entry(later).data) for later in range(max(index, log.offset) + 1, log.last_index + 1))
-
     def age_ms(self) -> int:
         """What an entry says of the shard's age that is proposed now: every one must that gives a key or a lease its time."""
         return self.lease_clock.read(self.raft.term)

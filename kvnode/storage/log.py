@@ -259,7 +259,7 @@ class Log:
         if not self._spare_size_bytes:
             self.reserve_spare()
         if not self._spare_size_bytes:
-            bulky = any(isinstance(record, EntryRecord | EventualRecord) for record in batch)
+            bulky = not self._is_starting and any(isinstance(record, EntryRecord | EventualRecord) for record in batch)
             # A node that cannot start cannot be emptied, so the last quarter of the reserve is kept for starts (invariant 31).
             start_bytes = 0 if self._is_starting else self._reserve_size_bytes // 4
             if size_bytes <= room - (self._reserve_size_bytes if bulky else start_bytes):

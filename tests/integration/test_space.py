@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,7 +15,7 @@ import pytest
 import kvclient
 from kvclient.errors import NoSpace
 from kvctl.playground.cluster import Playground
-from tests.support import harness
+from tests.support import harness, secured
 from tests.support.cluster import start_cluster
 
 MIB = 1 << 20
@@ -137,3 +138,36 @@ def test_writes_resume_after_scattered_deletes() -> None:
         for _ in range(status(cluster).store_limit_bytes // 5 // 4096):  # A fifth of the limit, at one page for each value.
             harness.until(is_written, what="a write")
         assert kv.count(prefix="fill/") == remaining
+
+
+@pytest.mark.any_transport
+def test_token_is_revoked_on_a_full_store(tmp_path: Path) -> None:
+    """Changes of access rules use the reserve."""
+    with secured.secured(tmp_path, {**SETTINGS, "storage.quota_bytes": 8 * MIB}, harness.TRANSPORT) as (cluster, _):
+        secured.kvctl(cluster, "role", "set", "reader", "--read", "fill/")
+        secured.kvctl(cluster, "user", "set", "app", "reader")
+        token = secured.kvctl(cluster, "token", "new", "app")
+        with kvclient.connect_sync(cluster.uri) as kv:
+            fill(cluster, kv, 20_000)
+        assert token["id"] in str(secured.kvctl(cluster, "token", "list"))
+        secured.kvctl(cluster, "token", "revoke", token["id"])
+        assert token["id"] not in str(secured.kvctl(cluster, "token", "list"))
+
+
+@pytest.mark.any_transport
+def test_follower_without_room_for_its_backlog_catches_up_after_deletes() -> None:
+    """The node was down while the others stored more than its file system holds."""
+    with harness.small_file_system(12 * MIB) as small:
+
+        def prepare(cluster: Playground) -> None:
+            (small / "data").mkdir(mode=0o700)
+            cluster.node("n3").data_path.symlink_to(small / "data")
+
+        with start_cluster(3, SETTINGS, shards=2, prepare=prepare) as cluster, kvclient.connect_sync(cluster.uri) as kv:
+            cluster.kill("n3")
+            for number in range(180):
+                kv.put(f"fill/{number}", bytes(100_000), timeout=60)
+            cluster.start("n3")
+            harness.await_log(cluster, "n3", "snapshot refused")
+            assert kvctl(cluster, "del", "--prefix", "fill/", "--yes").returncode == 0
+            harness.await_agreement(cluster)

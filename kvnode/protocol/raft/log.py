@@ -19,7 +19,12 @@ class RaftLog:
     def __init__(self, offset: Index = 0, offset_term: Term = 0, entries: Sequence[Entry] = ()) -> None:
         self.offset = offset
         self.offset_term = offset_term
-        self._entries = list(entries)
+        self._entries: list[Entry] = []
+        self._size_bytes = 0
+        """The size of the data of all entries that were ever appended and not truncated."""
+        self._starts: list[int] = []
+        """For each entry, the value of `_size_bytes` before it was appended."""
+        self._extend(entries)
         self.stable = self.last_index
         """Last index known to be on this node's disk. What a log is recovered with is on disk."""
         invariant(
@@ -71,12 +76,25 @@ class RaftLog:
         """Adds entries at the end; they are not stable yet."""
         if entries:
             invariant(entries[0].index == self.last_index + 1, "append at %s behind %s", entries[0].index, self.last_index)
-            self._entries.extend(entries)
+            self._extend(entries)
+
+    def _extend(self, entries: Sequence[Entry]) -> None:
+        self._entries.extend(entries)
+        for entry in entries:
+            self._starts.append(self._size_bytes)
+            self._size_bytes += len(entry.data)
+
+    def size_bytes_after(self, index: Index) -> int:
+        """Return the size of the data of the entries behind `index`, in constant time."""
+        position = max(0, index - self.offset)
+        return self._size_bytes - self._starts[position] if position < len(self._starts) else 0
 
     def truncate(self, first_removed: Index) -> None:
         """Removes the entries from `first_removed` on: a leader's log disagreed."""
         invariant(first_removed > self.offset, f"truncation at {first_removed} reaches behind {self.offset}")
+        self._size_bytes -= self.size_bytes_after(first_removed - 1)
         del self._entries[first_removed - self.offset - 1 :]
+        del self._starts[first_removed - self.offset - 1 :]
         self.stable = min(self.stable, self.last_index)
 
     def on_durable(self, index: Index, term: Term) -> None:
@@ -101,6 +119,7 @@ class RaftLog:
         term = self.term(index)
         invariant(term is not None and index <= self.stable, f"compaction to {index} of a log stable to {self.stable}")
         del self._entries[: index - self.offset]
+        del self._starts[: index - self.offset]
         self.offset, self.offset_term = index, term or 0
 
     def reset(self, index: Index, term: Term) -> None:
@@ -110,6 +129,7 @@ class RaftLog:
             self.compact(index)
             return
         self._entries.clear()
+        self._starts.clear()
         self.offset, self.offset_term, self.stable = index, term, index
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:

@@ -44,12 +44,15 @@ async def test_follower_stops_in_a_backlog_and_still_commits_deletes_of_other_sh
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """A backlog of one shard must not put the whole node out of space."""
-    (other,) = keys_of(1, 1)
-    await kv.put(other, VALUE)
+    others = keys_of(1, 10)
+    for key in others:
+        await kv.put(key, VALUE)
     await write_behind_its_back(cluster, kv, keys_of(0, 150))
+    await kv.put(others[0], VALUE)
+    await asyncio.sleep(10)
     assert_reserve_is_left(cluster)
     cluster.nodes["n2"].kill("the test")
-    assert await kv.delete(other)
+    assert await kv.delete(others[0], timeout=30)
 
 
 @on_simulated_cluster(shards=2)

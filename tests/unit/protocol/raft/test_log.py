@@ -132,3 +132,16 @@ def test_log_conflict_hints_exchanged_never_pass_the_last_match(mine: list[int],
     hint_index, hint_term = follower.conflict_hint(previous, leader.term(previous) or 0)
     assert hint_index >= common
     assert leader.conflict_hint(hint_index, hint_term)[0] >= common
+
+
+def test_size_behind_an_index_follows_every_change() -> None:
+    """Appends, truncation, compaction and a snapshot keep the running total right."""
+    log = RaftLog(0, 0, [Entry(index, 1, 1, bytes(10**index)) for index in (1, 2, 3)])
+    assert [log.size_bytes_after(index) for index in range(5)] == [1110, 1100, 1000, 0, 0]
+    log.truncate(3)
+    log.append([Entry(3, 2, 1, bytes(7))])
+    log.compact(1)
+    assert [log.size_bytes_after(index) for index in range(4)] == [107, 107, 7, 0]
+    log.reset(9, 3)
+    log.append([Entry(10, 3, 1, bytes(5))])
+    assert log.size_bytes_after(0) == 5

@@ -1,0 +1,54 @@
+"""A crash between a snapshot's installation and its mark in the log loses no acknowledged write (invariant 1)."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from kvapi.v1.replication_pb2 import Command, PutCommand
+from kvclient import AsyncClient
+from kvnode.protocol.raft import leader
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+
+
+async def crash_before_the_mark(cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give n1 entries that a snapshot contradicts, and restart it after the snapshot's rows are stored."""
+    n1 = cluster.node("n1")
+    replica = n1.replicas[0]
+    cluster.cut_off("n1")
+    command = Command(hlc=replica.clock(), put=PutCommand(key=b"uncommitted"))
+    leader.propose(replica.raft, [command.SerializeToString()] * 30, cluster.loop.now)
+    n1.driver.wake(0)
+    await asyncio.sleep(5)
+    for number in range(5):
+        await kv.put(f"committed/{number}", "1", timeout=30)
+    await asyncio.sleep(0.5)
+    for name in ("n2", "n3"):
+        await cluster.node(name).flusher.flush()
+    marks: list[Any] = []
+    monkeypatch.setattr(n1.driver, "write_snapshot_mark", lambda *mark: marks.append(mark) or cluster.loop.create_future())
+    cluster.network.heal()
+    await cluster.until(lambda: marks)
+    for sim in (cluster.nodes["n1"], cluster.leader()):  # The simulated snapshot stream does not notice the end of n1.
+        sim.kill("the test")
+        sim.start()
+    await asyncio.sleep(5)
+
+
+@pytest.mark.interpreted
+@on_simulated_cluster()
+async def test_write_survives_a_second_crash_after_a_snapshot_without_its_mark(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """n1 acknowledges the write with n2 alone, and is then the only holder of it in the next majority."""
+    await crash_before_the_mark(cluster, kv, monkeypatch)
+    await cluster.transfer(0, "n2")
+    cluster.nodes["n3"].kill("the test")
+    await kv.put("acknowledged", "1")
+    for name in ("n1", "n2"):
+        cluster.nodes[name].kill("the test")
+    for name in ("n1", "n3"):
+        cluster.nodes[name].start()
+    assert await kv.get("acknowledged", timeout=30) is not None
