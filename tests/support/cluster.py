@@ -31,7 +31,7 @@ STABLE_LEADERS = {
 """Settings under which leaders move only when a test makes them, even if a process is descheduled for a second.
 
 A test needs them if it calls nodes without the SDK's retries, or depends on which node leads. The transport still
-drops a peer that answers no ping for about two seconds, and no setting changes that.
+reports a peer that is silent for about two seconds as refusing connections, whatever these settings say.
 """
 SHARED_SETTINGS = {
     **STABLE_LEADERS,
