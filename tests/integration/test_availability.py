@@ -46,7 +46,7 @@ class Fault:
     node: str
     begin: tuple[float, float]
     noticed: float
-    """When all other nodes had noticed it."""
+    """The time by which all other nodes had noticed the fault."""
     end: tuple[float, float]
     led: frozenset[int]
     """The shards that it led just before."""
@@ -238,7 +238,7 @@ def assert_node_agrees(found: Availability, fault: Fault) -> None:
 
 
 def assert_shard_agrees(shard: ShardAvailability, faults: list[Fault], prober: Prober) -> None:
-    """It failed with the nodes that led it and with nobody else; no put succeeded during these outages."""
+    """It failed with the nodes that led it and with no other node; no put succeeded during these outages."""
     puts = sorted(prober.acked[shard.shard], key=lambda put: put.ended)
     failures = [outage for outage in shard.outages if not outage.planned]
     causes = [fault for fault in faults if shard.shard in fault.led and fault.what != "restart"]

@@ -246,7 +246,7 @@ async def _vote_without_coordinator(cluster: Playground, start: int) -> None:
 async def test_vote_of_a_dead_coordinator_blocks_until_the_push_ends_it(
     cluster: Playground, client: kvclient.AsyncClient
 ) -> None:
-    """A shard has voted, and nobody will decide: a strong write of the key, and a strong read, succeed once the push has
+    """A shard has voted, and no coordinator will decide. A strong write and a strong read of the key succeed once the push has
     aborted the transaction. test_transaction_router.py checks in virtual time how long that takes."""
     first, _ = _two_keys()
     await client.put(first, "before")

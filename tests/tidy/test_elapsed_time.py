@@ -52,7 +52,8 @@ def find_elapsed_time_assertions(tree: ast.Module) -> set[int]:
 
 def test_tests_do_not_assert_on_elapsed_time() -> None:
     """The rule applies to helper modules too."""
-    found = [place(file, line) for file in python_files("tests") for line in sorted(find_elapsed_time_assertions(parse(file)))]
+    files = [file for file in python_files("tests") if CLOCK.search(file.read_text())]
+    found = [place(file, line) for file in files for line in sorted(find_elapsed_time_assertions(parse(file)))]
     assert not found, "these assertions depend on the speed of the machine:\n" + "\n".join(found)
 
 

@@ -88,7 +88,7 @@ async def test_put_nobody_listening_certainly_did_not_happen(transport: str, mon
         for connection in kv._pool.connections.values():
             while connection.channel.get_state().name == "READY":
                 await asyncio.sleep(0)
-        # The first backoff would outlast the timeout, so the client gives up when it has tried each node.
+        # The first backoff would outlast the timeout, so the client raises when it has tried each node.
         monkeypatch.setattr("kvclient._retry.BACKOFF_S_MIN", 3600)
         monkeypatch.setattr("kvclient._retry.BACKOFF_S_MAX", 3600)
         with pytest.raises(errors.Unavailable) as caught:

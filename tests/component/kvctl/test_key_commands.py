@@ -15,7 +15,7 @@ from tests.support.fake_cluster import NO_LEADER, NO_SPACE, OVERLOADED, Refusal
 from tests.support.kvctl_runner import Run, Screen
 
 AFTER_THE_TIMEOUT_MS = 3_600_000
-"""A retry delay that makes kvctl give up at once."""
+"""A retry delay that makes kvctl fail at once."""
 
 
 def test_put_and_get_round_trip_as_text(run: Run, cluster: AdminCluster) -> None:
