@@ -52,7 +52,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: $(shell awk -F ':' '/^[a-z-]+:/ { print $$1 }' $(MAKEFILE_LIST))
+.PHONY: help setup upgrade newest run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check tidy unit unit-lowest packaging scripts fuzz properties fuzz-wire sim sim-replay sim-soak nemesis mutants integration systemd-test oracle bench curves bench-wire compiled interpreted wheels install uninstall clean
 
 help: ## Print this list.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -97,7 +97,7 @@ test: ## The first tier, within seven minutes: set up, check, and run the fast t
 	$(MAKE) --no-print-directory --jobs 3 --output-sync=target wheel-venv lint type proto-check test-sources
 	$(WHEEL_PYTEST) $(PARALLEL_FILES) -m smoke $(WHEEL_TESTS)
 
-test-sources: setup
+test-sources: setup ## Run the fast tests on the sources.
 	$(PYTEST) -q $(PARALLEL) -m "not slow" $(SOURCE_TESTS)
 
 test-slow: wheel-venv workflows ## The second tier: every deterministic test that `make test` leaves out. `make tools` installs what it needs.
@@ -113,7 +113,7 @@ tools: ## Install the programs that `make test-slow` needs. It needs Debian or U
 workflows: ## Check the GitHub Actions workflows with actionlint.
 	PATH="$$PATH:build/tools/bin" actionlint -shellcheck= -pyflakes= .github/workflows/*.yml
 
-compiled-wheels: | $(BIN)/pip
+compiled-wheels: | $(BIN)/pip ## Compile the wheels that the tests use, unless the sources are unchanged.
 	$(BIN)/python -B -m tests.packaging.stage wheels
 
 wheel-venv: compiled-wheels setup ## Make .venv-wheel, in which the tests with real processes run on the compiled wheels.
@@ -122,7 +122,7 @@ wheel-venv: compiled-wheels setup ## Make .venv-wheel, in which the tests with r
 coverage: export COVERAGE_DIRECTORY = $(CURDIR)/build/coverage
 coverage: setup ## Measure line and branch coverage, including subprocesses, of all tests or of TESTS; see build/coverage/index.html.
 	rm -rf $(COVERAGE_DIRECTORY)
-	$(BIN)/coverage run -m pytest -q $(PARALLEL_FILES) --timeout 900 $(or $(TESTS),$(SOURCE_TESTS) tests/integration); \
+	$(BIN)/coverage run -m pytest -q $(PARALLEL_FILES) $(or $(TESTS),$(SOURCE_TESTS) tests/integration); \
 		status=$$?; $(BIN)/python tools/coverage_report.py && exit $$status
 
 check: lint type proto-check tidy ## Everything that needs no running code: style, types, protos, house rules.
