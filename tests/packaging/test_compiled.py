@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from importlib.util import find_spec
+import sysconfig
 from pathlib import Path
 
 import psutil
@@ -28,11 +28,9 @@ def _on_compiled_wheels() -> None:
 def test_listed_modules_are_compiled_and_keep_their_sources() -> None:
     """Tracebacks need the source beside each extension module."""
     for module in (module for modules in PACKAGES.values() for module in modules):
-        spec = find_spec(module.removesuffix(".py").replace("/", "."))
-        assert spec is not None
-        loaded = Path(str(spec.origin))
-        assert loaded.suffix == ".so", module
-        assert loaded.with_name(Path(module).name).exists(), module
+        source = Path(sysconfig.get_path("platlib"), module)
+        assert source.exists(), module
+        assert source.with_suffix(sysconfig.get_config_var("EXT_SUFFIX")).exists(), module
 
 
 @pytest.mark.smoke
