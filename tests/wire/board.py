@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -16,8 +15,6 @@ from tests.wire.pairs import HOST, WIRES, Context, Wire, service, soon, unary_st
 
 ROOT = Path(__file__).parents[2]
 PAGE_KIB = 4
-OPTIONS = [("grpc.http2.min_ping_interval_without_data_ms", 10), ("grpc.keepalive_permit_without_calls", 1)]
-"""Of a server in a process of its own: it lets itself be asked often whether it lives."""
 
 
 class Board:
@@ -67,7 +64,7 @@ class Board:
 
 
 class Process:
-    """A server in a process of its own, which can be frozen."""
+    """A server in a process of its own."""
 
     def __init__(self, process: asyncio.subprocess.Process, port: int) -> None:
         self._process, self.port = process, port
@@ -82,16 +79,8 @@ class Process:
         """Its memory."""
         return rss_kib(self._process.pid)
 
-    def freeze(self) -> None:
-        """It does nothing any more; the kernel still takes connections and bytes for it."""
-        self._process.send_signal(signal.SIGSTOP)
-
-    def thaw(self) -> None:
-        """It goes on."""
-        self._process.send_signal(signal.SIGCONT)
-
     async def close(self) -> None:
-        """End it, also when it is frozen."""
+        """End it."""
         with contextlib.suppress(ProcessLookupError):
             self._process.kill()
         await self._process.wait()
@@ -109,13 +98,11 @@ async def posted(wire: Wire) -> AsyncIterator[Process]:
         env={"PYTHONPATH": f"{ROOT}:{ROOT / 'client'}", "PATH": "/usr/bin:/bin"},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        # The kernel sends SIGHUP and SIGCONT to a process group that has a stopped member when the group's shell exits.
-        process_group=0,
     )
     started: Process | None = None
     try:
         assert process.stdout is not None
-        started = Process(process, int(await soon(process.stdout.readline(), 20)))
+        started = Process(process, int(await soon(process.stdout.readline())))
         yield started
     finally:
         await (started or Process(process, 0)).close()
@@ -129,7 +116,7 @@ def rss_kib(pid: int | str = "self") -> int:
 async def main(name: str) -> None:
     """Serve until nobody holds our standard input any more."""
     wire = next(wire for wire in WIRES if wire.name == name)
-    server = wire.server(options=OPTIONS)
+    server = wire.server()
     server.add_generic_rpc_handlers([Board().handler()])
     port = server.add_insecure_port(f"{HOST}:0")
     await server.start()

@@ -1,50 +1,63 @@
-"""The fixtures of the conformance suite: see pairs.py for how to use them."""
+"""The fixtures of the conformance suite: see pairs.py for how to use them.
+
+A test runs on the virtual clock (clock.py) unless one of its parameters is grpcio or it uses the fixture `real_clock`. On the
+real clock a test must pass however long any step takes. A test that needs something to happen before a timeout expires uses the
+fixture `virtual_clock`, and is then not parametrized with grpcio.
+"""
 
 from __future__ import annotations
 
-import os
+import asyncio
 from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 import pytest_asyncio
 
-from tests.wire.pairs import PAIRS, TESTED, Pair, Rig, Wire, names, opened
-
-HERE = f"{Path(__file__).parent}{os.sep}"
-SECONDS_MAX = 30
-"""A test of this suite that takes longer hangs."""
+from tests.wire.clock import VirtualClock
+from tests.wire.pairs import GRPCIO, PAIRS, TESTED, Pair, Rig, names, opened
+from tests.wire.siege import Siege, besieged
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    for item in items:
-        if str(item.path).startswith(HERE) and item.get_closest_marker("timeout") is None:
-            item.add_marker(pytest.mark.timeout(SECONDS_MAX))
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Parametrize `pair` with each pairing, and `server_wire` and `client_wire` with each transport."""
+    for argument, choices in (("pair", PAIRS), ("server_wire", TESTED), ("client_wire", TESTED)):
+        if argument in metafunc.fixturenames:
+            chosen = choices[-1:] if "virtual_clock" in metafunc.fixturenames else choices
+            metafunc.parametrize(argument, chosen, ids=names(chosen))
 
 
-@pytest.fixture(params=PAIRS, ids=names(PAIRS))
-def pair(request: pytest.FixtureRequest) -> Pair:
-    """Each pairing of a server with a client."""
-    chosen: Pair = request.param
-    return chosen
+@pytest_asyncio.fixture(autouse=True)
+async def _clock(request: pytest.FixtureRequest) -> AsyncIterator[VirtualClock | None]:
+    parameters = request.node.name.partition("[")[2]
+    if GRPCIO in parameters or "real_clock" in request.fixturenames:
+        yield None
+        return
+    clock = VirtualClock(asyncio.get_running_loop())
+    with clock.installed():
+        yield clock
 
 
-@pytest.fixture(params=TESTED, ids=names(TESTED))
-def server_wire(request: pytest.FixtureRequest) -> Wire:
-    """Each transport that serves, for tests which speak to it by raw frames or with a foreign client."""
-    chosen: Wire = request.param
-    return chosen
+@pytest.fixture
+def virtual_clock(_clock: VirtualClock | None) -> VirtualClock:
+    """Return the virtual clock, and restrict the test to kvwire."""
+    assert _clock is not None, "grpcio and the fixture real_clock cannot run on the virtual clock"
+    return _clock
 
 
-@pytest.fixture(params=TESTED, ids=names(TESTED))
-def client_wire(request: pytest.FixtureRequest) -> Wire:
-    """Each transport that calls, for tests which answer it by raw frames or with a foreign server."""
-    chosen: Wire = request.param
-    return chosen
+@pytest.fixture
+def real_clock() -> None:
+    """Keep the real clock for a test that waits for another process or for grpcio's threads."""
 
 
 @pytest_asyncio.fixture
 async def rig(pair: Pair) -> AsyncIterator[Rig]:
     """Servers and channels of each pairing, closed after the test."""
     async with opened(pair) as made:
+        yield made
+
+
+@pytest_asyncio.fixture
+async def siege(virtual_clock: VirtualClock) -> AsyncIterator[Siege]:
+    """Start a kvwire server for an attack."""
+    async with besieged(virtual_clock) as made:
         yield made

@@ -14,8 +14,6 @@ from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.pairs import Wire
 
-HANGS_AFTER_S = 3.0
-
 REFUSED = frozenset({"13", "RST 1", "RST 2", "HTTP 400", "GOAWAY 1"})
 """A malformed request may be refused in any of these ways."""
 
@@ -40,11 +38,11 @@ async def observe(peer: raw.Peer, stream: int, *, silence_is_right: bool = False
     """The word for what came back on a stream, or happened to the connection."""
     try:
         if silence_is_right:
-            await peer.settled(HANGS_AFTER_S)
+            await peer.settled()
             if not any(frame.stream == stream and frame.type != h2.WINDOW_UPDATE for frame in peer.inbox):
                 return "IGNORED"
-        word = name(await peer.answer(stream, HANGS_AFTER_S))
-        await peer.settled(HANGS_AFTER_S)
+        word = name(await peer.answer(stream))
+        await peer.settled()
         return word
     except TimeoutError:
         return "HANGS"
@@ -55,7 +53,7 @@ async def observe(peer: raw.Peer, stream: int, *, silence_is_right: bool = False
 async def ending(peer: raw.Peer) -> str:
     """The word for how a connection ended."""
     try:
-        last = await peer.end(HANGS_AFTER_S)
+        last = await peer.end()
     except TimeoutError:
         return "HANGS"
     return "CLOSED" if last is None else f"GOAWAY {last.number}"

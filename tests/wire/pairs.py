@@ -22,7 +22,7 @@ How to use it, with the fixtures of conftest.py:
 * `rig.pair.server` and `rig.pair.client` are `Wire`s (name, server(), insecure_channel(), credentials' makers).
 * What a rig made is closed after the test, also when it failed: channels first, then servers, which cut off what is under way.
 * The fixture `server_wire` (or `client_wire`) runs a test once for each server (client) alone, for the other side raw sockets.
-* `soon(awaitable)` waits for what must happen now; it fails after ten seconds instead of hanging.
+* `soon(awaitable)` waits for what must happen now; it fails instead of hanging. conftest.py says which clock a test uses.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Sequence
+import socket
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import Any, TypeAlias, TypeVar
 
 import grpc
@@ -38,6 +39,7 @@ import grpc.aio
 
 import kvwire
 from tests.wire import oracle
+from tests.wire.clock import guard_s
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
 Handler: TypeAlias = Callable[..., Any]
@@ -46,6 +48,8 @@ T = TypeVar("T")
 GRPCIO = "grpcio"
 SERVICE = "wire.test.Service"
 HOST = "127.0.0.1"
+FOREVER_S = 3_600
+"""A deadline or grace period that outlasts every guard timeout."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -103,9 +107,9 @@ stream_unary: Callable[..., grpc.RpcMethodHandler[Any, Any]] = grpc.stream_unary
 stream_stream: Callable[..., grpc.RpcMethodHandler[Any, Any]] = grpc.stream_stream_rpc_method_handler
 
 
-async def soon(awaitable: Awaitable[T], seconds: float = 10) -> T:
+async def soon(awaitable: Awaitable[T]) -> T:
     """The result of what must come at once: a time-out here is a failure with a place, rather than a hanging suite."""
-    async with asyncio.timeout(seconds):
+    async with asyncio.timeout(guard_s()):
         return await awaitable
 
 
@@ -121,6 +125,16 @@ async def refusal(awaitable: Awaitable[Any]) -> grpc.aio.AioRpcError:
 async def collect(messages: AsyncIterable[T]) -> list[T]:
     """All messages of a stream."""
     return [message async for message in messages]
+
+
+@contextlib.contextmanager
+def reserved() -> Iterator[int]:
+    """Reserve a port without listening on it, so that no other process gets it while the test's server is stopped."""
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        holder.bind((HOST, 0))
+        yield holder.getsockname()[1]
 
 
 @dataclasses.dataclass(frozen=True)
@@ -160,7 +174,7 @@ class Rig:
             server.add_generic_rpc_handlers(handlers)
         if register is not None:
             register(server)
-        address = address or f"{HOST}:{port}"
+        address = address or f"{HOST}:{port or self._servers.enter_context(reserved())}"
         bound = server.add_secure_port(address, credentials) if credentials else server.add_insecure_port(address)
         await server.start()
         self._servers.push_async_callback(server.stop, None)
@@ -201,9 +215,9 @@ class Rig:
     async def close(self) -> None:
         """Closes every channel, then every server, whatever the others do."""
         try:
-            await soon(self._channels.aclose(), 20)
+            await soon(self._channels.aclose())
         finally:
-            await soon(self._servers.aclose(), 20)
+            await soon(self._servers.aclose())
 
 
 @contextlib.asynccontextmanager

@@ -21,10 +21,8 @@ from typing import Any
 import hpack
 
 from tests.wire import frames as h2
+from tests.wire.clock import guard_s
 from tests.wire.frames import Fields, Frame
-
-PATIENCE_S = 10.0
-"""How long a peer under test may take to react before it counts as hung."""
 
 Match = Callable[[Frame], bool]
 
@@ -131,21 +129,19 @@ class Peer:
         self.writer.transport.resume_reading()  # type: ignore[attr-defined]
         self.start()
 
-    async def take(self, match: Match | int, stream: int | None = None, within: float = PATIENCE_S) -> Frame:
+    async def take(self, match: Match | int, stream: int | None = None) -> Frame:
         """Take the first frame of a kind, or that matches, out of the inbox; wait for it if it has not come yet.
 
         Raises `Ended` when the connection ends first, TimeoutError when nothing comes.
         """
-        found = await self.until(
-            lambda: next((frame for frame in self.inbox if self._fits(frame, match, stream)), None), within
-        )
+        found = await self.until(lambda: next((frame for frame in self.inbox if self._fits(frame, match, stream)), None))
         self.inbox.remove(found)
         return found
 
-    async def until(self, ready: Callable[[], Any], within: float = PATIENCE_S) -> Any:
+    async def until(self, ready: Callable[[], Any]) -> Any:
         """What `ready` returns as soon as it is not None; it is asked after each frame."""
         try:
-            async with asyncio.timeout(within):
+            async with asyncio.timeout(guard_s()):
                 while (found := ready()) is None:
                     if self.ended:
                         raise Ended(f"the connection ended; read before: {', '.join(map(str, self.seen[-12:])) or 'nothing'}")
@@ -153,14 +149,14 @@ class Peer:
                     await self._news.wait()
         except TimeoutError:
             seen = ", ".join(map(str, self.seen[-12:])) or "nothing"
-            raise TimeoutError(f"nothing for {within} s; read before: {seen}") from None
+            raise TimeoutError(f"nothing for {guard_s()} s; read before: {seen}") from None
         return found
 
-    async def answer(self, stream: int, within: float = PATIENCE_S) -> Answer:
+    async def answer(self, stream: int) -> Answer:
         """All of a stream until its end or reset."""
         answer = Answer()
         while True:
-            frame = await self.take(lambda frame: frame.stream == stream and frame.type != h2.WINDOW_UPDATE, within=within)
+            frame = await self.take(lambda frame: frame.stream == stream and frame.type != h2.WINDOW_UPDATE)
             if frame.fields is not None:
                 answer.blocks.append(frame.fields)
             if frame.type == h2.DATA:
@@ -170,19 +166,19 @@ class Peer:
             if frame.ends_stream or frame.type == h2.RST_STREAM:
                 return answer
 
-    async def end(self, within: float = PATIENCE_S) -> Frame | None:
+    async def end(self) -> Frame | None:
         """Wait until the other side closes the connection; its last GOAWAY, if it sent one."""
-        await self.until(lambda: self.ended or None, within)
+        await self.until(lambda: self.ended or None)
         return next((frame for frame in reversed(self.seen) if frame.type == h2.GOAWAY), None)
 
-    async def settled(self, within: float = PATIENCE_S) -> None:
+    async def settled(self) -> None:
         """Wait until the other side has processed all that was sent so far: SETTINGS are acknowledged in their turn.
 
         Not by a PING: servers count those.
         """
         before = self._settings_sent
         await self.send(h2.settings())
-        await self.until(lambda: self._settings_acked >= max(before + 1, self._settings_sent) or None, within)
+        await self.until(lambda: self._settings_acked >= max(before + 1, self._settings_sent) or None)
 
     @staticmethod
     def _fits(frame: Frame, match: Match | int, stream: int | None) -> bool:
@@ -302,9 +298,9 @@ class Listener:
         """Where it listens."""
         return f"127.0.0.1:{self.port}"
 
-    async def accept(self, within: float = PATIENCE_S) -> Peer:
+    async def accept(self) -> Peer:
         """The next connection, its preface read and our SETTINGS sent."""
-        async with asyncio.timeout(within):
+        async with asyncio.timeout(guard_s()):
             peer = await self._arrived.get()
             assert await peer.reader.readexactly(len(h2.PREFACE)) == h2.PREFACE
         peer.start()
@@ -312,9 +308,9 @@ class Listener:
             await peer.send(h2.settings(self.settings))
         return peer
 
-    async def request(self, peer: Peer, within: float = PATIENCE_S) -> Frame:
+    async def request(self, peer: Peer) -> Frame:
         """The HEADERS frame of the next call on a connection."""
-        return await peer.take(lambda frame: frame.type == h2.HEADERS and frame.fields is not None, within=within)
+        return await peer.take(lambda frame: frame.type == h2.HEADERS and frame.fields is not None)
 
     def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         peer = Peer(reader, writer)

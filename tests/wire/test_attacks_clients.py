@@ -11,7 +11,6 @@ import contextlib
 import itertools
 import zlib
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -21,19 +20,14 @@ import kvwire
 from kvwire.core import limits
 from tests.wire import frames as h2
 from tests.wire import raw
-from tests.wire.pairs import path, soon
+from tests.wire.clock import guard_s, takes
+from tests.wire.pairs import FOREVER_S, path, soon
+from tests.wire.siege import allocates_at_most
 
 MIB = 1024 * 1024
-GROWTH_MIB_MAX = 32
+GROWTH_MIB_MAX = 12
 """Of this process: one read, one message of 4 MiB with its copies, and what the test itself sends."""
-CALL_SECONDS = 1.0
 RESPONSE = h2.response(1)
-
-
-def memory_mib() -> float:
-    """VmRSS of this process."""
-    status = Path("/proc/self/status").read_text()
-    return next(int(line.split()[1]) for line in status.splitlines() if line.startswith("VmRSS")) / 1024
 
 
 def packed(size: int) -> bytes:
@@ -105,7 +99,7 @@ LASTING: dict[str, Parts] = {
 
 @contextlib.asynccontextmanager
 async def hostile(make: Parts) -> AsyncIterator[tuple[kvwire.Channel, list[raw.Peer]]]:
-    """A channel to a server that answers each first request by these bytes, as fast as they go."""
+    """A channel to a server that answers each first request by these bytes, as fast as they go. Memory must stay bounded."""
     peers: list[raw.Peer] = []
 
     async def attack(peer: raw.Peer) -> None:
@@ -127,7 +121,8 @@ async def hostile(make: Parts) -> AsyncIterator[tuple[kvwire.Channel, list[raw.P
         serving = asyncio.ensure_future(serve())
         try:
             async with kvwire.insecure_channel(listener.address) as channel:
-                yield channel, peers
+                with allocates_at_most(GROWTH_MIB_MAX):
+                    yield channel, peers
         finally:
             for task in (serving, *attacks):
                 task.cancel()
@@ -137,7 +132,7 @@ async def hostile(make: Parts) -> AsyncIterator[tuple[kvwire.Channel, list[raw.P
 async def outcome(call: Coroutine[Any, Any, Any] | Any) -> grpc.StatusCode:
     """The status with which a call ends, which it does soon."""
     try:
-        await soon(call, 2 * CALL_SECONDS + 5)
+        await soon(call)
     except grpc.aio.AioRpcError as error:
         return error.code()
     return grpc.StatusCode.OK
@@ -151,19 +146,18 @@ def held(channel: Any) -> int:
 @pytest.mark.parametrize("name", ENDED)
 async def test_server_that_breaks_rules_ends_its_calls_alone(name: str) -> None:
     """A status long before the deadline, bounded memory, and nothing that is held behind it."""
-    before = memory_mib()
     async with hostile(ENDED[name]) as (channel, _):
-        code = await outcome(channel.unary_unary(path("Method"))(b"request", timeout=30))
+        code = await outcome(channel.unary_unary(path("Method"))(b"request", timeout=FOREVER_S))
         assert code not in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.OK)
         assert held(channel) == 0
-    assert memory_mib() - before < GROWTH_MIB_MAX
 
 
 @pytest.mark.parametrize("name", LASTING)
 async def test_server_that_does_nothing_more_is_left_at_the_deadline(name: str) -> None:
     """DEADLINE_EXCEEDED in time."""
     async with hostile(LASTING[name]) as (channel, _):
-        code = await outcome(channel.unary_unary(path("Method"))(b"request", timeout=0.3))
+        with takes(0.3):
+            code = await outcome(channel.unary_unary(path("Method"))(b"request", timeout=0.3))
         assert code is grpc.StatusCode.DEADLINE_EXCEEDED
         assert held(channel) == 0
 
@@ -175,18 +169,16 @@ async def test_server_that_does_nothing_more_is_left_at_the_deadline(name: str) 
 )
 async def test_stream_that_nobody_reads_holds_a_window_and_no_more(part: bytes) -> None:
     """The window shuts; what is compressed stays so until it is read. Whoever sends on is cut off."""
-    before = memory_mib()
-    async with hostile(lambda: itertools.chain([GZIP], itertools.repeat(part))) as (channel, peers):
-        call = channel.unary_stream(path("Method"))(b"request", timeout=30)
+    async with hostile(repeated(part, GZIP)) as (channel, peers):
+        call = channel.unary_stream(path("Method"))(b"request", timeout=FOREVER_S)
         await soon(call.initial_metadata())
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(guard_s()):
             while not (peers[0].ended or call.done()):
-                await asyncio.sleep(0.01)
+                await asyncio.sleep(0)
                 most = limits.STREAM_WINDOW_BYTES // 5 * limits.MESSAGE_OVERHEAD_BYTES + limits.STREAM_WINDOW_BYTES
                 assert held(channel) <= most
         call.cancel()
         assert held(channel) == 0
-    assert memory_mib() - before < GROWTH_MIB_MAX
 
 
 async def test_endless_stream_is_read_in_turns_and_ends_when_its_reader_says_so() -> None:
@@ -247,7 +239,7 @@ async def test_server_that_resets_every_call_costs_each_call_alone() -> None:
         async with kvwire.insecure_channel(listener.address) as channel:
             call = channel.unary_unary(path("Method"))
             for _ in range(5):
-                codes = await soon(asyncio.gather(*(outcome(call(b"x", timeout=10)) for _ in range(100))))
+                codes = await soon(asyncio.gather(*(outcome(call(b"x", timeout=FOREVER_S)) for _ in range(100))))
                 assert set(codes) == {grpc.StatusCode.INTERNAL}
         for task in serving:
             task.cancel()

@@ -1,14 +1,11 @@
 """Floods from a connection that does nothing else: it is cut off or takes its turns, and other callers hardly notice.
 
-Bounds: `*_PER_SECOND_MAX` and `WORK_PER_TURN_MAX` of limits.py. Nothing here makes the server hold anything for long, so its
-memory may grow by `GROWTH_MIB_MAX` alone: one read of 256 KiB, one output of CONTROL_OUTPUT_BYTES_MAX (1 MiB) and
-STREAMS_MAX calls of some 8 KiB (CALL_OVERHEAD_BYTES) on each of a few connections.
+Bounds: `*_PER_SECOND_MAX` and `WORK_PER_TURN_MAX` of limits.py.
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 from collections.abc import Callable, Iterator
 
@@ -16,10 +13,10 @@ import pytest
 
 from tests.wire import frames as h2
 from tests.wire.pairs import path
-from tests.wire.siege import HEAVY, Cut, Siege, Stand, besiege, flood, raid
+from tests.wire.siege import Siege, raid
 
-GROWTH_MIB_MAX = 32
-CONNECTIONS = 4 if HEAVY else 1
+TURNS = 30
+"""The duration of a flood that the server does not cut off."""
 ECHO = h2.block(h2.request_fields(path("Echo")))
 NOWHERE = h2.block(h2.request_fields(path("Nowhere")))
 NO_GRPC = b"\x83\x86\x84"
@@ -27,20 +24,12 @@ NO_GRPC = b"\x83\x86\x84"
 BODY = h2.message(b"")
 
 
-@pytest.fixture(scope="module")
-def stand() -> Iterator[Stand]:
-    """A server with the limits of limits.py."""
-    made = Stand()
-    yield made
-    made.close()
-
-
 def again(part: bytes, *first: bytes) -> Callable[[], Iterator[bytes]]:
     """`first`, then the same for ever, 64 KiB at once."""
     return lambda: itertools.chain(first, itertools.repeat(part * (65_536 // len(part))))
 
 
-def streams(make: Callable[[int], bytes], *first: bytes, batch: int = 200) -> Callable[[], Iterator[bytes]]:
+def streams(make: Callable[[int], bytes], *first: bytes, batch: int = 1_000) -> Callable[[], Iterator[bytes]]:
     """`first`, then one stream after the other, until no ids are left."""
 
     def parts() -> Iterator[bytes]:
@@ -87,16 +76,6 @@ CUT_OFF = {
     "malformed requests": streams(lambda number: h2.headers(number, h2.block([("Upper", "case")]))),
 }
 """Floods that no client needs; GOAWAY says ENHANCE_YOUR_CALM."""
-RARE = frozenset(
-    [
-        *("acknowledged PING", "acknowledged SETTINGS", "SETTINGS of all sorts", "large unknown frames", "GOAWAY"),
-        *("empty DATA with padding", "WINDOW_UPDATE of a stream that ended", "rapid reset of handlers", "large CONTINUATION"),
-        *("an update of nothing (CVE-2025-8671)", "a window that overflows (CVE-2025-8671)", "calls with bad messages"),
-        *("calls with trailers", "messages of a byte", "endless responses of 1 KB", "DATA of a stream that ended"),
-        *("malformed requests", "windows that open by one byte"),
-    ]
-)
-"""Those that hardly differ from another one: only with KVNODE_WIRE_HEAVY."""
 
 IN_TURN = {
     "valid calls": streams(lambda number: call(number, "Echo"), WIDE),
@@ -119,39 +98,24 @@ IN_TURN = {
 haste, as more streams than announced, and are cut off for that.)"""
 
 
-async def hit_and_run(siege: Siege, requests: bytes) -> None:
-    """Connections that send a read's worth of requests at once, and are gone."""
-    while True:
-        with contextlib.suppress(OSError, Cut):
-            async with raid(siege.port) as raider:
-                siege.sent += len(requests)
-                await raider.send(requests)
-        await asyncio.sleep(0.01)
-
-
-async def test_requests_of_peers_that_are_gone_harm_nobody(stand: Stand) -> None:
+async def test_requests_of_peers_that_are_gone_harm_nobody(siege: Siege) -> None:
     """What is still to be looked at when a connection is lost must not be looked at in one turn."""
     requests = b"".join(h2.headers(number, NOWHERE, end=True) for number in range(1, 4_000, 2))
-    siege = await besiege(stand, lambda siege: hit_and_run(siege, requests))
-    siege.assert_memory_is_bounded(GROWTH_MIB_MAX)
-    siege.assert_nothing_is_left()
-    siege.assert_others_are_served()
+    async with siege.attacked(), raid(siege.port) as raider:
+        await raider.send(requests)
+        while siege.server.calls < 10:
+            await asyncio.sleep(0)
 
 
-@pytest.mark.parametrize("name", [name for name in CUT_OFF if HEAVY or name not in RARE])
-async def test_flood_of_useless_frames_is_cut_off_and_harms_nobody(stand: Stand, name: str) -> None:
-    """The attacker comes again as soon as it was cut off; others' calls go on, and nothing is left of it."""
-    siege = await besiege(stand, lambda siege: flood(siege, CUT_OFF[name], CONNECTIONS), until=lambda siege: any(siege.codes))
-    siege.assert_attackers_are_cut_off()
-    siege.assert_memory_is_bounded(GROWTH_MIB_MAX)
-    siege.assert_nothing_is_left()
-    siege.assert_others_are_served()
+@pytest.mark.parametrize("name", CUT_OFF)
+async def test_flood_of_useless_frames_is_cut_off_and_harms_nobody(siege: Siege, name: str) -> None:
+    """The attacker receives ENHANCE_YOUR_CALM; others' calls go on, and nothing is left of the attack."""
+    async with siege.attacked():
+        assert await siege.send(CUT_OFF[name]()) == h2.ENHANCE_YOUR_CALM
 
 
-@pytest.mark.parametrize("name", [name for name in IN_TURN if HEAVY or name not in RARE])
-async def test_flood_of_work_is_done_in_turns_and_harms_nobody(stand: Stand, name: str) -> None:
+@pytest.mark.parametrize("name", IN_TURN)
+async def test_flood_of_work_is_done_in_turns_and_harms_nobody(siege: Siege, name: str) -> None:
     """However much one connection asks for, the next one's turn comes soon."""
-    siege = await besiege(stand, lambda siege: flood(siege, IN_TURN[name], CONNECTIONS))
-    siege.assert_memory_is_bounded(GROWTH_MIB_MAX)
-    siege.assert_nothing_is_left()
-    siege.assert_others_are_served()
+    async with siege.attacked():
+        await siege.send_for(TURNS, IN_TURN[name]())

@@ -14,21 +14,14 @@ import pytest
 
 from tests.wire import frames as h2
 from tests.wire import raw
-from tests.wire.pairs import HOST, path
-from tests.wire.siege import HEAVY, Siege, Stand, besiege, flood
-from tests.wire.test_attacks_floods import BODY, CONNECTIONS, GROWTH_MIB_MAX, streams
+from tests.wire.pairs import path
+from tests.wire.siege import Siege, allocates_at_most
+from tests.wire.test_attacks_floods import BODY, TURNS, streams
 
 ECHO = h2.block(h2.request_fields(path("Echo")))
+BOMB_MIB_MAX = 4
 PREFACE = h2.PREFACE + h2.settings()
 """Without the acknowledgement that gives the dynamic table up."""
-
-
-@pytest.fixture(scope="module")
-def stand() -> Iterator[Stand]:
-    """A server with the limits of limits.py."""
-    made = Stand()
-    yield made
-    made.close()
 
 
 BOMBS = {
@@ -51,24 +44,21 @@ BOMBS = {
 
 @pytest.mark.parametrize("settled", [False, True], ids=["with the table", "without it"])
 @pytest.mark.parametrize("name", BOMBS)
-async def test_header_bomb_is_refused_before_it_expands(stand: Stand, name: str, settled: bool) -> None:
+async def test_header_bomb_is_refused_before_it_expands(siege: Siege, name: str, settled: bool) -> None:
     """GOAWAY says COMPRESSION_ERROR, or ENHANCE_YOUR_CALM for what is too much; or, where the decoder needs no state, the call
     alone is refused."""
-    stand.revive()
-    before = stand.memory_mib()
-    async with raw.connect(f"{HOST}:{stand.port}", preface=PREFACE + (h2.settings_ack() if settled else b"")) as peer:
-        peer.acks_settings = False
-        await peer.send(*BOMBS[name])
-        last = int.from_bytes(BOMBS[name][-1][5:9], "big")
-        try:
-            assert (await peer.answer(last)).status == 8
-        except raw.Ended:
-            goaway = await peer.end()
-            assert goaway is not None
-            assert goaway.number in (h2.COMPRESSION_ERROR, h2.ENHANCE_YOUR_CALM)
-    left = await stand.idle()
-    assert (left["held"], left["in_flight"]) == (0, 0)
-    assert stand.memory_mib() - before < GROWTH_MIB_MAX
+    with allocates_at_most(BOMB_MIB_MAX):
+        async with raw.connect(siege.address, preface=PREFACE + (h2.settings_ack() if settled else b"")) as peer:
+            peer.acks_settings = False
+            await peer.send(*BOMBS[name])
+            last = int.from_bytes(BOMBS[name][-1][5:9], "big")
+            try:
+                assert (await peer.answer(last)).status == 8
+            except raw.Ended:
+                goaway = await peer.end()
+                assert goaway is not None
+                assert goaway.number in (h2.COMPRESSION_ERROR, h2.ENHANCE_YOUR_CALM)
+    await siege.assert_nothing_is_left()
 
 
 @pytest.mark.parametrize(
@@ -76,10 +66,9 @@ async def test_header_bomb_is_refused_before_it_expands(stand: Stand, name: str,
     [[(f"name-{number}", "value") for number in range(400)], [("name", "v" * 17_000)], [("n", "")] * 513],
     ids=["many fields", "a large value", "more fields than one may have"],
 )
-async def test_metadata_above_the_limit_are_refused_by_their_call_alone(stand: Stand, fields: list[tuple[str, str]]) -> None:
+async def test_metadata_above_the_limit_are_refused_by_their_call_alone(siege: Siege, fields: list[tuple[str, str]]) -> None:
     """RESOURCE_EXHAUSTED; the next call of the connection is served."""
-    stand.revive()
-    async with raw.connect(f"{HOST}:{stand.port}") as peer:
+    async with raw.connect(siege.address) as peer:
         await peer.send(*h2.cut(ECHO + h2.block(fields), 1, 16_000))
         assert (await peer.answer(1)).status == 8
         assert (await peer.call(3, path("Echo"), b"x")).messages == [b"x"]
@@ -107,18 +96,8 @@ COSTLY: dict[str, Callable[[], Iterator[bytes]]] = {
 """Blocks within the limits, one after the other."""
 
 
-RARE = frozenset(["Huffman codes of 150 KB", "metadata of 500 fields", "4 KB entry within the limit"])
-"""Those that take long, or hardly differ: only with KVNODE_WIRE_HEAVY."""
-
-
-@pytest.mark.parametrize("name", [name for name in COSTLY if HEAVY or name not in RARE])
-async def test_flood_of_costly_header_blocks_slows_nobody_down(stand: Stand, name: str) -> None:
+@pytest.mark.parametrize("name", COSTLY)
+async def test_flood_of_costly_header_blocks_slows_nobody_down(siege: Siege, name: str) -> None:
     """What others' connections remember is theirs, and turns are counted by what a block costs."""
-
-    async def attack(siege: Siege) -> None:
-        await flood(siege, COSTLY[name], CONNECTIONS)
-
-    siege = await besiege(stand, attack)
-    siege.assert_memory_is_bounded(GROWTH_MIB_MAX)
-    siege.assert_nothing_is_left()
-    siege.assert_others_are_served()
+    async with siege.attacked():
+        await siege.send_for(TURNS, COSTLY[name]())

@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import socket
-import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
@@ -15,16 +13,16 @@ import pytest
 
 from tests.wire import frames as h2
 from tests.wire import raw
+from tests.wire.clock import takes
 from tests.wire.frames import data, message, response, trailers
-from tests.wire.pairs import HOST, Context, Rig, Wire, path, service, soon, unary_unary
+from tests.wire.pairs import FOREVER_S, HOST, Context, Rig, Wire, path, reserved, service, soon, unary_unary
 
 OK, UNAVAILABLE = grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE
 IDLE, CONNECTING, READY = grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING, grpc.ChannelConnectivity.READY
 TRANSIENT_FAILURE, SHUTDOWN = grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN
-SLACK_S = 2.0
 
 
-def backoff(initial_ms: int, max_ms: int = 120_000, connect_ms: int = 2_000) -> list[tuple[str, Any]]:
+def backoff(initial_ms: int, max_ms: int = 120_000, connect_ms: int = 60_000) -> list[tuple[str, Any]]:
     """Options: the first interval, the longest, and how long an attempt may take."""
     return [
         ("grpc.initial_reconnect_backoff_ms", initial_ms),
@@ -32,16 +30,6 @@ def backoff(initial_ms: int, max_ms: int = 120_000, connect_ms: int = 2_000) -> 
         ("grpc.min_reconnect_backoff_ms", connect_ms),
         ("grpc.use_local_subchannel_pool", 1),
     ]
-
-
-@contextlib.contextmanager
-def reserved() -> Iterator[int]:
-    """A port at which nobody listens, and which nobody else gets."""
-    with socket.socket() as holder:
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        holder.bind((HOST, 0))
-        yield holder.getsockname()[1]
 
 
 @contextlib.asynccontextmanager
@@ -56,7 +44,7 @@ async def calling(wire: Wire, port: int, options: list[tuple[str, Any]]) -> Asyn
 
 def begin(channel: grpc.aio.Channel, **options: Any) -> asyncio.Future[grpc.StatusCode]:
     """A call's code, once it has one."""
-    return asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q", **{"timeout": 25, **options}).code())
+    return asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q", **{"timeout": FOREVER_S, **options}).code())
 
 
 async def reach(channel: grpc.aio.Channel, state: grpc.ChannelConnectivity) -> None:
@@ -89,7 +77,7 @@ class Door:
         return await asyncio.start_server(self._on_connection, HOST, port, reuse_port=True)
 
     def _on_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.knocks.append(time.monotonic())
+        self.knocks.append(asyncio.get_running_loop().time())
         writer.transport.abort()
         self._news.set()
 
@@ -106,10 +94,9 @@ async def test_call_of_a_port_that_is_refused_fails_at_once(client_wire: Wire) -
     with reserved() as port:
         async with calling(client_wire, port, backoff(60_000)) as channel:
             for _ in range(3):
-                call = channel.unary_unary(path("Method"))(b"q", timeout=25)
-                begun = time.monotonic()
-                assert await soon(call.code()) is UNAVAILABLE
-                assert time.monotonic() - begun < SLACK_S
+                call = channel.unary_unary(path("Method"))(b"q", timeout=FOREVER_S)
+                with takes(0):
+                    assert await soon(call.code()) is UNAVAILABLE
                 assert f"{HOST}:{port}" in (await call.details() or "")
             assert channel.get_state() is TRANSIENT_FAILURE
 
@@ -120,7 +107,7 @@ async def test_call_that_waits_for_a_server_is_served_by_the_one_that_appears(cl
     with reserved() as port:
         async with calling(client_wire, port, backoff(100, 200)) as channel:
             requests = iter([b"q"]) if kind.startswith("stream") else b"q"
-            call = getattr(channel, kind)(path("Method"))(requests, timeout=25, wait_for_ready=True)
+            call = getattr(channel, kind)(path("Method"))(requests, timeout=FOREVER_S, wait_for_ready=True)
             waiting = asyncio.ensure_future(call.code())
             await reach(channel, TRANSIENT_FAILURE)
             assert await soon(begin(channel)) is UNAVAILABLE
@@ -133,10 +120,11 @@ async def test_call_that_waits_for_a_server_is_served_by_the_one_that_appears(cl
                 assert channel.get_state() is READY
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_caller_that_tries_again_at_once_finds_the_server_that_appears(client_wire: Wire) -> None:
     """A loop without a pause leaves the channel the time to connect."""
     with reserved() as port:
-        async with calling(client_wire, port, backoff(100, 200)) as channel:
+        async with calling(client_wire, port, backoff(10, 10)) as channel:
             assert await soon(begin(channel)) is UNAVAILABLE
             async with raw.listen(port=port) as listener:
 
@@ -145,7 +133,7 @@ async def test_caller_that_tries_again_at_once_finds_the_server_that_appears(cli
 
                 serving = asyncio.ensure_future(serve())
                 method = channel.unary_unary(path("Method"))
-                while await method(b"q", timeout=25).code() is UNAVAILABLE:
+                while await method(b"q", timeout=FOREVER_S).code() is UNAVAILABLE:
                     pass
                 await soon(serving)
 
@@ -155,7 +143,7 @@ async def test_call_that_waits_for_a_server_meets_its_deadline(client_wire: Wire
     with reserved() as port:
         async with calling(client_wire, port, backoff(100, 200)) as channel:
             late = begin(channel, wait_for_ready=True, timeout=0.4)
-            call = channel.unary_unary(path("Method"))(b"q", timeout=25, wait_for_ready=True)
+            call = channel.unary_unary(path("Method"))(b"q", timeout=FOREVER_S, wait_for_ready=True)
             await reach(channel, TRANSIENT_FAILURE)
             call.cancel()
             assert await soon(call.code()) is grpc.StatusCode.CANCELLED
@@ -174,27 +162,27 @@ async def test_server_that_appears_is_found_without_a_call(client_wire: Wire) ->
                 assert channel.get_state() is READY
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_attempts_that_fail_come_at_growing_intervals(client_wire: Wire) -> None:
     """The first interval as it was set, each next one 1.6 times as long up to the longest, give or take a fifth."""
     with reserved() as port:
         door = Door()
-        async with await door.open(port), calling(client_wire, port, backoff(100, 200, 50)) as channel:
+        async with await door.open(port), calling(client_wire, port, backoff(1_000, 4_000)) as channel:
             waiting = begin(channel, wait_for_ready=True)
             gaps = await door.wait(6)
-            for gap, interval in zip(gaps, [0.1, 0.16, 0.2, 0.2, 0.2], strict=True):
-                assert interval * 0.75 <= gap <= interval * 1.25 + SLACK_S
-            assert sum(gaps) >= 0.8 * 0.86 - 0.05
+            assert gaps == pytest.approx([1, 1.6, 2.56, 4, 4], rel=0.21)
             waiting.cancel()
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_attempts_after_a_success_begin_with_the_first_interval(client_wire: Wire) -> None:
     """What is long past is forgiven."""
     with reserved() as port:
         door = Door()
-        async with calling(client_wire, port, backoff(50, 60_000, 50)) as channel:
+        async with calling(client_wire, port, backoff(500)) as channel:
             async with await door.open(port):
                 waiting = begin(channel, wait_for_ready=True)
-                await door.wait(5)  # the next one would come after more than a quarter of a second
+                await door.wait(5)
             async with raw.listen(port=port) as listener:
                 peer = await listener.accept()
                 await reply(peer)
@@ -203,27 +191,26 @@ async def test_attempts_after_a_success_begin_with_the_first_interval(client_wir
             again = Door()
             async with await again.open(port):
                 waiting = begin(channel, wait_for_ready=True)
-                first, second = (await again.wait(3))[:2]
-                assert first < 0.05 * 1.25 + 0.2
-                assert second < 0.08 * 1.25 + 0.2
+                assert await again.wait(3) == pytest.approx([0.5, 0.8], rel=0.21)
                 waiting.cancel()
 
 
+@pytest.mark.usefixtures("virtual_clock")
 @pytest.mark.parametrize("greets", [False, True])
 async def test_server_that_says_nothing_fails_the_attempt_in_time(client_wire: Wire, greets: bool) -> None:
     """A port that takes connections is not a server before its SETTINGS; one that sends no more than these is."""
     async with raw.listen(greets=greets) as listener, calling(client_wire, listener.port, backoff(100, 100, 300)) as channel:
-        begun = time.monotonic()
         code = begin(channel, timeout=0.5)
         if greets:
             await listener.accept()
             assert await soon(code) is grpc.StatusCode.DEADLINE_EXCEEDED
             assert len(listener.peers) == 1
         else:
-            assert await soon(code) is UNAVAILABLE
-            assert 0.25 <= time.monotonic() - begun <= 0.3 + SLACK_S
+            with takes(0.3):
+                assert await soon(code) is UNAVAILABLE
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_server_that_is_slow_to_answer_is_waited_for(client_wire: Wire) -> None:
     """min_reconnect_backoff is what an attempt may take, however short the back-off is."""
     async with (
@@ -240,6 +227,7 @@ async def test_server_that_is_slow_to_answer_is_waited_for(client_wire: Wire) ->
         assert len(listener.peers) == 1
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_server_that_goes_away_from_all_who_come_is_left_in_peace(client_wire: Wire) -> None:
     """Connections that were of no use are not made again in a hurry: a call that waits costs such a server little."""
     goodbye = h2.settings() + h2.goaway(0)
@@ -258,7 +246,6 @@ async def test_server_that_goes_away_from_all_who_come_is_left_in_peace(client_w
         calling(client_wire, server.sockets[0].getsockname()[1], backoff(1_000)) as channel,
     ):
         await soon(begin(channel, timeout=0.5, wait_for_ready=True))
-        # grpcio connects only when a call wants to, and fails each after two attempts.
         assert 1 <= knocks <= 6
 
 
@@ -272,7 +259,7 @@ async def test_server_restarted_again_and_again_loses_no_call_that_waits(rig: Ri
         channel = rig.connect(f"{HOST}:{port}", options=backoff(50, 100))
         method = channel.unary_unary(path("Echo"))
         for _ in range(3):
-            calls = [asyncio.ensure_future(method(b"x", timeout=25, wait_for_ready=True).code()) for _ in range(10)]
+            calls = [asyncio.ensure_future(method(b"x", timeout=FOREVER_S, wait_for_ready=True).code()) for _ in range(10)]
             await reach(channel, TRANSIENT_FAILURE)
             server = rig.pair.server.server()
             server.add_generic_rpc_handlers([service(Echo=unary_unary(echo))])

@@ -10,16 +10,15 @@ import grpc
 import hpack
 import pytest
 
-from kvwire.core import limits
 from tests.wire import frames as h2
 from tests.wire import raw
+from tests.wire.clock import eventually
 from tests.wire.pairs import (
     PAIRS,
     Context,
     Rig,
     opened,
     path,
-    refusal,
     service,
     soon,
     stream_stream,
@@ -51,9 +50,7 @@ async def count(requests: AsyncIterator[bytes], context: Context) -> bytes:
 
 async def settled(server: Any) -> None:
     """Nothing is held any more, and no call is under way."""
-    async with asyncio.timeout(5):
-        while server._memory.held or server.in_flight:
-            await asyncio.sleep(0.01)
+    await eventually(lambda: not (server._memory.held or server.in_flight))
 
 
 async def test_calls_that_are_refused_by_thousands_leave_their_connection_alone(rig: Rig) -> None:
@@ -97,9 +94,7 @@ async def test_stream_that_the_server_ends_early_takes_no_more_requests(rig: Rig
     call = channel.stream_stream(path("Early"))()
     await call.write(b"first")
     connection = channel._subchannel.connection
-    async with asyncio.timeout(5):
-        while connection.streams:
-            await asyncio.sleep(0.01)
+    await eventually(lambda: not connection.streams)
     with pytest.raises((asyncio.InvalidStateError, grpc.aio.AioRpcError)):
         await soon(call.write(b"late"))
     assert [await call.read(), await call.read(), await call.read()] == [b"one", b"two", grpc.aio.EOF]
@@ -180,11 +175,8 @@ async def test_connection_that_is_closed_for_its_memory_leaves_no_handler_behind
     assert begun == ended
 
 
-async def test_connection_that_others_push_out_is_closed_although_it_never_reads(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_connection_that_others_push_out_is_closed_although_it_never_reads(rig: Rig) -> None:
     """Who holds most goes when the memory is full, also in the middle of another connection's turn."""
-    monkeypatch.setattr(limits, "CLOSE_SECONDS_MAX", 0.2)
 
     async def big(request: bytes, context: Context) -> bytes:
         return bytes(5 * MIB)
@@ -197,15 +189,11 @@ async def test_connection_that_others_push_out_is_closed_although_it_never_reads
         await deaf.stop_reading()
         wide = h2.settings({h2.INITIAL_WINDOW_SIZE: 2**31 - 1}) + h2.window_update(0, 2**30)
         await deaf.send(wide, h2.request(1, path("Big")), h2.data(1, h2.message(b"x"), end=True))
-        async with asyncio.timeout(5):
-            while server._memory.held < 4 * MIB:
-                await asyncio.sleep(0.01)
+        await eventually(lambda: server._memory.held >= 4 * MIB)
         for stream in range(1, 20, 2):
             half = h2.data(stream, h2.message(bytes(16_000), length=3 * MIB)) + h2.data(stream, bytes(16_000)) * 15
             await other.send(h2.request(stream, path("Count")), half)
-        async with asyncio.timeout(5):
-            while len(server._links) > 1:
-                await asyncio.sleep(0.01)
+        await eventually(lambda: len(server._links) == 1)
         assert not other.ended
 
 
@@ -222,44 +210,6 @@ async def test_long_stream_of_compressed_messages_holds_one_at_a_time(rig: Rig) 
     call = rig.connect(served).stream_unary(path("Count"))
     assert await soon(call(requests(), compression=grpc.Compression.Gzip)) == b"40"
     await settled(server)
-
-
-async def test_server_that_goes_away_at_once_is_not_asked_thousands_of_times(rig: Rig) -> None:
-    """Connections that were of no use are followed by a pause."""
-    connections = 0
-    async with raw.listen(greets=False) as listener:
-
-        async def serve() -> None:
-            nonlocal connections
-            while True:
-                peer = await listener.accept()
-                connections += 1
-                await peer.send(h2.settings() + h2.goaway(0))
-
-        serving = asyncio.ensure_future(serve())
-        try:
-            call = rig.connect(listener.address).unary_unary(path("Echo"))
-            error = await refusal(call(b"", timeout=1.0, wait_for_ready=True))
-            assert error.code() is grpc.StatusCode.DEADLINE_EXCEEDED or error.code() is grpc.StatusCode.UNAVAILABLE
-        finally:
-            serving.cancel()
-            await asyncio.gather(serving, return_exceptions=True)
-    assert connections <= 10
-
-
-async def test_client_that_ends_its_deadlines_by_the_thousand_is_no_attacker(rig: Rig) -> None:
-    """All calls that one connection can carry may run into their deadlines at once."""
-
-    async def wait(request: bytes, context: Context) -> bytes:
-        await asyncio.Event().wait()
-        return b""
-
-    channel = await rig.open(Echo=unary_unary(echo), Wait=unary_unary(wait))
-    waiting = channel.unary_unary(path("Wait"))
-    outcomes = await asyncio.gather(*(waiting(b"", timeout=0.3) for _ in range(limits.STREAMS_MAX)), return_exceptions=True)
-    codes = {error.code() for error in outcomes if isinstance(error, grpc.aio.AioRpcError)}
-    assert codes == {grpc.StatusCode.DEADLINE_EXCEEDED}
-    assert await soon(channel.unary_unary(path("Echo"))(b"x")) == b"x"
 
 
 @pytest.mark.parametrize("kind", ["unary_stream", "stream_stream"])
@@ -279,8 +229,8 @@ async def test_stream_that_is_made_again_elsewhere_reaches_its_waiting_reader(ri
         serving = asyncio.ensure_future(serve())
         channel = rig.connect(listener.address)
         call = channel.unary_stream(path("Many"))(b"") if kind == "unary_stream" else channel.stream_stream(path("Many"))()
-        assert await soon(call.read(), 5) == b"here"
-        assert await soon(call.read(), 5) is grpc.aio.EOF
+        assert await soon(call.read()) == b"here"
+        assert await soon(call.read()) is grpc.aio.EOF
         await serving
 
 
@@ -303,7 +253,7 @@ async def test_writer_that_waits_for_a_window_learns_that_the_call_has_ended(rig
         else:
             await peer.close()
         with pytest.raises((asyncio.InvalidStateError, grpc.aio.AioRpcError)):
-            await soon(writing, 5)
-        assert await soon(call.read(), 5) == b"unread"
+            await soon(writing)
+        assert await soon(call.read()) == b"unread"
         with pytest.raises(grpc.aio.AioRpcError):
-            await soon(call.read(), 5)
+            await soon(call.read())

@@ -3,20 +3,33 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
 import pytest
 
-from tests.wire.pairs import GRPCIO, Context, Rig, Served, collect, path, refusal, service, soon, unary_stream, unary_unary
+from tests.wire.clock import takes
+from tests.wire.pairs import (
+    FOREVER_S,
+    GRPCIO,
+    Context,
+    Rig,
+    Served,
+    collect,
+    path,
+    refusal,
+    service,
+    soon,
+    unary_stream,
+    unary_unary,
+)
 from tests.wire.stage import KINDS, Stage, StatusCode, assert_cancelled, result
 
 State = grpc.ChannelConnectivity
 QUICK = [
     ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.min_reconnect_backoff_ms", 100),
+    ("grpc.min_reconnect_backoff_ms", 60_000),
     ("grpc.max_reconnect_backoff_ms", 200),
 ]
 """Connects again soon."""
@@ -100,15 +113,14 @@ async def test_channel_whose_server_stops_is_idle_and_returns(rig: Rig) -> None:
 async def test_call_without_server_is_unavailable_at_once(rig: Rig) -> None:
     """All kinds, from the first on; also with `wait_for_ready=False`, and with a long deadline."""
     channel = rig.connect(await vacant(rig), options=QUICK)
-    before = time.monotonic()
     for more in ({}, {"wait_for_ready": False}, {"timeout": 60}):
-        error = await refusal(channel.unary_unary(path("E"))(b"x", **more))
+        with takes(0):
+            error = await refusal(channel.unary_unary(path("E"))(b"x", **more))
         assert error.code() is StatusCode.UNAVAILABLE
         assert "127.0.0.1" in error.details()
         assert (await refusal(collect(channel.unary_stream(path("G"))(b"x", **more)))).code() is StatusCode.UNAVAILABLE
         assert (await refusal(channel.stream_unary(path("E"))([b"x"], **more))).code() is StatusCode.UNAVAILABLE
         assert (await refusal(collect(channel.stream_stream(path("E"))([b"x"], **more)))).code() is StatusCode.UNAVAILABLE
-    assert time.monotonic() - before < 5
     assert channel.get_state() in (State.TRANSIENT_FAILURE, State.CONNECTING)
 
 
@@ -218,7 +230,8 @@ async def test_close_of_an_unused_channel_is_quick(rig: Rig) -> None:
     """Nothing was opened, nothing has to be waited for; `async with` closes, too."""
     served = await serve(rig)
     unused = rig.connect(served)
-    await soon(unused.close(10), 1)
+    with takes(0):
+        await soon(unused.close(FOREVER_S))
     async with rig.connect(served) as channel:
         assert await soon(channel.unary_unary(path("E"))(b"x")) == b"x"
     assert channel.get_state() is State.SHUTDOWN
@@ -237,7 +250,7 @@ async def test_close_with_grace_waits_for_calls(rig: Rig) -> None:
     method = channel.unary_unary(path("P"))
     call = method(b"x")
     await soon(started.wait())
-    closing = asyncio.ensure_future(channel.close(20))
+    closing = asyncio.ensure_future(channel.close(FOREVER_S))
     await asyncio.sleep(0)
     with pytest.raises(grpc.aio.UsageError):
         await soon(method(b"new"))
@@ -256,9 +269,8 @@ async def test_close_with_grace_cancels_what_takes_longer(rig: Rig) -> None:
     calls = [begin[kind]() for kind in KINDS]
     for _ in KINDS:
         await soon(stage.started.get())
-    before = time.monotonic()
-    await soon(rig.channels[-1].close(0.2))
-    assert 0.19 < time.monotonic() - before < 2
+    with takes(0.2):
+        await soon(rig.channels[-1].close(0.2))
     for call in calls:
         await assert_cancelled(call)
         assert await soon(stage.ended.get()) == "cancelled"

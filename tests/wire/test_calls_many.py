@@ -8,6 +8,7 @@ from typing import Any
 
 import grpc
 
+from tests.wire.clock import guard_s
 from tests.wire.pairs import GRPCIO, Context, Rig, collect, path, refusal, soon, stream_stream, unary_stream, unary_unary
 
 StatusCode = grpc.StatusCode
@@ -48,7 +49,7 @@ async def test_thousand_calls_at_once_are_all_in_their_handlers(rig: Rig) -> Non
     crowd = Crowd(1000)
     method = await rig.unary_unary(crowd.join)
     requests = [b"%d" % number for number in range(1000)]
-    assert await soon(asyncio.gather(*map(method, requests)), 20) == requests
+    assert await soon(asyncio.gather(*map(method, requests))) == requests
     assert crowd.most == 1000
 
 
@@ -69,7 +70,7 @@ async def test_hundreds_of_streams_at_once_get_their_own(rig: Rig) -> None:
     calls += [collect(both([b"%d" % number, b"end"])) for number in range(250)]
     wanted: list[Any] = [[b"%d %d" % (number, turn) for turn in range(3)] for number in range(250)]
     wanted += [[b"%d" % number, b"end"] for number in range(250)]
-    assert await soon(asyncio.gather(*calls), 20) == wanted
+    assert await soon(asyncio.gather(*calls)) == wanted
 
 
 async def test_calls_beyond_concurrent_streams_wait_their_turn(rig: Rig) -> None:
@@ -81,7 +82,7 @@ async def test_calls_beyond_concurrent_streams_wait_their_turn(rig: Rig) -> None
     method = await rig.unary_unary(crowd.pass_by, server={"options": [("grpc.max_concurrent_streams", 7)]})
     await soon(method(b"first"))  # (Before the server's settings are here, a client may send more.)
     requests = [b"%d" % number for number in range(300)]
-    answers = await soon(asyncio.gather(*map(method, requests), return_exceptions=True), 20)
+    answers = await soon(asyncio.gather(*map(method, requests), return_exceptions=True))
     if rig.pair.server.name == GRPCIO:
         refused = [answer for answer in answers if isinstance(answer, grpc.aio.AioRpcError)]
         assert {error.code() for error in refused} <= {StatusCode.UNAVAILABLE}
@@ -171,7 +172,7 @@ async def test_calls_that_end_in_any_way_make_room_again(rig: Rig) -> None:
 
 async def _until_served(method: Any) -> None:
     """Calls until there is room, which nothing but RESOURCE_EXHAUSTED may deny."""
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(guard_s()):
         while (code := await (call := method(b"x")).code()) is StatusCode.RESOURCE_EXHAUSTED:
             pass
     assert code is StatusCode.OK

@@ -14,6 +14,7 @@ import grpc
 import pytest
 
 from tests.wire.pairs import (
+    FOREVER_S,
     GRPCIO,
     Context,
     Rig,
@@ -180,8 +181,8 @@ async def test_second_request_of_unary_method_is_refused(rig: Rig) -> None:
         yield request
 
     channel = await rig.open(U=unary_unary(handler), G=unary_stream(stream))
-    unary = channel.stream_unary(path("U"))([b"a", b"b"], timeout=10)
-    streamed = collect(channel.stream_stream(path("G"))([b"a", b"b"], timeout=10))
+    unary = channel.stream_unary(path("U"))([b"a", b"b"], timeout=FOREVER_S)
+    streamed = collect(channel.stream_stream(path("G"))([b"a", b"b"], timeout=FOREVER_S))
     if rig.pair.server.name == GRPCIO:
         assert await soon(unary) == b"a"
         assert await soon(streamed) == [b"a"]
@@ -204,7 +205,7 @@ async def test_missing_request_of_unary_method_is_refused(rig: Rig) -> None:
         yield request
 
     channel = await rig.open(U=unary_unary(handler), G=unary_stream(stream))
-    patience = 0.1 if rig.pair.server.name == GRPCIO else 10
+    patience = 0.1 if rig.pair.server.name == GRPCIO else FOREVER_S
     code = StatusCode.DEADLINE_EXCEEDED if rig.pair.server.name == GRPCIO else StatusCode.UNIMPLEMENTED
     assert (await refusal(channel.stream_unary(path("U"))([], timeout=patience))).code() is code
     assert (await refusal(collect(channel.stream_stream(path("G"))([], timeout=patience)))).code() is code
@@ -214,7 +215,7 @@ async def test_missing_request_of_unary_method_is_refused(rig: Rig) -> None:
 async def test_second_response_of_unary_call_is_refused(rig: Rig) -> None:
     """A server that answers twice gives UNIMPLEMENTED at a caller of one answer; grpcio waits for its deadline."""
     channel = await rig.open(G=unary_stream(twice))
-    patience = 0.1 if rig.pair.client.name == GRPCIO else 10
+    patience = 0.1 if rig.pair.client.name == GRPCIO else FOREVER_S
     code = StatusCode.DEADLINE_EXCEEDED if rig.pair.client.name == GRPCIO else StatusCode.UNIMPLEMENTED
     assert (await refusal(channel.unary_unary(path("G"))(b"", timeout=patience))).code() is code
     assert (await refusal(channel.stream_unary(path("G"))([b""], timeout=patience))).code() is code

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.wire.pairs import GRPCIO, Context, Rig, path, soon, unary_stream, unary_unary
+from tests.wire.pairs import Context, Rig, path, soon, unary_stream, unary_unary
 from tests.wire.stage import StatusCode, assert_cancelled, assert_unwound
 
 
@@ -257,12 +257,10 @@ async def test_handler_that_swallows_its_cancellation_harms_nobody(rig: Rig, cap
     assert await soon(channel.unary_unary(path("E"))(b"on")) == b"on"
 
 
+@pytest.mark.usefixtures("virtual_clock")
 @pytest.mark.parametrize("timeout", [None, 0.2], ids=["cancel", "deadline"])
 async def test_context_of_a_cancelled_call_says_so(rig: Rig, timeout: float | None) -> None:
-    """`done()` and `cancelled()` while the handler is unwound, in its callbacks, and for who kept the context.
-
-    (grpcio says neither of a call that ended without its handler's doing.)
-    """
+    """`done()` and `cancelled()` while the handler is unwound, in its callbacks, and for who kept the context."""
     started, ended = asyncio.Event(), asyncio.Event()
     told: list[tuple[str, bool, bool]] = []
     kept: list[Context] = []
@@ -291,9 +289,8 @@ async def test_context_of_a_cancelled_call_says_so(rig: Rig, timeout: float | No
     if timeout is None:
         call.cancel()
     await soon(ended.wait())
-    is_over = rig.pair.server.name != GRPCIO
-    assert told == [("running", False, False), ("unwound", is_over, is_over), ("callback", is_over, is_over)]
-    assert (kept[0].done(), kept[0].cancelled()) == (is_over, is_over)
+    assert told == [("running", False, False), ("unwound", True, True), ("callback", True, True)]
+    assert (kept[0].done(), kept[0].cancelled()) == (True, True)
 
 
 async def test_context_of_an_ended_call_is_done_not_cancelled(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:

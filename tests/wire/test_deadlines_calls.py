@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from typing import Any
 
@@ -13,7 +12,9 @@ import pytest
 import kvwire
 from tests.wire import frames as h2
 from tests.wire import raw
+from tests.wire.clock import VirtualClock, guard_s, takes
 from tests.wire.pairs import (
+    FOREVER_S,
     GRPCIO,
     WIRES,
     Context,
@@ -28,14 +29,9 @@ from tests.wire.pairs import (
     unary_unary,
 )
 from tests.wire.serving import served
-from tests.wire.stage import assert_unwound
 
 StatusCode = grpc.StatusCode
 SHORT = 0.15
-TIME_FOR_MESSAGES = 0.8
-"""A deadline before which a busy machine still gets some messages through."""
-LATE = 2.0
-"""How long after its deadline a call may end on a busy machine."""
 
 
 async def ready(rig: Rig) -> None:
@@ -48,11 +44,9 @@ async def waiting(request: bytes, context: Context) -> bytes:
     return b""
 
 
-async def expired(call: Any) -> float:
-    """Seconds until the call ended by its deadline."""
-    before = time.monotonic()
+async def expired(call: Any) -> None:
+    """Assert that the call ends with DEADLINE_EXCEEDED."""
     assert (await refusal(call)).code() is StatusCode.DEADLINE_EXCEEDED
-    return time.monotonic() - before
 
 
 async def remaining(request: bytes, context: Context) -> bytes:
@@ -67,13 +61,21 @@ async def test_time_remaining_without_deadline_is_none(rig: Rig) -> None:
     assert call.time_remaining() is None
 
 
-@pytest.mark.parametrize("timeout", [0.5, 5, 29.9, 100, 3600, 1e5, 1e6, 1e7, 9e7])
+@pytest.mark.parametrize("timeout", [299.9, 3600, 1e5, 1e6, 1e7, 9e7])
 async def test_time_remaining_of_any_length_reaches_the_handler(rig: Rig, timeout: float) -> None:
-    """From half a second to years; a client may round up what it sends, by two percent at most."""
+    """From minutes to years; a client may round up what it sends, by two percent at most."""
     method = await rig.unary_unary(remaining)
     call = method(b"", timeout=timeout)
-    assert timeout - LATE < float(await soon(call)) <= timeout * 1.02
+    assert timeout - guard_s() < float(await soon(call)) <= timeout * 1.02
     assert call.time_remaining() <= timeout
+
+
+@pytest.mark.usefixtures("virtual_clock")
+@pytest.mark.parametrize("timeout", [0.05, 0.5, 5, 29.9])
+async def test_time_remaining_of_a_short_deadline_is_exact(rig: Rig, timeout: float) -> None:
+    """The handler has the time that the caller gave."""
+    method = await rig.unary_unary(remaining)
+    assert float(await soon(method(b"", timeout=timeout))) == pytest.approx(timeout, rel=0.02)
 
 
 async def test_time_out_too_long_for_the_wire_still_works(rig: Rig) -> None:
@@ -83,6 +85,7 @@ async def test_time_out_too_long_for_the_wire_still_works(rig: Rig) -> None:
         assert float(await soon(method(b"", timeout=timeout))) > 1e7
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_handler_that_waits_is_cut_off_in_time(rig: Rig) -> None:
     """Caller and handler both learn it: DEADLINE_EXCEEDED here, CancelledError there."""
     ended: asyncio.Queue[Any] = asyncio.Queue()
@@ -98,8 +101,9 @@ async def test_handler_that_waits_is_cut_off_in_time(rig: Rig) -> None:
     method = await rig.unary_unary(handler)
     await ready(rig)
     call = method(b"", timeout=SHORT)
-    assert 0 < call.time_remaining() <= SHORT
-    assert SHORT * 0.9 < await expired(call) < SHORT + LATE
+    assert call.time_remaining() == pytest.approx(SHORT)
+    with takes(SHORT):
+        await expired(call)
     assert call.time_remaining() == 0
     assert call.done()
     assert not call.cancelled()
@@ -107,6 +111,7 @@ async def test_handler_that_waits_is_cut_off_in_time(rig: Rig) -> None:
     assert {await soon(ended.get()), await soon(ended.get())} == {"callback", "in time"}
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_handler_that_ignores_its_end_delays_no_caller(rig: Rig) -> None:
     """The caller's clock decides; what the handler returns afterwards goes nowhere."""
     go, ended = asyncio.Event(), asyncio.Event()
@@ -122,7 +127,8 @@ async def test_handler_that_ignores_its_end_delays_no_caller(rig: Rig) -> None:
 
     channel = await rig.open(S=unary_unary(stubborn), R=unary_unary(remaining))
     await ready(rig)
-    assert await expired(channel.unary_unary(path("S"))(b"", timeout=SHORT)) < SHORT + LATE
+    with takes(SHORT):
+        await expired(channel.unary_unary(path("S"))(b"", timeout=SHORT))
     assert await soon(channel.unary_unary(path("R"))(b"")) == b"None"
     go.set()
     await soon(ended.wait())
@@ -138,12 +144,14 @@ async def test_deadline_already_past_fails_at_once(rig: Rig, timeout: float) -> 
         yield b""
 
     channel = await rig.open(U=unary_unary(waiting), G=unary_stream(stream), C=stream_unary(waiting), B=stream_stream(stream))
-    assert await expired(channel.unary_unary(path("U"))(b"", timeout=timeout)) < LATE
-    assert await expired(channel.unary_stream(path("G"))(b"", timeout=timeout).read()) < LATE
-    assert await expired(channel.stream_unary(path("C"))(timeout=timeout)) < LATE
-    assert await expired(channel.stream_stream(path("B"))(timeout=timeout).read()) < LATE
+    with takes(0):
+        await expired(channel.unary_unary(path("U"))(b"", timeout=timeout))
+        await expired(channel.unary_stream(path("G"))(b"", timeout=timeout).read())
+        await expired(channel.stream_unary(path("C"))(timeout=timeout))
+        await expired(channel.stream_stream(path("B"))(timeout=timeout).read())
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_deadline_within_a_response_stream_ends_it(rig: Rig) -> None:
     """Messages that came before are delivered; then the stream ends as DEADLINE_EXCEEDED, on both sides."""
     ended: asyncio.Queue[str] = asyncio.Queue()
@@ -162,24 +170,24 @@ async def test_deadline_within_a_response_stream_ends_it(rig: Rig) -> None:
     got = []
 
     async def read() -> None:
-        async for message in method(b"", timeout=TIME_FOR_MESSAGES):
+        async for message in method(b"", timeout=SHORT):
             got.append(message)
 
     await expired(read())
     assert got == [b"1", b"2"]
     assert await soon(ended.get()) == "cancelled"
 
-    call = method(b"", timeout=TIME_FOR_MESSAGES)
+    call = method(b"", timeout=SHORT)
     assert [await call.read(), await call.read()] == [b"1", b"2"]
     await expired(call.read())
     await expired(call.read())
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_deadline_within_a_request_stream_ends_it(rig: Rig) -> None:
     """The handler's reading stops, the caller's writing fails, the answer is DEADLINE_EXCEEDED.
 
-    A handler on grpcio may first see an end of the stream and is cancelled at its next step; on kvwire it is cancelled at once,
-    so that it cannot take a stream which was cut off for one which is complete.
+    The handler is cancelled at once, so that it cannot take a stream which was cut off for one which is complete.
     """
     ended: asyncio.Queue[str] = asyncio.Queue()
 
@@ -202,9 +210,10 @@ async def test_deadline_within_a_request_stream_ends_it(rig: Rig) -> None:
     with pytest.raises(asyncio.InvalidStateError):
         await call.write(b"2")
     await call.done_writing()
-    await assert_unwound(rig, ended)
+    assert await soon(ended.get()) == "cancelled"
 
 
+@pytest.mark.usefixtures("virtual_clock")
 @pytest.mark.parametrize("style", ["generator", "write"])
 async def test_deadline_while_response_is_blocked_ends_the_handler(rig: Rig, style: str) -> None:
     """A caller that reads nothing holds no handler longer than to the deadline."""
@@ -274,12 +283,12 @@ async def test_deadline_of_one_call_touches_no_other(rig: Rig) -> None:
     for call in short:
         assert (await refusal(call)).code() is StatusCode.DEADLINE_EXCEEDED
     assert await soon(channel.unary_unary(path("R"))(b"")) == b"None"
-    assert float(await soon(channel.unary_unary(path("R"))(b"", timeout=100))) > 90
+    assert float(await soon(channel.unary_unary(path("R"))(b"", timeout=FOREVER_S))) > FOREVER_S - guard_s()
     go.set()
     assert await soon(beside) == b"None"
 
 
-async def test_reset_behind_the_deadline_is_the_deadline() -> None:
+async def test_reset_behind_the_deadline_is_the_deadline(virtual_clock: VirtualClock) -> None:
     """All that some servers do when a deadline passes is to reset the stream, and a busy client may hear of it before it looks
     at its own clock. (With grpcio's, which has threads, it depends on chance what the caller is told.)"""
     async with raw.listen() as listener:
@@ -289,7 +298,7 @@ async def test_reset_behind_the_deadline_is_the_deadline() -> None:
                 waiting = asyncio.ensure_future(kind(path("Method"))(b"", timeout=SHORT).code())
                 peer = listener.peers[0] if listener.peers else await listener.accept()
                 stream = (await listener.request(peer)).stream
-                time.sleep(SHORT)  # The event loop is busy.  # noqa: ASYNC251
+                virtual_clock.stall(SHORT)
                 await peer.send(h2.rst(stream, h2.CANCEL))
                 assert await soon(waiting) is StatusCode.DEADLINE_EXCEEDED
         finally:
@@ -301,14 +310,14 @@ async def test_server_keeps_deadlines_of_a_caller_that_does_not() -> None:
     async with served(WIRES[1], service(Wait=unary_unary(waiting))) as address, raw.connect(address) as peer:
 
         async def call(stream: int, ms: int) -> None:
-            began = time.monotonic()
-            assert (await peer.call(stream, path("Wait"), b"", [("grpc-timeout", f"{ms}m")])).status == 4
-            assert ms / 1000 - 0.01 <= time.monotonic() - began < ms / 1000 + LATE
+            with takes(ms / 1000):
+                assert (await peer.call(stream, path("Wait"), b"", [("grpc-timeout", f"{ms}m")])).status == 4
 
         await asyncio.gather(call(1, 900), call(3, 100), call(5, 600))
         await call(7, 300)
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_answer_before_the_deadline_leaves_no_timer(rig: Rig) -> None:
     """A call that is done stays done, also when its deadline passes."""
     method = await rig.unary_unary(remaining)

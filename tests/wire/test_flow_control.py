@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
+from tests.wire.clock import guard_s
 from tests.wire.pairs import (
     Context,
     Rig,
@@ -41,7 +42,7 @@ def chunk(number: int) -> bytes:
 async def stalled(count: Callable[[], int]) -> int:
     """Waits until a count that has begun moves no more."""
     last, since = -1, 0
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(guard_s()):
         while since < 3 or not last:
             await asyncio.sleep(0.03)
             since = since + 1 if count() == last else 0

@@ -12,7 +12,7 @@ import pytest
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.frames import data, frame, headers, message, response, rst, trailers, trailers_only, window_update
-from tests.wire.pairs import Wire, path, soon
+from tests.wire.pairs import FOREVER_S, Wire, path, soon
 
 BROKEN = frozenset({"UNKNOWN", "INTERNAL", "UNAVAILABLE"})
 """A connection on which the server broke the protocol: grpcio says UNKNOWN for most."""
@@ -225,12 +225,12 @@ async def outcome(wire: Wire, sent: Callable[[int], bytes]) -> str:
     async with raw.listen() as listener:
         channel = wire.insecure_channel(listener.address)
         try:
-            call = channel.unary_unary(path("Method"))(b"question", timeout=20)
+            call = channel.unary_unary(path("Method"))(b"question", timeout=FOREVER_S)
             waiting = asyncio.ensure_future(call.code())
             peer = await listener.accept()
             await peer.send(sent((await listener.request(peer)).stream))
             try:
-                return (await soon(waiting, 5)).name
+                return (await soon(waiting)).name
             except TimeoutError:
                 return "HANGS"
         finally:
@@ -263,11 +263,11 @@ async def test_refused_stream_before_any_answer_fails_the_call(client_wire: Wire
         channel = client_wire.insecure_channel(listener.address)
         try:
             call = channel.unary_unary(path("Method"))
-            waiting = asyncio.ensure_future(call(b"question", timeout=20).code())
+            waiting = asyncio.ensure_future(call(b"question", timeout=FOREVER_S).code())
             peer = await listener.accept()
             await peer.send(rst((await listener.request(peer)).stream, h2.REFUSED_STREAM))
             assert await soon(waiting) is grpc.StatusCode.UNAVAILABLE
-            again = asyncio.ensure_future(call(b"again", timeout=20).code())
+            again = asyncio.ensure_future(call(b"again", timeout=FOREVER_S).code())
             await peer.send(answer()((await listener.request(peer)).stream))
             assert await soon(again) is grpc.StatusCode.OK
             assert len([frame for frame in peer.seen if frame.type == h2.HEADERS]) == 2
@@ -275,8 +275,9 @@ async def test_refused_stream_before_any_answer_fails_the_call(client_wire: Wire
             await channel.close()
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_second_message_of_a_unary_answer_is_refused(client_wire: Wire) -> None:
-    """The specification says UNIMPLEMENTED; grpcio waits until the deadline."""
+    """The specification says UNIMPLEMENTED."""
     async with raw.listen() as listener:
         channel = client_wire.insecure_channel(listener.address)
         try:
@@ -285,7 +286,7 @@ async def test_second_message_of_a_unary_answer_is_refused(client_wire: Wire) ->
             stream = (await listener.request(peer)).stream
             await peer.send(answer(body=message(b"a") * 2)(stream))
             code = (await soon(waiting)).name
-            assert code == "DEADLINE_EXCEEDED" if client_wire.name == "grpcio" else code in ("INTERNAL", "UNIMPLEMENTED")
+            assert code in ("INTERNAL", "UNIMPLEMENTED")
         finally:
             await channel.close()
 
@@ -316,7 +317,7 @@ async def test_frame_of_a_server_on_a_wrong_stream_is_an_error(client_wire: Wire
     async with raw.listen() as listener:
         channel = client_wire.insecure_channel(listener.address)
         try:
-            call = channel.unary_unary(path("Method"))(b"question", timeout=20)
+            call = channel.unary_unary(path("Method"))(b"question", timeout=FOREVER_S)
             waiting = asyncio.ensure_future(call.code())
             peer = await listener.accept()
             stream = (await listener.request(peer)).stream
@@ -339,14 +340,14 @@ async def test_client_after_a_broken_connection_makes_a_new_one(client_wire: Wir
     async with raw.listen() as listener:
         channel = client_wire.insecure_channel(listener.address, options=[("grpc.initial_reconnect_backoff_ms", 100)])
         try:
-            call = channel.unary_unary(path("Method"))(b"question", timeout=20)
+            call = channel.unary_unary(path("Method"))(b"question", timeout=FOREVER_S)
             waiting = asyncio.ensure_future(call.code())
             peer = await listener.accept()
             await peer.send(VIOLATIONS[name].sent((await listener.request(peer)).stream))
             assert await soon(waiting) is not grpc.StatusCode.OK
             await peer.end()
             again = asyncio.ensure_future(
-                channel.unary_unary(path("Method"))(b"question", timeout=20, wait_for_ready=True).code()
+                channel.unary_unary(path("Method"))(b"question", timeout=FOREVER_S, wait_for_ready=True).code()
             )
             peer = await listener.accept()
             await peer.send(answer()((await listener.request(peer)).stream))

@@ -9,6 +9,7 @@ import asyncio
 
 from tests.wire import frames as h2
 from tests.wire import raw
+from tests.wire.clock import guard_s
 from tests.wire.frames import data, frame, headers, literal, message, request, request_fields, settings, window_update
 from tests.wire.observing import Case, departures
 from tests.wire.pairs import Context, Wire, path, service, unary_unary
@@ -191,7 +192,7 @@ async def test_http1_request_is_hung_up_on_at_once(server_wire: Wire) -> None:
         reader, writer = await asyncio.open_connection(*address.split(":"))
         try:
             writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
-            async with asyncio.timeout(raw.PATIENCE_S):
+            async with asyncio.timeout(guard_s()):
                 try:
                     while await reader.read(1000):
                         pass

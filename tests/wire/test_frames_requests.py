@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.frames import data, headers, message, request, request_fields
@@ -177,7 +179,7 @@ TIMEOUTS |= {
     "0S": Case(request(1, ECHO, [("grpc-timeout", "0S")]) + BODY, "4"),
     "0n": Case(request(1, ECHO, [("grpc-timeout", "0n")]) + BODY, "4"),
     # The specification allows eight digits.
-    "100000000n": Case(request(1, ECHO, [("grpc-timeout", "100000000n")]) + BODY, "OK", {"OK", *REFUSED}),
+    "100000000u": Case(request(1, ECHO, [("grpc-timeout", "100000000u")]) + BODY, "OK", {"OK", *REFUSED}),
     "18446744073709551617S": Case(request(1, ECHO, [("grpc-timeout", "18446744073709551617S")]) + BODY, "OK", {"OK", *REFUSED}),
 }
 
@@ -212,13 +214,14 @@ async def test_grpc_timeout_malformed_or_over_is_refused(server_wire: Wire) -> N
         assert await departures(server_wire, address, TIMEOUTS) == {}
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_grpc_timeout_in_every_unit_reaches_the_handler(server_wire: Wire) -> None:
     """H, M, S, m, u, n; leading zeros; eight digits."""
     async with served(server_wire, METHODS) as address, raw.connect(address) as peer:
         for number, (text, seconds) in enumerate(TIMEOUTS_TAKEN.items()):
             answer = await peer.call(1 + 2 * number, path("Remaining"), b"", [("grpc-timeout", text)])
             assert answer.status == 0, text
-            assert max(seconds - 20, seconds * 0.5) < float(answer.messages[0]) <= seconds, text
+            assert float(answer.messages[0]) == pytest.approx(seconds, abs=0.001), text
 
 
 async def test_unsupported_encoding_tells_which_are_supported(server_wire: Wire) -> None:

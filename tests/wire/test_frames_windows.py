@@ -11,7 +11,7 @@ import pytest
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.frames import INITIAL_WINDOW_SIZE, WINDOW, data, message, request, settings, window_update
-from tests.wire.pairs import Context, Wire, path, service, soon, stream_stream, unary_stream, unary_unary
+from tests.wire.pairs import FOREVER_S, Context, Wire, path, service, soon, stream_stream, unary_stream, unary_unary
 from tests.wire.serving import served
 from tests.wire.windows import room
 
@@ -203,14 +203,14 @@ async def test_client_sends_no_more_than_the_server_allows(client_wire: Wire, wi
         channel = client_wire.insecure_channel(listener.address)
         try:
             call = channel.unary_unary(path("Method"))
-            first = asyncio.ensure_future(call(b"", timeout=20))
+            first = asyncio.ensure_future(call(b"", timeout=FOREVER_S))
             peer = await listener.accept()
             await reply(peer, (await listener.request(peer)).stream)
             assert await soon(first) == b"done"
             peer.refills = False
             await peer.send(settings({INITIAL_WINDOW_SIZE: window}))
             await peer.settled()
-            second = asyncio.ensure_future(call(b"q" * 5000, timeout=20))
+            second = asyncio.ensure_future(call(b"q" * 5000, timeout=FOREVER_S))
             stream = (await listener.request(peer)).stream
             await receive(peer, window, stream)
             await peer.send(settings({INITIAL_WINDOW_SIZE: 4000}))
@@ -229,6 +229,7 @@ async def reply(peer: raw.Peer, stream: int) -> None:
     await peer.send(h2.response(stream), data(stream, message(b"done")), h2.trailers(stream))
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_client_whose_server_never_opens_the_window_meets_its_deadline(client_wire: Wire) -> None:
     """A request that cannot be sent hangs nobody: the deadline ends it, and the stream is reset."""
     async with raw.listen({INITIAL_WINDOW_SIZE: 0}) as listener:

@@ -10,14 +10,16 @@ import pytest
 
 from tests.wire import raw
 from tests.wire.certificates import authority
+from tests.wire.clock import eventually
 from tests.wire.frames import goaway, settings
-from tests.wire.pairs import HOST, Context, Rig, Wire, path, service, soon, unary_unary
+from tests.wire.pairs import FOREVER_S, HOST, Context, Rig, Wire, path, service, soon, unary_unary
 from tests.wire.test_goaway_clients import Calls, reply
 
 READY = grpc.ChannelConnectivity.READY
 OK, UNAVAILABLE = grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE
 
 
+@pytest.mark.usefixtures("virtual_clock")
 @pytest.mark.parametrize("answers", [True, False])
 @pytest.mark.parametrize("ending", ["its call ends", "it is lost"])
 async def test_old_connection_that_ends_while_a_new_one_is_made_says_nothing_of_it(
@@ -50,7 +52,7 @@ async def test_old_connection_that_ends_while_a_new_one_is_made_says_nothing_of_
                 assert await soon(new_call) is OK
                 assert len(listener.peers) == 2
             else:
-                assert await soon(new_call, 5) is UNAVAILABLE
+                assert await soon(new_call) is UNAVAILABLE
         finally:
             await channel.close()
 
@@ -105,26 +107,26 @@ async def test_server_replaced_on_its_port_under_load_fails_no_call(rig: Rig) ->
         return server, port
 
     async def call_on() -> None:
-        number = 0
+        nonlocal answered
         while not over.is_set():
-            number += 1
-            call = method(b"x", timeout=25)
+            call = method(b"x", timeout=FOREVER_S)
             assert await call.code() in permitted, await call.details()
-        done.append(number)
+            answered += 1
 
-    over, done = asyncio.Event(), list[int]()
+    over = asyncio.Event()
+    answered = 0
     server, port = await serve(0)
     try:
         method = rig.connect(f"{HOST}:{port}").unary_unary(path("Echo"))
         callers = [asyncio.ensure_future(call_on()) for _ in range(20)]
         for _ in range(5):
-            await asyncio.sleep(0.05)
+            answered = 0
+            await eventually(lambda: answered >= 60 or any(caller.done() for caller in callers))  # noqa: B023 (used at once)
             old, (server, same) = server, await serve(port)
             assert same == port
-            await soon(old.stop(20))
+            await soon(old.stop(FOREVER_S))
         over.set()
         await soon(asyncio.gather(*callers))
-        assert sum(done) > 50
     finally:
         over.set()
         await soon(server.stop(None))

@@ -13,7 +13,7 @@ import pytest
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.frames import data, goaway, message, response, settings, trailers
-from tests.wire.pairs import Wire, path, soon
+from tests.wire.pairs import FOREVER_S, Wire, path, soon
 
 OK, UNAVAILABLE = grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE
 
@@ -26,7 +26,7 @@ class Calls:
 
     def begin(self, body: bytes = b"q", **options: Any) -> asyncio.Future[grpc.StatusCode]:
         """A unary call's code, once it has one."""
-        return asyncio.ensure_future(self.channel.unary_unary(path("Method"))(body, timeout=20, **options).code())
+        return asyncio.ensure_future(self.channel.unary_unary(path("Method"))(body, timeout=FOREVER_S, **options).code())
 
     async def arrived(self, peer: raw.Peer) -> int:
         """The stream of the next call that has arrived whole."""
@@ -61,7 +61,9 @@ async def requests() -> AsyncIterator[bytes]:
 async def test_goaway_below_a_call_has_it_made_again_elsewhere(client_wire: Wire, kind: str) -> None:
     """A call that the server says it never saw is made again on a new connection, whole, and nobody notices."""
     async with calling(client_wire) as calls:
-        call = getattr(calls.channel, kind)(path("Method"))(requests() if kind.startswith("stream") else b"one", timeout=20)
+        call = getattr(calls.channel, kind)(path("Method"))(
+            requests() if kind.startswith("stream") else b"one", timeout=FOREVER_S
+        )
         code = asyncio.ensure_future(call.code())
         first = await calls.listener.accept()
         await calls.arrived(first)
@@ -82,7 +84,9 @@ async def test_goaway_below_a_call_has_it_made_again_elsewhere(client_wire: Wire
 async def test_goaway_below_a_call_twice_fails_it(client_wire: Wire, kind: str) -> None:
     """Made again once, not for ever: whoever meets two servers that go away is told."""
     async with calling(client_wire) as calls:
-        call = getattr(calls.channel, kind)(path("Method"))(requests() if kind.startswith("stream") else b"one", timeout=20)
+        call = getattr(calls.channel, kind)(path("Method"))(
+            requests() if kind.startswith("stream") else b"one", timeout=FOREVER_S
+        )
         code = asyncio.ensure_future(call.code())
         for _ in range(2):
             assert not code.done()
@@ -234,7 +238,7 @@ async def test_call_that_waits_for_its_turn_meets_its_deadline(client_wire: Wire
         peer = await calls.listener.accept()
         stream = await calls.arrived(peer)
         method = calls.channel.unary_unary(path("Method"))
-        late, cancelled = method(b"q", timeout=0.3), method(b"q", timeout=20)
+        late, cancelled = method(b"q", timeout=0.3), method(b"q", timeout=FOREVER_S)
         assert await soon(late.code()) is grpc.StatusCode.DEADLINE_EXCEEDED
         cancelled.cancel()
         assert await soon(cancelled.code()) is grpc.StatusCode.CANCELLED
@@ -244,11 +248,12 @@ async def test_call_that_waits_for_its_turn_meets_its_deadline(client_wire: Wire
         assert len([frame for frame in peer.seen if frame.type == h2.HEADERS]) == 1
 
 
+@pytest.mark.usefixtures("virtual_clock")
 @pytest.mark.parametrize("way", ["cancel", "deadline"])
 async def test_call_given_up_resets_its_stream(client_wire: Wire, way: str) -> None:
     """The server is told by RST_STREAM with CANCEL; what it still sends is ignored."""
     async with calling(client_wire) as calls:
-        call = calls.channel.unary_unary(path("Method"))(b"q", timeout=20 if way == "cancel" else 0.3)
+        call = calls.channel.unary_unary(path("Method"))(b"q", timeout=FOREVER_S if way == "cancel" else 0.3)
         code = asyncio.ensure_future(call.code())
         peer = await calls.listener.accept()
         stream = await calls.arrived(peer)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 
 import grpc
@@ -11,8 +10,22 @@ import pytest
 
 from tests.wire import frames as h2
 from tests.wire import raw
+from tests.wire.clock import eventually, guard_s, takes
 from tests.wire.frames import INITIAL_WINDOW_SIZE, data, message, request, window_update
-from tests.wire.pairs import Context, Rig, Served, Wire, path, refusal, service, soon, stream_unary, unary_stream, unary_unary
+from tests.wire.pairs import (
+    FOREVER_S,
+    Context,
+    Rig,
+    Served,
+    Wire,
+    path,
+    refusal,
+    service,
+    soon,
+    stream_unary,
+    unary_stream,
+    unary_unary,
+)
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 SIZE = 300_000
@@ -90,9 +103,9 @@ async def test_stop_with_grace_lets_calls_in_flight_finish(rig: Rig) -> None:
     for _ in range(3):
         await soon(methods.begun.acquire())
     assert await soon(watch.read()) == b"one"
-    stopping = asyncio.ensure_future(served.server.stop(25))
+    stopping = asyncio.ensure_future(served.server.stop(FOREVER_S))
     # A call may cross the GOAWAY; the connection is left at once all the same, and there is no other.
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(guard_s()):
         while await channel.unary_unary(path("Echo"))(b"").code() is not UNAVAILABLE:
             await asyncio.sleep(0)
     await count.write(b"second")
@@ -118,15 +131,12 @@ async def test_stop_beyond_grace_cancels_calls_as_unavailable(rig: Rig, grace: f
     for _ in range(3):
         await soon(methods.begun.acquire())
     assert await soon(watch.read()) == b"one"
-    begun = time.monotonic()
-    await soon(served.server.stop(grace))
-    assert time.monotonic() - begun >= (grace or 0)
+    with takes(grace or 0):
+        await soon(served.server.stop(grace))
     assert (await refusal(unary)).code() is UNAVAILABLE
     assert (await refusal(watch.read())).code() is UNAVAILABLE
     assert (await refusal(count)).code() is UNAVAILABLE
-    async with asyncio.timeout(10):
-        while methods.cancelled < 2:
-            await asyncio.sleep(0.01)
+    await eventually(lambda: methods.cancelled >= 2)
 
 
 async def test_stop_during_drain_refuses_new_connections(rig: Rig) -> None:
@@ -135,7 +145,7 @@ async def test_stop_during_drain_refuses_new_connections(rig: Rig) -> None:
     served = await rig.serve(methods.handler())
     unary = asyncio.ensure_future(rig.connect(served).unary_unary(path("Wait"))(b"").code())
     await soon(methods.begun.acquire())
-    stopping = asyncio.ensure_future(served.server.stop(25))
+    stopping = asyncio.ensure_future(served.server.stop(FOREVER_S))
     await asyncio.sleep(0)
     late = rig.connect(served, options=[("grpc.use_local_subchannel_pool", 1)])
     assert (await refusal(late.unary_unary(path("Echo"))(b""))).code() is UNAVAILABLE
@@ -154,7 +164,7 @@ async def test_stop_says_goaway_and_closes_when_calls_are_done(server_wire: Wire
         await idle.settled()
         await busy.send(request(1, path("Wait")), data(1, message(), end=True))
         await soon(methods.begun.acquire())
-        stopping = asyncio.ensure_future(served.server.stop(25))
+        stopping = asyncio.ensure_future(served.server.stop(FOREVER_S))
         first = await busy.take(h2.GOAWAY)
         assert (first.number, first.last_stream >= 1) == (h2.NO_ERROR, True)
         last = await idle.end()
@@ -170,6 +180,7 @@ async def test_stop_says_goaway_and_closes_when_calls_are_done(server_wire: Wire
         await soon(stopping)
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_stop_answers_or_disowns_a_request_that_crosses_its_goaway(server_wire: Wire) -> None:
     """A request sent before GOAWAY was read is served, refused, or above the last stream: never half done."""
     methods = Methods()
@@ -186,9 +197,7 @@ async def test_stop_answers_or_disowns_a_request_that_crosses_its_goaway(server_
         last = await peer.end()
         assert last is not None
         answered = [frame for frame in peer.seen if frame.stream == 3 and frame.type in (h2.HEADERS, h2.RST_STREAM)]
-        assert answered or last.last_stream < 3
-        if server_wire.name != "grpcio":
-            assert (answered, last.last_stream) == ([], 1)
+        assert (answered, last.last_stream) == ([], 1)
         await soon(stopping)
 
 
@@ -199,7 +208,7 @@ async def test_request_after_the_last_goaway_harms_no_other_call(server_wire: Wi
     async with raw.connect(served.target) as peer:
         await peer.send(request(1, path("Wait")), data(1, message(), end=True))
         await soon(methods.begun.acquire())
-        stopping = asyncio.ensure_future(served.server.stop(25))
+        stopping = asyncio.ensure_future(served.server.stop(FOREVER_S))
         await peer.take(lambda frame: frame.type == h2.GOAWAY and frame.last_stream == 1)
         await peer.send(
             request(3, path("Echo")), data(3, message(b"late")), window_update(3, 100), data(3, end=True), h2.rst(3)
@@ -220,7 +229,7 @@ async def test_stop_sends_a_slow_reader_all_of_its_answer(server_wire: Wire) -> 
         await peer.send(request(1, path("Big")), data(1, message(), end=True))
         await soon(methods.begun.acquire())
         await peer.take(h2.DATA, 1)
-        stopping = asyncio.ensure_future(served.server.stop(25))
+        stopping = asyncio.ensure_future(served.server.stop(FOREVER_S))
         await peer.take(h2.GOAWAY)
         got = 1000
         while got < SIZE + 5:
@@ -248,7 +257,9 @@ async def test_server_restarted_on_its_port_is_found_again(rig: Rig) -> None:
     """The same channel reaches the new server, and the port is free at once."""
     methods = Methods()
     first = await rig.serve(methods.handler())
-    channel = rig.connect(first, options=[("grpc.initial_reconnect_backoff_ms", 100), ("grpc.min_reconnect_backoff_ms", 100)])
+    channel = rig.connect(
+        first, options=[("grpc.initial_reconnect_backoff_ms", 100), ("grpc.min_reconnect_backoff_ms", 60_000)]
+    )
     echo = channel.unary_unary(path("Echo"))
     port = first.port
     for number in range(3):
@@ -268,11 +279,10 @@ async def test_stop_twice_takes_the_shorter_grace(rig: Rig) -> None:
     unary = rig.connect(served).unary_unary(path("Wait"))(b"")
     waiting = asyncio.ensure_future(unary.code())
     await soon(methods.begun.acquire())
-    begun = time.monotonic()
-    patient = asyncio.ensure_future(served.server.stop(25))
+    patient = asyncio.ensure_future(served.server.stop(FOREVER_S))
     await asyncio.sleep(0)
-    await soon(asyncio.gather(patient, served.server.stop(0.2)))
-    assert 0.2 <= time.monotonic() - begun < 5
+    with takes(0.2):
+        await soon(asyncio.gather(patient, served.server.stop(0.2)))
     assert await soon(waiting) is UNAVAILABLE
     await soon(served.server.stop(None))
 

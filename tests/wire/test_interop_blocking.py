@@ -13,8 +13,11 @@ import grpc
 import pytest
 
 from tests.wire.certificates import authority
+from tests.wire.clock import GUARD_S_REAL, guard_s
 from tests.wire.pairs import Context, Wire, path, service, soon, stream_stream, stream_unary, unary_stream, unary_unary
 from tests.wire.serving import served
+
+pytestmark = pytest.mark.usefixtures("real_clock")
 
 Channel = grpc.Channel
 
@@ -75,7 +78,7 @@ async def on_threads(wire: Wire, use: Callable[[Channel], Any], *, secure: bool 
         else:
             channel = grpc.insecure_channel(address)
         try:
-            return await soon(asyncio.to_thread(use, channel), 20)
+            return await soon(asyncio.to_thread(use, channel))
         finally:
             await asyncio.to_thread(channel.close)
 
@@ -175,7 +178,7 @@ def blocking_methods(waits: Waits) -> grpc.GenericRpcHandler:
     def wait(request: bytes, context: grpc.ServicerContext) -> bytes:
         ended = threading.Event()
         waits.begun.set()
-        if not context.add_callback(ended.set) or ended.wait(20):
+        if not context.add_callback(ended.set) or ended.wait(GUARD_S_REAL):
             waits.cancelled.set()
         return b""
 
@@ -240,15 +243,12 @@ async def test_blocking_server_fails_calls_as_it_says(client_wire: Wire) -> None
         assert await soon(failed.code()) is grpc.StatusCode.FAILED_PRECONDITION
         assert await failed.details() == "not today"
         assert ("x-why", "rain") in set(await failed.trailing_metadata())
-        late = channel.unary_unary(path("Wait"))(b"", timeout=0.2)
-        assert await soon(late.code()) is grpc.StatusCode.DEADLINE_EXCEEDED
-        assert await asyncio.to_thread(waits.cancelled.wait, 10)
         unknown = channel.unary_unary(path("Nothing"))(b"")
         assert await soon(unknown.code()) is grpc.StatusCode.UNIMPLEMENTED
-        waits.cancelled.clear()
-        waits.begun.clear()
         given_up = channel.unary_unary(path("Wait"))(b"")
-        assert await asyncio.to_thread(waits.begun.wait, 10)
+        assert await asyncio.to_thread(waits.begun.wait, guard_s())
         given_up.cancel()
         assert await soon(given_up.code()) is grpc.StatusCode.CANCELLED
-        assert await asyncio.to_thread(waits.cancelled.wait, 10)
+        assert await asyncio.to_thread(waits.cancelled.wait, guard_s())
+        late = channel.unary_unary(path("Wait"))(b"", timeout=0.2)
+        assert await soon(late.code()) is grpc.StatusCode.DEADLINE_EXCEEDED

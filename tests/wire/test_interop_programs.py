@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+import os
 import re
 import shutil
+import signal
 import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -20,6 +22,8 @@ from grpc_reflection.v1alpha import reflection
 from tests.wire.certificates import authority
 from tests.wire.frames import message
 from tests.wire.pairs import Context, Wire, path, service, soon, unary_unary
+
+pytestmark = pytest.mark.usefixtures("real_clock")
 
 HEALTH = health_pb2.DESCRIPTOR.services_by_name["Health"].full_name
 REQUEST_FIELDS = ("content-type: application/grpc", "te: trailers")
@@ -48,7 +52,7 @@ async def run(name: str, *arguments: object) -> Done:
         program(name), *map(str, arguments), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )
     try:
-        out, errors = await soon(process.communicate(), 25)
+        out, errors = await soon(process.communicate())
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
@@ -119,15 +123,20 @@ async def test_grpcurl_with_reflection_lists_and_describes(server_wire: Wire) ->
 
 
 async def test_grpcurl_with_health_checks_and_watches(server_wire: Wire) -> None:
-    """A unary call, its failure, and a stream that ends by its deadline."""
+    """A unary call, its failure, and the first message of a stream that stays open."""
     async with serving(server_wire) as server:
         at = f"127.0.0.1:{server.port}"
         await server.health.set("store", health_pb2.HealthCheckResponse.SERVING)
         check = ("grpcurl", "-plaintext", "-d", '{"service": "store"}')
         assert json.loads((await run(*check, at, f"{HEALTH}/Check")).out) == {"status": "SERVING"}
-        watched = await run("grpcurl", "-plaintext", "-max-time", "0.5", "-d", '{"service": "store"}', at, f"{HEALTH}/Watch")
-        assert '"SERVING"' in watched.out
-        assert "DeadlineExceeded" in watched.errors
+        watching = await asyncio.create_subprocess_exec(
+            program("grpcurl"), *check[1:], at, f"{HEALTH}/Watch", stdout=asyncio.subprocess.PIPE, process_group=0
+        )
+        try:
+            await soon(watching.stdout.readuntil(b'"SERVING"'))
+        finally:
+            os.killpg(watching.pid, signal.SIGKILL)  # The program may be a wrapper that starts the real one.
+            await watching.wait()
         missing = await run("grpcurl", "-plaintext", "-d", '{"service": "none"}', at, f"{HEALTH}/Check")
         assert "Code: NotFound" in missing.errors, missing
 
@@ -180,8 +189,8 @@ async def test_curl_over_mutual_tls_agrees_on_http2(server_wire: Wire, body: Pat
 async def test_curl_with_http1_is_told_to_go(server_wire: Wire) -> None:
     """It ends at once: with an error of curl's own, or with words for people."""
     async with serving(server_wire) as server:
-        done = await run("curl", "-sS", "--http1.1", "-m", "10", f"http://127.0.0.1:{server.port}/")
-        assert done.code not in (0, 28) if server_wire.name == "grpcio" else "This port speaks gRPC" in done.out, done
+        done = await run("curl", "-sS", "--http1.1", f"http://127.0.0.1:{server.port}/")
+        assert done.code != 0 if server_wire.name == "grpcio" else "This port speaks gRPC" in done.out, done
 
 
 async def test_nghttp_with_priorities_and_padding_is_answered(server_wire: Wire, body: Path) -> None:

@@ -4,26 +4,28 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
 import pytest
 
+from kvclient._backend import channels
+from kvwire.core.link import LAST_LOOK_SECONDS
 from tests.wire import frames as h2
 from tests.wire import raw
+from tests.wire.clock import VirtualClock, takes
 from tests.wire.frames import data, goaway, message, response, trailers, trailers_only
-from tests.wire.pairs import Wire, path, soon
+from tests.wire.pairs import FOREVER_S, Wire, path, soon
 
-UNAVAILABLE, READY = grpc.StatusCode.UNAVAILABLE, grpc.ChannelConnectivity.READY
+pytestmark = pytest.mark.usefixtures("virtual_clock")
+
+UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 INTERVAL_S, TIMEOUT_S = 0.1, 0.25
-SLACK_S = 3.0
+DETECTION_S = INTERVAL_S + TIMEOUT_S + LAST_LOOK_SECONDS
 OPTIONS = {
-    "grpc.keepalive_time_ms": 100,  # grpcio: only the first ping comes so early, the others every second
+    "grpc.keepalive_time_ms": 100,
     "grpc.keepalive_timeout_ms": 250,
-    "grpc.http2.ping_timeout_ms": 250,  # without which grpcio waits for a minute
-    "grpc.http2.max_pings_without_data": 0,
     "grpc.initial_reconnect_backoff_ms": 100,
     "grpc.min_reconnect_backoff_ms": 2000,
 }
@@ -48,7 +50,7 @@ async def calling(wire: Wire, *options: tuple[str, Any]) -> AsyncIterator[tuple[
 
 def begin(channel: Any, **options: Any) -> asyncio.Future[grpc.StatusCode]:
     """A call's code, once it has one."""
-    return asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q", timeout=25, **options).code())
+    return asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q", timeout=FOREVER_S, **options).code())
 
 
 async def reply(peer: raw.Peer, stream: int) -> None:
@@ -57,7 +59,7 @@ async def reply(peer: raw.Peer, stream: int) -> None:
 
 
 async def be_called(listener: raw.Listener, channel: Any) -> raw.Peer:
-    """A connection on which one call was answered, without a message: grpcio pings those who send it data."""
+    """A connection on which one call was answered."""
     code = begin(channel, wait_for_ready=True)
     peer = await listener.accept()
     await peer.send(trailers_only((await listener.request(peer)).stream, 5))
@@ -69,24 +71,21 @@ async def be_called(listener: raw.Listener, channel: Any) -> raw.Peer:
 async def test_server_that_answers_no_ping_fails_calls_in_time(client_wire: Wire, way: str) -> None:
     """UNAVAILABLE after the interval and the time-out, whether or not bytes still leave; the next call goes elsewhere."""
     async with calling(client_wire) as (listener, channel):
-        unary, watch = begin(channel), channel.unary_stream(path("Method"))(b"q", timeout=25)
-        talk = channel.stream_stream(path("Method"))(timeout=25)
+        unary, watch = begin(channel), channel.unary_stream(path("Method"))(b"q", timeout=FOREVER_S)
+        talk = channel.stream_stream(path("Method"))(timeout=FOREVER_S)
         codes = [unary, asyncio.ensure_future(watch.code()), asyncio.ensure_future(talk.code())]
         peer = await listener.accept()
         await talk.write(b"q")
         for _ in codes:
             await peer.send(response((await listener.request(peer)).stream))
         await peer.settled()
-        begun = time.monotonic()
         peer.answers_pings = False
         if way == "frozen":
             await peer.stop_reading()
-        assert {await soon(code) for code in codes} == {UNAVAILABLE}
-        assert TIMEOUT_S <= time.monotonic() - begun <= INTERVAL_S + TIMEOUT_S + SLACK_S
+        with takes(DETECTION_S):
+            assert {await soon(code) for code in codes} == {UNAVAILABLE}
         if way == "deaf":
             await peer.end()
-        elif channel.get_state() is READY:  # grpcio tells the call first, and the channel an instant later
-            await soon(channel.wait_for_state_change(READY))
         await be_called(listener, channel)
 
 
@@ -131,13 +130,12 @@ async def test_idle_connection_is_not_pinged_unless_that_is_permitted(client_wir
 async def test_server_that_sends_messages_is_not_asked_or_not_doubted(client_wire: Wire) -> None:
     """Whoever sends lives: a stream goes on for several time-outs."""
     async with calling(client_wire) as (listener, channel):
-        call = channel.unary_stream(path("Method"))(b"q", timeout=25)
+        call = channel.unary_stream(path("Method"))(b"q", timeout=FOREVER_S)
         peer = await listener.accept()
         stream = (await listener.request(peer)).stream
-        # grpcio insists on an answer.
-        peer.answers_pings = client_wire.name == "grpcio"
+        peer.answers_pings = False
         await peer.send(response(stream))
-        for number in range(10):
+        for number in range(30):
             await peer.send(data(stream, message(b"%d" % number)))
             assert await soon(call.read()) == b"%d" % number
             await asyncio.sleep(0.05)
@@ -154,22 +152,42 @@ async def test_server_that_went_away_and_dies_fails_its_last_calls(client_wire: 
         await peer.send(response(stream), goaway(stream))
         await peer.settled()
         peer.answers_pings = False
-        begun = time.monotonic()
-        assert await soon(code) is UNAVAILABLE
-        assert time.monotonic() - begun <= INTERVAL_S + TIMEOUT_S + SLACK_S
+        with takes(DETECTION_S):
+            assert await soon(code) is UNAVAILABLE
         await peer.end()
 
 
 async def test_server_that_calls_the_pings_too_many_gets_half_of_them(client_wire: Wire) -> None:
     """gRFC A8: GOAWAY with "too_many_pings" doubles the interval of the channel's next connections."""
     async with calling(client_wire, WITHOUT_CALLS) as (listener, channel):
-        intervals = []
-        for _ in range(2):
+        for interval_s in (INTERVAL_S, 2 * INTERVAL_S):
             peer = await be_called(listener, channel)
-            begun = time.monotonic()
-            await peer.take(is_question)
-            intervals.append(time.monotonic() - begun)
+            with takes(interval_s):
+                await peer.take(is_question)
             await peer.send(goaway(1, h2.ENHANCE_YOUR_CALM, b"too_many_pings"))
             await peer.end()
-        assert intervals[0] >= INTERVAL_S * 0.9
-        assert intervals[1] >= INTERVAL_S * 1.9
+
+
+async def test_client_whose_event_loop_stalls_reads_before_it_gives_up(client_wire: Wire, virtual_clock: VirtualClock) -> None:
+    """The keepalive timeout expires during the stall. The answer that is read just afterwards still counts."""
+    async with calling(client_wire) as (listener, channel):
+        code = begin(channel)
+        peer = await listener.accept()
+        peer.answers_pings = False
+        stream = (await listener.request(peer)).stream
+        question = await peer.take(is_question)
+        virtual_clock.stall(10 * TIMEOUT_S)
+        await asyncio.sleep(0.01)
+        await peer.send(h2.ping(question.payload, ack=True))
+        await peer.take(is_question)
+        await reply(peer, stream)
+        assert await soon(code) is grpc.StatusCode.OK
+
+
+async def test_options_of_the_sdk_detect_a_dead_connection_within_three_seconds(client_wire: Wire) -> None:
+    """The SDK then has time to retry within its default timeout."""
+    async with calling(client_wire, *channels.OPTIONS) as (listener, channel):
+        peer = await be_called(listener, channel)
+        await peer.stop_reading()
+        with takes(0, 3):
+            assert await soon(begin(channel)) is UNAVAILABLE

@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
 
+from kvwire.core.link import LAST_LOOK_SECONDS
 from tests.wire import frames as h2
 from tests.wire import raw
+from tests.wire.clock import takes
 from tests.wire.frames import data, message, request, window_update
 from tests.wire.pairs import Context, Wire, path, service, soon, unary_stream, unary_unary
 from tests.wire.serving import served
 
+pytestmark = pytest.mark.usefixtures("virtual_clock")
+
 INTERVAL_S, TIMEOUT_S = 0.1, 0.25
-SLACK_S = 3.0
 OPTIONS: list[tuple[str, Any]] = [
     ("grpc.keepalive_time_ms", 100),
     ("grpc.keepalive_timeout_ms", 250),
-    ("grpc.http2.ping_timeout_ms", 250),  # without which grpcio waits for a minute
-    ("grpc.http2.max_pings_without_data", 0),
 ]
 WITHOUT_CALLS = ("grpc.keepalive_permit_without_calls", 1)
 MIB = 1 << 20
@@ -73,12 +73,11 @@ async def test_client_that_answers_no_ping_has_its_calls_cancelled(server_wire: 
     methods = Methods()
     async with served(server_wire, methods.handler(), options=OPTIONS) as address, raw.connect(address) as peer:
         await watch(peer)
-        begun = time.monotonic()
         peer.answers_pings = False
         if way == "frozen":
             await peer.stop_reading()
-        await soon(methods.cancelled.wait())
-        assert TIMEOUT_S <= time.monotonic() - begun <= INTERVAL_S + TIMEOUT_S + SLACK_S
+        with takes(INTERVAL_S + TIMEOUT_S + LAST_LOOK_SECONDS):
+            await soon(methods.cancelled.wait())
         if way == "deaf":
             await peer.end()
         async with raw.connect(address) as other:
@@ -156,17 +155,14 @@ async def pinged(peer: raw.Peer, gap: float = 0.0) -> int:
 
 @pytest.mark.parametrize("state", ["idle", "a watch", "window updates between"])
 async def test_pings_of_a_client_that_gets_nothing_are_soon_too_many(server_wire: Wire, state: str) -> None:
-    """gRFC A8: the third that comes too early gets GOAWAY with ENHANCE_YOUR_CALM and "too_many_pings"; others are served on.
-
-    grpcio forgives pings that come around its own first writes, which a busy machine delays: of it only the end is exact.
-    """
+    """gRFC A8: the third that comes too early gets GOAWAY with ENHANCE_YOUR_CALM and "too_many_pings"; others are served on."""
     async with served(server_wire, Methods().handler()) as address, raw.connect(address) as peer, raw.connect(address) as other:
         if state == "a watch":
             await watch(peer)
         if state == "window updates between":
             await peer.send(*[window_update(0, 1)] * 3)
         answered = await pinged(peer)
-        assert answered in (3, 4) if server_wire.name == "kvwire" else answered < OFTEN
+        assert answered in (3, 4)
         last = await peer.end()
         assert last is not None
         assert (last.number, last.payload[8:]) == (h2.ENHANCE_YOUR_CALM, b"too_many_pings")
@@ -176,8 +172,6 @@ async def test_pings_of_a_client_that_gets_nothing_are_soon_too_many(server_wire
 
 async def test_pings_of_a_client_that_is_sent_data_are_never_too_many(server_wire: Wire) -> None:
     """Clients measure a connection's bandwidth by pings: as long as they are sent something, none of them counts."""
-    if server_wire.name == "grpcio":
-        pytest.skip("grpcio judges by the time between its own writes, which a busy machine bends")
     async with served(server_wire, Methods().handler()) as address, raw.connect(address) as peer:
         await peer.send(request(1, path("Pour")), data(1, message(), end=True))
         for number in range(50):
@@ -191,8 +185,6 @@ async def test_pings_of_a_client_that_is_sent_data_are_never_too_many(server_wir
 @pytest.mark.parametrize("state", ["idle", "a watch"])
 async def test_pings_at_the_permitted_interval_are_never_too_many(server_wire: Wire, state: str) -> None:
     """Whoever keeps to what the server says is answered for ever."""
-    if server_wire.name == "grpcio":
-        pytest.skip("grpcio judges by the time between its own writes, which a busy machine bends")
     options = [("grpc.http2.min_ping_interval_without_data_ms", 20), WITHOUT_CALLS]
     async with served(server_wire, Methods().handler(), options=options) as address, raw.connect(address) as peer:
         if state == "a watch":

@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.wire.pairs import Context, Rig, path, refusal, soon, stream_unary, unary_stream, unary_unary
+from tests.wire.pairs import FOREVER_S, Context, Rig, path, refusal, soon, stream_unary, unary_stream, unary_unary
 
 StatusCode = grpc.StatusCode
 LEGAL: dict[str, tuple[tuple[str, str | bytes], ...]] = {
@@ -188,7 +188,7 @@ async def test_transport_headers_stay_out_of_metadata(rig: Rig) -> None:
         return ",".join(sorted(key for key, _ in context.invocation_metadata())).encode()
 
     method = await rig.unary_unary(handler)
-    call = method(b"", metadata=(("mine", "1"),), timeout=10)
+    call = method(b"", metadata=(("mine", "1"),), timeout=FOREVER_S)
     assert await soon(call) == b"mine,user-agent"
     assert of(await call.initial_metadata()) == of(await call.trailing_metadata()) == []
 

@@ -14,7 +14,7 @@ import kvwire
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.certificates import Authority
-from tests.wire.pairs import GRPCIO, Context, Rig, path, refusal, soon, stream_unary, unary_stream, unary_unary
+from tests.wire.pairs import FOREVER_S, GRPCIO, Context, Rig, path, refusal, soon, stream_unary, unary_stream, unary_unary
 
 StatusCode = grpc.StatusCode
 
@@ -74,14 +74,14 @@ async def test_metadata_of_seventy_kilobytes_fails_its_own_call_alone(rig: Rig) 
     assert await soon(neighbour) == b"innocent"
 
 
+@pytest.mark.usefixtures("virtual_clock")
 async def test_deadlines_by_thousands_end_no_connection(rig: Rig) -> None:
     """Callers whose time is over reset their calls: that is not an attack, however many there are."""
     channel, neighbour, waiting = await with_neighbour(rig)
     method = channel.unary_unary(path("Wait"))
     for _ in range(4):
         codes = await soon(asyncio.gather(*(method(b"", timeout=0.1).code() for _ in range(700))))
-        allowed = {StatusCode.DEADLINE_EXCEEDED} | ({StatusCode.CANCELLED} if rig.pair.server.name == GRPCIO else set())
-        assert set(codes) <= allowed  # (grpcio's server drops some of very many.)
+        assert set(codes) == {StatusCode.DEADLINE_EXCEEDED}
     waiting.go_on.set()
     assert await soon(neighbour) == b"innocent"
 
@@ -148,7 +148,7 @@ async def test_answers_by_hundreds_arrive_before_a_server_is_gone(is_secure: boo
         calls = [channel.unary_unary(path("Wait"))(b"x" * 2_000) for _ in range(200)]
         for _ in calls:
             await soon(waiting.begun.acquire())
-        stopping = asyncio.ensure_future(server.stop(10))
+        stopping = asyncio.ensure_future(server.stop(FOREVER_S))
         await asyncio.sleep(0)
         waiting.go_on.set()
         assert await soon(asyncio.gather(*(_await(call) for call in calls))) == [b"x" * 2_000] * 200
@@ -173,7 +173,7 @@ async def test_writes_of_two_tasks_to_one_caller_both_leave() -> None:
         call = channel.unary_stream(path("Twice"))(b"")
         sizes = [len(message) async for message in call]
         assert sizes == [400_000, 400_000]
-        await soon(server.stop(5))
+        await soon(server.stop(FOREVER_S))
     finally:
         await channel.close()
         await server.stop(None)

@@ -5,11 +5,12 @@ from __future__ import annotations
 import socket
 import stat
 from pathlib import Path
+from urllib.parse import quote
 
 import grpc
 import pytest
 
-from tests.wire.pairs import GRPCIO, HOST, Context, Rig, Wire, path, refusal, service, soon, unary_unary
+from tests.wire.pairs import FOREVER_S, GRPCIO, HOST, Context, Rig, Wire, path, refusal, service, soon, unary_unary
 
 ALONE = [("grpc.so_reuseport", 0)]
 
@@ -24,7 +25,7 @@ METHODS = service(Peer=unary_unary(peer))
 
 async def seen(rig: Rig, target: str) -> str:
     """How a server sees who calls a target."""
-    return (await soon(rig.connect(target).unary_unary(path("Peer"))(b"", timeout=20))).decode()
+    return (await soon(rig.connect(target).unary_unary(path("Peer"))(b"", timeout=FOREVER_S))).decode()
 
 
 def has_ipv6() -> bool:
@@ -37,24 +38,23 @@ def has_ipv6() -> bool:
     return True
 
 
-needs_ipv6 = pytest.mark.skipif(not has_ipv6(), reason="this machine has no IPv6 loopback")
+LOOPBACKS = [("ipv4", HOST), ("ipv6", "[::1]")] if has_ipv6() else [("ipv4", HOST)]
 
 
 async def test_port_0_is_a_free_one(rig: Rig) -> None:
     """Each time another; callers have an address and a port of their own."""
-    first, second = await rig.serve(METHODS), await rig.serve(METHODS)
+    first, second = [await rig.serve(METHODS, address=f"{HOST}:0") for _ in range(2)]
     assert 0 < first.port != second.port > 0
     for served in (first, second):
         assert (await seen(rig, served.target)).startswith(f"ipv4:{HOST}:")
 
 
-@needs_ipv6
-async def test_port_of_ipv6_loopback_serves_ipv6(rig: Rig) -> None:
-    """[::1]:0, called as [::1]:port."""
-    served = await rig.serve(METHODS, address="[::1]:0")
-    assert served.port > 0
-    assert (await seen(rig, f"[::1]:{served.port}")).startswith("ipv6:%5B::1%5D:")
-    assert (await seen(rig, f"ipv6:[::1]:{served.port}")).startswith("ipv6:%5B::1%5D:")
+@pytest.mark.parametrize(("family", "host"), LOOPBACKS)
+async def test_port_of_each_loopback_serves_its_address_family(rig: Rig, family: str, host: str) -> None:
+    """The client names the address with and without its scheme."""
+    served = await rig.serve(METHODS, address=f"{host}:0")
+    for target in (f"{host}:{served.port}", f"{family}:{host}:{served.port}"):
+        assert (await seen(rig, target)).startswith(f"{family}:{quote(host, ':')}:")
 
 
 async def test_server_of_several_ports_serves_them_all(rig: Rig, tmp_path: Path) -> None:
@@ -144,7 +144,7 @@ async def test_port_is_free_as_soon_as_the_server_has_stopped(rig: Rig, grace: f
         await server.start()
         try:
             channel = rig.connect(f"{HOST}:{port}", options=[("grpc.use_local_subchannel_pool", 1)])
-            await soon(channel.unary_unary(path("Peer"))(b"", timeout=20))
+            await soon(channel.unary_unary(path("Peer"))(b"", timeout=FOREVER_S))
         finally:
             await soon(server.stop(grace))
 

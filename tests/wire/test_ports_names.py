@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-import time
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
@@ -19,11 +18,12 @@ from kvclient.transport import TRANSPORTS, async_channel
 from kvnode.runtime import grpc_transport
 from kvwire.client.happy_eyeballs import first_success
 from kvwire.core.addresses import Address, resolve
-from tests.wire.pairs import Context, path, refusal, service, soon, unary_unary
+from tests.wire.clock import takes
+from tests.wire.pairs import FOREVER_S, Context, path, refusal, service, soon, unary_unary
 
 DEAD, ALIVE = "127.0.0.9", "127.0.0.1"
 """(Linux answers for all of 127.0.0.0/8.)"""
-SOON_S = 0.3
+NEXT_ADDRESS_S_MAX = 0.25
 OPTIONS = {"clients": channels.OPTIONS, "nodes": grpc_transport.CHANNEL_OPTIONS}
 
 
@@ -74,18 +74,14 @@ def named(monkeypatch: pytest.MonkeyPatch, *hosts: str) -> str:
 async def test_name_whose_first_address_is_silent_leads_to_the_next_one_soon(
     port: int, transport: str, whose: str, accepts: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """For clients as for nodes among each other, whatever time they give an attempt. (A busy machine gets three tries.)"""
+    """For clients as for nodes among each other, while the attempt on the first address is still in progress."""
     target = f"{named(monkeypatch, DEAD, ALIVE)}:{port}"
     if transport == "grpcio":  # It resolves names itself, and takes several addresses for one.
         target = f"ipv4:{DEAD}:{port},{ALIVE}:{port}"
-    with silence(port, accepts):
-        for _ in range(3):
-            began = time.monotonic()
-            async with async_channel(transport, target, OPTIONS[whose]) as channel:
-                assert await soon(channel.unary_unary(path("Echo"))(b"here", wait_for_ready=True)) == b"here"
-            if time.monotonic() - began < SOON_S:
-                return
-    pytest.fail(f"more than {SOON_S} s, three times")
+    options = {**dict(OPTIONS[whose]), "grpc.min_reconnect_backoff_ms": FOREVER_S * 1_000}
+    with silence(port, accepts), takes(0, NEXT_ADDRESS_S_MAX):
+        async with async_channel(transport, target, list(options.items())) as channel:
+            assert await soon(channel.unary_unary(path("Echo"))(b"here", wait_for_ready=True)) == b"here"
 
 
 async def test_address_that_was_slower_is_hung_up_on(port: int, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,6 +15,7 @@ import pytest
 import kvwire
 from kvwire.server import listener, throttled_log
 from tests.wire import frames as h2
+from tests.wire.clock import eventually, takes
 from tests.wire.pairs import WIRES, Context, path, refusal, service, soon, unary_unary
 from tests.wire.serving import served
 
@@ -28,6 +29,11 @@ async def echo(request: bytes, context: Context) -> bytes:
 
 
 METHODS = service(Echo=unary_unary(echo))
+
+
+def logged(caplog: pytest.LogCaptureFixture) -> list[logging.LogRecord]:
+    """Return kvwire's records. asyncio may log about the garbage of an earlier test at any time."""
+    return [record for record in caplog.records if record.name.startswith("kvwire")]
 
 
 async def said_to(address: str, sent: bytes) -> bytes:
@@ -58,7 +64,7 @@ async def test_stranger_is_answered_in_http1_and_leaves_no_line_in_the_log(
         assert head.startswith(b"HTTP/1.1 505 ")
         assert b"Content-Length: %d\r\n" % len(body) in head
         assert b"gRPC" in body
-    assert not caplog.records
+    assert not logged(caplog)
 
 
 @pytest.mark.parametrize("answer", [b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n", b"\x15\x03\x01\x00\x02\x02\x46"])
@@ -83,7 +89,7 @@ async def test_peers_that_break_the_protocol_make_one_warning_a_minute(caplog: p
     async with served(KVWIRE, METHODS) as address:
         for _ in range(5):
             await said_to(address, h2.PREFACE + h2.data(0, b"nonsense"))
-    (record,) = caplog.records
+    (record,) = logged(caplog)
     assert "closed the connection of ipv4:127.0.0.1:" in record.getMessage()
 
 
@@ -93,7 +99,7 @@ def test_throttled_log_after_a_quiet_minute_counts_what_was_not_said(caplog: pyt
     log = throttled_log.ThrottledLog()
     for now in (0.0, 1.0, 59.0, 60.0, 61.0, 500.0):
         log.warning(now, "%s broke a rule", "somebody")
-    assert [record.getMessage() for record in caplog.records] == [
+    assert [record.getMessage() for record in logged(caplog)] == [
         "somebody broke a rule",
         "somebody broke a rule (2 more like this since the last such line)",
         "somebody broke a rule (1 more like this since the last such line)",
@@ -150,24 +156,18 @@ async def test_server_without_descriptors_hangs_up_on_newcomers_and_serves_on(ca
             assert await soon(call(b"meanwhile")) == b"meanwhile"
         async with kvwire.insecure_channel(address) as another:
             assert await soon(another.unary_unary(path("Echo"))(b"after")) == b"after"
-    (record,) = [record for record in caplog.records if record.levelno >= logging.WARNING]
+    (record,) = [record for record in logged(caplog) if record.levelno >= logging.WARNING]
     assert record.getMessage().startswith("new connections are refused: Too many open files")
 
 
-async def test_server_that_cannot_even_hang_up_pauses_and_accepts_later(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_server_that_cannot_even_hang_up_pauses_and_accepts_later(caplog: pytest.LogCaptureFixture) -> None:
     """Without spinning: each attempt is a debug line, and there are as many as pauses."""
-    monkeypatch.setattr(listener, "PAUSE_SECONDS", 0.1)
     caplog.set_level(logging.DEBUG, "kvwire.server.throttled_log")
     loop = asyncio.get_running_loop()
     async with served(KVWIRE, METHODS) as address:
         with clients(1) as (newcomer,):
-            with descriptors(3):
-                began = loop.time()
+            with descriptors(3), takes(2 * listener.PAUSE_SECONDS):
                 await soon(loop.sock_connect(newcomer, (address.split(":")[0], int(address.split(":")[1]))))
-                while len(caplog.records) < 3:
-                    await asyncio.sleep(0)
-                assert loop.time() - began >= 0.2
+                await eventually(lambda: len(logged(caplog)) >= 3)
             await loop.sock_sendall(newcomer, h2.PREFACE + h2.settings())
             assert await heard(newcomer)

@@ -14,7 +14,7 @@ import pytest
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.frames import data, message, response, trailers
-from tests.wire.pairs import GRPCIO, Wire, path, refusal, soon
+from tests.wire.pairs import FOREVER_S, GRPCIO, Wire, path, refusal, soon
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
@@ -24,7 +24,7 @@ async def authority_of(wire: Wire, target: str, options: list[tuple[str, Any]] |
     async with raw.listen() as listener:
         channel = wire.insecure_channel(target.replace("PORT", str(listener.port)), options=options)
         try:
-            call = asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q", timeout=20).code())
+            call = asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q", timeout=FOREVER_S).code())
             peer = await listener.accept()
             request = await listener.request(peer)
             await peer.take(lambda frame: frame.ends_stream)
@@ -72,7 +72,7 @@ async def test_target_of_a_unix_socket_is_called_localhost(client_wire: Wire, tm
     channel = client_wire.insecure_channel(form.format(where))
     async with await asyncio.start_unix_server(on_connection, where):
         try:
-            call = asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q", timeout=20).code())
+            call = asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q", timeout=FOREVER_S).code())
             peer = await soon(arrived)
             await peer.send(h2.settings())
             request = await peer.take(h2.HEADERS)
@@ -99,7 +99,7 @@ async def test_target_with_several_addresses_finds_the_one_that_is_served(client
     channel = client_wire.insecure_channel(target.replace("PORT", str(port)))
     try:
         call = channel.unary_unary(path("Nothing"))
-        assert await soon(call(b"", timeout=20).code()) is grpc.StatusCode.UNIMPLEMENTED
+        assert await soon(call(b"", timeout=FOREVER_S).code()) is grpc.StatusCode.UNIMPLEMENTED
     finally:
         await channel.close()
         await soon(server.stop(None))
@@ -113,7 +113,7 @@ async def test_target_that_is_nowhere_is_unavailable(client_wire: Wire, target: 
     channel = client_wire.insecure_channel(target)
     try:
         call = channel.unary_unary(path("Method"))
-        assert (await refusal(call(b"q", timeout=20))).code() is UNAVAILABLE
+        assert (await refusal(call(b"q", timeout=FOREVER_S))).code() is UNAVAILABLE
         waiting = call(b"q", timeout=0.2, wait_for_ready=True)
         assert await soon(waiting.code()) is grpc.StatusCode.DEADLINE_EXCEEDED
     finally:

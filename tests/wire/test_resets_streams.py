@@ -11,8 +11,10 @@ import pytest
 
 from tests.wire import frames as h2
 from tests.wire import raw
+from tests.wire.clock import eventually
 from tests.wire.frames import data, message, request, response, rst, trailers, window_update
 from tests.wire.pairs import (
+    FOREVER_S,
     Context,
     Wire,
     path,
@@ -176,8 +178,7 @@ async def test_reset_with_the_request_in_one_segment_is_a_call_that_never_was(se
             stream = 1 + 2 * number
             await peer.send(request(stream, path("Wait")), data(stream, message(), end=True), rst(stream))
         await goes_on(peer, 1001)
-        while methods.ended.qsize() < methods.begun.qsize() - 1:
-            await asyncio.sleep(0.01)
+        await eventually(lambda: methods.ended.qsize() >= methods.begun.qsize() - 1)
 
 
 class Window:
@@ -226,7 +227,7 @@ async def test_data_to_a_caller_that_is_gone_gives_its_window_back(client_wire: 
             peer: Any = None
             window: Any = None
             for _ in range(160):
-                call = channel.unary_stream(path("Method"))(b"q", timeout=25)
+                call = channel.unary_stream(path("Method"))(b"q", timeout=FOREVER_S)
                 code = asyncio.ensure_future(call.code())
                 if peer is None:
                     peer = await listener.accept()
@@ -238,7 +239,7 @@ async def test_data_to_a_caller_that_is_gone_gives_its_window_back(client_wire: 
                 await peer.take(h2.RST_STREAM, stream)
                 assert await soon(code) is grpc.StatusCode.CANCELLED
                 await window.send(stream, h2.WINDOW)
-            unary = asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q", timeout=25))
+            unary = asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q", timeout=FOREVER_S))
             stream = (await listener.request(peer)).stream
             await peer.until(lambda: window.left >= 7 or None)
             await peer.send(response(stream), data(stream, message(b"on")), trailers(stream))

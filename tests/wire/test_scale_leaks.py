@@ -1,6 +1,6 @@
 """Calls by the thousands leave nothing behind, however they end: no objects, no memory.
 
-KVNODE_WIRE_HEAVY=1 makes them a million.
+`benchmarks/wire.py --million` measures the resident memory after a million calls.
 """
 
 from __future__ import annotations
@@ -9,20 +9,29 @@ import asyncio
 import collections
 import gc
 import itertools
-import os
+import tracemalloc
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 import grpc
 import pytest
 
-from tests.wire.board import posted, rss_kib
-from tests.wire.pairs import GRPCIO, Context, Rig, Wire, path, soon, stream_stream, stream_unary, unary_stream, unary_unary
+from tests.wire.clock import eventually, guard_s
+from tests.wire.pairs import (
+    FOREVER_S,
+    Context,
+    Rig,
+    path,
+    soon,
+    stream_stream,
+    stream_unary,
+    unary_stream,
+    unary_unary,
+)
 
-IS_HEAVY = os.environ.get("KVNODE_WIRE_HEAVY") == "1"
-CALLS = 1_000_000 if IS_HEAVY else 20_000
-AT_ONCE = 64
-GROWTH_KIB_MAX = 5 * 1024
+CALLS = 2_000
+AT_ONCE = 50
+GROWTH_BYTES_PER_CALL_MAX = 32
 
 
 class Fates:
@@ -103,7 +112,7 @@ class Fates:
             assert await call.read() is grpc.aio.EOF
 
         return [
-            lambda: echo(b"x", timeout=20),
+            lambda: echo(b"x", timeout=FOREVER_S),
             lambda: echo(bytes(100_000), metadata=(("key", "value"),)),
             lambda: fail(b"x").code(),
             lambda: wait(b"x", timeout=0.02).code(),
@@ -115,15 +124,17 @@ class Fates:
         ]
 
 
-def objects() -> collections.Counter[str]:
+def objects() -> collections.Counter[type]:
     """What lives, of gRPC's implementations and of asyncio, by type; but for timers, which asyncio keeps when cancelled."""
     gc.collect()
-    kinds = (type(item) for item in gc.get_objects())
+    counts = collections.Counter(map(type, gc.get_objects()))
     return collections.Counter(
-        f"{kind.__module__}.{kind.__qualname__}"
-        for kind in kinds
-        if str(kind.__module__).partition(".")[0] in ("kvwire", "grpc", "_asyncio", "asyncio")
-        and kind is not asyncio.TimerHandle
+        {
+            kind: count
+            for kind, count in counts.items()
+            if str(kind.__module__).partition(".")[0] in ("kvwire", "grpc", "_asyncio", "asyncio")
+            and kind is not asyncio.TimerHandle
+        }
     )
 
 
@@ -134,43 +145,34 @@ async def test_calls_of_every_fate_leave_no_objects(rig: Rig) -> None:
 
     async def round_of_all() -> None:
         await soon(asyncio.gather(*(make() for make in makers * 10)))
-        while fates.waiting:
-            await asyncio.sleep(0.005)
+        await eventually(lambda: not fates.waiting)
 
     await round_of_all()
     before = objects()
     for _ in range(5):
         await round_of_all()
-    for _ in range(50):  # Both sides end a call in their own time.
-        grown = {kind: more for kind, more in (objects() - before).items() if more > 20}
-        if not grown:
-            break
-        await asyncio.sleep(0.1)
-    assert grown == {}
+    loop = asyncio.get_running_loop()
+    give_up_at = loop.time() + guard_s()
+    while grown := {kind: more for kind, more in (objects() - before).items() if more > 20}:
+        assert loop.time() < give_up_at, grown
+        await asyncio.sleep(0.5)  # Each side ends a call in its own time.
 
 
-@pytest.mark.timeout(3_600 if IS_HEAVY else 60)
-async def test_calls_by_the_thousands_do_not_grow(server_wire: Wire) -> None:
-    """The memory of both processes after a warm-up is their memory at the end, give or take 5 MiB."""
-    total = CALLS // 8 if server_wire.name == GRPCIO else CALLS
-    async with posted(server_wire) as server:
-        channel = server_wire.insecure_channel(server.target)
-        try:
-            echo = channel.unary_unary(path("Echo"))
+@pytest.mark.usefixtures("virtual_clock")
+async def test_calls_by_the_thousands_do_not_grow(rig: Rig) -> None:
+    """After a warm-up, further calls leave no memory allocated in the client or in the server."""
+    echo = await rig.unary_unary(Fates().echo)
 
-            async def call(count: int) -> None:
-                for _ in range(count):
-                    assert await echo(b"x" * 100, timeout=60) == b"x" * 100
+    async def allocated_after(calls: int) -> int:
+        for _ in range(calls // AT_ONCE):
+            await soon(asyncio.gather(*(echo(b"x" * 100, timeout=60) for _ in range(AT_ONCE))))
+        await asyncio.sleep(61)  # asyncio keeps a cancelled timer until it is due.
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0]
 
-            async def calls(count: int) -> None:
-                await asyncio.gather(*(call(count // AT_ONCE) for _ in range(AT_ONCE)))
-
-            await calls(total // 10)
-            gc.collect()
-            before = rss_kib(), server.rss_kib
-            await calls(total)
-            gc.collect()
-            grown = rss_kib() - before[0], server.rss_kib - before[1]
-            assert max(grown) <= GROWTH_KIB_MAX, grown
-        finally:
-            await channel.close()
+    tracemalloc.start()
+    try:
+        before = await allocated_after(CALLS // 4)
+        assert await allocated_after(CALLS) - before <= CALLS * GROWTH_BYTES_PER_CALL_MAX
+    finally:
+        tracemalloc.stop()

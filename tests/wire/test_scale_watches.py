@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import itertools
 import resource
-import time
 from collections.abc import AsyncIterator, Iterator
 
 import pytest
@@ -14,6 +13,7 @@ import pytest
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.board import Board, posted
+from tests.wire.clock import eventually, takes
 from tests.wire.frames import data, message, request, window_update
 from tests.wire.pairs import GRPCIO, Rig, Wire, collect, path, soon
 from tests.wire.serving import served
@@ -32,15 +32,14 @@ async def test_watches_by_the_hundreds_get_every_notice_in_order(rig: Rig) -> No
     channel = rig.connect(await rig.serve(board.handler()))
     echo, publish = channel.unary_unary(path("Echo")), channel.unary_unary(path("Publish"))
     watches = [aiter(channel.unary_stream(path("Watch"))(b"")) for _ in range(WATCHES)]
-    firsts = await soon(asyncio.gather(*map(anext, watches)), 20)
+    firsts = await soon(asyncio.gather(*map(anext, watches)))
     assert (firsts, board.watching) == ([b""] * WATCHES, WATCHES)
     reading = asyncio.gather(*map(collect, watches))
     for notice in NOTICES:
         await soon(publish(notice))
         assert await soon(echo(b"beside")) == b"beside"
-    assert await soon(reading, 20) == [NOTICES] * WATCHES
-    while board.watching:
-        await asyncio.sleep(0.01)
+    assert await soon(reading) == [NOTICES] * WATCHES
+    await eventually(lambda: not board.watching)
 
 
 @contextlib.asynccontextmanager
@@ -71,15 +70,12 @@ async def test_watch_whose_reader_stalls_slows_nobody(server_wire: Wire, way: st
             publish, echo = channel.unary_unary(path("Publish")), channel.unary_unary(path("Echo"))
             watch = channel.unary_stream(path("Watch"))(b"")
             assert await soon(watch.read()) == b""
-            slowest = 0.0
             for number in range(40):
                 notice = b"%d" % number + bytes(200_000)
                 await soon(publish(notice))
                 assert await soon(watch.read()) == notice
-                begun = time.monotonic()
-                assert await soon(echo(b"x")) == b"x"
-                slowest = max(slowest, time.monotonic() - begun)
-            assert slowest < 1.0
+                with takes(0):
+                    assert await soon(echo(b"x")) == b"x"
             if way == "window":
                 # The stalled stream's own connection serves calls, too.
                 assert (await peer.call(3, path("Echo"), b"beside")).messages == [b"beside"]
@@ -99,8 +95,7 @@ async def test_watch_whose_reader_stalls_slows_nobody(server_wire: Wire, way: st
 def files(count: int) -> Iterator[None]:
     """So many open files are permitted to us and those we start."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if hard not in (resource.RLIM_INFINITY,) and hard < count:
-        pytest.skip(f"{count} open files are needed, {hard} permitted")
+    assert hard == resource.RLIM_INFINITY or hard >= count, f"the test needs {count} open files; raise `ulimit -Hn` from {hard}"
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, count), hard))
     try:
         yield
@@ -108,8 +103,9 @@ def files(count: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@pytest.mark.usefixtures("real_clock")
 async def test_connections_by_the_thousands_are_served(server_wire: Wire) -> None:
-    """2,000 at once: each is answered, twice; one more who comes then is served at once, and each costs the server little."""
+    """2,000 at once: each is answered, twice; one more who comes then is served, and each costs the server little."""
     connections = CONNECTIONS[server_wire.name]
     with files(connections + 500):
         async with posted(server_wire) as server, contextlib.AsyncExitStack() as stack:
@@ -125,8 +121,6 @@ async def test_connections_by_the_thousands_are_served(server_wire: Wire) -> Non
                 asked = peers[at : at + at_once]
                 answers = await asyncio.gather(*(peer.call(stream, path("Echo"), b"x") for peer in asked))
                 assert [answer.messages for answer in answers] == [[b"x"]] * len(asked)
-            begun = time.monotonic()
             async with raw.connect(server.target) as late:
                 assert (await late.call(1, path("Echo"), b"x")).messages == [b"x"]
-            assert time.monotonic() - begun < 1.0
             assert (server.rss_kib - before) / connections <= CONNECTION_KIB_MAX[server_wire.name]

@@ -16,7 +16,8 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2, reflection_pb2_g
 
 from kvapi.v1 import replication_pb2 as pb
 from kvapi.v1 import replication_pb2_grpc as pb_grpc
-from tests.wire.pairs import Context, Rig, collect, refusal, soon
+from tests.wire.clock import eventually
+from tests.wire.pairs import FOREVER_S, Context, Rig, collect, refusal, soon
 
 StatusCode = grpc.StatusCode
 Check = health_pb2.HealthCheckRequest
@@ -39,7 +40,7 @@ async def test_health_of_services_is_checked(rig: Rig) -> None:
     await servicer.set("kv", NOT_SERVING)
     assert (await soon(stub.Check(Check(service="kv")))).status == NOT_SERVING
     await servicer.set("kv", SERVING)
-    assert (await soon(stub.Check(Check(service="kv"), timeout=5))).status == SERVING
+    assert (await soon(stub.Check(Check(service="kv"), timeout=FOREVER_S))).status == SERVING
     assert (await refusal(stub.Check(Check(service="unknown")))).code() is StatusCode.NOT_FOUND
 
 
@@ -53,9 +54,7 @@ async def test_health_is_watched_until_the_watcher_goes(rig: Rig) -> None:
         assert (await soon(call.read())).status == status
     assert list(servicer._server_watchers) == ["kv"]
     call.cancel()
-    async with asyncio.timeout(10):
-        while servicer._server_watchers:
-            await asyncio.sleep(0.005)
+    await eventually(lambda: not servicer._server_watchers)
 
 
 async def test_health_is_watched_by_many_who_are_all_told(rig: Rig) -> None:
@@ -135,7 +134,7 @@ async def test_generated_code_serves_and_calls_all_kinds(rig: Rig) -> None:
         pb_grpc.add_ReplicationServicer_to_server(Replication(), server)
 
     stub = pb_grpc.ReplicationStub(rig.connect(await rig.serve(register=register)))
-    assert (await soon(stub.ReadIndex(pb.ReadIndexRequest(shard=7), timeout=5))).index == 14
+    assert (await soon(stub.ReadIndex(pb.ReadIndexRequest(shard=7), timeout=FOREVER_S))).index == 14
     error = await refusal(stub.ReadIndex(pb.ReadIndexRequest()))
     assert (error.code(), error.details()) == (StatusCode.INVALID_ARGUMENT, "no shard")
 

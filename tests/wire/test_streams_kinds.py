@@ -216,14 +216,14 @@ async def test_responses_after_the_end_of_requests_still_come(rig: Rig) -> None:
 @pytest.mark.parametrize("style", ["iterator", "methods"])
 async def test_thousands_of_messages_arrive_in_order(rig: Rig, style: str) -> None:
     """Both directions at once, none lost, none changed places."""
-    count = 1_000 if style == "methods" else 5_000
+    count = 1_000
     sent = [number.to_bytes(4, "big") for number in range(count)]
     method = await rig.stream_stream(copy_by_generator if style == "iterator" else copy_by_methods)
     if style == "iterator":
-        got = await soon(collect(method(sent)), 25)
+        got = await soon(collect(method(sent)))
     else:
         call = method()
-        _, got = await soon(asyncio.gather(write_all(call, sent), read_all(call)), 25)
+        _, got = await soon(asyncio.gather(write_all(call, sent), read_all(call)))
     assert got == sent
 
 
@@ -233,11 +233,10 @@ async def test_stream_that_flows_for_a_while_is_not_cut_off(rig: Rig) -> None:
 
     async def flow(method: str) -> None:
         call = channel.stream_stream(path(method))()
-        end = asyncio.get_running_loop().time() + 0.8
-        while asyncio.get_running_loop().time() < end:
+        for _ in range(80):
             await call.write(b"x" * 1000)
             assert await soon(call.read()) == b"x" * 1000
-            await asyncio.sleep(0.002)
+            await asyncio.sleep(0.01)
         await call.done_writing()
         assert await soon(call.read()) is EOF
 

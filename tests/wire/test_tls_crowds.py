@@ -16,6 +16,7 @@ import kvwire
 from kvwire.core import limits
 from kvwire.server.handshakes import TLS_RECORD, Handshakes
 from tests.wire.certificates import authority
+from tests.wire.clock import GUARD_S_REAL, VirtualClock
 from tests.wire.frames import PREFACE, settings
 from tests.wire.pairs import path, service, soon, unary_unary
 
@@ -66,11 +67,26 @@ async def test_busy_process_pauses_longer_between_dear_handshakes(computed_s: fl
     assert loop.call_later.call_args.args[0] == pytest.approx(pause_s)
 
 
-async def test_handshake_that_takes_long_holds_up_nobody_and_is_waited_for_the_second_time() -> None:
+async def test_handshake_that_takes_long_holds_up_nobody_and_is_waited_for_the_second_time(virtual_clock: VirtualClock) -> None:
     """The event loop runs while it is computed. The client's first attempt ends in time; the next one stays in the queue."""
     credentials, may_go_on, begun = kvwire.ssl_server_credentials([authority().server]), threading.Event(), []
     assert credentials.context is not None
-    credentials.context.sni_callback = lambda *_: begun.append(may_go_on.wait(10))
+    loop = asyncio.get_running_loop()
+
+    def compute(*_: object) -> None:
+        loop.call_soon_threadsafe(start_clock)
+        begun.append(may_go_on.wait(GUARD_S_REAL))
+
+    def start_clock() -> None:
+        if not may_go_on.is_set():
+            virtual_clock.waits_for_threads = False
+            loop.call_later(1.2, finish)
+
+    def finish() -> None:
+        virtual_clock.waits_for_threads = True
+        may_go_on.set()
+
+    credentials.context.sni_callback = compute
     server = kvwire.server()
     port = server.add_secure_port("127.0.0.1:0", credentials)
     await server.start()
@@ -80,7 +96,6 @@ async def test_handshake_that_takes_long_holds_up_nobody_and_is_waited_for_the_s
         async with kvwire.secure_channel(
             f"127.0.0.1:{port}", kvwire.ssl_channel_credentials(authority().root), options
         ) as channel:
-            asyncio.get_running_loop().call_later(1.2, may_go_on.set)
             await soon(channel.channel_ready())
         assert begun in ([True], [True, True])
     finally:

@@ -11,7 +11,7 @@ import pytest
 from tests.wire import raw
 from tests.wire.certificates import authority, stranger
 from tests.wire.frames import data, message, response, trailers
-from tests.wire.pairs import Context, Rig, Wire, path, refusal, service, soon, unary_unary
+from tests.wire.pairs import FOREVER_S, Context, Rig, Wire, path, refusal, service, soon, unary_unary
 from tests.wire.serving import served
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
@@ -31,7 +31,7 @@ async def call(rig: Rig, server: object, client: object, host: str = "localhost"
     at = await rig.serve(METHODS, credentials=server)
     names = [(name.replace("__", "."), value) for name, value in options.items()]
     channel = rig.connect(f"{host}:{at.port}", credentials=client, options=names)
-    answer: bytes = await soon(channel.unary_unary(path("Echo"))(b"x", timeout=20))
+    answer: bytes = await soon(channel.unary_unary(path("Echo"))(b"x", timeout=FOREVER_S))
     return answer
 
 
@@ -100,7 +100,7 @@ async def test_plaintext_on_either_side_of_tls_is_unavailable(rig: Rig) -> None:
     """Neither hangs, and the server goes on."""
     at = await rig.serve(METHODS, credentials=serving(rig))
     plain = rig.connect(f"localhost:{at.port}").unary_unary(path("Echo"))
-    assert (await refusal(plain(b"x", timeout=20))).code() is UNAVAILABLE
+    assert (await refusal(plain(b"x", timeout=FOREVER_S))).code() is UNAVAILABLE
     assert (await refusal(call(rig, None, trusting(rig)))).code() is UNAVAILABLE
     good = rig.connect(f"localhost:{at.port}", credentials=trusting(rig)).unary_unary(path("Echo"))
     assert await soon(good(b"x")) == b"x"
@@ -177,7 +177,7 @@ async def test_server_must_agree_on_h2_to_be_called(client_wire: Wire, protocols
             f"localhost:{listener.port}", client_wire.ssl_channel_credentials(authority().root)
         )
         try:
-            code = asyncio.ensure_future(channel.unary_unary(path("Echo"))(b"x", timeout=20).code())
+            code = asyncio.ensure_future(channel.unary_unary(path("Echo"))(b"x", timeout=FOREVER_S).code())
             if protocols == ["h2"]:
                 peer = await listener.accept()
                 fields = dict((await listener.request(peer)).fields or ())

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from tests.wire.certificates import CLIENT_NAMES, Pair, authority, stranger
-from tests.wire.pairs import Context, Rig, path, refusal, service, soon, unary_unary
+from tests.wire.pairs import FOREVER_S, Context, Rig, path, refusal, service, soon, unary_unary
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
@@ -32,7 +32,7 @@ async def ask(rig: Rig, server: Any, client: Any) -> dict[str, Any]:
     """What a handler knows of its caller."""
     at = await rig.serve(METHODS, credentials=server)
     channel = rig.connect(f"localhost:{at.port}", credentials=client)
-    answer: dict[str, Any] = ast.literal_eval((await soon(channel.unary_unary(path("Who"))(b"", timeout=20))).decode())
+    answer: dict[str, Any] = ast.literal_eval((await soon(channel.unary_unary(path("Who"))(b"", timeout=FOREVER_S))).decode())
     return answer
 
 
@@ -103,6 +103,6 @@ async def test_refused_clients_leave_the_server_to_others(rig: Rig) -> None:
     at = await rig.serve(METHODS, credentials=demanding(rig))
     for _ in range(5):
         channel = rig.connect(f"localhost:{at.port}", credentials=rig.pair.client.ssl_channel_credentials(authority().root))
-        assert (await refusal(channel.unary_unary(path("Who"))(b"", timeout=20))).code() is UNAVAILABLE
+        assert (await refusal(channel.unary_unary(path("Who"))(b"", timeout=FOREVER_S))).code() is UNAVAILABLE
     good = rig.connect(f"localhost:{at.port}", credentials=shown(rig, authority().client))
     assert b"the client" in await soon(good.unary_unary(path("Who"))(b""))
