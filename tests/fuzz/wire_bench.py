@@ -21,6 +21,7 @@ from kvwire.core import frames, limits
 from kvwire.core.connection import Connection
 from kvwire.core.link import Link
 from tests.unit.kvwire.cores import FrameReader
+from tests.wire.clock import VirtualClock
 from tests.wire.pairs import SERVICE, Context, service, stream_stream, stream_unary, unary_stream, unary_unary
 
 STREAMS_MAX = 20
@@ -266,11 +267,12 @@ class Loop(asyncio.SelectorEventLoop):
 
 
 def run(example: Coroutine[Any, Any, None]) -> None:
-    """Plays an example on a loop of its own; what is raised into the loop fails it. (Short turns, so that there are some.)"""
+    """Plays an example on a new loop with a virtual clock and short turns. An exception that reaches the loop fails it."""
     loop = Loop()
     work, limits.WORK_PER_TURN_MAX = limits.WORK_PER_TURN_MAX, WORK_PER_TURN
     try:
-        loop.run_until_complete(example)
+        with VirtualClock(loop).installed():
+            loop.run_until_complete(example)
         left = asyncio.all_tasks(loop)
         assert not left, f"tasks that nobody ended: {left}"
         assert not loop.raised, loop.raised

@@ -40,9 +40,10 @@ class VirtualClock:
         """Whether the clock stands still while an executor job is running."""
         self.on_turn: Callable[[], None] = lambda: None
         """Called between two turns of the event loop."""
+        self.jobs: set[asyncio.Future[Any]] = set()
+        """The executor jobs that have not ended."""
         self._loop = loop
         self._now: float = loop.time()
-        self._jobs: set[asyncio.Future[Any]] = set()
         self._selector = loop._selector
         self._real_select = self._selector.select
         self._real_register = self._selector.register
@@ -71,8 +72,8 @@ class VirtualClock:
 
     def _run_in_executor(self, *arguments: Any) -> asyncio.Future[Any]:
         job: asyncio.Future[Any] = self._real_run_in_executor(*arguments)
-        self._jobs.add(job)
-        job.add_done_callback(self._jobs.discard)
+        self.jobs.add(job)
+        job.add_done_callback(self.jobs.discard)
         return job
 
     def _register(self, *arguments: Any) -> selectors.SelectorKey:
@@ -84,7 +85,7 @@ class VirtualClock:
 
     def _select(self, timeout: float | None) -> Events:
         self.on_turn()
-        if self._jobs and self.waits_for_threads:
+        if self.jobs and self.waits_for_threads:
             return self._real_select(0 if timeout == 0 else None)
         self._now += TURN_S
         events = self._real_select(0)

@@ -254,7 +254,9 @@ class Peer:
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
-        self.writer.transport.abort()
+        transport = self.writer.transport
+        if not transport.is_closing() or transport.get_write_buffer_size():  # abort() raises on a transport that has closed.
+            transport.abort()
         with contextlib.suppress(OSError, ssl.SSLError):
             await self.writer.wait_closed()
 

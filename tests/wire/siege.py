@@ -15,22 +15,30 @@ import contextlib
 import gc
 import socket
 import sys
+import threading
 import tracemalloc
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator
+from concurrent import futures
 from typing import Any
 
 import kvwire
+from kvwire.server.server import UNPACKERS
 from tests.wire import frames as h2
 from tests.wire.clock import VirtualClock, eventually
 from tests.wire.pairs import HOST, SERVICE, Context, path, service, soon, stream_stream, stream_unary, unary_stream, unary_unary
 
 MIB = 1024 * 1024
-WORK_PER_TURN_MAX = 60_000
-"""Calls of Python and C functions. The largest legitimate turn closes a connection that has 1,024 calls in flight."""
+WORK_PER_TURN_MAX = 10_000
+"""Calls of Python and C functions: about twice what the 64 frames of one connection's turn cause."""
+WORK_PER_CALL_IN_FLIGHT = 30
+"""The allowance on top of that. Closing a connection or changing its settings touches each of its calls in one turn."""
+DRAIN_TURNS = 50
+"""The turns after an attack that are still counted, so that they include the closing of its connections."""
+FLOOD_TURNS = 25
 TURNS_PER_CALL_MAX = 10
 BYSTANDER_PAUSE_S = 1e-4
-ATTACK_S_MAX = 0.2
-"""A guard in virtual seconds: 20,000 turns, or the time for 2,000 calls of the well-behaved client."""
+ATTACK_S_MAX = 0.05
+"""A guard in virtual seconds: 5,000 turns of the event loop."""
 
 
 class Methods:
@@ -168,8 +176,24 @@ def allocates_at_most(mib: float) -> Iterator[None]:
         peak_mib = tracemalloc.get_traced_memory()[1] / MIB
     finally:
         tracemalloc.stop()
-    print("STAT peak", round(peak_mib, 1), mib)
     assert peak_mib <= mib, f"the block allocated {peak_mib:.1f} MiB, more than {mib:g} MiB"
+
+
+@contextlib.asynccontextmanager
+async def running(*attacks: Awaitable[Any]) -> AsyncIterator[list[asyncio.Future[Any]]]:
+    """Run attacks as tasks, and cancel them at the end of the block."""
+    tasks = [asyncio.ensure_future(attack) for attack in attacks]
+    try:
+        yield tasks
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def _turns(count: int) -> None:
+    for _ in range(count):
+        await asyncio.sleep(0)
 
 
 class Siege:
@@ -192,8 +216,15 @@ class Siege:
     def _on_turn(self) -> None:
         self.turns += 1
         self._work_max = max(self._work_max, self._work)
-        self._work = 0
+        if self._clock.jobs:
+            self._wait_for_unpackers()
+        self._work = -WORK_PER_CALL_IN_FLIGHT * self.server.in_flight
         self.held_bytes_max = max(self.held_bytes_max, self.server.buffered_bytes)
+
+    def _wait_for_unpackers(self) -> None:
+        """Block until the server's threads are idle, so that the work of a turn does not depend on their speed."""
+        barrier = threading.Barrier(UNPACKERS)
+        futures.wait([self.server.unpackers.submit(barrier.wait) for _ in range(UNPACKERS)])
 
     def _uncounted(self, parts: Iterable[bytes]) -> Iterator[bytes]:
         """Yield the parts without counting the work of producing them."""
@@ -207,27 +238,21 @@ class Siege:
                 return
             yield part
 
-    async def send(self, parts: Iterable[bytes], *, reads: bool = True) -> int | None:
+    async def send(self, parts: Iterable[bytes], *, preface: bytes = SETTLED, reads: bool = True) -> int | None:
         """Send `parts` on a new connection until the server closes it. Return the code of the server's GOAWAY, if any."""
-        async with raid(self.port) as raider:
+        async with raid(self.port, preface) as raider:
             if not reads:
                 await raider.stop_reading()
             with contextlib.suppress(Cut):
                 for part in self._uncounted(parts):
                     await raider.send(part)
-            if not reads:
-                await eventually(lambda: self.server.connections == 1)
             return await raider.end()
 
-    async def send_for(self, turns: int, parts: Iterable[bytes]) -> None:
-        """Send `parts` on a new connection for so many turns of the event loop, and then hang up."""
-        sending = asyncio.ensure_future(self.send(parts))
-        for _ in range(turns):
-            await asyncio.sleep(0)
-        if sending.cancel():
-            await asyncio.wait([sending])
-        else:
-            sending.result()
+    async def flood(self, parts: Iterable[bytes], *, preface: bytes = SETTLED) -> None:
+        """Send `parts` on a new connection for `FLOOD_TURNS` turns, and assert that the server tolerates them."""
+        async with running(self.send(parts, preface=preface)) as (sending,):
+            await _turns(FLOOD_TURNS)
+            assert not sending.done(), f"the server ended the flood with the code {sending.result()}"
 
     @contextlib.asynccontextmanager
     async def attacked(self, work_per_turn_max: float = WORK_PER_TURN_MAX) -> AsyncIterator[None]:
@@ -252,23 +277,11 @@ class Siege:
             try:
                 async with asyncio.timeout(ATTACK_S_MAX):
                     yield
-                    while self.server.connections > 1:
-                        await asyncio.sleep(0)
+                    await _turns(DRAIN_TURNS)
             finally:
                 sys.setprofile(None)
                 is_over = True
                 await soon(bystander)
-        print(
-            "STAT work",
-            self._work_max,
-            "turns",
-            self.turns,
-            "calls",
-            len(turns_per_call),
-            max(turns_per_call),
-            "held",
-            self.held_bytes_max >> 10,
-        )
         assert max(turns_per_call) <= TURNS_PER_CALL_MAX, f"a call of the well-behaved client took {max(turns_per_call)} turns"
         assert self._work_max <= work_per_turn_max, f"one turn of the event loop made {self._work_max} function calls"
         await self.assert_nothing_is_left()

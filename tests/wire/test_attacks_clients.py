@@ -37,6 +37,7 @@ def packed(size: int) -> bytes:
 
 
 BOMB = packed(4 * MIB - 1)
+LARGE_BOMB = packed(15 * MIB)
 GZIP = h2.response(1, (("grpc-encoding", "gzip"),))
 
 
@@ -70,7 +71,7 @@ ENDED: dict[str, Parts] = {
     "push": lambda: iter([h2.frame(h2.PUSH_PROMISE, h2.END_HEADERS, 1, b"\x00\x00\x00\x02")]),
     "message without headers": lambda: iter([h2.data(1, h2.message(b"x"))]),
     "message of a gigabyte": lambda: iter([RESPONSE + h2.data(1, h2.message(b"x", length=2**30))]),
-    "gzip bomb": lambda: iter([GZIP + h2.data(1, h2.message(packed(16 * MIB), flag=1)[:16_000]) + h2.trailers(1)]),
+    "gzip bomb": lambda: iter([GZIP + h2.data(1, h2.message(LARGE_BOMB, flag=1)) + h2.trailers(1)]),
     "message that is not gzip": lambda: iter([GZIP + h2.data(1, h2.message(b"nonsense", flag=1)) + h2.trailers(1)]),
     "message longer than announced": lambda: iter([RESPONSE + h2.data(1, h2.message(b"xyz" * 9, length=3)) + h2.trailers(1)]),
     "message that is cut short": lambda: iter([RESPONSE + h2.data(1, h2.message(b"x", length=3)) + h2.trailers(1)]),
@@ -144,8 +145,9 @@ def held(channel: Any) -> int:
 
 
 @pytest.mark.parametrize("name", ENDED)
-async def test_server_that_breaks_rules_ends_its_calls_alone(name: str) -> None:
+async def test_server_that_breaks_rules_ends_its_calls_alone(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A status long before the deadline, bounded memory, and nothing that is held behind it."""
+    monkeypatch.setattr(limits, "WINDOW_UPDATES_PER_SECOND_MAX", 2_000)
     async with hostile(ENDED[name]) as (channel, _):
         code = await outcome(channel.unary_unary(path("Method"))(b"request", timeout=FOREVER_S))
         assert code not in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.OK)
@@ -167,8 +169,9 @@ async def test_server_that_does_nothing_more_is_left_at_the_deadline(name: str) 
     [h2.data(1, h2.message()), h2.data(1, h2.message(b"x" * 1_000)), h2.data(1, h2.message(BOMB, flag=1))],
     ids=["messages of no bytes", "messages of 1 KB", "gzip bombs"],
 )
-async def test_stream_that_nobody_reads_holds_a_window_and_no_more(part: bytes) -> None:
+async def test_stream_that_nobody_reads_holds_a_window_and_no_more(part: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     """The window shuts; what is compressed stays so until it is read. Whoever sends on is cut off."""
+    monkeypatch.setattr(limits, "STREAM_WINDOW_BYTES", 64 * 1024)
     async with hostile(repeated(part, GZIP)) as (channel, peers):
         call = channel.unary_stream(path("Method"))(b"request", timeout=FOREVER_S)
         await soon(call.initial_metadata())

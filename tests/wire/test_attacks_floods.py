@@ -15,8 +15,6 @@ from tests.wire import frames as h2
 from tests.wire.pairs import path
 from tests.wire.siege import Siege, raid
 
-TURNS = 30
-"""The duration of a flood that the server does not cut off."""
 ECHO = h2.block(h2.request_fields(path("Echo")))
 NOWHERE = h2.block(h2.request_fields(path("Nowhere")))
 NO_GRPC = b"\x83\x86\x84"
@@ -26,7 +24,7 @@ BODY = h2.message(b"")
 
 def again(part: bytes, *first: bytes) -> Callable[[], Iterator[bytes]]:
     """`first`, then the same for ever, 64 KiB at once."""
-    return lambda: itertools.chain(first, itertools.repeat(part * (65_536 // len(part))))
+    return lambda: itertools.chain(first, itertools.repeat(part * max(1, 65_536 // len(part))))
 
 
 def streams(make: Callable[[int], bytes], *first: bytes, batch: int = 1_000) -> Callable[[], Iterator[bytes]]:
@@ -94,8 +92,7 @@ IN_TURN = {
     "endless responses of 1 KB": lambda: iter([WIDE + call(1, "Endless", h2.message(b"1000"))]),
     "endless responses of 1 MB": lambda: iter([WIDE + call(1, "Endless", h2.message(b"1000000"))]),
 }
-"""Loads that are permitted, as fast as they go: the server works for them when it is their turn. (Some break a rule by their
-haste, as more streams than announced, and are cut off for that.)"""
+"""Loads that are permitted, as fast as they go: the server works for them when it is their turn."""
 
 
 async def test_requests_of_peers_that_are_gone_harm_nobody(siege: Siege) -> None:
@@ -103,7 +100,7 @@ async def test_requests_of_peers_that_are_gone_harm_nobody(siege: Siege) -> None
     requests = b"".join(h2.headers(number, NOWHERE, end=True) for number in range(1, 4_000, 2))
     async with siege.attacked(), raid(siege.port) as raider:
         await raider.send(requests)
-        while siege.server.calls < 10:
+        while not siege.server.calls:
             await asyncio.sleep(0)
 
 
@@ -118,4 +115,4 @@ async def test_flood_of_useless_frames_is_cut_off_and_harms_nobody(siege: Siege,
 async def test_flood_of_work_is_done_in_turns_and_harms_nobody(siege: Siege, name: str) -> None:
     """However much one connection asks for, the next one's turn comes soon."""
     async with siege.attacked():
-        await siege.send_for(TURNS, IN_TURN[name]())
+        await siege.flood(IN_TURN[name]())

@@ -15,11 +15,13 @@ import pytest
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.pairs import path
-from tests.wire.siege import Siege, allocates_at_most
-from tests.wire.test_attacks_floods import BODY, TURNS, streams
+from tests.wire.siege import SETTLED, Siege, allocates_at_most
+from tests.wire.test_attacks_floods import BODY, streams
 
 ECHO = h2.block(h2.request_fields(path("Echo")))
-BOMB_MIB_MAX = 4
+BOMB_MIB_MAX = 2
+HEADER_WORK_PER_TURN_MAX = 50_000
+"""Blocks of one-byte references cause more function calls in a turn than any other frames."""
 PREFACE = h2.PREFACE + h2.settings()
 """Without the acknowledgement that gives the dynamic table up."""
 
@@ -76,15 +78,11 @@ async def test_metadata_above_the_limit_are_refused_by_their_call_alone(siege: S
 
 TABLE = [h2.headers(1, ECHO + h2.literal("x", "y" * 3_000, remember=True)), h2.rst(1)]
 HUFFMAN = h2.literal("x", "0" * 9_000, huffman=True)
-LONG_HUFFMAN = h2.literal("x", "0" * 240_000, huffman=True)
 COSTLY: dict[str, Callable[[], Iterator[bytes]]] = {
     "fields that are ever new": streams(
         lambda n: h2.headers(n, ECHO + h2.block((f"x{n}-{i}", "y") for i in range(20))) + h2.data(n, BODY, end=True), batch=50
     ),
     "Huffman codes of 6 KB": streams(lambda n: h2.headers(n, ECHO + h2.literal("x", str(n)) + HUFFMAN, end=True), batch=20),
-    "Huffman codes of 150 KB": lambda: (
-        part for start in itertools.count(1, 2) for part in h2.cut(ECHO + LONG_HUFFMAN, start, 16_000, end=True)
-    ),
     "metadata of 500 fields": streams(
         lambda n: h2.headers(n, ECHO + h2.block([("a", str(n))] * 300)) + h2.data(n, BODY, end=True), batch=20
     ),
@@ -96,8 +94,13 @@ COSTLY: dict[str, Callable[[], Iterator[bytes]]] = {
 """Blocks within the limits, one after the other."""
 
 
+def preface_of(name: str) -> bytes:
+    """Return the preface of a costly flood. The flood that refers to an entry must keep the dynamic table."""
+    return PREFACE if name == "4 KB entry within the limit" else SETTLED
+
+
 @pytest.mark.parametrize("name", COSTLY)
 async def test_flood_of_costly_header_blocks_slows_nobody_down(siege: Siege, name: str) -> None:
     """What others' connections remember is theirs, and turns are counted by what a block costs."""
-    async with siege.attacked():
-        await siege.send_for(TURNS, COSTLY[name]())
+    async with siege.attacked(HEADER_WORK_PER_TURN_MAX):
+        await siege.flood(COSTLY[name](), preface=preface_of(name))

@@ -14,6 +14,7 @@ import pytest
 
 import kvwire
 from kvwire.client import blocking
+from tests.wire.clock import GUARD_S_REAL
 
 
 class Server:
@@ -34,7 +35,7 @@ class Server:
     def _wait(self, request: bytes, context: Any) -> bytes:
         context.add_callback(self.ended.set)
         self.began.set()
-        self.ended.wait(30)
+        self.ended.wait(GUARD_S_REAL)
         return request
 
 
@@ -71,7 +72,7 @@ def test_threads_each_get_their_own_response_or_error(channel: kvwire.BlockingCh
     future = echo.future(b"x")
     for _ in range(2):
         future.add_done_callback(lambda done: results.put(done.result()))
-        assert results.get(timeout=30) == b"x"
+        assert results.get(timeout=GUARD_S_REAL) == b"x"
     assert results.empty()
 
 
@@ -79,10 +80,10 @@ def test_threads_each_get_their_own_response_or_error(channel: kvwire.BlockingCh
 def test_call_that_is_cancelled_or_closed_ends_on_both_sides(server: Server, channel: kvwire.BlockingChannel, how: str) -> None:
     """The waiting thread gets CANCELLED."""
     future = channel.unary_unary("/t.T/Wait").future(b"")
-    assert server.began.wait(30)
+    assert server.began.wait(GUARD_S_REAL)
     (future.cancel if how == "cancel" else channel.close)()
     assert code_of(future.result) is grpc.StatusCode.CANCELLED
-    assert server.ended.wait(30)
+    assert server.ended.wait(GUARD_S_REAL)
 
 
 def test_caller_keeps_its_deadline_while_the_thread_is_stuck(
@@ -124,5 +125,5 @@ def test_channel_that_is_dropped_ends_its_thread(server: Server) -> None:
     assert future.result() == b"x"
     del future
     gc.collect()
-    thread.join(30)
+    thread.join(GUARD_S_REAL)
     assert not thread.is_alive()

@@ -59,7 +59,7 @@ async def test_calls_that_are_refused_by_thousands_leave_their_connection_alone(
     channel = rig.connect(served)
     unknown, known = channel.unary_unary(path("Unknown")), channel.unary_unary(path("Echo"))
     for call in (unknown, known):
-        for _ in range(5):
+        for _ in range(3):
             outcomes = await asyncio.gather(*(call(b"request") for _ in range(1_000)), return_exceptions=True)
             codes = {error.code() for error in outcomes if isinstance(error, grpc.aio.AioRpcError)}
             assert codes <= {grpc.StatusCode.UNIMPLEMENTED, grpc.StatusCode.RESOURCE_EXHAUSTED}

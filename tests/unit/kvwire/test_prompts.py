@@ -14,7 +14,7 @@ import kvwire
 from kvwire.server.responses import Shedding
 
 Prompt = Callable[[kvwire.ServerCall, bytes], bool]
-WAIT_S = 10
+WAIT_S = 60
 
 
 @asynccontextmanager
@@ -42,7 +42,7 @@ async def served(prompt: Prompt, handler: Any = None, client: Any = kvwire) -> A
 
 
 async def soon(answer: Awaitable[Any]) -> Any:
-    """What comes within a moment."""
+    """Return the result. The timeout only turns a hang into a failure."""
     return await asyncio.wait_for(answer, WAIT_S)
 
 

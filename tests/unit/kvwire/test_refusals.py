@@ -42,6 +42,7 @@ def counting(**sizes: int) -> tuple[ServerConnection, list[str]]:
         ("pings", PING * 4),
         ("metadata", h2.headers(1, BLOCK, flags=0) + h2.frame(frames.CONTINUATION, 0, 1, bytes(16_000)) * 20),
     ],
+    ids=lambda value: value if isinstance(value, str) else "flood",
 )
 def test_flood_of_one_kind_is_counted_once_and_ends_the_connection(limit: str, sent: bytes) -> None:
     """Under the name of the limit that it passed; what comes afterwards counts no more."""
