@@ -2,7 +2,7 @@
 
     python -m benchmarks.wire_attacks [--seconds 1] [--only TEXT]
 
-The server, the client and the attacker are separate processes on uvloop. The floods are those of `tests/wire/test_attacks_*.py`,
+The server, the client and the attacker are processes on uvloop. The floods are those of `tests/wire/test_attacks_*.py`,
 which bound the work of each turn of the event loop without measuring time. Run this on an idle machine. The exit code is 1 if a
 flood raises the median or the 99th percentile to more than twice its quiet value and by more than 12 ms.
 """

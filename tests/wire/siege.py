@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import math
 import socket
 import sys
 import threading
@@ -28,8 +29,8 @@ from tests.wire.clock import VirtualClock, eventually
 from tests.wire.pairs import HOST, SERVICE, Context, path, service, soon, stream_stream, stream_unary, unary_stream, unary_unary
 
 MIB = 1024 * 1024
-WORK_PER_TURN_MAX = 10_000
-"""Calls of Python and C functions: about twice what the 64 frames of one connection's turn cause."""
+WORK_PER_TURN_MAX = 15_000
+"""Calls of Python and C functions: three times what 64 frames cause, since a connection may get two batches in one turn."""
 WORK_PER_CALL_IN_FLIGHT = 30
 """The allowance on top of that. Closing a connection or changing its settings touches each of its calls in one turn."""
 DRAIN_TURNS = 50
@@ -208,6 +209,7 @@ class Siege:
         self._clock = clock
         self._work = 0
         self._work_max = 0
+        self._in_flight_before = 0
 
     def _count_work(self, frame: object, event: str, argument: object) -> None:
         if event in ("call", "c_call"):
@@ -218,7 +220,9 @@ class Siege:
         self._work_max = max(self._work_max, self._work)
         if self._clock.jobs:
             self._wait_for_unpackers()
-        self._work = -WORK_PER_CALL_IN_FLIGHT * self.server.in_flight
+        # The handlers of a closed connection unwind one turn after their calls have ended.
+        self._work = -WORK_PER_CALL_IN_FLIGHT * max(self.server.in_flight, self._in_flight_before)
+        self._in_flight_before = self.server.in_flight
         self.held_bytes_max = max(self.held_bytes_max, self.server.buffered_bytes)
 
     def _wait_for_unpackers(self) -> None:
@@ -256,7 +260,10 @@ class Siege:
 
     @contextlib.asynccontextmanager
     async def attacked(self, work_per_turn_max: float = WORK_PER_TURN_MAX) -> AsyncIterator[None]:
-        """Assert that a well-behaved client is served during the block, and that the attack leaves nothing behind."""
+        """Assert that a well-behaved client is served during the block, and that the attack leaves nothing behind.
+
+        An infinite `work_per_turn_max` turns the counting of work off, which is slow while memory is traced.
+        """
         turns_per_call: list[int] = []
         is_over = False
 
@@ -273,7 +280,8 @@ class Siege:
             bystander = asyncio.ensure_future(call_repeatedly())
             gc.collect()  # The finalizers of earlier tests must not count as work.
             self._clock.on_turn = self._on_turn
-            sys.setprofile(self._count_work)
+            if work_per_turn_max < math.inf:
+                sys.setprofile(self._count_work)
             try:
                 async with asyncio.timeout(ATTACK_S_MAX):
                     yield

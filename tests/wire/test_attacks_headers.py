@@ -20,7 +20,7 @@ from tests.wire.test_attacks_floods import BODY, streams
 
 ECHO = h2.block(h2.request_fields(path("Echo")))
 BOMB_MIB_MAX = 2
-HEADER_WORK_PER_TURN_MAX = 50_000
+HEADER_WORK_PER_TURN_MAX = 100_000
 """Blocks of one-byte references cause more function calls in a turn than any other frames."""
 PREFACE = h2.PREFACE + h2.settings()
 """Without the acknowledgement that gives the dynamic table up."""

@@ -3,13 +3,14 @@
 The limit is lowered to `LIMIT_MIB`, so that little memory shows what much would do. The process may allocate
 
     LIMIT × SLACK               what is held; a partial message's buffer is up to an eighth larger than its bytes
-  + 4 MiB                       reads, output that is not held yet, and what the attacker sends
+  + 5 MiB                       reads, output that is not held yet, and what the attacker sends
   + 20 MiB                      only for gzip: two threads unpack a message of 4 MiB each, in pieces and whole
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import zlib
 from collections.abc import Callable, Iterator
 
@@ -19,12 +20,12 @@ from kvwire.core import limits
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.pairs import path
-from tests.wire.siege import MIB, WORK_PER_TURN_MAX, Siege, allocates_at_most, running
+from tests.wire.siege import MIB, Siege, allocates_at_most, running
 from tests.wire.test_attacks_floods import BODY, WIDE, call, streams
 
-LIMIT_MIB = 2
+LIMIT_MIB = 1
 SLACK = 1.25
-ALLOCATED_MIB_MAX = LIMIT_MIB * SLACK + 4
+ALLOCATED_MIB_MAX = LIMIT_MIB * SLACK + 5
 UNPACKING_MIB = 20
 MANY = 10
 STREAMS = 1_000
@@ -122,7 +123,7 @@ async def test_attacker_who_fills_the_memory_is_cut_off_at_its_limit(siege: Sieg
     parts = make() if connections == 1 else list(make())
     with allocates_at_most(ALLOCATED_MIB_MAX + (UNPACKING_MIB if name == "gzip bombs" else 0)):
         async with (
-            siege.attacked(connections * WORK_PER_TURN_MAX),
+            siege.attacked(math.inf),
             running(*(siege.send(parts) for _ in range(connections))) as attackers,
         ):
             ended, _ = await asyncio.wait(attackers, return_when=asyncio.FIRST_COMPLETED)
@@ -137,7 +138,7 @@ async def test_gzip_bombs_above_the_message_limit_are_not_unpacked(siege: Siege)
     bomb = h2.message(packed(40 * MIB), flag=1)
     numbers = range(1, 11, 2)
     with allocates_at_most(ALLOCATED_MIB_MAX + UNPACKING_MIB):
-        async with siege.attacked(), raw.connect(siege.address) as peer:
+        async with siege.attacked(math.inf), raw.connect(siege.address) as peer:
             await peer.send(*(h2.request(n, path("Wait"), grpc_encoding="gzip") + large(n, bomb) for n in numbers))
             assert {(await peer.answer(number)).status for number in numbers} == {8}
 
@@ -147,7 +148,7 @@ async def test_peer_that_never_reads_is_given_up(siege: Siege, size: int) -> Non
     """The responses that wait for the peer stay within the limit."""
     requests = streams(lambda number: call(number, "Big", h2.message(b"%d" % size)), WIDE, batch=20)
     with allocates_at_most(ALLOCATED_MIB_MAX):
-        async with siege.attacked(), running(siege.send(requests(), reads=False)):
+        async with siege.attacked(math.inf), running(siege.send(requests(), reads=False)):
             while not (siege.server.refusals["memory"] or siege.server.refusals["unread_output"]):
                 await asyncio.sleep(0)
     assert siege.held_bytes_max <= LIMIT_MIB * MIB

@@ -172,7 +172,7 @@ async def test_calls_by_the_thousands_do_not_grow(rig: Rig) -> None:
 
     tracemalloc.start()
     try:
-        before = await allocated_after(CALLS // 4)
+        before = await allocated_after(2 * AT_ONCE)
         assert await allocated_after(CALLS) - before <= CALLS * GROWTH_BYTES_PER_CALL_MAX
     finally:
         tracemalloc.stop()
