@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import time
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,7 +15,8 @@ import pytest
 import kvclient
 from kvclient.errors import NoSpace
 from kvctl.playground.cluster import Playground
-from tests.integration import harness
+from tests.support import harness, secured
+from tests.support.cluster import start_cluster
 
 MIB = 1 << 20
 SETTINGS = {**harness.SMALL_STORAGE, "storage.segment_size_bytes": MIB, "storage.memtable_size_bytes": MIB}
@@ -49,7 +51,7 @@ def test_full_file_system_is_emptied_and_compacted(transport: str) -> None:
     """A compaction is rejected while its copy does not fit. After deletes, writes resume and the space can be returned."""
     with (
         harness.small_file_system(16 * MIB) as directory,
-        harness.playground(1, SETTINGS, directory, shards=1, transport=transport) as cluster,
+        start_cluster(1, SETTINGS, directory, shards=1, transport=transport) as cluster,
         kvclient.connect_sync(cluster.uri) as kv,
     ):
         fill(cluster, kv, 1000)
@@ -71,7 +73,7 @@ def test_full_file_system_is_emptied_and_compacted(transport: str) -> None:
 
 def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
     """The log keeps its two segments although the directory exceeds the quota."""
-    with harness.playground(1, {**SETTINGS, "storage.quota_bytes": 16 * MIB}) as cluster:
+    with start_cluster(1, {**SETTINGS, "storage.quota_bytes": 16 * MIB}) as cluster:
         with kvclient.connect_sync(cluster.uri) as kv:
             fill(cluster, kv, 50_000)
         cluster.down()
@@ -90,7 +92,7 @@ def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
 
 def test_kill_during_a_compaction_loses_nothing() -> None:
     """The node restarts on its old file, removes the unfinished copy, and can be compacted again."""
-    with harness.playground(1, SETTINGS, shards=1) as cluster, kvclient.connect_sync(cluster.uri) as kv:
+    with start_cluster(1, SETTINGS, shards=1) as cluster, kvclient.connect_sync(cluster.uri) as kv:
         for number in range(60):
             kv.put(f"key/{number}", bytes(1_000_000))
         store = cluster.node("n1").data_path / "store"
@@ -113,7 +115,7 @@ def test_writes_resume_after_scattered_deletes() -> None:
     """Deleting three of ten random keys empties few pages, so the node must repack its store."""
     with (
         harness.small_file_system(16 * MIB) as directory,
-        harness.playground(1, {**SETTINGS, "tracing.file": ""}, directory, shards=1) as cluster,
+        start_cluster(1, {**SETTINGS, "tracing.file": ""}, directory, shards=1) as cluster,
         kvclient.connect_sync(cluster.uri) as kv,
     ):
         fill(cluster, kv, 800)
@@ -136,3 +138,36 @@ def test_writes_resume_after_scattered_deletes() -> None:
         for _ in range(status(cluster).store_limit_bytes // 5 // 4096):  # A fifth of the limit, at one page for each value.
             harness.until(is_written, what="a write")
         assert kv.count(prefix="fill/") == remaining
+
+
+@pytest.mark.any_transport
+def test_token_is_revoked_on_a_full_store(tmp_path: Path) -> None:
+    """Changes of access rules use the reserve."""
+    with secured.secured(tmp_path, {**SETTINGS, "storage.quota_bytes": 8 * MIB}, harness.TRANSPORT) as (cluster, _):
+        secured.kvctl(cluster, "role", "set", "reader", "--read", "fill/")
+        secured.kvctl(cluster, "user", "set", "app", "reader")
+        token = secured.kvctl(cluster, "token", "new", "app")
+        with kvclient.connect_sync(cluster.uri) as kv:
+            fill(cluster, kv, 20_000)
+        assert token["id"] in str(secured.kvctl(cluster, "token", "list"))
+        secured.kvctl(cluster, "token", "revoke", token["id"])
+        assert token["id"] not in str(secured.kvctl(cluster, "token", "list"))
+
+
+@pytest.mark.any_transport
+def test_follower_without_room_for_its_backlog_catches_up_after_deletes() -> None:
+    """The node was down while the others stored more than its file system holds."""
+    with harness.small_file_system(12 * MIB) as small:
+
+        def prepare(cluster: Playground) -> None:
+            (small / "data").mkdir(mode=0o700)
+            cluster.node("n3").data_path.symlink_to(small / "data")
+
+        with start_cluster(3, SETTINGS, shards=2, prepare=prepare) as cluster, kvclient.connect_sync(cluster.uri) as kv:
+            cluster.kill("n3")
+            for number in range(180):
+                kv.put(f"fill/{number}", bytes(100_000), timeout=60)
+            cluster.start("n3")
+            harness.await_log(cluster, "n3", "snapshot refused")
+            assert kvctl(cluster, "del", "--prefix", "fill/", "--yes").returncode == 0
+            harness.await_agreement(cluster)

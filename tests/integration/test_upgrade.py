@@ -7,12 +7,14 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import grpc
 import pytest
 
 from kvapi.v1 import cluster_pb2
 from kvctl.playground.cluster import Playground, PlaygroundError
 from kvnode.level import NEWEST, TEST_NEXT_LEVEL
-from tests.integration import harness
+from tests.support import harness
+from tests.support.cluster import start_cluster
 
 
 @contextmanager
@@ -31,7 +33,7 @@ async def _finish(cluster: Playground) -> str:
     async with harness.connect_node(cluster.endpoints[0]) as node:
         try:
             answer = await node.cluster.ChangeMembers(wish, timeout=10)
-        except harness.grpc.RpcError as error:
+        except grpc.RpcError as error:
             return str(harness.error_info(error)[0].message)
     return str(answer.decided)
 
@@ -46,7 +48,7 @@ async def test_upgrade_rolls_forth_and_back_until_it_is_finished_and_then_never_
     """Node by node under load, with a step back from the middle; no write fails. Before all nodes have the next release it
     cannot be finished. Afterwards its new kind of entry is written, and the old release refuses the data directory in the right
     words."""
-    with harness.playground() as cluster:
+    with start_cluster() as cluster:
         await _roll(cluster)
 
 

@@ -50,7 +50,7 @@ class Methods:
         self.bodies: dict[bytes, bytes] = {}
 
     async def echo(self, request: bytes, context: Context) -> bytes:
-        """What well-behaved callers use."""
+        """Return the request. The well-behaved client calls this method."""
         return request
 
     async def big(self, request: bytes, context: Context) -> bytes:

@@ -106,7 +106,7 @@ async def test_requests_of_peers_that_are_gone_harm_nobody(siege: Siege) -> None
 
 @pytest.mark.parametrize("name", CUT_OFF)
 async def test_flood_of_useless_frames_is_cut_off_and_harms_nobody(siege: Siege, name: str) -> None:
-    """The attacker receives ENHANCE_YOUR_CALM; others' calls go on, and nothing is left of the attack."""
+    """The attacker receives ENHANCE_YOUR_CALM; other clients are served, and nothing is left of the attack."""
     async with siege.attacked():
         assert await siege.send(CUT_OFF[name]()) == h2.ENHANCE_YOUR_CALM
 

@@ -101,7 +101,7 @@ ATTACKS: dict[str, tuple[Callable[[], Iterator[bytes]], int]] = {
         1,
     ),
 }
-"""What is sent, and on how many connections. Each attack asks for more than the limit."""
+"""The bytes of each attack, and its number of connections. Each attack asks for more than the limit."""
 
 
 def large(number: int, body: bytes) -> bytes:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from tests.unit.kvclient.fake_cluster import FakeCluster, FakeNode
+from tests.support.fake_cluster import FakeCluster, FakeNode
 
 pytestmark = pytest.mark.usefixtures("real_clock")
 TIMEOUT_S = 50
