@@ -52,7 +52,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup upgrade newest run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check tidy unit unit-lowest packaging scripts fuzz properties fuzz-wire sim sim-replay sim-soak nemesis mutants integration systemd-test oracle bench curves bench-wire compiled interpreted wheels install uninstall clean
+.PHONY: help setup upgrade newest run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check tidy unit unit-lowest packaging scripts fuzz properties fuzz-wire sim sim-replay sim-soak nemesis mutants integration systemd-test bench curves bench-wire compiled interpreted wheels install uninstall clean
 
 help: ## Print this list.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -191,10 +191,6 @@ integration: wheel-venv ## Run the tests with real processes and real disks; TRA
 
 systemd-test: wheel-venv ## Run the tests of units on machines with a real systemd, made of namespaces; they need root.
 	$(WHEEL_PYTEST) -q tests/systemd
-
-oracle: setup ## Ask grpcio all that kvwire is asked, after a change of the tests or of grpcio; until then `make test` does it each time.
-	WIRE_ORACLE=1 $(PYTEST) -q -n $(JOBS) --dist worksteal tests/wire
-	$(BIN)/python -m tests.wire.oracle
 
 bench: setup ## Set kvnode beside etcd (on PATH, or ETCD=...), in five minutes; ARGS="--overload" or "--failover 20" for those.
 	$(BIN)/python benchmarks/bench.py $(ARGS)

@@ -14,16 +14,18 @@ import pytest
 import pytest_asyncio
 
 from tests.wire.clock import VirtualClock
-from tests.wire.pairs import GRPCIO, PAIRS, TESTED, Pair, Rig, names, opened
+from tests.wire.pairs import GRPCIO, PAIRS, WIRES, Pair, Rig, names, opened
 from tests.wire.siege import Siege, besieged
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Parametrize `pair` with each pairing, and `server_wire` and `client_wire` with each transport."""
-    for argument, choices in (("pair", PAIRS), ("server_wire", TESTED), ("client_wire", TESTED)):
+    for argument, choices in (("pair", PAIRS), ("server_wire", WIRES), ("client_wire", WIRES)):
         if argument in metafunc.fixturenames:
-            chosen = choices[-1:] if "virtual_clock" in metafunc.fixturenames else choices
-            metafunc.parametrize(argument, chosen, ids=names(chosen))
+            # The first choice is grpcio alone. It checks the test rather than kvwire, so the second tier runs it.
+            cases = [pytest.param(choices[0], marks=pytest.mark.slow), *choices[1:]]
+            count = 1 if "virtual_clock" in metafunc.fixturenames else len(cases)
+            metafunc.parametrize(argument, cases[-count:], ids=names(choices)[-count:])
 
 
 @pytest_asyncio.fixture(autouse=True)

@@ -1,6 +1,6 @@
 """Servers and channels of every transport, paired: the conformance suite runs each test on each pairing.
 
-grpcio serving grpcio is the oracle: a test that fails there is wrong (`oracle.py` says when it is asked). Where kvwire is
+grpcio serving grpcio is the oracle: a test that fails there is wrong. Where kvwire is
 meant to differ, a test says so by the name of the side (`rig.pair.server.name == GRPCIO`), and demands something of both.
 
 How to use it, with the fixtures of conftest.py:
@@ -38,7 +38,6 @@ import grpc
 import grpc.aio
 
 import kvwire
-from tests.wire import oracle
 from tests.wire.clock import guard_s
 
 Context: TypeAlias = "grpc.aio.ServicerContext[Any, Any]"
@@ -86,9 +85,7 @@ WIRES = [
         kvwire.ssl_channel_credentials,
     ),
 ]
-TESTED = [wire for wire in WIRES if wire.name != GRPCIO or oracle.is_asked()]
-"""Those that are tried by themselves, by raw frames."""
-PAIRS = [Pair(server, client) for server in WIRES for client in WIRES if server in TESTED or client in TESTED]
+PAIRS = [Pair(server, client) for server in WIRES for client in WIRES]
 
 
 def path(method: str) -> str:
