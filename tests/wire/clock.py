@@ -26,8 +26,8 @@ GUARD_S_VIRTUAL = 10.0
 GUARD_S_REAL = 60.0
 POLL_S = 0.001
 TCP_LISTEN = 10
-TCP_INFO = struct.Struct("BxB21xI")
-"""The fields `tcpi_state`, `tcpi_retransmits` and `tcpi_unacked` of Linux's `struct tcp_info`."""
+TCP_INFO = struct.Struct("BxB21xI116xI80xI")
+"""The fields state, retransmits, unacked, notsent_bytes and snd_wnd of `struct tcp_info`, which has the last since Linux 5.4."""
 
 Events = list[tuple[selectors.SelectorKey, int]]
 
@@ -120,11 +120,15 @@ def _borrowed(descriptor: int) -> Iterator[socket.socket]:
 
 
 def _has_segments_in_flight(descriptor: int) -> bool:
-    """Return whether a socket waits for an acknowledgement. A retransmission means that the peer accepts nothing more."""
+    """Return whether a socket waits for an acknowledgement, or has bytes that the kernel is about to send.
+
+    A retransmission or a closed window means that the peer accepts nothing more.
+    """
     with _borrowed(descriptor) as sock:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)  # This sends a delayed acknowledgement now.
-        state, retransmits, unacked = TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size))
-        return state != TCP_LISTEN and unacked > 0 and not retransmits
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
+        state, retransmits, unacked, unsent_bytes, window_bytes = TCP_INFO.unpack(info)
+        return state != TCP_LISTEN and not retransmits and (unacked > 0 or min(unsent_bytes, window_bytes) > 0)
     return False
 
 
