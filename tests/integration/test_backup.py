@@ -24,6 +24,7 @@ from tests.support.secured import SETTINGS, as_admin, certify, kvctl
 ACCOUNTS = [f"account/{number}" for number in range(12)]
 
 
+@pytest.mark.smoke
 async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nodes(tmp_path: Path) -> None:
     """With the bank's sum, every write acknowledged before, revisions, times and users; without tokens."""
     file = tmp_path / "backup"

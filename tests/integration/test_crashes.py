@@ -19,6 +19,7 @@ from kvctl.playground.cluster import Playground
 from tests.support import harness
 
 
+@pytest.mark.smoke
 async def test_leader_killed_under_load_loses_no_acknowledged_write(cluster: Playground) -> None:
     """Three times kill -9 of the leader of the busy shard: strong writes work again, the node comes back and catches up,
     and in the end every acknowledged write is there and all replicas agree."""
@@ -35,6 +36,7 @@ async def test_leader_killed_under_load_loses_no_acknowledged_write(cluster: Pla
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 
+@pytest.mark.smoke
 async def test_all_nodes_killed_at_once_under_load_lose_nothing_acknowledged(cluster: Playground) -> None:
     """Every node dies at the same moment, and starts again: strong writes are there, eventual ones too, or superseded."""
     async with harness.connect(cluster, timeout_s=3) as client, harness.Writers(client, "all", strong=8, eventual=6) as writers:
@@ -120,6 +122,7 @@ async def _read_at(node: harness.NodeStubs, name: str, key: bytes, history: Coun
     await asyncio.gather(*under_way)
 
 
+@pytest.mark.smoke
 async def test_frozen_leader_never_serves_a_stale_strong_read(cluster: Playground) -> None:
     """SIGSTOP of a leader until others take over; after SIGCONT it rejoins, and not one strong read that any node served
     in all that time, also those that had waited at the frozen one, missed an acknowledged increment."""

@@ -29,6 +29,7 @@ def run(cluster: Playground, *words: object, text: str = "") -> subprocess.Compl
     return subprocess.run(kvctl(cluster, *words), input=text, capture_output=True, text=True, timeout=60)
 
 
+@pytest.mark.smoke
 def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
     """They begin together, at a barrier; no thread of the client is left."""
     before = set(threading.enumerate())
@@ -102,6 +103,7 @@ def test_export_and_import_leave_leases_locks_and_barriers_alone(cluster: Playgr
         assert kv.get(ticket.key).lease == ticket.lease
 
 
+@pytest.mark.smoke
 def test_blocking_client_keeps_ttls_and_orders_the_writes_of_a_key(sync_client: kvclient.Client) -> None:
     """The puts take the fast path of real nodes, strong and eventual."""
     kv = sync_client

@@ -6,6 +6,8 @@ import re
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from kvctl.playground.cluster import free_base_port
 from kvctl.probe import ClusterProbe
 from tests.integration.test_pages import run
@@ -45,6 +47,7 @@ def test_readme_cluster_with_certificates_runs_from_the_generated_files(tmp_path
     assert (tmp_path / "orders/data/n1/FORMAT").exists()
 
 
+@pytest.mark.smoke
 def test_new_cluster_starts_with_balanced_leaders() -> None:
     """The first elections spread the leaders. Rebalancing is postponed, so that it cannot repair the result."""
     with start_cluster(settings=STABLE_LEADERS) as cluster:

@@ -82,6 +82,7 @@ def test_two_empty_nodes_never_outvote_the_one_that_has_the_data(filled: Playgro
         }
 
 
+@pytest.mark.smoke
 def test_lost_disk_is_replaced_by_one_command(filled: Playground) -> None:
     """The node starts with an empty directory; `kvctl node replace` gives it everything back."""
     lose_disk(filled, "n3")

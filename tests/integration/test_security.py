@@ -168,12 +168,14 @@ def house(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
         made.disconnect()
 
 
+@pytest.mark.smoke
 def test_every_method_and_nested_operation_of_the_descriptors_has_a_rule() -> None:
     """And no rule is left over."""
     assert {*permissions.TABLE, permissions.OPEN} == {*map(path_of, METHODS.values()), "/grpc.health.v1.Health/List"}
     assert set(permissions.OPERATIONS) == {field.name for field in kv_pb2.BatchOperation.DESCRIPTOR.oneofs[0].fields}
 
 
+@pytest.mark.smoke
 def test_each_method_lets_in_exactly_those_whom_it_is_for(house: House) -> None:
     """Whoever calls a peers' service claims to be n2."""
     expected = {name: who for names, who in MAY_CALL.items() for name in names.split()}
@@ -268,6 +270,7 @@ def test_writer_of_a_key_may_keep_the_lease_of_another_user_on_it(house: House) 
     assert not house.call("writer", "KV.Get", key).found
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("transport", TRANSPORTS)
 async def test_sdk_with_a_token_has_all_features_within_its_prefixes(house: House, transport: str) -> None:
     """A refused operation fails alone in its batch, a refused watch alone in its stream."""

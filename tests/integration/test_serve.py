@@ -20,6 +20,8 @@ from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.cluster import start_cluster
 
+pytestmark = pytest.mark.smoke
+
 
 async def test_strong_operations_on_one_key_see_each_other(client: kvclient.AsyncClient) -> None:
     """Put, get, compare-and-set and delete follow each other as on a single machine."""

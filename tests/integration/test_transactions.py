@@ -24,6 +24,7 @@ ACCOUNTS = 12
 INITIAL = 100
 
 
+@pytest.mark.smoke
 async def test_txn_over_shards_takes_the_branch_that_its_comparisons_say(client: kvclient.AsyncClient) -> None:
     """Comparisons, reads and writes of several shards in one transaction; all reads see the state before the writes."""
     await client.put("t/stock", "3")
@@ -304,6 +305,7 @@ async def test_strong_writes_while_leaders_are_killed_execute_exactly_once(clust
     assert versions == counts
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("key", ["again/1"])
 async def test_same_request_sent_to_every_node_executes_once(cluster: Playground, key: str) -> None:
     """One put under one name, sent through all nodes at once and again later: one execution, one answer."""

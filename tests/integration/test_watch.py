@@ -60,6 +60,7 @@ def test_watch_and_mirror_on_threads_follow_and_leave_nothing_behind(cluster: Pl
     assert not [thread.name for thread in set(threading.enumerate()) - before if thread.name.startswith("kvclient")]
 
 
+@pytest.mark.smoke
 async def test_watch_through_a_kill_and_a_stop_tells_each_write_once(cluster: Playground) -> None:
     """Of each key the numbers come one after the other."""
     async with harness.connect(cluster, timeout_s=30) as kv, kv.watch(prefix="count/") as watch:
