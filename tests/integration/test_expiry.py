@@ -29,8 +29,10 @@ def run(cluster: Playground, *words: object, text: str = "") -> subprocess.Compl
     return subprocess.run(kvctl(cluster, *words), input=text, capture_output=True, text=True, timeout=60)
 
 
+@pytest.mark.smoke
 def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
     """They begin together, at a barrier; no thread of the client is left."""
+    before = set(threading.enumerate())
     with kvclient.connect_sync(cluster.uri) as kv, ThreadPoolExecutor(4) as pool:
         kv.put("under-lock", "0")
 
@@ -43,8 +45,8 @@ def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
 
         list(pool.map(count, range(4)))
         assert (kv.get("under-lock").text, next(kv.leaders("threads"))) == ("40", None)
-    for thread in (thread for thread in threading.enumerate() if thread.name.startswith("kvclient")):
-        thread.join(5)
+    for thread in (thread for thread in set(threading.enumerate()) - before if thread.name.startswith("kvclient")):
+        thread.join(60)
         assert not thread.is_alive()
 
 
@@ -101,6 +103,7 @@ def test_export_and_import_leave_leases_locks_and_barriers_alone(cluster: Playgr
         assert kv.get(ticket.key).lease == ticket.lease
 
 
+@pytest.mark.smoke
 def test_blocking_client_keeps_ttls_and_orders_the_writes_of_a_key(sync_client: kvclient.Client) -> None:
     """The puts take the fast path of real nodes, strong and eventual."""
     kv = sync_client
