@@ -133,8 +133,11 @@ class Promises:
     def check_given_up(self, sim: SimNode, shard: Shard) -> None:
         """A shard's log is about to be void on this disk: others hold the eventual writes that wait here for their place."""
         others = [other for other in self._world.nodes.values() if other is not sim and not other.lost]
+        replica = sim.node.holdings.stored.get(shard) if sim.node is not None else None
         for origin, sequences in sim.durable.shard(shard).eventual.items():
             for sequence in sequences:
+                if replica is not None and replica.machine.sequenced[origin] >= sequence:
+                    continue  # It is in the committed log. The witness has no stamp of it while it waits for a lock.
                 operation = self._world.witness.operation_id(shard, origin, sequence)
                 if operation not in self._world.witness.stamps and not any(
                     sequence in other.durable.shard(shard).eventual.get(origin, {}) for other in others
