@@ -9,7 +9,7 @@ FAST_PATH = "kvnode.api.short_way"
 
 def _mutant(name: str, story: str, module: str, old: str, new: str) -> Mutant:
     # Only the SDK's clients reach the fast path. Every run of `dates` has them.
-    return Mutant(name, story, ("dates", "transactions"), (Change(module, old, new),))
+    return Mutant(name, story, ("transactions", "dates", "leases"), (Change(module, old, new),))
 
 
 MUTANTS = (
