@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+import pytest
 from google.protobuf import message_factory
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -67,6 +68,7 @@ requests = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(sent=st.lists(st.tuples(st.sampled_from(NODES), requests, st.integers(0, 3)), min_size=4, max_size=24))
 @fuzz(12)
 def test_clients_requests_that_are_arbitrary_leave_all_replicas_equal(sent: list[tuple[str, Any, int]]) -> None:
@@ -86,6 +88,7 @@ admin = st.sampled_from([one for one in ADMIN if one is not cluster_pb2.ChangeMe
 )
 
 
+@pytest.mark.slow
 @given(sent=st.lists(st.tuples(st.sampled_from(NODES), admin | requests), min_size=4, max_size=16))
 @fuzz(6)
 def test_operators_requests_that_are_arbitrary_stop_nobody(sent: list[tuple[str, Any]]) -> None:
@@ -134,6 +137,7 @@ watches = messages(kv_pb2.WatchRequest) | st.builds(
 )
 
 
+@pytest.mark.slow
 @given(sent=st.lists(st.tuples(watches, keys.filter(lambda key: 0 < len(key) <= 400)), min_size=8, max_size=24))
 @fuzz(10)
 def test_watches_that_are_arbitrary_stop_nobody_and_leave_nothing(sent: list[tuple[Any, bytes]]) -> None:
@@ -154,6 +158,7 @@ def test_watches_that_are_arbitrary_stop_nobody_and_leave_nothing(sent: list[tup
         simulated.loop.run_until_complete(send())
 
 
+@pytest.mark.slow
 @given(parts=st.lists(tokens, max_size=4))
 @fuzz(200)
 def test_session_tokens_of_arbitrary_bytes_are_tokens_or_refused(parts: list[bytes]) -> None:

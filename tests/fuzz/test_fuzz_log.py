@@ -114,6 +114,7 @@ def flipped(name: str, bit: int) -> dict[str, bytes]:
     return {**FILES, name: bytes(data)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(FILES))
 def test_log_with_any_bit_flipped_is_corrupt_unless_it_looks_torn(name: str) -> None:
     """Every bit of what was written, one by one: corrupt, but for the bits of `may_be_torn`, which cost the last frame and no

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from google.protobuf import message_factory
 from hypothesis import given
 from hypothesis import strategies as st
@@ -81,6 +82,7 @@ likely = st.sampled_from(
 ways = st.tuples(st.sampled_from(NODES), st.sampled_from(NODES)).filter(lambda way: way[0] != way[1])
 
 
+@pytest.mark.slow
 @given(sent=st.lists(st.tuples(ways, likely | likely | requests, st.sampled_from((0.0, 0.01, 1.0))), min_size=4, max_size=24))
 @fuzz(12)
 def test_peers_requests_that_are_arbitrary_stop_nobody(sent: list[tuple[tuple[str, str], Any, float]]) -> None:
@@ -108,6 +110,7 @@ envelopes = messages(
 )
 
 
+@pytest.mark.slow
 @given(sent=st.lists(st.tuples(st.sampled_from(NODES), envelopes, likely), min_size=1, max_size=12))
 @fuzz(8)
 def test_peers_requests_with_any_envelope_stop_nobody(sent: list[tuple[str, Any, Any]]) -> None:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import google_crc32c
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -133,6 +134,7 @@ async def snapshot_of(cluster: Cluster, behind: int) -> list[Part]:
     return parts
 
 
+@pytest.mark.slow
 @given(these=st.lists(damages, min_size=1, max_size=12), behind=st.integers(3, 8))
 @fuzz(6)
 def test_snapshots_that_are_damaged_leave_the_old_state_whole(these: list[Damage], behind: int) -> None:

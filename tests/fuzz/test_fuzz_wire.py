@@ -90,6 +90,7 @@ def test_wire_finding_of_former_times_stays_mended(name: str) -> None:
     assert play(direction, data, [1]) == play(direction, data, [len(data)])
 
 
+@pytest.mark.slow
 @fuzz(120)
 @given(wire_corpus.scripts(TO_SERVER))
 def test_wire_server_that_gets_any_bytes_stays_whole(script: list[tuple[bytes, bool]]) -> None:
@@ -97,6 +98,7 @@ def test_wire_server_that_gets_any_bytes_stays_whole(script: list[tuple[bytes, b
     wire_bench.run(wire_bench.serve(script))
 
 
+@pytest.mark.slow
 @fuzz(120)
 @given(wire_corpus.scripts(TO_CLIENT))
 def test_wire_client_that_gets_any_bytes_ends_its_calls(script: list[tuple[bytes, bool]]) -> None:
@@ -104,6 +106,7 @@ def test_wire_client_that_gets_any_bytes_ends_its_calls(script: list[tuple[bytes
     wire_bench.run(wire_bench.ask(script))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direction", [TO_SERVER, TO_CLIENT], ids=["server", "client"])
 @fuzz(100)
 @given(st.data())

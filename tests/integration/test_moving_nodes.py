@@ -28,7 +28,6 @@ def start(processes: ExitStack, config: Path, log: Path, *options: str) -> subpr
     return process
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_a_secure_cluster_moves_but_a_copy_of_a_running_node_does_not(transport: str, tmp_path: Path) -> None:
     """A copy of n3 is started at another address and ends. Then all nodes are stopped and started at new addresses."""

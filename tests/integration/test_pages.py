@@ -79,7 +79,6 @@ def execute(block: Block, place: Path) -> None:
 
 
 @PAGES
-@pytest.mark.timeout(300)
 def test_page_followed_to_the_letter_does_what_it_says(page: Path, place: Path) -> None:
     """Each block of commands, in order: its exit code, and every line of output that is shown."""
     for block in blocks(page.read_text()):

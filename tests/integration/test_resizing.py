@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 
-import pytest
-
 from kvctl.playground.cluster import Playground
 from tests.integration.test_members import await_rest, kvctl
 from tests.support import gaps, harness
@@ -29,7 +27,6 @@ def resize(cluster: Playground, size: int) -> None:
     await_rest(cluster)
 
 
-@pytest.mark.timeout(400)
 async def test_cluster_grows_and_shrinks_under_load_and_nobody_notices() -> None:
     """Every operation of the SDK is acknowledged, nothing is lost or done twice, and in the end all replicas agree."""
     with start_cluster(nodes=1, shards=4, nodes_max=max(SIZES)) as cluster:

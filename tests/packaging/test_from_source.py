@@ -59,15 +59,12 @@ def test_documents_and_messages_name_only_tested_install_commands() -> None:
     assert found == set(COMMANDS)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("command", COMMANDS)
 def test_documented_install_command_works_in_a_clone(command: str, clone: Path, venv: Path) -> None:
     """The modules are not compiled here; the test of the source distributions covers that."""
     shell(f"{command} && {COMMANDS[command]}", clone, venv, {OFF: "0"})
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(1200)
 def test_source_distributions_install_compiled_without_the_clone(clone: Path, venv: Path, tmp_path: Path) -> None:
     """Each archive contains everything that its build reads."""

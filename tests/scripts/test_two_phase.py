@@ -9,6 +9,7 @@ from tests.scripts.two_phase_schedule import Schedule
 SEEDS_PER_TEST = 25
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 200, SEEDS_PER_TEST))
 def test_random_transactions_with_faults_keep_every_promise(first: int) -> None:
     """Loss, repetition, reordering, deaths, restarts. A failure names the command that shows what happened."""

@@ -80,6 +80,7 @@ class Writer:
         self.longest = max(self.longest, self.world.loop.now - self._last)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cut", _cuts(), ids=_name)
 def test_cut_links_leave_a_connected_majority_its_leader(cut: tuple[tuple[str, str], ...]) -> None:
     """Every shard takes writes through the nodes that hear another one, with no gap over three seconds."""

@@ -206,6 +206,7 @@ def test_lock_between_leaders_that_were_parted_is_judged_from_then_on() -> None:
     assert world.rules
 
 
+@pytest.mark.slow
 def test_lock_that_its_recovery_leaves_is_found_in_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """A canary: nodes that push nothing, neither by themselves nor when asked, leave locks behind where all is well."""
     monkeypatch.setattr(Pushes, "push", lambda self, shard, txn: None)

@@ -179,6 +179,7 @@ def test_small_history_mutated_same_verdict_as_by_force(
     assert (verdict is Verdict.LINEARIZABLE) == is_linearizable_by_force(history.operations)
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(st.integers(0, 2**32))
 def test_stale_read_planted_in_a_long_history_is_found_and_made_small(seed: int) -> None:

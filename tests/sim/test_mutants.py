@@ -85,6 +85,7 @@ def test_judge_failed_run_is_a_catch_only_if_a_promise_was_broken(violations: li
     assert judge.caught_by(violations) == rule
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CANARIES)
 def test_hunt_canary_is_caught_and_its_seed_passes_without_it(name: str) -> None:
     """A few bugs that must be found at once, each by a seed that the product as it is passes."""

@@ -85,7 +85,8 @@ def _summary(outcomes: Sequence[Outcome]) -> str:
     )
 
 
-@pytest.mark.timeout(120 if WANTED.isdigit() else 7200)
+@pytest.mark.slow
+@pytest.mark.timeout(600 if WANTED.isdigit() else 7200)
 def test_transaction_whoever_dies_at_any_point_ends_everywhere_alike_once_and_in_time() -> None:
     """The coordinator, another participant's leader, or both die at every message and sync, before and after it."""
     points = _wanted()

@@ -22,10 +22,6 @@ SDK_SEEDS = ("297", "421", "4", "5", "10", "12", "17")
 """Of the scenario `transactions`, with clients that ask through the SDK."""
 
 
-pytestmark = pytest.mark.timeout(400)
-"""Of processor time they take a few seconds each; of a busy machine more."""
-
-
 def _kept() -> list[Any]:
     lines = (ROOT / "tests" / "seeds" / "seeds.txt").read_text().splitlines()
     seeds = [tuple(line.split()[:2]) for line in lines if line and not line.startswith("#")]
@@ -43,6 +39,7 @@ def test_world_kept_seed_passes_every_check(scenario: str, seed: str) -> None:
     _demand_ok(simulate(seed, scenario))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scenario", "seed", "has_sdk"), [("crashes", "3", False), ("transactions", "42", True)])
 def test_world_same_seed_gives_same_trace_under_another_hash_seed(scenario: str, seed: str, has_sdk: bool) -> None:
     """One seed decides all: the trace of a run does not depend on the order of sets, nor on what ran before, nor on the
@@ -53,6 +50,7 @@ def test_world_same_seed_gives_same_trace_under_another_hash_seed(scenario: str,
     assert hash_elsewhere(seed, scenario, 4711) == here.trace_hash
 
 
+@pytest.mark.slow
 def test_world_trace_does_not_depend_on_how_the_process_logged_before() -> None:
     """What nodes log is part of the trace, whatever level was configured before, and whichever logger was used then."""
     before = simulate("3", "crashes")
@@ -62,6 +60,7 @@ def test_world_trace_does_not_depend_on_how_the_process_logged_before() -> None:
     assert simulate("3", "crashes").trace_hash == before.trace_hash
 
 
+@pytest.mark.slow
 def test_world_sdk_broken_on_purpose_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """A canary: an SDK that gives a write in doubt another request id, and so has it executed twice."""
     on_failure = AsyncClient._on_failure

@@ -27,7 +27,7 @@ GUARD_S_REAL = 60.0
 POLL_S = 0.001
 TCP_LISTEN = 10
 TCP_INFO = struct.Struct("BxB21xI116xI80xI")
-"""The fields state, retransmits, unacked, notsent_bytes and snd_wnd of `struct tcp_info`, which has the last since Linux 5.4."""
+"""The fields state, retransmits, unacked, notsent_bytes and snd_wnd of `struct tcp_info` (Linux 5.4 or newer)."""
 
 Events = list[tuple[selectors.SelectorKey, int]]
 

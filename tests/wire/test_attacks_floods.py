@@ -104,6 +104,7 @@ async def test_requests_of_peers_that_are_gone_harm_nobody(siege: Siege) -> None
             await asyncio.sleep(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CUT_OFF)
 async def test_flood_of_useless_frames_is_cut_off_and_harms_nobody(siege: Siege, name: str) -> None:
     """The attacker receives ENHANCE_YOUR_CALM; other clients are served, and nothing is left of the attack."""
@@ -111,6 +112,7 @@ async def test_flood_of_useless_frames_is_cut_off_and_harms_nobody(siege: Siege,
         assert await siege.send(CUT_OFF[name]()) == h2.ENHANCE_YOUR_CALM
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", IN_TURN)
 async def test_flood_of_work_is_done_in_turns_and_harms_nobody(siege: Siege, name: str) -> None:
     """However much one connection asks for, the next one's turn comes soon."""

@@ -99,6 +99,7 @@ def preface_of(name: str) -> bytes:
     return PREFACE if name == "4 KB entry within the limit" else SETTLED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", COSTLY)
 async def test_flood_of_costly_header_blocks_slows_nobody_down(siege: Siege, name: str) -> None:
     """What others' connections remember is theirs, and turns are counted by what a block costs."""

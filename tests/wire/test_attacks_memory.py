@@ -116,6 +116,7 @@ def calls_of_big() -> Iterator[bytes]:
         yield b"".join(call(number, "Big", h2.message(b"1000000")) for number in range(start, start + 40, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ATTACKS)
 async def test_attacker_who_fills_the_memory_is_cut_off_at_its_limit(siege: Siege, name: str) -> None:
     """The connection that holds most is closed; the process stays within its bounds, and nothing is left afterwards."""

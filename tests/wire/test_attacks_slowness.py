@@ -75,6 +75,7 @@ async def test_peers_that_send_byte_by_byte_are_given_up(siege: Siege, name: str
     await siege.assert_nothing_is_left()
 
 
+@pytest.mark.slow
 async def test_half_open_connections_by_the_thousand_are_closed_and_hinder_nobody(siege: Siege) -> None:
     """Connections that say nothing are gone within the limit; meanwhile others connect and are served."""
     with allocates_at_most(HALF_OPEN * HALF_OPEN_KIB / 1024):

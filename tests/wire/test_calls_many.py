@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 import grpc
+import pytest
 
 from tests.wire.clock import guard_s
 from tests.wire.pairs import GRPCIO, Context, Rig, collect, path, refusal, soon, stream_stream, unary_stream, unary_unary
@@ -44,6 +45,7 @@ async def echo(request: bytes, context: Context) -> bytes:
     return request
 
 
+@pytest.mark.slow
 async def test_thousand_calls_at_once_are_all_in_their_handlers(rig: Rig) -> None:
     """Each waits for the last: one connection carries them together, and each gets its own answer."""
     crowd = Crowd(1000)
@@ -53,6 +55,7 @@ async def test_thousand_calls_at_once_are_all_in_their_handlers(rig: Rig) -> Non
     assert crowd.most == 1000
 
 
+@pytest.mark.slow
 async def test_hundreds_of_streams_at_once_get_their_own(rig: Rig) -> None:
     """Streams of responses and of both, opened together, read in turns."""
 

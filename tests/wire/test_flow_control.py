@@ -151,6 +151,7 @@ async def test_server_blocks_while_its_caller_does_not_read(rig: Rig, style: str
     assert await call.code() is StatusCode.OK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["Take", "TakeByMethod"])
 async def test_caller_blocks_in_write_while_the_server_does_not_read(rig: Rig, style: str) -> None:
     """The caller waits in its write, and goes on when the handler reads: everything arrives, in order."""
@@ -194,6 +195,7 @@ async def test_iterator_of_requests_waits_while_the_server_does_not_read(rig: Ri
     assert await soon(call) == b"%d" % CHUNKS
 
 
+@pytest.mark.slow
 async def test_streams_that_are_not_read_hold_up_no_other_call(rig: Rig) -> None:
     """Ten streams of one connection stand still in either direction: all others are as quick as ever."""
     stage = Stage()
@@ -212,6 +214,7 @@ async def test_streams_that_are_not_read_hold_up_no_other_call(rig: Rig) -> None
     await assert_fluent(channel)
 
 
+@pytest.mark.slow
 async def test_large_messages_that_nobody_reads_hold_up_no_other(rig: Rig) -> None:
     """Eighty streams with a megabyte each for a caller who reads none; each is there when he does."""
 
@@ -228,6 +231,7 @@ async def test_large_messages_that_nobody_reads_hold_up_no_other(rig: Rig) -> No
         assert await soon(collect(calls[number])) == [bytes([number]) * MIB, bytes([number])]
 
 
+@pytest.mark.slow
 async def test_client_that_reads_no_bytes_holds_up_no_other_client(rig: Rig) -> None:
     """Its socket is full: its handlers wait, also those of unary calls; another connection is served. Then it catches up."""
     stage = Stage()

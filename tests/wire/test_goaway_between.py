@@ -88,6 +88,7 @@ async def test_old_connection_that_is_slow_to_close_fails_no_other(client_wire: 
             await channel.close()
 
 
+@pytest.mark.slow
 async def test_server_replaced_on_its_port_under_load_fails_no_call(rig: Rig) -> None:
     """A rolling restart: the next server listens before the last one stops; calls in flight finish, those that cross the
     GOAWAY are made again at the other, and no caller hears of it. (grpcio's server cancels calls that it took late, and resets

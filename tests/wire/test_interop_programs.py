@@ -172,6 +172,7 @@ async def test_nghttp_with_priorities_and_padding_is_answered(server_wire: Wire,
         assert server.echoed == [b"hello"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("-w", "10", "-W", "10"), ("--encoder-header-table-size=0",)])
 async def test_h2load_with_many_requests_sees_none_fail(server_wire: Wire, body: Path, options: tuple[str, ...]) -> None:
     """Thousands of calls on a few connections, also in windows of 1,023 octets."""

@@ -211,6 +211,7 @@ async def test_compression_both_ways_at_once_changes_no_answer(rig: Rig, how: gr
     assert await soon(asyncio.gather(*calls)) == [message for message in messages for _ in range(4)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", PACKED)
 async def test_compressed_messages_above_a_limit_are_refused(rig: Rig, how: grpc.Compression) -> None:
     """The limit is that of the unpacked message, on both sides: a bomb of 16 MiB in 16 KB is RESOURCE_EXHAUSTED."""

@@ -138,6 +138,7 @@ def objects() -> collections.Counter[type]:
     )
 
 
+@pytest.mark.slow
 async def test_calls_of_every_fate_leave_no_objects(rig: Rig) -> None:
     """Answered, failed, late, cancelled, half read: when it is over nothing of it is left, at either side."""
     fates = Fates()
@@ -158,6 +159,7 @@ async def test_calls_of_every_fate_leave_no_objects(rig: Rig) -> None:
         await asyncio.sleep(0.5)  # Each side ends a call in its own time.
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("virtual_clock")
 async def test_calls_by_the_thousands_do_not_grow(rig: Rig) -> None:
     """After a warm-up, further calls leave no memory allocated in the client or in the server."""

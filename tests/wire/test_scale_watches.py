@@ -26,6 +26,7 @@ CONNECTION_KIB_MAX = {"grpcio": 64, "kvwire": 32}
 MIB = 1 << 20
 
 
+@pytest.mark.slow
 async def test_watches_by_the_hundreds_get_every_notice_in_order(rig: Rig) -> None:
     """500 streams of one channel; unary calls go on beside them; when the streams end nothing of them is left."""
     board = Board()
@@ -103,6 +104,7 @@ def files(count: int) -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("real_clock")
 async def test_connections_by_the_thousands_are_served(server_wire: Wire) -> None:
     """2,000 at once: each is answered, twice; one more who comes then is served, and each costs the server little."""

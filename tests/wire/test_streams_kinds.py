@@ -213,6 +213,7 @@ async def test_responses_after_the_end_of_requests_still_come(rig: Rig) -> None:
     assert await soon(read_all(call)) == [b"1", b"2"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["iterator", "methods"])
 async def test_thousands_of_messages_arrive_in_order(rig: Rig, style: str) -> None:
     """Both directions at once, none lost, none changed places."""
@@ -243,6 +244,7 @@ async def test_stream_that_flows_for_a_while_is_not_cut_off(rig: Rig) -> None:
     await asyncio.gather(flow("G"), flow("M"))
 
 
+@pytest.mark.slow
 async def test_callers_of_all_kinds_at_once_get_their_own(rig: Rig) -> None:
     """Streams that share a connection do not mix."""
     channel = await rig.open(

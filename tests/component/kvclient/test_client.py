@@ -193,6 +193,7 @@ async def test_locate_names_shard_leader_and_replicas(cluster: FakeCluster, kv: 
     assert len(place.replicas) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "arguments", "options", "field"),
     [

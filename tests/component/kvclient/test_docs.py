@@ -15,6 +15,7 @@ from tests.support.fake_cluster import running_cluster
 EXAMPLES = examples("sdk.md")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("example", EXAMPLES, ids=str)
 def test_sdk_page_example_runs(example: Example, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It raises nothing."""

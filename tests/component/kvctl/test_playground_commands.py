@@ -115,6 +115,7 @@ def test_up_that_fails_leaves_a_cluster_with_data_alone(run: Run, directory: Pat
     assert states == {"n1": "running", "n2": "stopped"}
 
 
+@pytest.mark.slow
 def test_restart_is_a_new_process_that_serves(run: Run, directory: Path) -> None:
     """Of those named, else of all, one after the other."""
     port, where = free_base_port(2), ("--dir", str(directory))

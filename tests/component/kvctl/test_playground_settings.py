@@ -9,6 +9,7 @@ import pytest
 from kvctl.playground.cluster import Playground, PlaygroundError
 
 
+@pytest.mark.slow
 def test_settings_that_kvnode_refuses_change_nothing(tmp_path: Path) -> None:
     """A typo is found before it is written down, where it would kill every later start."""
     with pytest.raises(PlaygroundError, match=r"log\.levl: unknown field; did you mean level\?") as caught:

@@ -33,6 +33,7 @@ def shell(command: str, environment: Mapping[str, str] | None = None) -> subproc
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("where", "why"), [("> /dev/full", "no space left on device"), (">&-", "bad file descriptor")])
 def test_answer_that_cannot_be_written_is_one_line_and_a_code_of_its_own(cluster: AdminCluster, where: str, why: str) -> None:
     """The write itself is done: the code says neither that it failed nor that nobody knows."""
@@ -42,6 +43,7 @@ def test_answer_that_cannot_be_written_is_one_line_and_a_code_of_its_own(cluster
     assert shell("kvctl get k").stdout == "v\n"
 
 
+@pytest.mark.slow
 def test_reader_that_goes_ends_the_program_quietly(cluster: AdminCluster) -> None:
     """Also a program that would never end by itself, and help."""
     for command in ("kvctl status --watch --every 0.1 | head -n 1", "kvctl --help | head -n 1"):
@@ -49,12 +51,14 @@ def test_reader_that_goes_ends_the_program_quietly(cluster: AdminCluster) -> Non
         assert (result.returncode, result.stderr) == (0, "")
 
 
+@pytest.mark.slow
 def test_errors_that_cannot_be_written_do_not_change_the_exit_code() -> None:
     """A script still learns what happened."""
     assert shell("kvctl get k -e 127.0.0.1:9 2> /dev/full").returncode == 4
     assert shell("kvctl nonsense 2>&-").returncode == 2
 
 
+@pytest.mark.slow
 def test_closed_standard_input_is_no_empty_value(cluster: AdminCluster) -> None:
     """Nothing is written that nobody gave."""
     result = shell("kvctl put k - <&-")

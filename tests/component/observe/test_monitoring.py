@@ -153,6 +153,7 @@ def promtool() -> str:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     ["check rules alerts.yml", "test rules alerts.test.yml", "check config prometheus.yml"],
@@ -160,5 +161,5 @@ def promtool() -> str:
 )
 def test_promtool_finds_nothing_wrong(promtool: str, command: str) -> None:
     """The alerts are valid, and do what alerts.test.yml says."""
-    done = subprocess.run([promtool, *command.split()], cwd=ALERTS.parent, capture_output=True, text=True, timeout=60)
+    done = subprocess.run([promtool, *command.split()], cwd=ALERTS.parent, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -25,6 +25,7 @@ except SystemExit as left:
 SDK = "import kvclient"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "never"),
     [

@@ -102,6 +102,7 @@ async def verdict(node: Served, holder: Issued) -> str:
         return await answer(channel)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", TRANSPORTS)
 @pytest.mark.parametrize("client", TRANSPORTS)
 @pytest.mark.parametrize("anchors", ANCHORS)

@@ -64,6 +64,7 @@ def test_whatever_is_read_as_plain_is_the_same_to_the_library(read: Callable[[by
     assert {agree(read, type(sample), other) for other in neighbours(data)} == {True, False}
 
 
+@pytest.mark.slow
 @fuzz(100)
 @given(st.binary(max_size=200), st.binary(max_size=200), st.sampled_from(EDGES), st.text(max_size=3), st.booleans())
 def test_entries_that_we_encode_are_the_librarys(key: bytes, value: bytes, number: int, text: str, is_named: bool) -> None:

@@ -141,6 +141,7 @@ def test_eventual_write_that_races_an_expiry_is_not_superseded() -> None:
     assert (shard.keys_at(400), shard.keys_at(401)) == ([b"k"], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
 def test_replica_that_restarts_and_a_leader_that_looks_ahead_agree(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Invariant 13, where more is due than an entry takes; in the end no row of expiry is left."""

@@ -191,6 +191,7 @@ def _little_room() -> Any:
     patch.undo()
 
 
+@pytest.mark.slow
 @pytest.mark.interpreted
 @fuzz(60)
 @given(steps=steps)

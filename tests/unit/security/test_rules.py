@@ -136,6 +136,7 @@ async def test_credential_that_was_not_due_at_its_last_use_raises_no_alert() -> 
 _keys = st.lists(st.sampled_from([0, 97, 98, 255]), max_size=3).map(bytes)
 
 
+@pytest.mark.slow
 @fuzz(500)
 @given(_keys, _keys, _keys, _keys, _keys, st.booleans())
 def test_range_that_is_allowed_has_no_key_beyond_the_prefix(

@@ -74,6 +74,7 @@ def members() -> Callable[[int], None]:
     return take
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keeper", [held_writes, waiting_writes, members])
 def test_part_of_a_message_that_is_kept_does_not_keep_the_whole(keeper: Callable[[], Callable[[int], None]]) -> None:
     """100 messages of 1 MiB, of which a few bytes each stay."""

@@ -11,6 +11,7 @@ KEPT_SEEDS = (54, 1720, 3415)
 """Once failed: an entry acknowledged behind a snapshot's mark; a snapshot whose receiver died."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, 200, SEEDS_PER_TEST))
 def test_random_schedules_with_faults_keep_every_promise(first: int) -> None:
     """Loss, duplication, reordering, slow disks, crashes. A failure prints the command that replays its seed."""

@@ -304,6 +304,7 @@ def test_position_of_a_flushed_row_is_what_was_applied() -> None:
     assert StateMachine.position(machine.table.get(META)) == (1, 1)
 
 
+@pytest.mark.slow
 @given(st.integers(0, 1023), st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,20}", fullmatch=True), st.integers(1), st.integers(1))
 def test_operation_id_parsed_is_itself(shard: int, node: str, incarnation: int, sequence: int) -> None:
     """Dots in a node's name do no harm."""

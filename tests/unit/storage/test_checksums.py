@@ -62,6 +62,7 @@ def test_flipped_value_is_refused_and_its_neighbours_are_served(directory: Path)
         assert scrubbed(store) == {1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", [0, 10, 150, 299])
 def test_flip_anywhere_in_a_key_gives_no_wrong_answer_and_is_gone_with_a_snapshot(directory: Path, row: int) -> None:
     """No key seems absent, none of the old ones outlives the snapshot, and the other shards lose nothing."""

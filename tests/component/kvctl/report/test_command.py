@@ -90,6 +90,7 @@ def test_report_for_programs_names_its_file(run: Run, file: Path, tmp_path: Path
     assert answer == {"file": str(target), "size_bytes": target.stat().st_size, "requests": 31}
 
 
+@pytest.mark.slow
 def test_report_goes_to_standard_output_if_wanted(file: Path) -> None:
     """With -o -, byte for byte."""
     made = subprocess.run(
@@ -155,6 +156,7 @@ def test_report_without_one_node_names_it(run: Run, cluster: AdminCluster, tmp_p
     assert any(row.text.startswith("putstrong2,000") for row in seen.all("tr"))
 
 
+@pytest.mark.slow
 def test_report_of_files_asks_the_cluster_only_if_it_is_named(
     run: Run, cluster: AdminCluster, file: Path, tmp_path: Path
 ) -> None:
@@ -177,6 +179,7 @@ def test_report_of_files_goes_on_without_the_cluster(run: Run, file: Path, tmp_p
     assert "the cluster did not answer" in Seen(target.read_text()).all("header")[0].text
 
 
+@pytest.mark.slow
 def test_report_draws_as_many_as_are_wanted(run: Run, file: Path, tmp_path: Path) -> None:
     """The slowest of all; three of their kind are always there."""
     target = tmp_path / "page.html"

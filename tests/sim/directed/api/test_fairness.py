@@ -271,6 +271,7 @@ async def test_user_with_few_requests_is_admitted_while_another_fills_the_node(
     assert Counter([await outcome(call) for call in flood]) == {"OK": 8, "OVERLOADED": 4}
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_server_bounds_a_wait_and_the_sdk_asks_again(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The caller's deadline is far later than the bound."""

@@ -103,6 +103,7 @@ async def test_leader_that_is_cut_off_gives_no_backup(cluster: SimulatedCluster,
     await cluster.until(lambda: not cluster.node("n1").backups.cuts, within=0.1)
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_backup_lasts_while_it_is_read_and_not_when_its_caller_is_gone(
     cluster: SimulatedCluster, kv: AsyncClient

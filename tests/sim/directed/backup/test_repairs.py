@@ -32,6 +32,7 @@ async def await_repair(cluster: SimulatedCluster, value: bytes, *names: str) -> 
     assert [version.value for machine in machines for _, version in machine.scan(b"", None)] == [value] * 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("names", [("n1",), ("n2",), ("n1", "n2")])
 @on_simulated_cluster()
 async def test_damage_that_nobody_reads_is_found_by_the_scrub(

@@ -234,6 +234,7 @@ async def run_ahead_once(cluster: SimulatedCluster, name: str, ahead_ms: int) ->
         await asyncio.sleep(3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ahead_ms", [540_000, 200 * DAY_MS])
 def test_backup_after_a_wrong_clock_has_its_true_date_and_restores(ahead_ms: int) -> None:
     """Strong and eventual writes then replace the keys that carry stamps of the future."""

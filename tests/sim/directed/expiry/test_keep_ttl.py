@@ -75,6 +75,7 @@ async def ttls_of(kv: AsyncClient, keys: Any, consistency: Any = "strong") -> di
     return {key: value.ttl and round(value.ttl, -2) for key, value in found.items()}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "options", "after_plain", "after_others"),
     [

@@ -48,6 +48,7 @@ async def test_increment_of_a_key_that_expires_keeps_its_time(
     assert await kv.get("n") is None
 
 
+@pytest.mark.slow
 @on_simulated_cluster(shards=3)
 async def test_lease_keeps_keys_on_all_shards_through_a_rolling_restart(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
@@ -81,6 +82,7 @@ async def test_lease_that_loses_one_part_gives_up_the_others(cluster: SimulatedC
         assert await kv.count() == 0
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_renewals_of_many_are_few_entries_and_pass_full_queues(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
@@ -162,6 +164,7 @@ async def test_put_with_an_impossible_end_names_the_field(
     assert refused.value.field == field
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_revoked", [False, True])
 @on_simulated_cluster(shards=2)
 async def test_key_that_transactions_keep_reading_ends_all_the_same(

@@ -123,6 +123,7 @@ async def test_block_whose_lock_was_released_early_does_not_release_the_next_hol
     assert lock.owned()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["acquired", "entered", "lease"])
 @on_simulated_cluster(nodes=1)
 async def test_holder_that_is_garbage_collected_is_released(cluster: SimulatedCluster, kv: AsyncClient, kind: str) -> None:
@@ -183,6 +184,7 @@ async def test_release_inside_a_cancelled_scope_still_happens(cluster: Simulated
             assert not other._renewals.pool.connections
 
 
+@pytest.mark.slow
 @on_simulated_cluster(shards=8)
 async def test_leaving_leases_during_an_outage_takes_one_timeout_in_all(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The revocations continue in the background, and succeed when the cluster is back."""
@@ -198,6 +200,7 @@ async def test_leaving_leases_during_an_outage_takes_one_timeout_in_all(cluster:
     assert await kv.count() == 0
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_waiters_keep_their_order_through_an_outage_longer_than_their_ttl(
     cluster: SimulatedCluster, kv: AsyncClient
@@ -247,6 +250,7 @@ async def test_waiter_whose_ticket_expires_joins_the_queue_again(
     assert await waiting > first.token
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_waiter_does_not_hold_before_its_lease_is_renewed(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Its ticket reaches the head of the queue after its own deadline, so only a renewal can show that it lives."""
@@ -271,6 +275,7 @@ async def test_waiter_does_not_hold_before_its_lease_is_renewed(cluster: Simulat
     assert standby.remaining > 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["outage", "cut off"])
 @on_simulated_cluster()
 async def test_barrier_counts_a_party_once_across_an_outage(cluster: SimulatedCluster, kv: AsyncClient, trouble: str) -> None:
@@ -336,6 +341,7 @@ async def test_timeout_during_an_outage_names_the_outage(cluster: SimulatedClust
     assert 2 <= cluster.loop.now - began < 3.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("timeout", "limit"), [(0, 1), (0.01, 1), (0, 2)])
 @on_simulated_cluster()
 async def test_tries_never_join_the_queue(cluster: SimulatedCluster, kv: AsyncClient, timeout: float, limit: int) -> None:
@@ -352,6 +358,7 @@ async def test_tries_never_join_the_queue(cluster: SimulatedCluster, kv: AsyncCl
     assert await kv.count() == 0
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_renewal_that_hangs_is_repeated_on_a_new_connection(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The application's connections are other ones, and stay."""

@@ -18,6 +18,7 @@ async def hold(kv: AsyncClient, seconds: float, **options: Any) -> None:
         await asyncio.sleep(seconds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 3])
 @on_simulated_cluster(shards=2)
 async def test_line_is_served_in_order_and_a_release_wakes_few(cluster: SimulatedCluster, kv: AsyncClient, limit: int) -> None:
@@ -121,6 +122,7 @@ async def test_election_is_seen_leader_by_leader(cluster: SimulatedCluster, kv: 
     await asyncio.gather(first, second, leaders.aclose())
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_barrier_lets_whole_parties_pass_round_after_round(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Nobody is a round ahead; of seven that come at once one is left."""

@@ -38,6 +38,7 @@ async def settle(cluster: SimulatedCluster) -> None:
     await cluster.until(lambda: not any(link.is_failing or link.other_address for link in links))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("nodes", "addresses"),
     [

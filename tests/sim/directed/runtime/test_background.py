@@ -133,6 +133,7 @@ async def test_snapshot_that_the_log_has_outrun_is_followed_by_one_at_full_speed
     assert (sent[0], sent[-1]) == tuple(installed) == (False, True)
 
 
+@pytest.mark.slow
 @on_in_memory_cluster
 async def test_sign_of_life_costs_no_sync_of_its_own(nodes: InMemoryCluster) -> None:
     """It is written with the clock's bound: an idle node's disk is not woken twice as often, and a full one's reserve lasts."""

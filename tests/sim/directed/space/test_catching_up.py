@@ -39,6 +39,7 @@ async def test_follower_takes_a_backlog_that_fits_in_steps(cluster: SimulatedClu
     assert not cluster.node("n3").snapshots.installed
 
 
+@pytest.mark.slow
 @on_simulated_cluster(shards=2)
 async def test_follower_stops_in_a_backlog_and_still_commits_deletes_of_other_shards(
     cluster: SimulatedCluster, kv: AsyncClient
@@ -55,6 +56,7 @@ async def test_follower_stops_in_a_backlog_and_still_commits_deletes_of_other_sh
     assert await kv.delete(others[0], timeout=30)
 
 
+@pytest.mark.slow
 @on_simulated_cluster(shards=2)
 async def test_follower_without_room_for_its_backlog_gets_a_snapshot_after_deletes(
     cluster: SimulatedCluster, kv: AsyncClient
@@ -66,6 +68,7 @@ async def test_follower_without_room_for_its_backlog_gets_a_snapshot_after_delet
     await cluster.until(lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_restarted", [False, True])
 @on_simulated_cluster(shards=2)
 async def test_uncommitted_entry_does_not_keep_the_log_from_being_cut(

@@ -70,6 +70,7 @@ async def empty(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str], **o
     await cluster.until(lambda: all(cluster.node(sim.name).space.has_room(sim.name) for sim in cluster.live()))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["strong", "eventual"])
 @on_simulated_cluster(shards=2)
 async def test_full_store_is_emptied_by_deletes(cluster: SimulatedCluster, kv: AsyncClient, consistency: str) -> None:
@@ -81,6 +82,7 @@ async def test_full_store_is_emptied_by_deletes(cluster: SimulatedCluster, kv: A
     assert await kv.count(prefix="fill/") == 0
 
 
+@pytest.mark.slow
 @on_simulated_cluster(shards=2)
 async def test_full_store_rejects_every_write_that_adds_data(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The fast path, the ordinary path, transactions and leases get the same answer, with the numbers."""
@@ -107,6 +109,7 @@ async def test_full_store_rejects_every_write_that_adds_data(cluster: SimulatedC
     assert await kv.count(prefix="fill/") == len(keys)
 
 
+@pytest.mark.slow
 @on_simulated_cluster(shards=2)
 async def test_full_store_keeps_transactions_locks_and_elections_working(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """A lock outlives its TTL and a lost leader, and a transaction reads and deletes across shards."""
@@ -137,6 +140,7 @@ async def test_full_store_is_emptied_by_expiry(cluster: SimulatedCluster, kv: As
     await kv.put("again", VALUE)
 
 
+@pytest.mark.slow
 @on_simulated_cluster(nodes=1)
 async def test_full_store_cuts_its_log_under_endless_deletes(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Deletes of missing keys write more to the log than the disk holds, well within one flush interval."""
@@ -154,6 +158,7 @@ async def test_full_store_cuts_its_log_under_endless_deletes(cluster: SimulatedC
         await asyncio.sleep(0.25)
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_uncollected_tombstones_cannot_use_up_the_reserve(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """A follower that takes no entries holds up collection. Deletes that free nothing stop, and real ones continue."""
@@ -182,6 +187,7 @@ async def test_leader_with_room_does_not_fill_a_majority(cluster: SimulatedClust
     await empty(cluster, kv, keys)
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_one_small_node_falls_behind_and_catches_up_after_deletes(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """It hands over its leadership and keeps its reserve, while the others fill up to their own limit."""
@@ -196,6 +202,7 @@ async def test_one_small_node_falls_behind_and_catches_up_after_deletes(cluster:
     await cluster.until(lambda: small.replicas[0].machine.keys == 1)
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(
     cluster: SimulatedCluster, kv: AsyncClient
@@ -243,6 +250,7 @@ async def test_snapshot_that_waits_for_the_log_does_not_block_flushes(cluster: S
     assert version.value == b"new"
 
 
+@pytest.mark.slow
 @on_simulated_cluster(nodes=1)
 async def test_node_that_restarts_on_an_exhausted_disk_gets_out_by_itself(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Another program has taken the space of the log's next segment, and the only segment fills up."""
@@ -335,6 +343,7 @@ async def test_shard_is_given_up_although_its_rows_cannot_be_deleted_at_once(
     assert holdings.is_empty
 
 
+@pytest.mark.slow
 @on_simulated_cluster(shards=2)
 async def test_node_short_of_space_stages_one_snapshot_at_a_time(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """A second snapshot waits for the first. If the first is abandoned, its file is removed and the second begins."""

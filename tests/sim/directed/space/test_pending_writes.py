@@ -52,6 +52,7 @@ async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> 
     )
 
 
+@pytest.mark.slow
 @on_simulated_cluster(shards=2)
 async def test_writes_of_a_returning_node_wait_until_a_full_majority_has_room(
     cluster: SimulatedCluster, kv: AsyncClient
@@ -74,6 +75,7 @@ async def test_writes_of_a_returning_node_wait_until_a_full_majority_has_room(
     await drain(cluster, kv, pending)
 
 
+@pytest.mark.slow
 @on_simulated_cluster(shards=2)
 async def test_nodes_that_are_all_full_of_pending_writes_can_be_emptied(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The reserve lets a few writes at a time into the log, and deleting those makes room for the next."""
@@ -87,6 +89,7 @@ async def test_nodes_that_are_all_full_of_pending_writes_can_be_emptied(cluster:
     await drain(cluster, kv, pending)
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_pending_writes_do_not_keep_the_tombstones_that_leave_no_room_for_them(
     cluster: SimulatedCluster, kv: AsyncClient
@@ -122,6 +125,7 @@ async def test_pending_writes_count_once(cluster: SimulatedCluster, kv: AsyncCli
     assert 10 * len(VALUE) < node.space.used_bytes < 11 * len(VALUE)
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_node_that_is_cut_off_with_an_uncommitted_entry_keeps_its_reserve(
     cluster: SimulatedCluster, kv: AsyncClient

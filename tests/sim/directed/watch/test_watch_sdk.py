@@ -38,6 +38,7 @@ async def missed(cluster: SimulatedCluster, kv: AsyncClient) -> bytes:
     return watch.token
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "keys"),
     [

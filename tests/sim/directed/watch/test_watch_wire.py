@@ -137,6 +137,7 @@ async def test_stream_that_is_half_closed_ends_with_its_last_watch(cluster: Simu
         await call.read()
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_snapshot_of_a_shard_that_moves_away_is_not_called_complete(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Invariant 18: its rows are deleted before the next tick."""
@@ -194,6 +195,7 @@ async def test_mark_of_a_watch_that_lags_is_not_ahead_of_its_events(cluster: Sim
     assert not mark.served.HasField("staleness_ms")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["STRONG", "SESSION", "EVENTUAL"])
 @on_simulated_cluster(nodes=1)
 async def test_tokens_with_extreme_numbers_stop_no_node(cluster: SimulatedCluster, kv: AsyncClient, consistency: str) -> None:

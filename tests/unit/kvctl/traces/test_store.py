@@ -223,6 +223,7 @@ SPANS = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(st.lists(st.lists(SPANS, max_size=6), max_size=3), st.sampled_from(["kvnode", "shop", ""]))
 def test_store_of_whatever_a_file_holds_answers(lines: list[list[object]], service: str) -> None:
