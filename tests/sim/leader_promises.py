@@ -62,7 +62,7 @@ class LeaderPromises:
             return
         where = f"{sim.name}, shard {replica.shard}, term {raft.term}"
         if (replica.shard, raft.term) in self._handed_over:
-            self._world.violate("a lease ends when a successor is told to campaign", where)
+            self._world.violate("a lease ends when a transfer's TimeoutNow is sent", where)
         for peer, progress in raft.progress.items():
             heard_at = self._heard_at.get((replica.shard, raft.term, peer), 0.0)
             counted_from = sim.group.true_time(progress.acked_at)

@@ -85,7 +85,7 @@ class SimNode:
         self.clock_offset_ms = 0.0
         self.clock_rate = 1.0
         self.dates_around_jumps: list[int] = []
-        """What its wall clock showed before and after each time that it was set far off or back."""
+        """The dates that its wall clock showed before and after each time that it was set far off or back."""
         self.monotonic_rate, self.monotonic_offset_s = world.monotonic_clock(name)
         self._clock_at = 0.0
         self._clock_ms = 0.0

@@ -66,6 +66,8 @@ def watch_call(sim: SimNode, metadata: Pairs, request: Any) -> Callable[[Any], N
     authorization = dict(metadata).get("authorization")
     if not isinstance(authorization, str) or sim.node is None:
         return None
+    if isinstance(request, access_pb2.ChangeAccessRequest):
+        return None  # Its answer holds no data, and an admin may revoke its own token.
     node = sim.node
     token_id = authorization.split("_")[1]
     arrived_ms = sim.wall_ms()

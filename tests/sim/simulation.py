@@ -151,7 +151,7 @@ class Simulation:
         mix = MIXES.get(scenario, Mix())
         self._is_doomed = scenario in MIGRATIONS and legacy is None
         self.legacy: Legacy | None = None
-        """What the first cluster of a migration has left."""
+        """The remains of the first cluster of a migration."""
         nodes, factor = rng.choice(((3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
         shards = rng.choice((2, 3, 4) if scenario in ("transactions", "backup") else (1, 2, 4))
         leases = True if scenario == "leases" else None

@@ -40,7 +40,7 @@ class Staleness:
         self.first_index: Index = 0
         """The index behind which the logs begin; above 0 after a restore."""
         self._times: dict[Shard, list[Seconds]] = {}
-        """When each index was first applied; the first time is that of `first_index + 1`."""
+        """The time at which each index was first applied, beginning with that of `first_index + 1`."""
         self._left: dict[bytes, list[_Left]] = {}
         """Of each key, in the order of the log."""
 

@@ -41,7 +41,7 @@ OLD_ITEM = key_lines.Item(sequential_key(QUEUES[0], 1 << 30), b"an item of a clu
 
 @dataclass
 class Legacy:
-    """What is left of a lost cluster: a backup from some time before its end, and what its clients knew at the end."""
+    """The remains of a lost cluster: a backup from some time before its end, and what its clients knew at the end."""
 
     backup: bytes
     access_token: str
@@ -91,7 +91,7 @@ class Successor:
         self._presenting = self._world.loop.create_task(self._present_old_tokens(), name="old tokens")
 
     async def finish(self, within: float) -> None:
-        """Require that the takeover ends within so many seconds. Call this when the faults are healed."""
+        """Require that the takeover ends within `within` seconds. Call this when the faults are healed."""
         await asyncio.wait([self._taking_over], timeout=within)
         if self._taking_over.done():
             self._taking_over.result()
@@ -120,7 +120,7 @@ class Successor:
         await client.kv.close()
 
     async def _import(self, client: SdkClient) -> None:
-        """Do what `kvctl import` does, with the asynchronous client. After an error, go on as with `--from-line`."""
+        """Do what `kvctl import` does, with the asynchronous client. After an error, resume as with `--from-line`."""
         data = exported(self._legacy.backup) + key_lines.encoded(*FOREIGN_TICKET) + key_lines.encoded(*OLD_ITEM)
         from_line = 1
         while True:

@@ -53,7 +53,7 @@ MUTANTS = (
     ),
     Mutant(
         "watch-outlives-its-role",
-        "A running watch goes on when its user may no longer read its prefix.",
+        "A running watch continues when its user may no longer read its prefix.",
         ("access",),
         (Change("kvnode.api.judge", "not caller.rights.reads_all_of(before.rights)", "False"),),
     ),

@@ -219,7 +219,7 @@ async def test_watch_that_fails_to_open_keeps_the_token_of_all_shards(cluster: S
 async def test_watch_with_resync_that_opens_too_slowly_is_not_told_compacted(
     cluster: SimulatedCluster, kv: AsyncClient, reachable: str
 ) -> None:
-    """One node has forgotten the history, and the others are silent. A lock's waiter would give up on `Compacted`."""
+    """One node has forgotten the history, and the others are silent. A lock's waiter would fail on `Compacted`."""
     token = await missed(cluster, kv)
     forget(cluster, reachable)
     cluster.network.partition(["c"], [name for name in cluster.nodes if name != reachable])
