@@ -15,6 +15,8 @@ import pytest
 from kvctl.playground.cluster import free_base_port
 from tests.support.harness import until
 
+pytestmark = pytest.mark.any_transport
+
 NAMESPACES = ("--pid", "--fork", "--kill-child")
 AS_ROOT_ELSEWHERE = "--map-root-user"
 

@@ -14,6 +14,8 @@ from tests.integration.test_pages import run
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.support.source_files import ROOT
 
+pytestmark = pytest.mark.any_transport
+
 
 def readme_commands(first_block: str, last_block: str) -> str:
     """Return the README's shell blocks from the one that contains `first_block` to the one that contains `last_block`.

@@ -14,6 +14,8 @@ import pytest
 from kvclient.transport import TRANSPORTS
 from tests.support.secured import kvctl, secured
 
+pytestmark = pytest.mark.any_transport
+
 EXIT_CODE_OF_A_COPY = 65
 DNS_WAIT_S_MAX = 25
 """Less than the 30 s for which grpcio keeps the addresses of a name by default."""

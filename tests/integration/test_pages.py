@@ -22,6 +22,8 @@ from tests.support.doc_commands import Block, anchors, blocks, difference, inlin
 from tests.support.programs import program
 from tests.support.source_files import ROOT
 
+pytestmark = pytest.mark.any_transport
+
 PAGES = pytest.mark.parametrize(
     "page", [ROOT / "docs" / f"{name}.md" for name in ("members", "security", "backup")], ids=lambda page: page.stem
 )

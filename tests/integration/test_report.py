@@ -31,6 +31,8 @@ from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.support.synthetic_traces import Scene, trace_id_of, write
 
+pytestmark = pytest.mark.any_transport
+
 PUT = ("put", kv_pb2.CONSISTENCY_STRONG, "")
 PUTS, GETS, TXNS = 60, 40, 8
 EVIL = "<img src=x onerror=document.title=1>\"'</script><script>document.title=2</script>"

@@ -23,6 +23,8 @@ from tests.support import harness
 from tests.support.cluster import start_cluster
 from tests.support.secured import SETTINGS, certify, kvctl, secured
 
+pytestmark = pytest.mark.any_transport
+
 
 async def await_line(cluster: Playground, names: list[str], text: str, cause: Callable[[], object]) -> None:
     """Does something, and waits until each of the nodes has logged the text once more."""

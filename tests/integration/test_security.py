@@ -40,6 +40,8 @@ from tests.support.protobuf_strategies import messages
 from tests.support.secured import kvctl, secured
 from tests.wire.frames import message
 
+pytestmark = pytest.mark.any_transport
+
 FILES = [
     importlib.import_module(f"kvapi.v1.{one.name}")
     for one in pkgutil.iter_modules(kvapi.v1.__path__)

@@ -47,6 +47,7 @@ def fill(cluster: Playground, kv: kvclient.Client, value_size_bytes: int) -> Non
     harness.until(is_full, 120, "a full store")
 
 
+@pytest.mark.any_transport
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
 def test_full_file_system_is_emptied_and_compacted(transport: str) -> None:
     """A compaction is rejected while its copy does not fit. After deletes, writes resume and the space can be returned."""

@@ -15,6 +15,8 @@ from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 
+pytestmark = pytest.mark.any_transport
+
 MIXED = {"n1": "kvwire", "n2": "grpcio", "n3": "kvwire"}
 OTHER = {"kvwire": "grpcio", "grpcio": "kvwire"}
 
