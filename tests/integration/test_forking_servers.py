@@ -29,6 +29,7 @@ APPS = Path(__file__).with_name("apps")
 def python(*arguments: object, pass_fds: tuple[int, ...] = (), **variables: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run Python among the applications, and kill it with all its children afterwards."""
     command = [sys.executable, "-B", *map(str, arguments)]
+    variables["PYTHONSAFEPATH"] = ""  # The applications are imported from the working directory.
     with subprocess.Popen(command, cwd=APPS, env=os.environ | variables, pass_fds=pass_fds, start_new_session=True) as process:
         try:
             yield process

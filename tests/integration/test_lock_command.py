@@ -204,7 +204,9 @@ def test_waiter_outlasts_an_outage_that_began_before_it_started(tmp_path: Path) 
 def test_job_control_works_on_a_terminal(lock: Lock) -> None:
     """The command reads /dev/tty, Ctrl-Z and `fg` stop and resume it, and Ctrl-C also ends the calling script."""
     master, slave = pty.openpty()
-    login = "import os; os.login_tty(0); os.execvp('bash', ['bash', '--norc', '--noediting', '-i'])"
+    # A test run that a script starts in the background ignores SIGINT, and the shell would pass that on to its jobs.
+    login = "import os, signal; signal.signal(signal.SIGINT, signal.SIG_DFL); os.login_tty(0); "
+    login += "os.execvp('bash', ['bash', '--norc', '--noediting', '-i'])"
     shell = subprocess.Popen([sys.executable, "-c", login], stdin=slave, env=os.environ | {"PS1": "prompt>", "HISTFILE": ""})
 
     def enter(text: str, expected: str) -> str:
