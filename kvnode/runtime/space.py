@@ -127,6 +127,7 @@ class Space:
         self._file_growth = FileGrowth(self.usage)
         self._has_unusable_pages = False
         self._full_since: Seconds = 0.0
+        self._full_until: Seconds = 0.0
         self._growth_room_bytes = 0
         """The bytes that entries from other leaders may add before the next step."""
         self._backlog_room_bytes = 0
@@ -154,7 +155,8 @@ class Space:
         self.headroom_bytes = limit_bytes - self.used_bytes - self.proposed_bytes() - self._pinned_log_bytes
         self._has_unusable_pages = self._file_growth.is_excessive(self.usage, limit_bytes, reserve_bytes)
         hysteresis_bytes = reserve_bytes // 8 if self.is_full else 0
-        self._set_full(self.headroom_bytes <= hysteresis_bytes or self._has_unusable_pages or self.has_flush_failed)
+        is_short = self.headroom_bytes <= hysteresis_bytes or now < self._full_until
+        self._set_full(is_short or self._has_unusable_pages or self.has_flush_failed)
         if now <= self._full_since + SETTLE_TIME:
             self._used_when_settled = self.used_bytes
         store_bytes = max(self.usage.file_bytes, self.used_bytes + reserve_bytes // 2)
@@ -212,6 +214,11 @@ class Space:
         elif self.is_full and not is_full:
             logger.info("the store has room again", used_bytes=self.used_bytes, limit_bytes=self.capacity.limit_bytes)
         self.is_full = is_full
+
+    def _on_too_large(self) -> None:
+        """Count as full for long enough to hand over the leaderships, even if smaller writes would still fit."""
+        self._full_until = self._driver.time() + SETTLE_TIME
+        self._set_full(True)
 
     # ---- peers ------------------------------------------------------------------------------------------------------
 
@@ -288,6 +295,7 @@ class Space:
         now = self._driver.time()
         self._overrun_until[replica.shard] = now + OVERRUN_TIME
         self._stuck_until = now + REFUSAL_TIME
+        self._on_too_large()
         replica.raft.on_disk_full(True)
 
     # ---- pending eventual writes (`shard.room.Room`) -----------------------------------------------------------------
@@ -354,8 +362,9 @@ class Space:
         if growth is Growth.ESSENTIAL:
             return
         if growth is Growth.ADDS:
-            if self.is_full or size_bytes > self.headroom_bytes:
-                self._set_full(True)
+            if not self.is_full and size_bytes > self.headroom_bytes:
+                self._on_too_large()
+            if self.is_full:
                 if self.majority_has_room(replica):
                     raise Unavailable(f"{self._me} is full, but the other replicas of shard {replica.shard} are not; try again")
                 raise NoSpace(self._explain(), used_bytes=self.used_bytes, limit_bytes=self.capacity.limit_bytes)

@@ -22,7 +22,7 @@ def stage() -> Path:
     return staged()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def node(stage: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Playground]:
     """A cluster of one node, which knows nothing but the installation."""
     command = [str(python_of(stage)), "-I", "-m", "kvnode", "run", "--config", "{config}"]

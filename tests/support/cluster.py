@@ -92,9 +92,9 @@ def start_cluster(
             shutil.rmtree(place)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[Playground]:
-    """Run one cluster per pytest worker: three nodes and eight shards. Each node writes sampled spans to its spans.jsonl."""
+    """Run one cluster per test module: three nodes and eight shards. Each node writes sampled spans to its spans.jsonl."""
     with start_cluster(settings=SHARED_SETTINGS) as cluster:
         yield cluster
 

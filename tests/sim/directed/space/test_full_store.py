@@ -365,3 +365,14 @@ async def test_node_short_of_space_stages_one_snapshot_at_a_time(cluster: Simula
     assert await offer(1) == ["snapshot-0"]
     await asyncio.sleep(ABANDONED_AFTER + 1)
     assert await offer(1) == ["snapshot-1"]
+
+
+@on_simulated_cluster()
+async def test_leader_hands_over_for_a_write_that_only_the_others_have_room_for(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The leader is empty, so it is far from its limit, and it says that it is full while it cannot take the entry."""
+    await limit(cluster, 3 * MIB, "n1")
+    await kv.put("large", bytes(1_000_000))
+    await asyncio.sleep(5)
+    assert cluster.node("n1").space.is_full
