@@ -51,6 +51,8 @@ class BackupRestore(Fault):
     """A backup is taken, and restored beside the cluster: that has what the file has, and every bank its sum."""
 
     kind: ClassVar[str] = "backup-restore"
+    expiring_prefixes: ClassVar[tuple[bytes, ...]] = (b"expiring/", b"lock/")
+    """Keys with these prefixes have a TTL or a lease, so the restored cluster may delete them before they are read."""
 
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
@@ -78,8 +80,9 @@ class BackupRestore(Fault):
         finally:
             await asyncio.to_thread(new.down)
         with (place / "backup").open("rb") as file:
-            if found != contents(BackupFile(file)):
-                board.recorder.finding("a restored cluster has other keys than its backup")
+            saved = contents(BackupFile(file))
+        if found != {key: row for key, row in saved.items() if key in found or not key.startswith(self.expiring_prefixes)}:
+            board.recorder.finding("a restored cluster has other keys than its backup")
         sums = Counter[bytes]()
         for key, (value, *_) in found.items():
             if key.startswith(b"bank/"):

@@ -1,0 +1,216 @@
+"""Run real nodes under a mixed load and faults, and check that their use of resources levels off. Linux only.
+
+Exit code 0: everything levels off and nothing is broken; 1: otherwise; 2: wrong arguments. See docs/nemesis.md.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import itertools
+import json
+import os
+import shutil
+import signal
+import sys
+import time
+import urllib.request
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from dataclasses import asdict
+from pathlib import Path
+from typing import TextIO
+
+import psutil
+
+import kvclient
+from kvctl.playground.cluster import Node, Playground, PlaygroundError
+from tests.support import harness, secured
+from tests.support.cluster import create_cluster
+
+from . import growth
+from .chores import BackupRestore, RotateCertificates
+from .faults import Board, Fault, Kill, Partition, Pause, Restart
+from .growth import MIB, Sample
+from .kinds import faults_for
+from .member_faults import Drain, ReplaceDisk
+from .mixed_load import MixedLoad
+from .nemesis import heal_all
+from .record import Recorder
+
+NODES = 4
+SHARDS = 4
+SAMPLE_INTERVAL_S = 10.0
+PROGRESS_INTERVAL_S = 60.0
+CLIENT = "client"
+SURVIVORS = ("n1", "n2", CLIENT)
+"""These processes are never restarted, because a restart would hide a leak."""
+LEADING_SHARE_MIN = 0.5
+"""n1 must lead a shard in this share of its samples. Otherwise the run says little about the state of leaders."""
+
+FAULT_CYCLE: Sequence[Fault] = (
+    Kill(["n3"], 5.0),
+    BackupRestore([], 0.0, {"shards": 2}),
+    ReplaceDisk(["n4"], 1.0),
+    Partition(["n2"], 8.0),
+    Kill(["n4"], 0.0),
+    Drain(["n2"], 10.0),
+    Pause(["n3"], 5.0),
+    RotateCertificates([], 9.0),
+    Restart(["n3"], 1.0),
+)
+"""The faults, one at a time. n1 is not drained or cut off either, because a snapshot replaces the state of a replica."""
+
+SETTINGS = {
+    **harness.SMALL_STORAGE,
+    **secured.SETTINGS,
+    "storage.flush_interval_s": 10.0,
+    "replication.entries_retained": 256,
+    "watch.history_size_bytes": MIB,
+    "tracing.sample_ratio": 0.05,
+    "metrics.listen": "127.0.0.1:0",
+    "faults.enabled": True,
+}
+LIMITS = {"CLIENT_SESSIONS_PER_SHARD_MAX": 64, "TRANSACTIONS_ENDED_PER_SHARD_MAX": 512, "PLACED_KEPT_PER_SHARD": 512}
+"""Lower values for kvnode/limits.py, which has no settings. With its own values these tables would fill for hours."""
+LAUNCHER = f"import runpy, kvnode.limits; vars(kvnode.limits).update({LIMITS}); runpy.run_module('kvnode', run_name='__main__')"
+GAUGES = ("shard_leader", "shard_keys", "tombstones", "watches", "leases", "watch_history_bytes", "log_size_bytes")
+"""These metrics are sampled to help explain a growth. Each is summed over its labels."""
+
+
+def measure_process(pid: int) -> dict[str, float]:
+    """Measure a process. Its memory is the anonymous part of its RSS, which excludes the mapping of the store."""
+    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
+    process = psutil.Process(pid)
+    return {
+        "memory_bytes": int(status.get("RssAnon", "0").split()[0]) * 1024,
+        "threads": process.num_threads(),
+        "descriptors": process.num_fds(),
+        "cpu_s": sum(process.cpu_times()[:2]),
+    }
+
+
+def measure_node(node: Node, pid: int) -> dict[str, float]:
+    """Measure a node's process and data directory, and scrape its metrics if it answers."""
+    values = measure_process(pid)
+    with suppress(FileNotFoundError):  # The node may delete a segment meanwhile.
+        values["disk_bytes"] = sum(path.stat().st_blocks * 512 for path in node.data_path.rglob("*"))
+    ports = {one.laddr.port for one in psutil.Process(pid).net_connections("tcp4") if one.status == psutil.CONN_LISTEN}
+    for port in ports - {int(node.address.rpartition(":")[2])}:
+        with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=3) as response:
+            series = [line for line in response.read().decode().splitlines() if line and not line.startswith("#")]
+            values["metric_series"] = len(series)
+            for name in GAUGES:
+                prefixes = (f"kvnode_{name} ", f"kvnode_{name}{{")
+                values[name] = sum(float(line.split()[-1]) for line in series if line.startswith(prefixes))
+    return values
+
+
+def take_samples(cluster: Playground, at_s: float) -> list[Sample]:
+    """Measure this process, which runs the SDK, and every running node."""
+    samples = [Sample(at_s, CLIENT, os.getpid(), measure_process(os.getpid()))]
+    for node in cluster.nodes:
+        if node.pid is not None and node.state == "running":
+            with suppress(psutil.Error, FileNotFoundError, ProcessLookupError):  # A fault may kill the node meanwhile.
+                samples.append(Sample(at_s, node.name, node.pid, measure_node(node, node.pid)))
+    return samples
+
+
+async def sample(board: Board, load: MixedLoad, file: TextIO, over: asyncio.Event) -> None:
+    """Write samples to `file` and print the progress until `over` is set."""
+    progress_due_s = 0.0
+    while not over.is_set():
+        at_s = round(board.recorder.now(), 1)
+        samples = await asyncio.to_thread(take_samples, board.playground, at_s)
+        file.writelines(json.dumps(asdict(one)) + "\n" for one in samples)
+        if at_s >= progress_due_s:
+            progress_due_s += PROGRESS_INTERVAL_S
+            memory = ", ".join(f"{one.process} {one.values['memory_bytes'] / MIB:.1f}" for one in samples)
+            steps = f"{load.succeeded.total()} steps, {load.failed.total()} failed"
+            print(f"{at_s / 60:3.0f} min: {steps}, {len(board.recorder.history.findings)} findings; MiB: {memory}", flush=True)
+        await asyncio.sleep(SAMPLE_INTERVAL_S)
+
+
+async def inject_faults(board: Board, seconds: float, pause_s: float) -> None:
+    """Run the cycle of faults for `seconds`, with a pause after each fault."""
+    possible = faults_for([])
+    for number, fault in enumerate(itertools.cycle(one for one in FAULT_CYCLE if one.kind in possible)):
+        await asyncio.sleep(min(pause_s, seconds - board.recorder.now()))
+        if board.recorder.now() >= seconds:
+            return
+        try:
+            await fault.run(board, number)
+        except (PlaygroundError, kvclient.KvError) as error:
+            board.recorder.finding(f"{fault.kind} failed: {error}")
+
+
+async def drive(board: Board, samples_file: TextIO, seconds: float, pause_s: float) -> None:
+    """Run the load, the faults and the sampling, then check the data. SIGTERM cancels the run."""
+    task = asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    cluster = board.playground
+    over = asyncio.Event()
+    with kvclient.connect_sync(f"{cluster.uri}?transport={harness.TRANSPORT}") as blocking:
+        async with harness.connect(cluster) as kv:
+            load = MixedLoad(cluster, kv, blocking, board.recorder.finding)
+            await load.prepare()
+            async with asyncio.TaskGroup() as tasks:
+                for work in (load.run(over), board.watch(over), sample(board, load, samples_file, over)):
+                    tasks.create_task(work)
+                await inject_faults(board, seconds, pause_s)
+                over.set()
+            print(f"steps that succeeded: {dict(load.succeeded)}\nsteps that failed: {dict(load.failed)}")
+            await heal_all(board)
+            try:
+                await load.verify()
+                await asyncio.to_thread(harness.await_agreement, cluster)
+            except (AssertionError, kvclient.KvError) as error:
+                board.recorder.finding(f"the final check failed: {error}")
+
+
+def run(directory: Path, seconds: float, pause_s: float) -> list[str]:
+    """Run a cluster in `directory`, print the table of trends, and return the failures."""
+    command = [sys.executable, "-c", LAUNCHER, "run", "--config", "{config}"]
+    cluster = create_cluster(directory / "cluster", NODES, SHARDS, SETTINGS, command=command)
+    with (
+        secured.as_admin(secured.certify(cluster)),
+        cluster,
+        (directory / "history.jsonl").open("w", buffering=1) as history_file,
+        (directory / "samples.jsonl").open("w", buffering=1) as samples_file,
+        closing(Board(cluster, Recorder(history_file, {"seconds": seconds, "transport": harness.TRANSPORT}))) as board,
+    ):
+        asyncio.run(drive(board, samples_file, seconds, pause_s))
+        board.recorder.end()
+    samples = [Sample(**json.loads(line)) for line in (directory / "samples.jsonl").read_text().splitlines()]
+    trends = growth.trends(samples)
+    print(growth.table(trends))
+    failures = [*board.recorder.history.findings, *growth.failures(trends, SURVIVORS)]
+    leads = [one.values.get("shard_leader", 0) > 0 for one in samples if one.process == "n1"]
+    if sum(leads) < LEADING_SHARE_MIN * len(leads):
+        failures.append(f"n1 led a shard in only {sum(leads)} of {len(leads)} samples")
+    return failures
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    """Run the command line, and return its exit code."""
+    parser = argparse.ArgumentParser(prog="python -m tests.nemesis.endurance", description=__doc__)
+    parser.add_argument("--minutes", type=float, default=60.0, help="the duration of the load; a verdict needs more than 25")
+    parser.add_argument("--pause", type=float, default=45.0, help="seconds between two faults")
+    parser.add_argument("--out", type=Path, help="a new directory for samples, history and nodes; default: build/endurance/TIME")
+    given = parser.parse_args(arguments)
+    directory = given.out or Path("build/endurance") / time.strftime("%Y%m%d-%H%M%S")
+    if directory.exists():
+        parser.error(f"{directory} exists: remove it, or name another directory with --out")
+    directory.mkdir(parents=True)
+    print(f"{NODES} nodes, {SHARDS} shards, {given.minutes:g} minutes; files: {directory}", flush=True)
+    if failures := run(directory.resolve(), given.minutes * 60, given.pause):
+        print("FAILED:", *failures, f"The logs of the nodes are in {directory}/cluster.", sep="\n")
+        return 1
+    shutil.rmtree(directory / "cluster")
+    print("PASSED: every resource levels off, no acknowledged write is lost, and the replicas agree.")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
