@@ -9,9 +9,9 @@ import argparse
 import asyncio
 import itertools
 import json
-import os
 import shutil
 import signal
+import subprocess
 import sys
 import time
 import urllib.request
@@ -34,7 +34,6 @@ from .faults import Board, Fault, Kill, Partition, Pause, Restart
 from .growth import MIB, Sample
 from .kinds import faults_for
 from .member_faults import Drain, ReplaceDisk
-from .mixed_load import MixedLoad
 from .nemesis import heal_all
 from .record import Recorder
 
@@ -42,6 +41,7 @@ NODES = 4
 SHARDS = 4
 SAMPLE_INTERVAL_S = 10.0
 PROGRESS_INTERVAL_S = 60.0
+FINAL_CHECK_S_MAX = 300.0
 CLIENT = "client"
 SURVIVORS = ("n1", "n2", CLIENT)
 """These processes are never restarted, because a restart would hide a leak."""
@@ -106,9 +106,9 @@ def measure_node(node: Node, pid: int) -> dict[str, float]:
     return values
 
 
-def take_samples(cluster: Playground, at_s: float) -> list[Sample]:
-    """Measure this process, which runs the SDK, and every running node."""
-    samples = [Sample(at_s, CLIENT, os.getpid(), measure_process(os.getpid()))]
+def take_samples(cluster: Playground, client_pid: int, at_s: float) -> list[Sample]:
+    """Measure the process of the load and every running node."""
+    samples = [Sample(at_s, CLIENT, client_pid, measure_process(client_pid))]
     for node in cluster.nodes:
         if node.pid is not None and node.state == "running":
             with suppress(psutil.Error, FileNotFoundError, ProcessLookupError):  # A fault may kill the node meanwhile.
@@ -116,18 +116,19 @@ def take_samples(cluster: Playground, at_s: float) -> list[Sample]:
     return samples
 
 
-async def sample(board: Board, load: MixedLoad, file: TextIO, over: asyncio.Event) -> None:
+async def sample(board: Board, load: subprocess.Popen[bytes], file: TextIO, over: asyncio.Event) -> None:
     """Write samples to `file` and print the progress until `over` is set."""
     progress_due_s = 0.0
     while not over.is_set():
+        if load.poll() is not None:
+            raise RuntimeError(f"the load ended early with exit code {load.returncode}; see its output above")
         at_s = round(board.recorder.now(), 1)
-        samples = await asyncio.to_thread(take_samples, board.playground, at_s)
+        samples = await asyncio.to_thread(take_samples, board.playground, load.pid, at_s)
         file.writelines(json.dumps(asdict(one)) + "\n" for one in samples)
         if at_s >= progress_due_s:
             progress_due_s += PROGRESS_INTERVAL_S
             memory = ", ".join(f"{one.process} {one.values['memory_bytes'] / MIB:.1f}" for one in samples)
-            steps = f"{load.succeeded.total()} steps, {load.failed.total()} failed"
-            print(f"{at_s / 60:3.0f} min: {steps}, {len(board.recorder.history.findings)} findings; MiB: {memory}", flush=True)
+            print(f"{at_s / 60:3.0f} min: {len(board.recorder.history.findings)} findings; memory in MiB: {memory}", flush=True)
         await asyncio.sleep(SAMPLE_INTERVAL_S)
 
 
@@ -144,29 +145,25 @@ async def inject_faults(board: Board, seconds: float, pause_s: float) -> None:
             board.recorder.finding(f"{fault.kind} failed: {error}")
 
 
-async def drive(board: Board, samples_file: TextIO, seconds: float, pause_s: float) -> None:
-    """Run the load, the faults and the sampling, then check the data. SIGTERM cancels the run."""
+async def drive(board: Board, load: subprocess.Popen[bytes], samples_file: TextIO, seconds: float, pause_s: float) -> None:
+    """Run the faults and the sampling beside the load, then check the data. SIGTERM cancels the run."""
     task = asyncio.current_task()
     assert task is not None
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
-    cluster = board.playground
     over = asyncio.Event()
-    with kvclient.connect_sync(f"{cluster.uri}?transport={harness.TRANSPORT}") as blocking:
-        async with harness.connect(cluster) as kv:
-            load = MixedLoad(cluster, kv, blocking, board.recorder.finding)
-            await load.prepare()
-            async with asyncio.TaskGroup() as tasks:
-                for work in (load.run(over), board.watch(over), sample(board, load, samples_file, over)):
-                    tasks.create_task(work)
-                await inject_faults(board, seconds, pause_s)
-                over.set()
-            print(f"steps that succeeded: {dict(load.succeeded)}\nsteps that failed: {dict(load.failed)}")
-            await heal_all(board)
-            try:
-                await load.verify()
-                await asyncio.to_thread(harness.await_agreement, cluster)
-            except (AssertionError, kvclient.KvError) as error:
-                board.recorder.finding(f"the final check failed: {error}")
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(board.watch(over))
+        tasks.create_task(sample(board, load, samples_file, over))
+        await inject_faults(board, seconds, pause_s)
+        over.set()
+    await heal_all(board)
+    await asyncio.to_thread(load.communicate, timeout=FINAL_CHECK_S_MAX)
+    if load.returncode != 0:
+        board.recorder.finding("the load found something broken; see its output above")
+    try:
+        await asyncio.to_thread(harness.await_agreement, board.playground)
+    except AssertionError as error:
+        board.recorder.finding(f"the replicas do not agree: {error}")
 
 
 def run(directory: Path, seconds: float, pause_s: float) -> list[str]:
@@ -179,8 +176,12 @@ def run(directory: Path, seconds: float, pause_s: float) -> list[str]:
         (directory / "history.jsonl").open("w", buffering=1) as history_file,
         (directory / "samples.jsonl").open("w", buffering=1) as samples_file,
         closing(Board(cluster, Recorder(history_file, {"seconds": seconds, "transport": harness.TRANSPORT}))) as board,
+        subprocess.Popen([sys.executable, "-m", "tests.nemesis.mixed_load", cluster.directory], stdin=subprocess.PIPE) as load,
     ):
-        asyncio.run(drive(board, samples_file, seconds, pause_s))
+        try:
+            asyncio.run(drive(board, load, samples_file, seconds, pause_s))
+        finally:
+            load.kill()
         board.recorder.end()
     samples = [Sample(**json.loads(line)) for line in (directory / "samples.jsonl").read_text().splitlines()]
     trends = growth.trends(samples)
@@ -197,7 +198,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.nemesis.endurance", description=__doc__)
     parser.add_argument("--minutes", type=float, default=60.0, help="the duration of the load; a verdict needs more than 25")
     parser.add_argument("--pause", type=float, default=45.0, help="seconds between two faults")
-    parser.add_argument("--out", type=Path, help="a new directory for samples, history and nodes; default: build/endurance/TIME")
+    parser.add_argument(
+        "--out", type=Path, help="a new directory for samples, history and nodes; default: build/endurance/TIME"
+    )
     given = parser.parse_args(arguments)
     directory = given.out or Path("build/endurance") / time.strftime("%Y%m%d-%H%M%S")
     if directory.exists():

@@ -84,7 +84,9 @@ def failures(found: Sequence[Trend], required: Iterable[str]) -> list[str]:
     """Return a sentence for each resource that grows, and for each `required` process that could not be judged."""
     minutes = (WARM_UP_S + JUDGED_S_MIN) / 60
     judged = {trend.process for trend in found}
-    return [f"{name} was not judged: that needs {minutes:.0f} minutes of samples" for name in required if name not in judged] + [
+    return [
+        f"{name} was not judged: that needs {minutes:.0f} minutes of samples" for name in required if name not in judged
+    ] + [
         f"{one.process} (pid {one.pid}): {one.resource.label} grew from {_shown(one, one.early)} to {_shown(one, one.late)}"
         for one in found
         if one.grows

@@ -1,6 +1,7 @@
 """The load of an endurance run: a fixed set of keys, and a steady stream of unique keys, leases, locks, watches and clients.
 
-The load keeps no history, so that its own memory is constant and the SDK's growth can be measured in the same process.
+The load is a process of its own and keeps no history, so any growth of that process is the SDK's. Its argument is the directory
+of a cluster. When its standard input closes, it checks the data, and exits with 1 if it has found anything broken.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -26,6 +28,7 @@ PADDING = "x" * 200
 ACCOUNT_KEYS = [f"bank/endurance/{number}" for number in range(ACCOUNTS)]
 TTL_S = 5
 WAIT_S = 5.0
+PROGRESS_INTERVAL_S = 60.0
 
 Step = Callable[[int], Awaitable[None]]
 """One unit of work. Its argument is a number that no other step gets, from which it makes unique names."""
@@ -34,28 +37,26 @@ Step = Callable[[int], Awaitable[None]]
 class MixedLoad:
     """Runs each kind of step at a limited rate, and checks that acknowledged writes are never lost."""
 
-    def __init__(
-        self, cluster: Playground, kv: kvclient.AsyncClient, blocking: kvclient.Client, report: Callable[[str], None]
-    ) -> None:
+    def __init__(self, cluster: Playground, kv: kvclient.AsyncClient, blocking: kvclient.Client) -> None:
+        self.findings = 0
         self.succeeded = Counter[str]()
         self.failed = Counter[str]()
         self._cluster = cluster
         self._kv = kv
         self._blocking = blocking
-        self._report = report
         self._session = kv.session()
         self._numbers = itertools.count(1)
         self._acknowledged: dict[str, int] = {}
         self.rates: dict[Step, float] = {
-            self._strong_write: 10,
-            self._strong_read: 10,
-            self._eventual_write: 8,
+            self._strong_write: 6,
+            self._strong_read: 6,
+            self._eventual_write: 6,
             self._session_read: 2,
             self._range: 0.5,
-            self._transfer: 3,
+            self._transfer: 2,
             self._interactive_transaction: 1,
-            self._expiring_key: 5,
-            self._deleted_key: 2,
+            self._expiring_key: 4,
+            self._deleted_key: 1,
             self._lease: 1,
             self._lock: 1,
             self._watch: 2,
@@ -72,8 +73,11 @@ class MixedLoad:
         """Run all steps, one long watch and one mirror until `over` is set."""
         async with self._kv.mirror("expiring/", timeout=30), asyncio.TaskGroup() as tasks:
             tasks.create_task(self._follow(over))
+            progress = tasks.create_task(self._print_progress())
             for step, rate in self.rates.items():
                 tasks.create_task(self._repeat(step, rate, over))
+            await over.wait()
+            progress.cancel()
 
     async def verify(self) -> None:
         """Check the acknowledged writes and the accounts, and wait until every short-lived key is gone."""
@@ -105,6 +109,15 @@ class MixedLoad:
         async with self._kv.watch(prefix="", previous=True, timeout=30) as changes:
             while not over.is_set():
                 await changes.next(timeout=1)
+
+    async def _print_progress(self) -> None:
+        while True:
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
+            print(f"         load: {self.succeeded.total()} steps succeeded, {self.failed.total()} failed", flush=True)
+
+    def _report(self, text: str) -> None:
+        self.findings += 1
+        print(f"BROKEN: {text}", flush=True)
 
     def _check(self, key: str, acknowledged: int, text: str | None) -> None:
         if int((text or "0").split()[0]) < acknowledged:
@@ -196,3 +209,23 @@ class MixedLoad:
 
 def _name(step: Step) -> str:
     return step.__name__.strip("_").replace("_", " ")
+
+
+async def main(cluster: Playground) -> int:
+    """Run the load until standard input closes, check the data, and return the exit code."""
+    over = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    loop.add_reader(sys.stdin, over.set)
+    with kvclient.connect_sync(f"{cluster.uri}?transport={harness.TRANSPORT}") as blocking:
+        async with harness.connect(cluster) as kv:
+            load = MixedLoad(cluster, kv, blocking)
+            await load.prepare()
+            await load.run(over)
+            loop.remove_reader(sys.stdin)
+            print(f"steps that succeeded: {dict(load.succeeded)}\nsteps that failed: {dict(load.failed)}", flush=True)
+            await load.verify()
+    return 1 if load.findings else 0
+
+
+if __name__ == "__main__":
+    sys.exit(asyncio.run(main(Playground(sys.argv[1]))))
