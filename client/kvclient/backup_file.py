@@ -42,7 +42,19 @@ def _framed(record: BackupRecord) -> bytes:
     return _FRAME.pack(len(data), zlib.crc32(data)) + data
 
 
-def _is_well_formed(chunk: BackupChunk) -> bool:
+def extend(chunk: BackupChunk, part: BackupChunk) -> None:
+    """Append the rows of `part` to `chunk`."""
+    has_leases = bool(chunk.leases or part.leases)
+    # A chunk without leased keys omits that column. Merged without padding, its leases would belong to other keys.
+    if has_leases:
+        chunk.leases.extend([0] * (len(chunk.keys) - len(chunk.leases)))
+    chunk.MergeFrom(part)
+    if has_leases:
+        chunk.leases.extend([0] * (len(chunk.keys) - len(chunk.leases)))
+
+
+def is_well_formed(chunk: BackupChunk) -> bool:
+    """Return True if every column has one entry per key. Only the column of leases may be empty instead."""
     columns = (chunk.values, chunk.revisions, chunk.create_revisions, chunk.versions, chunk.hlcs, chunk.ttls_ms)
     return all(len(column) == len(chunk.keys) for column in columns) and len(chunk.leases) in (0, len(chunk.keys))
 
@@ -68,7 +80,7 @@ class BackupFile:
             record = self._next("chunk", "trailer")
             if record.HasField("trailer"):
                 break
-            if not _is_well_formed(record.chunk):
+            if not is_well_formed(record.chunk):
                 raise BadBackup(f"has a malformed chunk before byte {self.size_bytes:,}")
             self.keys += len(record.chunk.keys)
             yield record.chunk

@@ -13,6 +13,7 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import backup_pb2, backup_pb2_grpc
+from kvclient.backup_file import is_well_formed
 from kvctl.channels import Channels
 from kvctl.command import Call
 from kvctl.failures import ExitCode, Failure
@@ -83,6 +84,9 @@ class Cut(Channels):
                 asked.append((request, self._stub.ReadBackup.future(request, timeout=self._patience_s)))
             request, future = asked.popleft()
             response = self._ask(self._stub.ReadBackup, request) if future.exception() else future.result()
+            if not is_well_formed(response.chunk):  # A backup with it could not be restored, and an export would lack keys.
+                message = f"shard {request.shard} sent a chunk whose columns differ in length; upgrade the nodes and try again"
+                raise Failure(ExitCode.INTERNAL, "INTERNAL", message)
             if not response.done:
                 request.number += 1
                 waiting.appendleft(request)

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from kvapi.v1 import backup_pb2, cuts_pb2
+from kvclient import backup_file
 from kvnode import limits
 from kvnode.backup.view import View, commits_of
 from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
@@ -177,7 +178,7 @@ class Cuts:
         reading.slices = reading.slices or reading.view.slices(commits)
         response, size, began = backup_pb2.ReadBackupResponse(), 0, self._clock()
         for count, part in enumerate(reading.slices, 1):
-            response.chunk.MergeFrom(part)
+            backup_file.extend(response.chunk, part)
             size += part.ByteSize()
             await asyncio.sleep(self._background.pause(began))
             if count == CHUNK_SLICES or size >= CHUNK_SIZE_BYTES:

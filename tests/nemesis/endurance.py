@@ -141,7 +141,7 @@ async def inject_faults(board: Board, seconds: float, pause_s: float) -> None:
             return
         try:
             await fault.run(board, number)
-        except (PlaygroundError, kvclient.KvError) as error:
+        except (AssertionError, PlaygroundError, kvclient.KvError, subprocess.TimeoutExpired) as error:
             board.recorder.finding(f"{fault.kind} failed: {error}")
 
 

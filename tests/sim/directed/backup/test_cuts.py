@@ -10,8 +10,10 @@ import pytest
 from kvapi.v1 import cuts_pb2
 from kvapi.v1.backup_pb2 import BeginBackupRequest, KeepBackupRequest, ReadBackupRequest
 from kvclient import AsyncClient, Delete, Increment, Put
+from kvclient.backup_file import is_well_formed
 from kvnode.backup.backups import IDLE_MAX
 from kvnode.backup.cuts import CUTS_MAX, EVICTABLE_AFTER, KEPT
+from kvnode.backup.view import SLICE_ROWS
 from kvnode.errors import Unavailable
 from kvnode.protocol.raft import leader
 from tests.sim.backups import backup_stub, contents, read_backup
@@ -46,6 +48,22 @@ async def test_backup_read_later_shows_nothing_that_was_written_or_flushed_since
     assert {key: seen.value for key, seen in contents(chunks).items()} == {b"flushed": b"1", b"expires": b"1", b"leased": b"1"}
     ttls = {key: round(ttl / 1000) for chunk in chunks for key, ttl in zip(chunk.keys, chunk.ttls_ms, strict=True)}
     assert ttls == {b"flushed": 0, b"expires": 100, b"leased": 20}
+
+
+@on_simulated_cluster(shards=1)
+async def test_leases_stay_with_their_keys_when_only_some_slices_of_a_chunk_have_any(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
+    """The first, third and last slice have no leased key. Their rows still need entries in the chunk's column of leases."""
+    keys = [b"key/%04d" % number for number in range(5 * SLICE_ROWS)]
+    leased = [keys[SLICE_ROWS + 1], keys[3 * SLICE_ROWS + 1]]
+    await kv.put_many(dict.fromkeys(keys, "1"))
+    for key in leased:
+        await kv.put(key, "1", lease=kv.lease(20))
+    stub = backup_stub(cluster, "n2")
+    (chunk,) = await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))
+    assert is_well_formed(chunk)
+    assert [key for key, lease in zip(chunk.keys, chunk.leases, strict=True) if lease] == leased
 
 
 @on_simulated_cluster(shards=2)
