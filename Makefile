@@ -183,6 +183,10 @@ sim-soak: setup ## Run as many fresh seeds as MINUTES (2) permit; failures do no
 nemesis: wheel-venv ## Break real nodes for MINUTES (2) under load, and judge what clients saw; SEED=... repeats a run's choices.
 	$(WHEEL_PYTHON) -m tests.nemesis.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
+endurance: MINUTES = 60
+endurance: wheel-venv ## Run real nodes for MINUTES (60) under load and faults: memory, descriptors and disk use must level off.
+	$(WHEEL_PYTHON) -m tests.nemesis.endurance --minutes $(MINUTES)
+
 mutants: setup ## Put known bugs into the product, or ONLY one, one at a time: the simulator must find 95 % of them.
 	$(BIN)/python -m tests.sim.mutants $(if $(ONLY),--only $(ONLY))
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import os
+from concurrent.futures import Future
 from pathlib import Path
+from types import SimpleNamespace
 
 import grpc
 import pytest
 
+from kvapi.v1 import backup_pb2, backup_pb2_grpc
 from kvctl.key_lines import decoded
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.fake_cluster import NO_LEADER, Fault, Refusal
@@ -36,6 +39,34 @@ def test_export_that_fails_leaves_the_file_that_was_there(run: Run, cluster: Adm
     assert run("export", "", str(file)).code == 7
     assert [path.name for path in tmp_path.iterdir() if path.is_file()] == [file.name]
     assert file.read_text() == "yesterday's\n"
+
+
+class MalformedBackupStub:
+    """Stands for a node whose only chunk has two keys, but a lease for just one of them."""
+
+    def __init__(self, channel: object) -> None:
+        ones = [1, 1]
+        chunk = backup_pb2.BackupChunk(
+            keys=[b"a", b"b"], values=[b"", b""], revisions=ones, create_revisions=ones, versions=ones, hlcs=ones, ttls_ms=ones
+        )
+        chunk.leases.append(7)
+        read: Future[backup_pb2.ReadBackupResponse] = Future()
+        read.set_result(backup_pb2.ReadBackupResponse(chunk=chunk, done=True))
+        begun = backup_pb2.BeginBackupResponse(header=backup_pb2.BackupHeader(cut=[1]))
+        self.BeginBackup = self.KeepBackup = self.EndBackup = lambda request, timeout: begun
+        self.ReadBackup = SimpleNamespace(future=lambda request, timeout: read)
+
+
+@pytest.mark.parametrize("command", [("export", ""), ("backup",)], ids=["export", "backup"])
+def test_malformed_chunk_fails_the_command_and_leaves_no_file(
+    run: Run, cluster: AdminCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
+) -> None:
+    """Otherwise the export would silently lack a key, and the backup would be reported as saved but could not be restored."""
+    monkeypatch.setattr(backup_pb2_grpc, "BackupStub", MalformedBackupStub)
+    result = run(*command, str(tmp_path / "file"))
+    assert result.code == 7
+    assert "columns differ in length" in result.err
+    assert not (tmp_path / "file").exists()
 
 
 def test_export_to_a_pipe_or_a_link_leaves_it_what_it_is(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
