@@ -44,6 +44,7 @@ from kvnode.observe.tracing import Tracing
 from kvnode.process import reload
 from kvnode.process.certificates import Certificates
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, exit_code
+from kvnode.process.garbage import collect_periodically
 from kvnode.process.service_manager import ServiceManager
 from kvnode.process.status_line import status_line
 from kvnode.process.supervision import Supervision, replaying
@@ -74,8 +75,8 @@ GREETING_MAX: Seconds = 0.5
 """How long the start waits for peers that do not answer."""
 HEALTH_INTERVAL: Seconds = 0.5
 ALLOCATIONS_PER_COLLECTION = 100_000
-"""Requests leave no cycles of objects behind, so there is little for the garbage collector to find. With Python's 700 it looked
-through the requests under way hundreds of times a second, which took a quarter of a busy event loop's time."""
+"""With Python's default of 700, the garbage collector scans the requests in flight hundreds of times a second, which takes a
+quarter of a busy event loop's time. Ordinary requests leave no cycles behind; `kvnode.process.garbage` collects the others."""
 THREAD_SWITCH_INTERVAL: Seconds = 0.0005
 """The log and store threads must not hold the interpreter for long while the event loop has work."""
 
@@ -151,6 +152,9 @@ class Process:
         """Until the log is replayed and the port is bound. Raises what makes that impossible."""
         config, loop = self._config, self._loop
         sys.setswitchinterval(THREAD_SWITCH_INTERVAL)
+        # Frozen objects are never collected, so this comes before the replicas exist: they may move to another node.
+        gc.collect()
+        gc.freeze()
         self._certificates = Certificates(config, self._guard, self._on_certificates)
         ports = self._open()
         self._tasks.start(self._certificates.follow_files(), "certificates")
@@ -184,9 +188,8 @@ class Process:
         await node.heartbeats.wait_heard(loop.time() + GREETING_MAX)
         self._server.set_health({"": True, KV_SERVICE: True, LEADER_SERVICE: False})
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup)
-        gc.collect()
-        gc.freeze()
         gc.set_threshold(ALLOCATIONS_PER_COLLECTION)
+        self._tasks.start(collect_periodically(), "garbage collection")
         logger.info("serving", listen=config.node.listen, port=port, **shown, version=__version__, pid=os.getpid())
         self._health = loop.create_task(self._report_leadership(), name="health")
         self._supervision = Supervision(self._manager, loop, self._status, lambda: node.ticks, ports.log_worker)

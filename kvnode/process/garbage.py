@@ -1,0 +1,28 @@
+"""Runs Python's cyclic garbage collector by time, because a node's allocations hardly ever trigger a full collection.
+
+Closed connections, ended watches and replicas that moved away are cycles, and are usually in an old generation by then. They
+hold far more memory than their number of objects suggests, such as TLS buffers and a shard's log entries.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import time
+from collections.abc import Callable
+
+from kvnode.types import Seconds
+
+INTERVAL_MIN: Seconds = 60.0
+TIME_SHARE_MAX = 1 / 2_000
+"""A full collection stops the event loop, so collections get at most this share of the time."""
+
+
+async def collect_periodically(cpu_time: Callable[[], Seconds] = time.thread_time) -> None:
+    """Run full collections until cancelled. The longer one takes, the later the next one follows."""
+    duration = 0.0
+    while True:
+        await asyncio.sleep(max(INTERVAL_MIN, duration / TIME_SHARE_MAX))
+        began = cpu_time()
+        gc.collect()
+        duration = cpu_time() - began
