@@ -413,6 +413,7 @@ class Node:
     def _every_second(self) -> None:
         now, detector = self.loop.time(), self.membership.detector
         self.handover.leave_if_unreachable()
+        self.local.locks.forget_departed(self.replicas)
         leads, busy = 0, receivers(self.map)  # (Callers would wait for such a leader; nobody waits for one slow follower.)
         for shard, replica in self.replicas.items():
             if replica.is_leader:

@@ -76,7 +76,7 @@ GREETING_MAX: Seconds = 0.5
 HEALTH_INTERVAL: Seconds = 0.5
 ALLOCATIONS_PER_COLLECTION = 100_000
 """With Python's default of 700, the garbage collector scans the requests in flight hundreds of times a second, which takes a
-quarter of a busy event loop's time. Ordinary requests leave no cycles behind; `kvnode.process.garbage` collects the others."""
+quarter of a busy event loop's time. `kvnode.process.garbage` adds full collections by time."""
 THREAD_SWITCH_INTERVAL: Seconds = 0.0005
 """The log and store threads must not hold the interpreter for long while the event loop has work."""
 

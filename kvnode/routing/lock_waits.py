@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 from kvnode import limits
@@ -128,6 +128,12 @@ class LockWaits:
         """How many locks of the shard are as good as taken."""
         line = self.lines.get(shard)
         return line.claims.count if line else 0
+
+    def forget_departed(self, replicas: Mapping[Shard, Replica]) -> None:
+        """Drop the queues of replicas that are no longer among `replicas`, because a queue keeps its replica in memory."""
+        for shard, line in list(self.lines.items()):
+            if replicas.get(shard) is not line.replica:
+                del self.lines[shard]
 
     def _line(self, replica: Replica) -> _Line:
         line = self.lines.get(replica.shard)

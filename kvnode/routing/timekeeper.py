@@ -89,9 +89,10 @@ class Timekeeper:
             self._propose(replica, age_ms)
 
     def _propose(self, replica: Replica, age_ms: int) -> None:
-        tick = self._last[replica.shard] = self._next.pop(replica.shard, Tick())
-        tick.on_full = lambda: self._step(replica.shard)
+        shard = replica.shard
+        tick = self._last[shard] = self._next.pop(shard, Tick())
+        tick.on_full = lambda: self._step(shard)  # The tick outlives a replica that moves away, and must not keep it in memory.
         expire = replication_pb2.ExpireCommand(renew=list(tick.leases))
         command = replication_pb2.Command(hlc=replica.clock(), age_ms=age_ms, expire=expire)
         replica.propose([(tick, command.SerializeToString())], self._loop.time())
-        self._local.driver.wake(replica.shard)
+        self._local.driver.wake(shard)

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient
+from kvapi.v1.backup_pb2 import BeginBackupRequest
+from kvclient import AsyncClient, Put
 from kvnode.errors import NoLeader, Unavailable
 from kvnode.routing.context import RequestContext
 from kvnode.shard.state import META
+from tests.sim.backups import backup_stub, read_backup
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.invariants import spread
 
 
 @on_simulated_cluster()
@@ -129,3 +134,24 @@ async def test_stop_while_the_rows_of_a_shard_go_leaves_no_position_without_them
         await cluster.until(lambda: stopping)
     await node.flusher.flush()
     assert node.store.get(0, META) is None
+
+
+@on_simulated_cluster(shards=2)
+async def test_replica_that_was_given_up_is_garbage(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """Whatever a leader has served, nothing keeps its replica with the shard's log entries and tables in memory."""
+    node = cluster.node(cluster.leader(0).name)
+    keys = spread(b"k", 2, 2)
+    async with kv.watch(prefix="k") as changes, kv.lock("job"), kv.lease(20) as lease:
+        await kv.txn().then(*(Put(key, "1", ttl=1) for key in keys)).run()
+        await kv.put(keys[0], "2", consistency="eventual")
+        await kv.put(keys[0], "3", lease=lease)
+        await changes.next()
+        stub = backup_stub(cluster, node.me.node)
+        await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))
+    # A compiled replica takes no weak reference, so the test watches a callback that only the replica holds.
+    node.replicas[0].on_configured = lambda replica: None
+    alive = weakref.ref(node.replicas[0].on_configured)
+    node.holdings.give_up(0)
+    await asyncio.sleep(15)
+    gc.collect()
+    assert alive() is None

@@ -1,0 +1,57 @@
+"""When a node runs full garbage collections, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import itertools
+import weakref
+
+import pytest
+
+from kvnode.process.garbage import INTERVAL_MIN, collect_periodically
+from tests.sim.loop import SimulatedLoop, run
+
+
+class Cycle:
+    """An object that only the cyclic garbage collector can free."""
+
+    def __init__(self) -> None:
+        self.itself = self
+
+
+def test_cycle_in_the_oldest_generation_is_freed_without_any_allocations() -> None:
+    """A connection or a replica has survived some collections by the time it becomes garbage."""
+
+    async def main(loop: SimulatedLoop) -> None:
+        cycle = Cycle()
+        alive = weakref.ref(cycle)
+        gc.collect()
+        del cycle
+        loop.create_task(collect_periodically())
+        await asyncio.sleep(INTERVAL_MIN - 1)
+        assert alive() is not None
+        await asyncio.sleep(2)
+        assert alive() is None
+
+    run(main, seed=1)
+
+
+@pytest.mark.parametrize(("duration", "expected"), [(0.001, [60, 120, 180]), (0.2, [60, 460, 860])])
+def test_slow_collections_are_further_apart(duration: float, expected: list[int]) -> None:
+    """A node with a large heap pauses longer, so it pauses less often."""
+
+    async def main(loop: SimulatedLoop) -> list[int]:
+        began = loop.time()
+        readings = itertools.count(step=duration)
+        times: list[int] = []
+
+        def cpu_time() -> float:
+            times.append(round(loop.time() - began))
+            return next(readings)
+
+        loop.create_task(collect_periodically(cpu_time))
+        await asyncio.sleep(expected[-1] + 1)
+        return sorted(set(times))
+
+    assert run(main, seed=1) == expected
