@@ -159,3 +159,15 @@ def test_node_without_metrics_listen_serves_none(tmp_path: Path) -> None:
     with start_cluster(nodes=1, shards=1, directory=tmp_path) as cluster:
         line = json.loads(harness.await_log(cluster, "n1", '"event":"serving"'))
         assert "metrics" not in line
+
+
+def test_idle_node_runs_full_garbage_collections(tmp_path: Path) -> None:
+    """An idle node allocates too little to trigger them. The launcher shortens their interval."""
+    launcher = (
+        "import runpy, kvnode.process.garbage as garbage; garbage.INTERVAL_MIN = 0.1; garbage.TIME_SHARE_MAX = 0.5; "
+        "runpy.run_module('kvnode', run_name='__main__')"
+    )
+    command = [sys.executable, "-c", launcher, "run", "--config", "{config}"]
+    with create_cluster(tmp_path / "cluster", 1, 1, {"metrics.listen": "127.0.0.1:0"}, command=command) as cluster:
+        pauses = ("kvnode_gc_pause_seconds", "kvnode_gc_pause_seconds_count")
+        harness.until(lambda: total(all_of(cluster), *pauses) >= 3, what="a third full collection")
