@@ -6,11 +6,15 @@ import re
 from collections import Counter
 from pathlib import Path
 
+import pytest
+
 from kvctl.playground.cluster import free_base_port
 from kvctl.probe import ClusterProbe
 from tests.integration.test_pages import run
-from tests.support.cluster import start_cluster
+from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.support.source_files import ROOT
+
+pytestmark = pytest.mark.any_transport
 
 
 def readme_commands(first_block: str, last_block: str) -> str:
@@ -45,9 +49,10 @@ def test_readme_cluster_with_certificates_runs_from_the_generated_files(tmp_path
     assert (tmp_path / "orders/data/n1/FORMAT").exists()
 
 
+@pytest.mark.smoke
 def test_new_cluster_starts_with_balanced_leaders() -> None:
     """The first elections spread the leaders. Rebalancing is postponed, so that it cannot repair the result."""
-    with start_cluster(settings={"election.rebalance_after_ms": 600_000}) as cluster:
+    with start_cluster(settings=STABLE_LEADERS) as cluster:
         with ClusterProbe({node.name: node.address for node in cluster.nodes}) as probe:
             shards = probe.topology(["n1"])["n1"].shards
         assert sorted(Counter(shard.leader for shard in shards).values()) == [2, 3, 3]

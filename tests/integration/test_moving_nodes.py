@@ -14,6 +14,8 @@ import pytest
 from kvclient.transport import TRANSPORTS
 from tests.support.secured import kvctl, secured
 
+pytestmark = pytest.mark.any_transport
+
 EXIT_CODE_OF_A_COPY = 65
 DNS_WAIT_S_MAX = 25
 """Less than the 30 s for which grpcio keeps the addresses of a name by default."""
@@ -28,7 +30,6 @@ def start(processes: ExitStack, config: Path, log: Path, *options: str) -> subpr
     return process
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_a_secure_cluster_moves_but_a_copy_of_a_running_node_does_not(transport: str, tmp_path: Path) -> None:
     """A copy of n3 is started at another address and ends. Then all nodes are stopped and started at new addresses."""
@@ -65,7 +66,7 @@ def test_peers_and_clients_follow_a_name_to_its_new_ip_address(tmp_path: Path) -
     hosts.touch()
     namespace = ["unshare", "--map-root-user", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"', str(hosts)]
     if not shutil.which("unshare") or subprocess.run([*namespace, "true"], capture_output=True, check=False).returncode:
-        pytest.skip("this user may not make a mount namespace here")
+        pytest.skip("`unshare` is missing, or may not create a mount namespace here")
     command = [*namespace, sys.executable, "-m", "tests.integration.renamed_host", str(hosts)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=DNS_WAIT_S_MAX, check=True)
     assert len(json.loads(done.stdout)) == 2 * len(TRANSPORTS)

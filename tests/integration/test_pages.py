@@ -22,6 +22,8 @@ from tests.support.doc_commands import Block, anchors, blocks, difference, inlin
 from tests.support.programs import program
 from tests.support.source_files import ROOT
 
+pytestmark = pytest.mark.any_transport
+
 PAGES = pytest.mark.parametrize(
     "page", [ROOT / "docs" / f"{name}.md" for name in ("members", "security", "backup")], ids=lambda page: page.stem
 )
@@ -79,7 +81,6 @@ def execute(block: Block, place: Path) -> None:
 
 
 @PAGES
-@pytest.mark.timeout(300)
 def test_page_followed_to_the_letter_does_what_it_says(page: Path, place: Path) -> None:
     """Each block of commands, in order: its exit code, and every line of output that is shown."""
     for block in blocks(page.read_text()):

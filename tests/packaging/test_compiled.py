@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from importlib.util import find_spec
+import sysconfig
 from pathlib import Path
 
 import psutil
@@ -28,11 +28,9 @@ def _on_compiled_wheels() -> None:
 def test_listed_modules_are_compiled_and_keep_their_sources() -> None:
     """Tracebacks need the source beside each extension module."""
     for module in (module for modules in PACKAGES.values() for module in modules):
-        spec = find_spec(module.removesuffix(".py").replace("/", "."))
-        assert spec is not None
-        loaded = Path(str(spec.origin))
-        assert loaded.suffix == ".so", module
-        assert loaded.with_name(Path(module).name).exists(), module
+        source = Path(sysconfig.get_path("platlib"), module)
+        assert source.exists(), module
+        assert source.with_suffix(sysconfig.get_config_var("EXT_SUFFIX")).exists(), module
 
 
 @pytest.mark.smoke
@@ -44,7 +42,6 @@ def test_nodes_of_test_clusters_run_the_compiled_wheels() -> None:
     assert {path.relative_to(VENV).parts[3] for path in compiled} >= {"kvnode", "kvwire"}
 
 
-@pytest.mark.timeout(400)
 @pytest.mark.parametrize(("scenario", "seed"), [("crashes", "3"), ("transactions", "42"), ("watches", "1"), ("expiry", "1")])
 def test_compiled_nodes_do_the_same_as_interpreted_ones_in_the_simulator(scenario: str, seed: str) -> None:
     """The traces have the same hash, so every message is the same."""

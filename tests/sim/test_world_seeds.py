@@ -14,16 +14,36 @@ from kvnode.config.settings import Log
 from kvnode.observe.logging import configure_logging
 from tests.sim.run import command, hash_elsewhere
 from tests.sim.simulation import Result, simulate
+from tests.sim.wire import FAST_PATH
 
 ROOT = Path(__file__).parents[2]
 FIRST_TIER = {("members", "x108"), ("backup", "fa8335.1"), ("transactions", "68")}
 """The kept seeds that `make test` runs."""
+PURPOSES = {
+    ("backup", "fa8335.1"): ("links of the chain", "backups verified, restored and exported"),
+    ("access", "9"): (
+        "revocations",
+        "rights taken away",
+        "watch events of tenants",
+        "answers checked against the access rules",
+    ),
+    ("dates", "6"): (FAST_PATH,),
+    ("restore", "2"): ("restored keys read", "watches of a lost cluster resumed", "tokens of a lost cluster presented"),
+    ("import", "2"): ("keys imported", "sequential puts"),
+    ("everything", "2"): (
+        "transactions ok",
+        "eventual applied",
+        "keys expired",
+        "locks acquired",
+        "rights taken away",
+        "backups verified, restored and exported",
+        "changes of replicas",
+        "writes rejected by a full store",
+    ),
+}
+"""The events that some kept seeds must have. A workload whose requests all fail would pass every check."""
 SDK_SEEDS = ("297", "421", "4", "5", "10", "12", "17")
 """Of the scenario `transactions`, with clients that ask through the SDK."""
-
-
-pytestmark = pytest.mark.timeout(400)
-"""Of processor time they take a few seconds each; of a busy machine more."""
 
 
 def _kept() -> list[Any]:
@@ -40,9 +60,12 @@ def _demand_ok(result: Result) -> None:
 @pytest.mark.parametrize(("scenario", "seed"), _kept())
 def test_world_kept_seed_passes_every_check(scenario: str, seed: str) -> None:
     """A schedule that once broke a promise keeps it now."""
-    _demand_ok(simulate(seed, scenario))
+    result = simulate(seed, scenario)
+    _demand_ok(result)
+    assert [event for event in PURPOSES.get((scenario, seed), ()) if not result.counts[event]] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scenario", "seed", "has_sdk"), [("crashes", "3", False), ("transactions", "42", True)])
 def test_world_same_seed_gives_same_trace_under_another_hash_seed(scenario: str, seed: str, has_sdk: bool) -> None:
     """One seed decides all: the trace of a run does not depend on the order of sets, nor on what ran before, nor on the
@@ -53,6 +76,7 @@ def test_world_same_seed_gives_same_trace_under_another_hash_seed(scenario: str,
     assert hash_elsewhere(seed, scenario, 4711) == here.trace_hash
 
 
+@pytest.mark.slow
 def test_world_trace_does_not_depend_on_how_the_process_logged_before() -> None:
     """What nodes log is part of the trace, whatever level was configured before, and whichever logger was used then."""
     before = simulate("3", "crashes")
@@ -62,6 +86,7 @@ def test_world_trace_does_not_depend_on_how_the_process_logged_before() -> None:
     assert simulate("3", "crashes").trace_hash == before.trace_hash
 
 
+@pytest.mark.slow
 def test_world_sdk_broken_on_purpose_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """A canary: an SDK that gives a write in doubt another request id, and so has it executed twice."""
     on_failure = AsyncClient._on_failure

@@ -10,21 +10,25 @@ durable (14). `promises` and `transaction_promises` have what needs a memory of 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import election_pb2, kv_pb2, replication_pb2
+from kvclient.hashing import shard_of
 from kvnode.limits import CLOCK_SKEW_MS_MAX
 from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.raft.role import Role
+from kvnode.runtime.recovery import SNAPSHOT_MARK
 from kvnode.shard.superseded import operation_id
 from kvnode.shard.version import Version, decode_version
+from kvnode.storage.records import EntryRecord
 from kvnode.types import Entry, Hlc, Index, NodeName, Origin, Shard, Term
 
 from .bounds_promises import BoundsPromises
 from .durable import shards_left
 from .history import AppliedWrite
+from .leader_promises import LeaderPromises
 from .lock_age import LockAge
 from .promises import Promises
 from .quorums import could_commit
@@ -71,7 +75,8 @@ class Witness:
         self.hashes: dict[tuple[Shard, Index], tuple[int, NodeName]] = {}
         self.applied: dict[Shard, dict[Index, list[AppliedWrite]]] = {}
         self.written: dict[Shard, list[Written]] = {}
-        self.on_written: Callable[[Written, int], None] = lambda written, cause: None
+        self.on_written: list[Callable[[Written, int], None]] = []
+        """Listeners, which get each write and its cause when the first replica applies it."""
         self.on_replica: Callable[[Replica], None] = lambda replica: None
         self.placed_values: dict[bytes, Index] = {}
         """The place of every eventual put that took effect, by its (unique) value."""
@@ -85,15 +90,33 @@ class Witness:
         """Of eventual writes that have their place, by value."""
         self.stamps: dict[str, Stamped] = {}
         """The clocks of each eventual write that got its place, whether it took effect or not."""
-        self._revisions: dict[bytes, Index] = {}
+        self.revisions: dict[bytes, Index] = {}
+        """The last revision of each key."""
+        self._operation_suffix = ""
+        self._marks: set[tuple[NodeName, Shard, Index]] = set()
+        """The snapshots whose mark a node has logged."""
         self._token_cut_down: dict[str, None] = {}
         self.leaders: dict[tuple[Shard, Term], tuple[NodeName, int]] = {}
         self.leading: dict[Shard, tuple[NodeName, Term]] = {}
         self.promises, self.transaction_promises = Promises(world), TransactionPromises(world)
         self.bounds, self.staleness, self.lock_age = BoundsPromises(world), Staleness(world), LockAge(world)
+        self.leader_promises = LeaderPromises(world)
+
+    def on_restored(self, index: Index, values: Mapping[bytes, bytes], lost_revisions: Mapping[bytes, Index]) -> None:
+        """Begin with restored keys, and with logs that continue at `index`. No revision of the lost cluster may return."""
+        self.revisions.update(lost_revisions)
+        self.staleness.first_index = index
+        for key, value in values.items():
+            written = self.written.setdefault(shard_of(key, self._world.config.cluster.shards), [])
+            written.append(Written(index, len(written) + 1, "put", key, value, None, False))
+
+    def operation_id(self, shard: Shard, origin: Origin, sequence: int) -> str:
+        """Return the id of an eventual write as clients see it. After a restore it also names the cluster's generation."""
+        return operation_id(shard, origin, sequence) + self._operation_suffix
 
     def watch(self, sim: SimNode, node: Node) -> None:
         """Hangs the checks into a node that was just built."""
+        self._operation_suffix = node.shard_map.operation_suffix
         write = node.log.write
 
         def write_and_note(records: Any) -> None:
@@ -103,11 +126,15 @@ class Witness:
             write(records)
             self.promises.check_records(sim, records)
             sim.durable.on_written(records)
+            self._marks.update(
+                (sim.name, one.shard, one.index) for one in records if type(one) is EntryRecord and one.kind == SNAPSHOT_MARK
+            )
 
         node.log.write = write_and_note  # type: ignore[method-assign]
         self._world.places.watch_log(sim, node)
         self.promises.on_start(sim, node)
         self.bounds.watch_node(sim, node)
+        self.leader_promises.watch_backups(sim, node)
         for replica in node.replicas.values():
             for missing in sim.durable.check_start(replica):
                 self._world.violate("a start finds everything durable", f"{sim.name}, shard {replica.shard}: {missing}")
@@ -156,6 +183,9 @@ class Witness:
             return due
 
         def on_snapshot_installed(index: Index, term: Term) -> None:
+            if replica.raft.log.term(index) != term and (sim.name, replica.shard, index) not in self._marks:
+                # A restart would take the log's older entries for the snapshot's past (ADR 5).
+                self._world.violate("a snapshot voids the log that it contradicts", f"{sim.name}, shard {replica.shard}")
             installed(index, term)
             self._world.counts["snapshots installed"] += 1
             self._check_hash(sim, replica)
@@ -164,6 +194,7 @@ class Witness:
         replica.ready = ready_and_check  # type: ignore[method-assign]
         replica.on_snapshot_installed = on_snapshot_installed  # type: ignore[method-assign]
         self.promises.watch(sim, replica)
+        self.leader_promises.watch_replica(sim, replica)
         self.transaction_promises.watch(sim, replica)
         self.bounds.watch(sim, node, replica)
         self.staleness.watch(replica)
@@ -181,7 +212,7 @@ class Witness:
             if cut_down:
                 write: Any = replica._accepted[-1].result
                 origin = write.origin
-                self._token_cut_down[operation_id(replica.shard, origin, write.sequence)] = None
+                self._token_cut_down[self.operation_id(replica.shard, origin, write.sequence)] = None
 
         replica.accept = accept_and_note  # type: ignore[method-assign]
 
@@ -211,11 +242,11 @@ class Witness:
         for event in map(events.event, range(first_event, len(events.keys))):
             if event.lost is None:
                 revision = decode_version(event.row).revision
-                if revision <= self._revisions.get(event.key, 0):
-                    self._world.violate("one revision, one value", f"key {event.key!r} has revision {revision} again")
-                self._revisions[event.key] = revision
+                if revision <= self.revisions.get(event.key, 0):
+                    self._world.violate("one value per revision", f"key {event.key!r} has revision {revision} again")
+                self.revisions[event.key] = revision
                 if revision != event.place and event.source.cause == kv_pb2.EVENT_CAUSE_EVENTUAL:
-                    self.lowered_revisions[f"{replica.shard}.{event.source.name}"] = revision
+                    self.lowered_revisions[f"{replica.shard}.{event.source.name}{self._operation_suffix}"] = revision
 
     def _check_hash(self, sim: SimNode, replica: Replica) -> bool:
         """True if this is the first replica at its applied index."""
@@ -245,7 +276,8 @@ class Witness:
             written, place = self.written.setdefault(shard, []), machine.applied + 1
             ordinal = written[-1].ordinal + 1 if written and written[-1].place == place else 1
             written.append(Written(place, ordinal, kind, key, value or b"", old.value if old else None, is_eventual))
-            self.on_written(written[-1], machine.events.source.cause)
+            for listener in self.on_written:
+                listener(written[-1], machine.events.source.cause)
 
         def write_and_note(
             revision: Index, key: bytes, value: bytes | None, old: Version | None, hlc: int, strong: Index, *origin: Any
@@ -266,11 +298,13 @@ class Witness:
             place_eventual(index, now, eventual)
             placed.clear()
             origin = eventual.origin
-            self.operation_ids[eventual.value] = operation_id(shard, origin, eventual.sequence)
-            self.stamps[operation_id(shard, origin, eventual.sequence)] = Stamped(eventual.hlc, min(eventual.hlc, now + SKEW))
+            self.operation_ids[eventual.value] = self.operation_id(shard, origin, eventual.sequence)
+            self.stamps[self.operation_id(shard, origin, eventual.sequence)] = Stamped(
+                eventual.hlc, min(eventual.hlc, now + SKEW)
+            )
             lost = machine.superseded.get((origin, eventual.sequence))
             if lost is not None and lost.revision == index and is_first():
-                self.superseded[operation_id(shard, origin, eventual.sequence)] = (index, lost.outcome.by)
+                self.superseded[self.operation_id(shard, origin, eventual.sequence)] = (index, lost.outcome.by)
                 self._world.counts["superseded"] += 1
                 note("superseded", eventual.key, eventual.value, None, True)
 
@@ -286,7 +320,7 @@ class Witness:
         self._world.counts["eventual applied"] += 1
         if write.change is not None:
             self.placed_values[write.value] = revision
-        name = operation_id(shard, write.origin, write.sequence)
+        name = self.operation_id(shard, write.origin, write.sequence)
         tie = f"{write.origin.node}\0{write.origin.incarnation:020d}"
         return replace(applied, base=write.base, origin=tie, operation_id=name, place=0)
 

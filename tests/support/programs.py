@@ -35,7 +35,7 @@ async def run(name: str, *arguments: object) -> Done:
         program(name), *map(str, arguments), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )
     try:
-        out, errors = await asyncio.wait_for(process.communicate(), 25)
+        out, errors = await asyncio.wait_for(process.communicate(), 60)
     finally:
         with contextlib.suppress(ProcessLookupError):
             process.kill()

@@ -10,6 +10,7 @@ from typing import Any
 import grpc
 import pytest
 
+from tests.wire.clock import guard_s
 from tests.wire.pairs import (
     Context,
     Rig,
@@ -41,7 +42,7 @@ def chunk(number: int) -> bytes:
 async def stalled(count: Callable[[], int]) -> int:
     """Waits until a count that has begun moves no more."""
     last, since = -1, 0
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(guard_s()):
         while since < 3 or not last:
             await asyncio.sleep(0.03)
             since = since + 1 if count() == last else 0
@@ -150,6 +151,7 @@ async def test_server_blocks_while_its_caller_does_not_read(rig: Rig, style: str
     assert await call.code() is StatusCode.OK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("style", ["Take", "TakeByMethod"])
 async def test_caller_blocks_in_write_while_the_server_does_not_read(rig: Rig, style: str) -> None:
     """The caller waits in its write, and goes on when the handler reads: everything arrives, in order."""
@@ -193,6 +195,7 @@ async def test_iterator_of_requests_waits_while_the_server_does_not_read(rig: Ri
     assert await soon(call) == b"%d" % CHUNKS
 
 
+@pytest.mark.slow
 async def test_streams_that_are_not_read_hold_up_no_other_call(rig: Rig) -> None:
     """Ten streams of one connection stand still in either direction: all others are as quick as ever."""
     stage = Stage()
@@ -211,6 +214,7 @@ async def test_streams_that_are_not_read_hold_up_no_other_call(rig: Rig) -> None
     await assert_fluent(channel)
 
 
+@pytest.mark.slow
 async def test_large_messages_that_nobody_reads_hold_up_no_other(rig: Rig) -> None:
     """Eighty streams with a megabyte each for a caller who reads none; each is there when he does."""
 
@@ -227,6 +231,7 @@ async def test_large_messages_that_nobody_reads_hold_up_no_other(rig: Rig) -> No
         assert await soon(collect(calls[number])) == [bytes([number]) * MIB, bytes([number])]
 
 
+@pytest.mark.slow
 async def test_client_that_reads_no_bytes_holds_up_no_other_client(rig: Rig) -> None:
     """Its socket is full: its handlers wait, also those of unary calls; another connection is served. Then it catches up."""
     stage = Stage()

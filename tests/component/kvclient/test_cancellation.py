@@ -10,6 +10,7 @@ import pytest
 
 import kvclient
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, Fault
+from tests.support.fake_network import on_fake_network
 
 pytestmark = pytest.mark.usefixtures("carried_by")
 
@@ -49,6 +50,7 @@ OPERATIONS: list[Callable[[Any], Coroutine[Any, Any, object]]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", OPERATIONS, ids=["put", "get", "batch", "session", "range", "txn", "transaction"])
 async def test_cancel_after_any_number_of_steps_leaves_the_client_usable(
     cluster: FakeCluster, operation: Callable[[Any], Coroutine[Any, Any, object]]
@@ -124,6 +126,7 @@ async def test_cancel_while_pausing_before_a_retry_ends_at_once(cluster: FakeClu
     assert NO_LEADER.retry_after_ms == 1
 
 
+@on_fake_network
 async def test_timeout_around_an_operation_is_a_cancellation_like_any_other(
     cluster: FakeCluster, kv: kvclient.AsyncClient
 ) -> None:

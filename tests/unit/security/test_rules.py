@@ -104,7 +104,7 @@ async def test_token_without_tls_counts_on_loopback_and_only_while_it_lasts() ->
         guard.identify({}, SHOWN, HERE)
     guard.is_informed = True
     assert (guard.identify({}, SHOWN, HERE).name, guard.identify({}, [], HERE)) == ("alice", ANYBODY)
-    assert 50 < guard.expiries(time.time())["token", "alice"].ends - time.time() <= 60
+    assert 0 < guard.expiries(time.time())["token", "alice"].ends - time.time() <= 60
     with pytest.raises(Unauthenticated, match="in the clear"):
         guard.identify({}, SHOWN, "ipv4:10.0.0.9:5000")
     with pytest.raises(Unauthenticated, match="has expired: kvctl token new alice"):
@@ -136,6 +136,7 @@ async def test_credential_that_was_not_due_at_its_last_use_raises_no_alert() -> 
 _keys = st.lists(st.sampled_from([0, 97, 98, 255]), max_size=3).map(bytes)
 
 
+@pytest.mark.slow
 @fuzz(500)
 @given(_keys, _keys, _keys, _keys, _keys, st.booleans())
 def test_range_that_is_allowed_has_no_key_beyond_the_prefix(

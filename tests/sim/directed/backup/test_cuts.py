@@ -10,7 +10,6 @@ import pytest
 from kvapi.v1 import cuts_pb2
 from kvapi.v1.backup_pb2 import BeginBackupRequest, KeepBackupRequest, ReadBackupRequest
 from kvclient import AsyncClient, Delete, Increment, Put
-from kvclient.backup_file import is_well_formed
 from kvnode.backup.backups import IDLE_MAX
 from kvnode.backup.cuts import CUTS_MAX, EVICTABLE_AFTER, KEPT
 from kvnode.backup.view import SLICE_ROWS
@@ -48,22 +47,6 @@ async def test_backup_read_later_shows_nothing_that_was_written_or_flushed_since
     assert {key: seen.value for key, seen in contents(chunks).items()} == {b"flushed": b"1", b"expires": b"1", b"leased": b"1"}
     ttls = {key: round(ttl / 1000) for chunk in chunks for key, ttl in zip(chunk.keys, chunk.ttls_ms, strict=True)}
     assert ttls == {b"flushed": 0, b"expires": 100, b"leased": 20}
-
-
-@on_simulated_cluster(shards=1)
-async def test_leases_stay_with_their_keys_when_only_some_slices_of_a_chunk_have_any(
-    cluster: SimulatedCluster, kv: AsyncClient
-) -> None:
-    """The first, third and last slice have no leased key. Their rows still need entries in the chunk's column of leases."""
-    keys = [b"key/%04d" % number for number in range(5 * SLICE_ROWS)]
-    leased = [keys[SLICE_ROWS + 1], keys[3 * SLICE_ROWS + 1]]
-    await kv.put_many(dict.fromkeys(keys, "1"))
-    for key in leased:
-        await kv.put(key, "1", lease=kv.lease(20))
-    stub = backup_stub(cluster, "n2")
-    (chunk,) = await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))
-    assert is_well_formed(chunk)
-    assert [key for key, lease in zip(chunk.keys, chunk.leases, strict=True) if lease] == leased
 
 
 @on_simulated_cluster(shards=2)
@@ -121,6 +104,7 @@ async def test_leader_that_is_cut_off_gives_no_backup(cluster: SimulatedCluster,
     await cluster.until(lambda: not cluster.node("n1").backups.cuts, within=0.1)
 
 
+@pytest.mark.slow
 @on_simulated_cluster()
 async def test_backup_lasts_while_it_is_read_and_not_when_its_caller_is_gone(
     cluster: SimulatedCluster, kv: AsyncClient
@@ -200,3 +184,16 @@ async def test_backup_in_the_middle_of_a_flush_has_its_rows(cluster: SimulatedCl
     begun = await node.backups.begin(BeginBackupRequest())
     await flushing
     assert list(contents(await read_backup(backup_stub(cluster, "n1"), begun))) == [b"k"]
+
+
+@pytest.mark.parametrize("leased_key", ["a", "k100", "z"])
+@on_simulated_cluster(nodes=1)
+async def test_backup_with_one_lease_among_many_keys_names_that_key(
+    cluster: SimulatedCluster, kv: AsyncClient, leased_key: str
+) -> None:
+    """A chunk is joined from several slices of rows, and only one of them has a lease."""
+    await kv.put_many({f"k{number:03}": "v" for number in range(3 * SLICE_ROWS)})
+    await kv.put(leased_key, "v", lease=kv.lease(20))
+    stub = backup_stub(cluster, "n1")
+    (chunk,) = await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))
+    assert [key for key, lease in zip(chunk.keys, chunk.leases, strict=True) if lease] == [leased_key.encode()]
