@@ -52,7 +52,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup upgrade newest run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check tidy unit unit-lowest packaging scripts fuzz properties fuzz-wire sim sim-replay sim-soak nemesis mutants integration systemd-test bench curves bench-wire compiled interpreted wheels install uninstall clean
+.PHONY: help setup upgrade newest run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check tidy unit unit-lowest packaging scripts fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves bench-wire compiled interpreted wheels install uninstall clean
 
 help: ## Print this list.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -183,9 +183,8 @@ sim-soak: setup ## Run as many fresh seeds as MINUTES (2) permit; failures do no
 nemesis: wheel-venv ## Break real nodes for MINUTES (2) under load, and judge what clients saw; SEED=... repeats a run's choices.
 	$(WHEEL_PYTHON) -m tests.nemesis.run --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
-endurance: MINUTES = 60
 endurance: wheel-venv ## Run real nodes for MINUTES (60) under load and faults: memory, descriptors and disk use must level off.
-	$(WHEEL_PYTHON) -m tests.nemesis.endurance --minutes $(MINUTES)
+	$(WHEEL_PYTHON) -m tests.nemesis.endurance $(if $(filter-out file,$(origin MINUTES)),--minutes $(MINUTES))
 
 mutants: setup ## Put known bugs into the product, or ONLY one, one at a time: the simulator must find 95 % of them.
 	$(BIN)/python -m tests.sim.mutants $(if $(ONLY),--only $(ONLY))

@@ -1,4 +1,4 @@
-"""When a node runs full garbage collections, in virtual time."""
+"""The schedule of a node's full garbage collections, in virtual time."""
 
 from __future__ import annotations
 
