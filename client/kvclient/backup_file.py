@@ -42,7 +42,8 @@ def _framed(record: BackupRecord) -> bytes:
     return _FRAME.pack(len(data), zlib.crc32(data)) + data
 
 
-def _is_well_formed(chunk: BackupChunk) -> bool:
+def is_well_formed(chunk: BackupChunk) -> bool:
+    """Return True if every column has one entry per key. Only the column of leases may be empty instead."""
     columns = (chunk.values, chunk.revisions, chunk.create_revisions, chunk.versions, chunk.hlcs, chunk.ttls_ms)
     return all(len(column) == len(chunk.keys) for column in columns) and len(chunk.leases) in (0, len(chunk.keys))
 
@@ -68,7 +69,7 @@ class BackupFile:
             record = self._next("chunk", "trailer")
             if record.HasField("trailer"):
                 break
-            if not _is_well_formed(record.chunk):
+            if not is_well_formed(record.chunk):
                 raise BadBackup(f"has a malformed chunk before byte {self.size_bytes:,}")
             self.keys += len(record.chunk.keys)
             yield record.chunk
