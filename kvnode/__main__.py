@@ -17,6 +17,8 @@ def main() -> int:
     if sys.argv[1:2] == ["run"]:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, _end)
+        # grpcio's core writes plain text to standard error, which would break a log of JSON lines.
+        os.environ.setdefault("GRPC_VERBOSITY", "NONE")
     from kvnode.process.command import main as command
 
     return command()

@@ -77,9 +77,8 @@ async def test_metrics_scraped_after_load_count_the_requests_that_were_sent(clus
     for family in ("kvnode_log_fsync_duration_seconds", "kvnode_log_batch_records", "kvnode_event_loop_lag_seconds"):
         assert total(after, family, f"{family}_count") > total(before, family, f"{family}_count")
     assert total(after, "kvnode_shard_leader", "kvnode_shard_leader") == cluster.shards
-    assert total(after, "kvnode_wire_calls", "kvnode_wire_calls_total") > total(
-        before, "kvnode_wire_calls", "kvnode_wire_calls_total"
-    )
+    calls = [total(each, "kvnode_wire_calls", "kvnode_wire_calls_total") for each in (before, after)]
+    assert (calls[1] > calls[0]) == (harness.TRANSPORT == "kvwire")
 
 
 async def test_node_scraped_by_many_at_once_keeps_serving(cluster: Playground, client: kvclient.AsyncClient) -> None:

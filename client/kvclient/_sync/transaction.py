@@ -24,7 +24,7 @@ from kvclient import types
 from kvclient._lease_requests import Duration, keep_ttl_of
 from kvclient._requests import Call
 from kvclient._sync.txn import Txn
-from kvclient.errors import Conflict, KvError, NotSentInTime
+from kvclient.errors import Conflict, DeadlineExceeded, KvError, NotSentInTime, Overloaded, Unavailable
 from kvclient.expressions import Delete, Increment, Key, Put, replacing
 from kvclient.types import Bytes, Consistency
 
@@ -147,6 +147,10 @@ class Transaction:
                 return _seen(self._execute(call, IN_LINE_S if left is None else min(left, IN_LINE_S)))
             except Conflict:  # After a second; the place is kept.
                 pass
+            except (Unavailable, Overloaded, DeadlineExceeded):
+                # The call's own timeout is over. The transaction's may be longer, for example to outlast an election.
+                if left is None or left <= IN_LINE_S:
+                    raise
 
     def _leave(self, line: Line) -> None:
         """Nothing was committed that would have told the others that it is their turn."""

@@ -1,0 +1,34 @@
+"""`run_in_transaction` uses its whole timeout, also while it waits in a key's queue."""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvclient import AsyncClient, AsyncTransaction
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+
+
+@on_simulated_cluster()
+async def test_second_attempt_outlasts_a_shard_without_a_leader(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The attempt after a conflict reads in calls of 4.5 s, and the outage is longer than one of them."""
+    attempts = 0
+
+    async def body(transaction: AsyncTransaction) -> None:
+        nonlocal attempts
+        attempts += 1
+        await transaction.get("key")
+        transaction.put("key", "second")
+        if attempts == 1:
+            await kv.put("key", "first")
+
+    running = asyncio.create_task(kv.run_in_transaction(body, timeout=60))
+    replica = cluster.node("n1").replicas[0]
+    applied = replica.applied
+    while replica.applied < applied + 2 and not running.done():  # The put, and the commit that conflicts with it.
+        await asyncio.sleep(0.00001)
+    cluster.network.partition(["n1"], ["n2", "n3"])
+    cluster.nodes["n2"].kill("the test")
+    await asyncio.sleep(15)
+    cluster.network.heal()
+    await running
+    assert attempts >= 2
