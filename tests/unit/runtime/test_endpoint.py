@@ -20,6 +20,7 @@ def _refuse(_: Any) -> None:
     raise InvalidRequest("leads[0].term", "n2 leads shard 0 in term 3; a term has one leader")
 
 
+@pytest.mark.interpreted
 async def test_endpoint_refused_peer_is_logged_and_not_at_every_message() -> None:
     """A message that no correct peer sends is refused each time, and told once a second: it is sent again and again."""
     clock = SimpleNamespace(now=0.0)
@@ -63,18 +64,21 @@ async def timing_of_append(write_began: float, write_ended: float, arrived: floa
     return {field.name: value for field, value in response.timing.ListFields()}
 
 
+@pytest.mark.interpreted
 async def test_append_tells_how_long_it_waited_and_was_written() -> None:
     """In microseconds, by the follower's clock alone."""
     found = await timing_of_append(write_began=10.5, write_ended=11.0, arrived=10.25, answered=11.0)
     assert found == {"total_us": 750_000, "log_queue_us": 250_000, "log_write_us": 500_000, "fsync_us": 500_000}
 
 
+@pytest.mark.interpreted
 async def test_append_that_comes_again_is_not_told_the_write_of_the_first() -> None:
     """Its entries were durable before it arrived: it waited for no disk."""
     found = await timing_of_append(write_began=10.0, write_ended=11.0, arrived=12.0, answered=12.001)
     assert found == {"total_us": pytest.approx(1_000, abs=1)}
 
 
+@pytest.mark.interpreted
 async def test_append_is_answered_after_a_disk_hung_for_hours() -> None:
     """A duration that its field cannot hold must not keep the answer from the leader."""
     found = await timing_of_append(write_began=10.0, write_ended=20_000.0, arrived=9.0, answered=20_000.0)

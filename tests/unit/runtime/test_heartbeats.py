@@ -31,6 +31,7 @@ def life(incarnation: int) -> Heartbeats:
     return made
 
 
+@pytest.mark.interpreted
 def test_stamp_of_this_life_is_a_time_not_after_it_was_made() -> None:
     """Milliseconds, rounded down: the bound may be too old, never too new."""
     made = life(7)
@@ -38,6 +39,7 @@ def test_stamp_of_this_life_is_a_time_not_after_it_was_made() -> None:
     assert heard == 1234.567
 
 
+@pytest.mark.interpreted
 def test_stamp_of_another_life_says_nothing() -> None:
     """After a reboot the monotonic clock begins anew; an echo of the life before would lie in the future for days."""
     before, after = life(7), life(8)
@@ -45,6 +47,7 @@ def test_stamp_of_another_life_says_nothing() -> None:
     assert after._time_of(0) is None
 
 
+@pytest.mark.interpreted
 def test_stamp_of_any_life_fits_its_field() -> None:
     """64 bits, also after a million restarts."""
     made = life(LIVES * 3 + 5)
@@ -119,6 +122,7 @@ class Peers(PostsByCall):
         return asyncio.create_task(self.heartbeats.wait_heard(asyncio.get_running_loop().time() + 60))
 
 
+@pytest.mark.interpreted
 async def test_greeting_is_waited_for_until_all_who_can_be_reached_have_heard_it() -> None:
     """Whoever refuses it has heard it, too."""
     peers = Peers()
@@ -134,6 +138,7 @@ async def test_greeting_is_waited_for_until_all_who_can_be_reached_have_heard_it
     peers.heartbeats.stop()
 
 
+@pytest.mark.interpreted
 async def test_goodbye_is_recorded_and_told_to_all_at_once_and_waited_for() -> None:
     """A minute before their next heartbeat would leave."""
     peers = Peers()
@@ -153,6 +158,7 @@ async def test_goodbye_is_recorded_and_told_to_all_at_once_and_waited_for() -> N
     peers.heartbeats.stop()
 
 
+@pytest.mark.interpreted
 async def test_goodbye_does_not_wait_for_who_cannot_be_reached_or_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nor longer than a moment for who says nothing."""
     peers = Peers()
@@ -171,6 +177,7 @@ async def test_goodbye_does_not_wait_for_who_cannot_be_reached_or_has_failed(mon
     peers.heartbeats.stop()
 
 
+@pytest.mark.interpreted
 async def test_answer_confirms_the_round_it_was_asked_in_from_when_that_was_asked() -> None:
     """A strong read that came in between needs an answer to a later question; so does a lease."""
     peers, confirmed = Peers(), []
@@ -186,6 +193,7 @@ async def test_answer_confirms_the_round_it_was_asked_in_from_when_that_was_aske
     peers.heartbeats.stop()
 
 
+@pytest.mark.interpreted
 def test_peer_with_an_empty_disk_does_not_refuse_this_node() -> None:
     """Else the other one of two nodes would take no writes, nor the command that replaces the lost disk."""
 
@@ -204,6 +212,7 @@ def test_peer_with_an_empty_disk_does_not_refuse_this_node() -> None:
     run(main, seed=1)
 
 
+@pytest.mark.interpreted
 def test_start_of_a_node_is_introduced_to_each_peer_until_it_has_answered() -> None:
     """The marks of its latest starts are in every heartbeat until then, and again once a peer refuses it."""
 
@@ -232,6 +241,7 @@ def test_start_of_a_node_is_introduced_to_each_peer_until_it_has_answered() -> N
     run(main, 1)
 
 
+@pytest.mark.interpreted
 def test_refusal_of_a_heartbeat_is_logged_once_it_has_lasted() -> None:
     """A new member, or a new start of an old one, is not known everywhere in the same moment; what lasts is said once."""
 
@@ -258,6 +268,7 @@ def test_refusal_of_a_heartbeat_is_logged_once_it_has_lasted() -> None:
     run(main, 1)
 
 
+@pytest.mark.interpreted
 async def test_node_that_hears_it_is_an_old_copy_ends() -> None:
     """It has forgotten what it promised, and must not take part for a moment more. That another one is a copy ends nobody
     else."""
@@ -267,6 +278,7 @@ async def test_node_that_hears_it_is_an_old_copy_ends() -> None:
         peers.heartbeats._on_refused("n2", OldCopy("n1 has run since", node="n1"))
 
 
+@pytest.mark.interpreted
 def test_members_that_come_and_go_are_greeted_and_forgotten() -> None:
     """Nobody waits for who is no member any more, nor sends it anything."""
 

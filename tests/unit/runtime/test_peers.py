@@ -13,6 +13,7 @@ from kvnode.runtime.peers import PeerLink
 from tests.support.virtual_time import in_virtual_time
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("is_back", [False, True], ids=["it is gone", "it has come back, empty"])
 @pytest.mark.parametrize("is_sent", [False, True], ids=["before it is sent", "before the answer"])
 @in_virtual_time

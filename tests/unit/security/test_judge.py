@@ -10,6 +10,7 @@ from kvnode.api.judge import Judge
 from kvnode.errors import Unauthenticated
 
 
+@pytest.mark.interpreted
 @pytest.mark.parametrize("changed", ["link", "metadata", "received_at", "map"])
 def test_caller_is_judged_anew_when_anything_differs(changed: str) -> None:
     """Another connection, another token, a later read, other rules."""

@@ -220,6 +220,7 @@ async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(
     await cluster.until(lambda: follower.replicas[0].machine.keys == 1)
 
 
+@pytest.mark.interpreted
 @on_simulated_cluster()
 async def test_snapshot_that_waits_for_the_log_does_not_block_flushes(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """On a full disk the snapshot's mark needs a flush to cut the log. That flush must keep the snapshot's rows."""
