@@ -41,7 +41,7 @@ _RESERVE_SIZE_BYTES_MIN: Final = 2048
 
 
 class _Segment:
-    """What is known about one file. `largest`: each shard's largest entry index in it that no later record replaces."""
+    """One file of the log. `largest` holds each shard's largest entry index in it that no later record replaces."""
 
     __slots__ = ("largest", "name", "number", "size_bytes", "used_bytes")
 
