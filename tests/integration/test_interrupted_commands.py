@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -90,8 +91,9 @@ def test_killed_backups_make_room_and_a_stalled_one_survives(filled: Playground,
 
 def test_export_into_a_full_pipe_ends_at_sigterm(filled: Playground) -> None:
     """kvctl does not wait for a reader that has stopped reading."""
-    with kvctl(filled, "export") as process:
-        process.stdout.peek()
+    reader, writer = os.pipe()
+    with open(reader, "rb"), open(writer, "wb") as pipe, kvctl(filled, "export", stdout=pipe) as process:
+        harness.until(lambda: not select.select([], [pipe], [], 0)[1])
         process.terminate()
         assert process.wait(TIMEOUT_S) == 143
         assert b"Exporting ended after" in process.stderr.read()
