@@ -7,6 +7,7 @@ hold far more memory than their number of objects suggests, such as TLS buffers 
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import gc
 import time
 from collections.abc import Callable
@@ -18,6 +19,13 @@ TIME_SHARE_MAX = 1 / 2_000
 """A full collection stops the event loop, so collections get at most this share of the time."""
 
 
+def release_free_memory() -> None:
+    """Return the free pages of the C heap to the kernel. Otherwise glibc keeps each arena at its peak size."""
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # Only glibc has this function.
+    if trim is not None:
+        trim(ctypes.c_size_t(0))
+
+
 async def collect_periodically(cpu_time: Callable[[], Seconds] = time.thread_time) -> None:
     """Run full collections until cancelled. The longer one takes, the later the next one follows."""
     duration = 0.0
@@ -25,4 +33,5 @@ async def collect_periodically(cpu_time: Callable[[], Seconds] = time.thread_tim
         await asyncio.sleep(max(INTERVAL_MIN, duration / TIME_SHARE_MAX))
         began = cpu_time()
         gc.collect()
+        release_free_memory()
         duration = cpu_time() - began

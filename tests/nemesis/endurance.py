@@ -67,13 +67,15 @@ SETTINGS = {
     "storage.flush_interval_s": 10.0,
     "replication.entries_retained": 256,
     "watch.history_size_bytes": MIB,
-    "tracing.sample_ratio": 0.05,
+    "tracing.sample_ratio": 0.2,
     "metrics.listen": "127.0.0.1:0",
     "faults.enabled": True,
 }
 LIMITS = {"CLIENT_SESSIONS_PER_SHARD_MAX": 64, "TRANSACTIONS_ENDED_PER_SHARD_MAX": 512, "PLACED_KEPT_PER_SHARD": 512}
 """Lower values for kvnode/limits.py, which has no settings. With its own values these tables would fill for hours."""
 LAUNCHER = f"import runpy, kvnode.limits; vars(kvnode.limits).update({LIMITS}); runpy.run_module('kvnode', run_name='__main__')"
+FIXED_LABELS = ("kvnode_requests_total", "kvnode_request_duration_seconds", "kvnode_request_stage_duration_seconds")
+"""The labels of these metrics come from fixed lists. A rare outcome or stage adds its series late, which is not a leak."""
 GAUGES = ("shard_leader", "shard_keys", "tombstones", "watches", "leases", "watch_history_bytes", "log_size_bytes")
 """These metrics are sampled to help explain a growth. Each is summed over its labels."""
 
@@ -99,7 +101,8 @@ def measure_node(node: Node, pid: int) -> dict[str, float]:
     for port in ports - {int(node.address.rpartition(":")[2])}:
         with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=3) as response:
             series = [line for line in response.read().decode().splitlines() if line and not line.startswith("#")]
-            values["metric_series"] = len(series)
+            values["metric_series"] = sum(not line.startswith(FIXED_LABELS) for line in series)
+            values["all_metric_series"] = len(series)
             for name in GAUGES:
                 prefixes = (f"kvnode_{name} ", f"kvnode_{name}{{")
                 values[name] = sum(float(line.split()[-1]) for line in series if line.startswith(prefixes))

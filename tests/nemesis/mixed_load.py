@@ -113,7 +113,8 @@ class MixedLoad:
     async def _print_progress(self) -> None:
         while True:
             await asyncio.sleep(PROGRESS_INTERVAL_S)
-            print(f"         load: {self.succeeded.total()} steps succeeded, {self.failed.total()} failed", flush=True)
+            steps = f"{self.succeeded.total()} steps succeeded, {self.failed.total()} failed"
+            print(f"         load: {steps}; {sys.getallocatedblocks()} memory blocks in use", flush=True)
 
     def _report(self, text: str) -> None:
         self.findings += 1

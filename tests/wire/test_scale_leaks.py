@@ -10,6 +10,7 @@ import collections
 import gc
 import itertools
 import tracemalloc
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
@@ -157,6 +158,24 @@ async def test_calls_of_every_fate_leave_no_objects(rig: Rig) -> None:
     while grown := {kind: more for kind, more in (objects() - before).items() if more > 20}:
         assert loop.time() < give_up_at, grown
         await asyncio.sleep(0.5)  # Each side ends a call in its own time.
+
+
+@pytest.mark.usefixtures("virtual_clock")
+async def test_answered_call_is_freed_without_the_garbage_collector(rig: Rig) -> None:
+    """A reference cycle per call would keep each call and its task until a collection, which fragments a node's heap."""
+    contexts: list[weakref.ref[Context]] = []
+
+    async def echo(request: bytes, context: Context) -> bytes:
+        contexts.append(weakref.ref(context))
+        return request
+
+    call = await rig.unary_unary(echo)
+    gc.disable()
+    try:
+        await soon(call(b"x"))
+        await eventually(lambda: contexts[0]() is None)
+    finally:
+        gc.enable()
 
 
 @pytest.mark.slow

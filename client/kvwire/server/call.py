@@ -52,7 +52,6 @@ class ServerCall(Stream["ServerConnection"]):
         "_is_settled",
         "_timer",
         "callbacks",
-        "context",
         "deadline",
         "drained",
         "encoding",
@@ -81,7 +80,6 @@ class ServerCall(Stream["ServerConnection"]):
         self.inbox: Inbox | None = None
         self.message: tuple[int, bytes] | None = None
         self.task: asyncio.Task[None] | None = None
-        self.context: ServicerContext | None = None
         self.callbacks: list[Callable[[Any], None]] | None = None
         self.deadline: float | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -274,7 +272,7 @@ class ServerCall(Stream["ServerConnection"]):
         if self.drained is not None:
             self.on_writable()
         if self.task is None and self.callbacks is not None:
-            self.call_back()
+            self.call_back(None)
         self.server.on_call_closed()
 
     def add_done_callback(self, callback: Callable[[Any], None]) -> None:
@@ -283,12 +281,12 @@ class ServerCall(Stream["ServerConnection"]):
             self.callbacks = []
         self.callbacks.append(callback)
 
-    def call_back(self) -> None:
-        """Tells whoever wanted to know that the call is over."""
+    def call_back(self, context: ServicerContext | None) -> None:
+        """Run the done callbacks. The call does not keep its context, because the two would form a reference cycle."""
         callbacks, self.callbacks = self.callbacks or [], None
         for callback in callbacks:
             try:
-                callback(self.context)
+                callback(context)
             except Exception:
                 logger.exception("a done callback of %s failed", self.path)
 

@@ -23,7 +23,6 @@ logger = logging.getLogger(__name__)
 async def run(call: ServerCall) -> None:
     """From the request to the answer, or the status that there is instead."""
     context, method = ServicerContext(call), call.method
-    call.context = context
     request: Any
     try:
         if call.message is None:
@@ -57,11 +56,11 @@ async def run(call: ServerCall) -> None:
         if not call.is_over:
             call.finish(UNKNOWN, f"the handler of {call.path} ended without an answer")
         if call.callbacks is not None:
-            call.call_back()
+            call.call_back(context)
 
 
 async def _respond(call: ServerCall, outcome: Any) -> None:
-    """A stream of responses, from a generator or a coroutine that writes them itcall."""
+    """Send the responses of a generator, or wait for a coroutine that writes its responses itself."""
     if not inspect.isasyncgen(outcome):
         await outcome
         return

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import gc
 import itertools
+import platform
 import weakref
 
+import psutil
 import pytest
 
 from kvnode.process.garbage import INTERVAL_MIN, collect_periodically
@@ -35,6 +37,21 @@ def test_cycle_in_the_oldest_generation_is_freed_without_any_allocations() -> No
         assert alive() is None
 
     run(main, seed=1)
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc has malloc_trim")
+def test_memory_that_was_freed_between_live_blocks_returns_to_the_kernel() -> None:
+    """glibc by itself shrinks only the top of its heap."""
+
+    async def main(loop: SimulatedLoop) -> int:
+        blocks = [b"x" * size for size in [64 * 1024] * 1024]
+        del blocks[::2]
+        before = psutil.Process().memory_info().rss
+        loop.create_task(collect_periodically())
+        await asyncio.sleep(INTERVAL_MIN + 1)
+        return int(before - psutil.Process().memory_info().rss)
+
+    assert run(main, seed=1) > 16 * 1024 * 1024
 
 
 @pytest.mark.parametrize(("duration", "expected"), [(0.001, [60, 120, 180]), (0.2, [60, 460, 860])])
