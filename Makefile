@@ -24,7 +24,8 @@ PARALLEL_FILES = -n $(WORKERS) --dist loadfile
 # These tests run on the sources. `make test` leaves out those with the marker `slow`.
 SOURCE_TESTS := $(addprefix tests/,tidy unit component scripts fuzz wire sim nemesis)
 # These tests run on the compiled wheels. `make test` runs those with the marker `smoke`.
-WHEEL_TESTS := $(addprefix tests/,integration packaging systemd)
+# The packaging tests come first, because one of their files compiles for minutes and would otherwise finish alone.
+WHEEL_TESTS := $(addprefix tests/,packaging systemd integration)
 # These tests of the sources are repeated on the compiled wheels, because mypyc gives some Python code another meaning.
 REPEATED_TESTS := $(addprefix tests/,unit scripts sim/directed component/kvwire component/storage)
 # With PYTHONSAFEPATH, `python -m kvnode` does not find the sources in the working directory.
@@ -105,7 +106,7 @@ test-slow: wheel-venv workflows ## The second tier: every deterministic test tha
 	$(WHEEL_PYTEST) -q $(PARALLEL) -m "not slow and not interpreted" $(REPEATED_TESTS)
 	$(BIN)/python tools/lowest.py --quick
 	KVNODE_TRANSPORT=grpcio $(WHEEL_PYTEST) -q $(PARALLEL_FILES) -m "not any_transport" tests/integration
-	$(WHEEL_PYTEST) $(PARALLEL_FILES) -m "not smoke" $(WHEEL_TESTS)
+	$(WHEEL_PYTEST) $(PARALLEL_FILES) --no-loadscope-reorder -m "not smoke" $(WHEEL_TESTS)
 
 tools: ## Install the programs that `make test-slow` needs. It needs Debian or Ubuntu, root and micromamba.
 	.ci/install-tools
