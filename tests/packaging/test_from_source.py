@@ -28,6 +28,7 @@ COMMANDS = {
 def shell(command: str, directory: Path, venv: Path, variables: dict[str, str]) -> None:
     """Run a shell command in `directory`, with the programs of `venv` first on the path. Fail with its output if it fails."""
     environment = wheels.ENVIRONMENT | variables | {"PIP_CONSTRAINT": str(wheels.CONSTRAINTS)}
+    environment["PIP_COMPILE"] = "0"  # Compiling the dependencies to bytecode would take longer than installing them.
     environment["PATH"] = f"{venv / 'bin'}:/usr/bin:/bin"
     done = subprocess.run(command, shell=True, cwd=directory, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, f"{command}\n{done.stdout[-5000:]}\n{done.stderr[-5000:]}"
