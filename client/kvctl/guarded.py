@@ -18,9 +18,8 @@ from typing import NoReturn
 import psutil
 
 from kvctl import supervisor
-from kvctl.supervisor import FORWARDED, POLL_INTERVAL_S, Command, Outcome
+from kvctl.supervisor import FORWARDED, POLL_INTERVAL_S, STOP_SIGNALS, Command, Outcome
 
-_STOP_SIGNALS = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 _CONTINUE_WITHIN_S = 1.0
 """The time for the SIGCONT of `fg` to reach the command through the relay."""
 _BOOTSTRAP = """
@@ -131,7 +130,7 @@ class _Signals:
             signal.signal(number, self._on_signal)
 
     def _on_signal(self, number: int, _: object) -> None:
-        if number in _STOP_SIGNALS:
+        if number in STOP_SIGNALS:
             self._stop_signal = number
         elif number == signal.SIGCONT:
             self._stop_signal = None

@@ -36,6 +36,7 @@ FORWARDED = signal.valid_signals() - {
     *(signal.SIGCHLD, signal.SIGPIPE, signal.SIGXFSZ),
     *(signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGTRAP, signal.SIGSYS),
 }
+STOP_SIGNALS = (signal.SIGTSTP, signal.SIGTTIN, signal.SIGTTOU)
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -248,6 +249,8 @@ def _relay(command: Command, pid: int, signals_fd: int, results_fd: int) -> None
             copy = next((entry for entry in received if entry[0] == number), None)
             if copy is not None:
                 received.remove(copy)
+            elif number in STOP_SIGNALS and any(entry[0] == signal.SIGCONT for entry in received):
+                continue  # SIGCONT discards a pending stop signal, so a late relay has no copy. The job must not stop again.
             with suppress(ProcessLookupError, PermissionError):
                 if copy is None or os.getpgid(pid) != os.getpgrp():
                     os.kill(pid, number)

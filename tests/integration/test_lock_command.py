@@ -41,7 +41,7 @@ import os, signal
 reader, writer = os.pipe()
 os.set_blocking(writer, False)
 signal.set_wakeup_fd(writer)
-for name in "HUP INT QUIT TERM USR1 USR2 ALRM WINCH".split():
+for name in "HUP INT QUIT TERM USR1 USR2 ALRM WINCH TSTP CONT".split():
     signal.signal(signal.Signals["SIG" + name], lambda *_: None)
 print("ready", flush=True)
 while True:
@@ -128,6 +128,20 @@ def test_each_signal_reaches_the_command_exactly_once(lock: Lock) -> None:
             assert read_line(process.stdout) == name
             # The kernel would merge the next signal with kvctl's copy of this one for as long as that is pending.
             harness.until(lambda: f"ShdPnd:\t{0:016}" in Path(f"/proc/{process.pid}/status").read_text())
+
+
+def test_late_relay_does_not_repeat_a_stop_signal_after_sigcont(lock: Lock) -> None:
+    """The relay does not run between Ctrl-Z and `fg`, so the kernel discards its copy of SIGTSTP."""
+    process = lock.start(sys.executable, "-c", ECHOING)
+    assert read_line(process.stdout) == "ready"
+    (supervisor,) = psutil.Process(process.pid).children()
+    (relay,) = (child for child in supervisor.children() if ECHOING not in child.cmdline())
+    relay.suspend()
+    harness.until(lambda: relay.status() == psutil.STATUS_STOPPED)
+    for send, name in ((os.killpg, "SIGTSTP"), (os.killpg, "SIGCONT"), (os.kill, "SIGHUP")):
+        send(process.pid, signal.Signals[name])
+        assert read_line(process.stdout) == name
+        harness.until(lambda: f"ShdPnd:\t{0:016}" in Path(f"/proc/{process.pid}/status").read_text())
 
 
 def test_group_signal_reaches_a_command_that_left_the_group(lock: Lock) -> None:
