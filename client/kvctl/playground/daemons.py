@@ -27,6 +27,8 @@ DAEMON = (sys.executable, "-m", "kvnode", "run", "--config", "{config}")
 
 CHECK = (sys.executable, "-m", "kvnode", "config", "check", "--settings-only", "--config", "{config}")
 CHECK_TIMEOUT_S = 30.0
+PORTS = range(17_000, 32_000)
+"""The ports from which `free_base_port` chooses."""
 
 
 def environment() -> dict[str, str]:
@@ -155,7 +157,7 @@ def _check_port_free(name: str, address: str) -> None:
 def free_base_port(nodes: int) -> int:
     """A port P such that P .. P + nodes - 1 are free now, below the range that outgoing connections use."""
     for _ in range(200):
-        base = random.randrange(17_000, 32_000 - nodes)
+        base = random.randrange(PORTS.start, PORTS.stop - nodes)
         if all(_bindable(port) for port in range(base, base + nodes)):
             return base
     raise PlaygroundError(f"found no {nodes} free ports in a row on {HOST}")
