@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from typing import Any
 
@@ -17,8 +16,8 @@ TRACEPARENT = f"00-{TRACE_ID}-00f067aa0ba902b7-01"
 def _spans(cluster: Playground, name: str) -> list[dict[str, Any]]:
     path = cluster.node(name).data_path.parent / "spans.jsonl"
     spans = []
-    for line in path.read_text().splitlines() if path.exists() else []:
-        for resource in json.loads(line)["resourceSpans"]:
+    for line in harness.json_lines(path) if path.exists() else []:
+        for resource in line["resourceSpans"]:
             for scope in resource["scopeSpans"]:
                 spans += scope["spans"]
     return spans
@@ -27,8 +26,8 @@ def _spans(cluster: Playground, name: str) -> list[dict[str, Any]]:
 async def test_log_of_a_node_is_json_lines_with_its_name(cluster: Playground) -> None:
     """Every line has timestamp, level, node and event, in JSON, from the first one on."""
     for name in cluster.names:
+        harness.await_log(cluster, name, '"event":"serving"')  # A node answers calls before it logs this line.
         lines = harness.log_lines(cluster, name)
-        assert lines
         for line in lines:
             assert line["node"] == name
             assert line["event"]
@@ -36,7 +35,6 @@ async def test_log_of_a_node_is_json_lines_with_its_name(cluster: Playground) ->
             assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d+Z", line["timestamp"])
         events = [line["event"] for line in lines]
         assert "recovered" in events
-        assert "serving" in events
         roles = [line for line in lines if line["event"] == "role"]
         assert roles
         assert all("shard" in line and "term" in line for line in roles)

@@ -82,7 +82,12 @@ def heal(cluster: Playground) -> None:
 
 def log_lines(cluster: Playground, name: str) -> list[dict[str, Any]]:
     """A node's log; fails for a line that is not JSON."""
-    return [json.loads(line) for line in cluster.node(name).log_path.read_text().splitlines()]
+    return json_lines(cluster.node(name).log_path)
+
+
+def json_lines(path: Path) -> list[Any]:
+    """Parse the complete lines of a file. A reader can see the first part of a line that another process is appending."""
+    return [json.loads(line) for line in path.read_bytes().split(b"\n")[:-1]]
 
 
 def await_log(cluster: Playground, name: str, text: str, timeout_s: float = CONVERGENCE_TIMEOUT_S) -> str:
@@ -208,7 +213,7 @@ def restore_preferred_leaders(cluster: Playground) -> None:
 
 def statuses(cluster: Playground) -> dict[str, cluster_pb2.StatusResponse]:
     """`Cluster.Status` of every node that runs and answers."""
-    return {found.node.name: found.answer for found in cluster.status() if found.answer is not None}
+    return {found.node.name: found.answer for found in cluster.status(REQUEST_TIMEOUT_S) if found.answer is not None}
 
 
 def await_agreement(cluster: Playground, timeout_s: float = CONVERGENCE_TIMEOUT_S) -> None:
