@@ -103,7 +103,7 @@ class Schedule:
             return frozenset(place.shard for place in admin.topology().shards if place.leader == name)
 
     def _is_seen(self, name: str, state: int) -> bool:
-        return all(states[name] == state for observer, states in self._states().items() if observer != name)
+        return [states[name] for observer, states in self._states().items() if observer != name] == [state, state]
 
     def _all_are_well(self) -> bool:
         states = self._states()

@@ -16,6 +16,7 @@ import kvclient
 from kvclient import Credentials, errors
 from tests.integration.test_security import House
 from tests.support import harness
+from tests.support.cluster import STABLE_LEADERS
 from tests.support.mirrors import assert_every_accessor_raises
 from tests.support.secured import secured
 
@@ -25,7 +26,7 @@ BOTH_CLIENTS = pytest.mark.parametrize("connect", [kvclient.connect, kvclient.co
 @pytest.fixture(scope="module")
 def house(tmp_path_factory: pytest.TempPathFactory) -> Iterator[House]:
     """Start a cluster with TLS and users."""
-    with secured(tmp_path_factory.mktemp("house"), {}, harness.TRANSPORT) as (cluster, authority):
+    with secured(tmp_path_factory.mktemp("house"), STABLE_LEADERS, harness.TRANSPORT) as (cluster, authority):
         made = House(cluster, authority, harness.TRANSPORT)
         yield made
         for channel in made.channels.values():

@@ -52,10 +52,11 @@ async def test_all_nodes_killed_at_once_under_load_lose_nothing_acknowledged(clu
     await asyncio.to_thread(cluster.up)
     async with harness.connect(cluster) as client:
         await harness.verify(client, ledger, "all")
+        # A replica that is behind reports a write as pending if its leader does not answer at once.
+        await asyncio.to_thread(harness.await_agreement, cluster)
         fates = await asyncio.gather(*(client.operation(one) for _, one in list(ledger.eventual.values())[-50:]))
         allowed = (OperationState.APPLIED, OperationState.SUPERSEDED, OperationState.SETTLED)
         assert {fate.state for fate in fates} <= set(allowed)
-    await asyncio.to_thread(harness.await_agreement, cluster)
 
 
 @dataclass
@@ -196,12 +197,8 @@ async def test_eventual_write_on_a_cut_off_node_converges_or_is_reported_superse
             strong = await harness.until_async(lambda: client.put(contested, "strong", timeout=10), what="a strong write")
         finally:
             await asyncio.to_thread(cluster.resume, island)
-
-        async def settled() -> bool:
-            fates = [await client.operation(one) for one in ids.values()]
-            return all(fate.state not in (OperationState.PENDING, OperationState.UNKNOWN) for fate in fates)
-
-        await harness.until_async(settled, what="the fate of both writes")
+        # Any node may answer the next calls, so it is not enough that one node knows the outcomes.
+        await asyncio.to_thread(harness.await_agreement, cluster)
         fate = await client.operation(ids[free])
         assert fate.state is OperationState.APPLIED
         fate = await client.operation(ids[contested])
@@ -218,7 +215,6 @@ async def test_eventual_write_on_a_cut_off_node_converges_or_is_reported_superse
                 assert reported.total >= 1
                 mine = [write for write in reported.writes if write.operation_id == ids[contested]]
                 assert [(write.key, write.superseded_by) for write in mine] == [(contested, strong.revision)]
-    await asyncio.to_thread(harness.await_agreement, cluster)
 
 
 async def test_killed_node_is_recorded_as_failed_and_back_and_needs_no_snapshot(cluster: Playground) -> None:

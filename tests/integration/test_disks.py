@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -24,6 +25,7 @@ import kvclient
 from kvapi.v1 import kv_pb2
 from kvclient.errors import NoSpace
 from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
+from kvctl.probe import ClusterProbe
 from kvnode.process import exit_codes
 from tests.support import harness
 from tests.support.cluster import start_cluster
@@ -207,8 +209,12 @@ async def test_node_with_a_lost_disk_counts_for_nothing_until_it_is_replaced(clu
     with _put_aside(n3.data_path):
         try:
             await asyncio.to_thread(cluster.start, "n2")
-            with pytest.raises(PlaygroundError, match=r"has been a member with another data directory.*kvctl node replace n3"):
+            with pytest.raises(PlaygroundError, match="n3 runs, and waits"):
                 await asyncio.to_thread(cluster.start, "n3")
+            # n3 gives another reason for waiting until n2 has answered it.
+            reason = re.compile("has been a member with another data directory.*kvctl node replace n3")
+            with ClusterProbe({"n3": n3.address}) as probe:
+                harness.until(lambda: reason.search(probe.waiting(["n3"]).get("n3", "")), what="the advice to replace n3")
             led = [shard.shard for shard in harness.statuses(cluster)["n2"].shards if shard.role == kv_pb2.ROLE_LEADER]
             assert not led, f"n2 leads shards {led} with the vote of a node that lost its disk"
             async with harness.connect_node(cluster.node("n2").address) as node:

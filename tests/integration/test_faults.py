@@ -143,7 +143,10 @@ async def test_full_disks_refuse_writes_serve_reads_and_take_writes_when_healed(
         for node in cluster.nodes:
             faults.heal(node.address)
         await harness.until_async(lambda: client.put(KEY, "after"), what="a write after the space came back")
-        assert not any(status.out_of_space for status in harness.statuses(cluster).values())
+    # The write needed only a majority, and each node notices the space at its own next tick.
+    harness.until(
+        lambda: [status.out_of_space for status in harness.statuses(cluster).values()] == [False] * 3, what="space everywhere"
+    )
 
 
 async def test_follower_that_its_full_disk_leaves_behind_has_the_leader_read(cluster: Playground, faults: FaultClient) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
 from pathlib import Path
@@ -10,7 +11,9 @@ import pytest
 
 from kvctl.playground.cluster import free_base_port
 from kvctl.probe import ClusterProbe
+from tests.integration.test_doctor import OF_THE_MACHINE
 from tests.integration.test_pages import run
+from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 from tests.support.source_files import ROOT
 
@@ -43,9 +46,13 @@ def test_readme_playground_commands_work_in_their_order(tmp_path: Path, grpcurl:
 def test_readme_cluster_with_certificates_runs_from_the_generated_files(tmp_path: Path) -> None:
     """The nodes start from the files that `kvctl cert new` wrote, without root and without copying anything."""
     commands = readme_commands("kvctl cert new", "kvnode run --config orders/n1.toml")
+    # The doctor also exits with 1 for a problem of this machine, such as a slow sync while other tests use the disk.
+    commands = re.sub(r"(?m)^kvnode doctor [^#\n]*", r"\g<0> -o json > doctor.json || [ $? = 1 ] ", commands)
     stop_nodes = "trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT"
     exit_code, printed = run(f"{stop_nodes}\n{commands}kvctl cert list orders", tmp_path)
     assert exit_code == 0, printed
+    findings = json.loads((tmp_path / "doctor.json").read_text())["findings"]
+    assert [one for one in findings if one["level"] == "problem" and one["name"] not in OF_THE_MACHINE] == []
     assert (tmp_path / "orders/data/n1/FORMAT").exists()
 
 
@@ -54,5 +61,5 @@ def test_new_cluster_starts_with_balanced_leaders() -> None:
     """The first elections spread the leaders. Rebalancing is postponed, so that it cannot repair the result."""
     with start_cluster(settings=STABLE_LEADERS) as cluster:
         with ClusterProbe({node.name: node.address for node in cluster.nodes}) as probe:
-            shards = probe.topology(["n1"])["n1"].shards
+            shards = probe.topology(["n1"], harness.REQUEST_TIMEOUT_S)["n1"].shards
         assert sorted(Counter(shard.leader for shard in shards).values()) == [2, 3, 3]
