@@ -241,7 +241,7 @@ class MapKeeper:
             self._waiting[envelope.from_node] = newcomer, self._loop.time()
             self._admit(envelope.from_node, newcomer)
         response = members_pb2.IntroduceResponse(map=self.map, founding=self._founding, level_max=level.newest())
-        if request.prepare_level and not self.prepare_level(request.prepare_level):
+        if 0 < request.prepare_level <= level.newest() and not self.prepare_level(request.prepare_level):
             response.level_max = self.map.level
         return response
 
@@ -368,8 +368,16 @@ class MapKeeper:
         following = self.map.level + 1
         if following > level.newest():
             return  # (There is nothing to finish; `changes` has the words.)
+        # A node cannot go back once its directory is raised, so no directory is raised until every member has the release.
+        await self._require_level(following, prepare=False)
+        await self._require_level(following, prepare=True)
+        if not self.prepare_level(following):
+            raise ChangeRefused(f"{self._envelopes.me} has no disk space to get ready")
+
+    async def _require_level(self, following: int, *, prepare: bool) -> None:
+        """Raise `ChangeRefused` unless all other members support the level. With `prepare`, they raise their directories."""
         members = [member.name for member in self.map.members if member.uid and member.name != self._envelopes.me]
-        request = members_pb2.IntroduceRequest(map=self.map, founding=self._founding, prepare_level=following)
+        request = members_pb2.IntroduceRequest(map=self.map, founding=self._founding, prepare_level=following if prepare else 0)
         for name in members:
             asked = members_pb2.IntroduceRequest()
             asked.CopyFrom(request)
@@ -383,8 +391,6 @@ class MapKeeper:
                 raise ChangeRefused(f"{response.message.from_node} answers at the address of {name}: wait for kvctl health")
             if response.level_max < following:
                 raise ChangeRefused(f"{name} does not run the new release yet: restart it with that first")
-        if not self.prepare_level(following):
-            raise ChangeRefused(f"{self._envelopes.me} has no disk space to get ready")
 
     async def _change(self, make: Callable[[ClusterMap], ClusterMap]) -> ClusterMap:
         """Has shard 0 take the map that `make` makes of the latest one."""

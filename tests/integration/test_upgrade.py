@@ -14,7 +14,7 @@ from kvapi.v1 import cluster_pb2
 from kvctl.playground.cluster import Playground, PlaygroundError
 from kvnode.level import NEWEST, TEST_NEXT_LEVEL
 from tests.support import harness
-from tests.support.cluster import start_cluster
+from tests.support.cluster import STABLE_LEADERS, start_cluster
 
 
 @contextmanager
@@ -28,14 +28,22 @@ def next_release() -> Iterator[None]:
 
 
 async def _finish(cluster: Playground) -> str:
-    """What the cluster says to whoever wants to end the upgrade."""
+    """Ask the cluster to finish the upgrade, and return its decision.
+
+    The leader waits one second for each member and decides nothing if one is slower, so the request is then repeated.
+    """
     wish = cluster_pb2.ChangeMembersRequest(finish_upgrade=cluster_pb2.FinishUpgrade())
     async with harness.connect_node(cluster.endpoints[0]) as node:
-        try:
-            answer = await node.cluster.ChangeMembers(wish, timeout=10)
-        except grpc.RpcError as error:
-            return str(harness.error_info(error)[0].message)
-    return str(answer.decided)
+
+        async def decision() -> str:
+            try:
+                return str((await node.cluster.ChangeMembers(wish, timeout=harness.REQUEST_TIMEOUT_S)).decided)
+            except grpc.RpcError as error:
+                if "does not answer" in (refusal := str(harness.error_info(error)[0].message)):
+                    raise
+                return refusal
+
+        return await harness.until_async(decision, what="a decision about the upgrade")
 
 
 async def _restart(cluster: Playground, name: str) -> None:
@@ -48,7 +56,7 @@ async def test_upgrade_rolls_forth_and_back_until_it_is_finished_and_then_never_
     """Node by node under load, with a step back from the middle; no write fails. Before all nodes have the next release it
     cannot be finished. Afterwards its new kind of entry is written, and the old release refuses the data directory in the right
     words."""
-    with start_cluster() as cluster:
+    with start_cluster(settings=STABLE_LEADERS) as cluster:
         await _roll(cluster)
 
 
@@ -67,12 +75,13 @@ async def _roll(cluster: Playground) -> None:
         assert "there is no upgrade to finish" in await _finish(cluster)
         with next_release():
             await _restart(cluster, "n1")
-            await _restart(cluster, "n2")
-        said = await _finish(cluster)
-        assert "n3 does not run the new release yet" in said or "there is no upgrade" in said
-        await _restart(cluster, "n2")  # Back to the release before.
+            await _restart(cluster, "n3")
+        await asyncio.to_thread(harness.restore_preferred_leaders, cluster)  # n3 leads shard 0, so it decides.
+        assert "n2 does not run the new release yet" in await _finish(cluster)
+        for name in ("n2", "n1"):  # After the refusal, the previous release still accepts their data directories.
+            await _restart(cluster, name)
         with next_release():
-            for name in ("n2", "n3"):
+            for name in ("n1", "n2"):
                 await _restart(cluster, name)
             assert f"of level {NEWEST + 1} now" in await _finish(cluster)
             for name in cluster.names:  # New leaders begin their terms with what the old release does not know.

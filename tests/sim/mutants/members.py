@@ -170,7 +170,13 @@ MUTANTS = (
         "level-raised-before-the-directories",
         "A member says that it is ready for the next level, and its data directory does not: the release before takes it.",
         ("levels",),
-        (Change(KEEPER, "if request.prepare_level and not self.prepare_level(request.prepare_level):", "if False:"),),
+        (
+            Change(
+                KEEPER,
+                "if 0 < request.prepare_level <= level.newest() and not self.prepare_level(request.prepare_level):",
+                "if False:",
+            ),
+        ),
     ),
     Mutant(
         "founded-by-a-majority",
