@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -14,7 +15,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvclient.errors import DeadlineExceeded, Unavailable
+from kvclient.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
 from kvctl.playground.cluster import Playground, PlaygroundError
 from tests.support import harness
 from tests.support.cluster import start_cluster
@@ -38,6 +39,20 @@ def await_rest(cluster: Playground) -> dict[str, Any]:
         return {} if now.get("moving") or now.get("waits_for") else now
 
     return harness.until(ask, TIMEOUT_S, "that no shard moves any more")
+
+
+def start_and_await_refusal(cluster: Playground, name: str, reason: str) -> None:
+    """Start a node with an empty data directory. It must not serve, and it must report a reason that matches `reason`.
+
+    Until a member has answered it, the node reports that its peers are silent instead.
+    """
+
+    def gives_reason() -> bool:
+        with pytest.raises(PlaygroundError, match=f"{name} runs, and waits") as refused:
+            cluster.start(name)
+        return bool(re.search(reason, str(refused.value)))
+
+    harness.until(gives_reason, what=f"the reason {reason!r}")
 
 
 def lose_disk(cluster: Playground, *names: str) -> None:
@@ -64,12 +79,13 @@ def test_two_empty_nodes_never_outvote_the_one_that_has_the_data(filled: Playgro
         filled.kill(name)
         filled.node(name).data_path.rename(tmp_path / name)
     for name in ("n2", "n3"):
-        with pytest.raises(PlaygroundError, match=rf"{name} has been a member.*kvctl node replace {name}"):
-            filled.start(name)
+        start_and_await_refusal(filled, name, rf"{name} has been a member.*kvctl node replace {name}")
     with kvclient.connect_sync(f"{filled.uri}?timeout=1") as kv:
-        for operation in (lambda: kv.get("order/1"), lambda: kv.put("order/1", "new")):
-            with pytest.raises((Unavailable, DeadlineExceeded)):
-                operation()
+        with pytest.raises((Unavailable, DeadlineExceeded)):
+            kv.get("order/1")
+        # The outcome is unknown if n1's refusal arrives too late. The last assertion shows that the write had no effect.
+        with pytest.raises((Unavailable, DeadlineExceeded, OutcomeUnknown)):
+            kv.put("order/1", "new")
     for name in ("n2", "n3"):
         filled.kill(name)
         shutil.rmtree(filled.node(name).data_path)
@@ -86,8 +102,7 @@ def test_two_empty_nodes_never_outvote_the_one_that_has_the_data(filled: Playgro
 def test_lost_disk_is_replaced_by_one_command(filled: Playground) -> None:
     """The node starts with an empty directory; `kvctl node replace` gives it everything back."""
     lose_disk(filled, "n3")
-    with pytest.raises(PlaygroundError, match="kvctl node replace n3"):
-        filled.start("n3")
+    start_and_await_refusal(filled, "n3", "kvctl node replace n3")
     kvctl(filled, "node", "replace", "n3", "--wait")
     filled.wait_serving()
     harness.await_agreement(filled)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvctl.playground.cluster import Playground
+from tests.support import harness
 from tests.support.doc_examples import Example, examples
 
 RECIPES = examples("recipes.md")
@@ -16,7 +17,7 @@ def test_recipe_does_what_its_page_says(cluster: Playground, recipe: Example) ->
     """Twice, as somebody would who tries it: what the first time left behind is in nobody's way."""
     assert "assert " in recipe.code
     for _ in range(2):
-        recipe.run(cluster.uri)
+        recipe.run(f"{cluster.uri}?timeout={harness.REQUEST_TIMEOUT_S}")
 
 
 def test_recipes_are_one_for_each_section() -> None:

@@ -7,10 +7,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 import kvclient
-from kvctl.playground.cluster import Playground, PlaygroundError
+from kvctl.playground.cluster import Playground
+from tests.integration.test_members import start_and_await_refusal
 from tests.support import harness
 from tests.support.cluster import start_cluster
 
@@ -37,6 +36,15 @@ def stored(cluster: Playground) -> dict[bytes, bytes]:
     """All keys, by strong reads."""
     with kvclient.connect_sync(cluster.uri) as kv:
         return {item.key: item.value for item in kv.range(prefix="order/")}
+
+
+def comparable_hashes(cluster: Playground) -> list[dict[int, int]]:
+    """Return the state hashes of n1 and of n2 by shard, or nothing unless both answer with the same applied indexes."""
+    nodes = [answer.shards for answer in harness.statuses(cluster).values()]
+    applied = [{one.shard: one.applied_index for one in shards} for shards in nodes]
+    if len(nodes) < 2 or applied[0] != applied[1]:
+        return []
+    return [{one.shard: one.state_hash for one in shards} for shards in nodes]
 
 
 def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None:
@@ -67,10 +75,9 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
         with kvclient.connect_sync(cluster.uri) as kv, kv.watch(key, resume=token) as watch:
             assert [type(watch.next(timeout=10)) for _ in range(2)] == [kvclient.Change, kvclient.Resync]
 
-        with pytest.raises(PlaygroundError, match=f"To take it in: kvctl node add n2={n2.address}"):
-            cluster.start("n2")
+        start_and_await_refusal(cluster, "n2", f"To take it in: kvctl node add n2={n2.address}")
         run("kvctl", "node", "add", f"n2={n2.address}", "--wait", "--dir", str(cluster.directory))
         cluster.wait_caught_up("n2")
-        own, taken = (harness.statuses(cluster)[name].shards for name in ("n1", "n2"))
-        assert [(one.shard, one.state_hash) for one in taken] == [(one.shard, one.state_hash) for one in own]
+        own, taken = harness.until(lambda: comparable_hashes(cluster), what="the same applied indexes on n1 and n2")
+        assert taken == own
         assert stored(cluster) == KEYS

@@ -11,6 +11,8 @@ import kvclient
 from kvctl.admin import Admin
 from kvctl.availability.ask import collect
 from kvctl.availability.merge import availability
+from kvctl.playground.cluster import Playground
+from tests.integration.launcher import node_command
 from tests.support import gaps, harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 
@@ -18,12 +20,17 @@ CALLERS = {"put": 16, "eventual": 2, "batch": 2, "txn": 2, "get": 2, "increment"
 """Two puts a shard. One counter, which one caller increments, shows whether a transaction was executed twice."""
 
 
+def extend_stop_limits(cluster: Playground) -> None:
+    """Give the nodes time to stop. With the shipped limits, a descheduled node skips its handover or aborts its stop."""
+    Playground.create(cluster.directory, command=node_command("daemon.STOP_MAX = 3600.0", "handover.LEAVE_MAX = 20.0"))
+
+
 async def test_rolling_restart_under_load_fails_nothing_and_transfers_leaderships() -> None:
     """Every operation is acknowledged, each node hands shards over and stops in order, and in the end all replicas agree.
 
     The load uses both clients, and a third client that is connected only to the leader of its one shard.
     """
-    with start_cluster(settings=STABLE_LEADERS) as cluster:
+    with start_cluster(settings=STABLE_LEADERS, prepare=extend_stop_limits) as cluster:
         with kvclient.connect_sync(f"{cluster.uri}?timeout={harness.REQUEST_TIMEOUT_S}") as blocking:
             async with harness.connect(cluster) as client, harness.connect(cluster) as lonely:
                 async with (
@@ -33,7 +40,7 @@ async def test_rolling_restart_under_load_fails_nothing_and_transfers_leadership
                     with gaps.blocking_writer(blocking, load.record, cluster.shards):
                         await asyncio.gather(load.progress(), single.progress())
                         for name in cluster.names:
-                            await asyncio.to_thread(cluster.stop, name)
+                            await asyncio.to_thread(cluster.stop, name, harness.CONVERGENCE_TIMEOUT_S)
                             await asyncio.to_thread(cluster.start, name)
                         await asyncio.gather(load.progress(), single.progress())
                 record = load.record

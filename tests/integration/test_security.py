@@ -108,8 +108,11 @@ class House:
         return replace(self.who["unknown" if self.transport == "grpcio" else "anonymous"], token=token)
 
     def change(self, **change: Any) -> None:
-        """Of the rules."""
-        assert not self.call("admin", "Access.ChangeAccess", change).untold
+        """Change the rules, and return once every node has confirmed them.
+
+        The answer lists a node as untold if it takes more than a second. The change is idempotent, so it is then repeated.
+        """
+        harness.until(lambda: not self.call("admin", "Access.ChangeAccess", change).untold, what="every node's confirmation")
 
     def call(self, who: str, name: str, request: Any, node: str = "n1", metadata: Any = ()) -> Any:
         """The first response; `request` as fields, or as bytes."""

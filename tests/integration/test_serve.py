@@ -252,7 +252,8 @@ def test_sync_client_does_what_the_async_one_does(sync_client: kvclient.Client) 
     assert mine.value == b"c"
     assert kv.delete("sync/a").found
     assert kv.get("sync/a") is None
-    assert kv.get("sync/b", consistency=Consistency.EVENTUAL) is not None
+    # An eventual read may go to a follower that has not applied the write yet.
+    assert harness.until(lambda: kv.get("sync/b", consistency=Consistency.EVENTUAL), what="the replicated write").value == b"b"
 
 
 async def test_concurrent_compare_and_sets_lose_no_increment(client: kvclient.AsyncClient) -> None:

@@ -30,8 +30,8 @@ def kvctl(cluster: Playground, *arguments: str) -> subprocess.CompletedProcess[s
 
 
 def status(cluster: Playground) -> Any:
-    """Return the status of n1."""
-    return harness.statuses(cluster)["n1"]
+    """Return the status of n1. A probe omits a node that takes more than a second, so this waits for an answer."""
+    return harness.until(lambda: harness.statuses(cluster).get("n1"), what="the status of n1")
 
 
 def fill(cluster: Playground, kv: kvclient.Client, value_size_bytes: int) -> None:

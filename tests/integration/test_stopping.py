@@ -10,7 +10,6 @@ import asyncio
 import json
 import socket
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing
 from typing import Any
@@ -22,15 +21,11 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvctl.playground.cluster import Playground
+from tests.integration.launcher import node_command
 from tests.support import gaps, harness
 from tests.support.cluster import start_cluster
 from tests.wire import frames as h2
 
-NODE_WITHOUT_STOP_LIMIT = """
-import sys, kvnode.__main__, kvnode.process.daemon
-kvnode.process.daemon.STOP_MAX = 3600.0
-sys.exit(kvnode.__main__.main())
-"""
 VICTIM, OTHER = "n2", "n3"
 WATCHERS = 10
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
@@ -41,7 +36,7 @@ async def victim(cluster: Playground) -> AsyncIterator[subprocess.Popen[bytes]]:
     """A node of the cluster as a child of this process, whose exit code can be seen; it leads a part of the shards again."""
     await asyncio.to_thread(cluster.stop, VICTIM)
     node = cluster.node(VICTIM)
-    command = [sys.executable, "-c", NODE_WITHOUT_STOP_LIMIT, "run", "--config", str(node.config_path)]
+    command = node_command("daemon.STOP_MAX = 3600.0", config=str(node.config_path))
     with node.log_path.open("ab") as log:
         daemon = await asyncio.to_thread(subprocess.Popen, command, cwd=node.data_path.parent, stdout=log, stderr=log)
     try:

@@ -23,8 +23,9 @@ from kvctl.traces.node import Node
 from kvctl.traces.read import Reading, decode, read_files
 from kvctl.traces.span import Span
 from kvctl.traces.tree import Trace, build, coverage
+from tests.integration.launcher import node_command
 from tests.support import harness
-from tests.support.cluster import start_cluster
+from tests.support.cluster import create_cluster
 
 TRACE_ID, PARENT = "22222f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 COVERED_MIN = 0.95
@@ -206,10 +207,12 @@ def test_spans_reach_a_collector_over_otlp(tmp_path: Path) -> None:
     server.start()
     try:
         settings = {"tracing.otlp_endpoint": f"http://127.0.0.1:{port}", "tracing.sample_ratio": 1.0}
-        with start_cluster(nodes=1, shards=1, settings=settings) as cluster:
+        # A node that stops waits 0.3 s for its last export, which on a busy machine may not even suffice to connect.
+        command = node_command("daemon.SPANS_MAX = 30.0")
+        with create_cluster(tmp_path / "cluster", 1, 1, settings, command=command) as cluster:
             with kvclient.connect_sync(f"{cluster.uri}?timeout=10") as kv:
                 kv.put("collected", "x")
-            cluster.down(timeout_s=20)
+            cluster.down(timeout_s=60)
     finally:
         server.stop(None)
     identities = {

@@ -22,6 +22,8 @@ from tests.support import harness
 
 ACCOUNTS = 12
 INITIAL = 100
+GIVEN_UP = (kvclient.Conflict, kvclient.errors.DeadlineExceeded, kvclient.errors.Unavailable)
+"""The definite errors of a transaction that runs out of time. The SDK raises the error of its last attempt."""
 
 
 @pytest.mark.smoke
@@ -139,14 +141,14 @@ async def _banking(client: kvclient.AsyncClient, bank: Bank) -> AsyncIterator[No
             count += 1
             try:
                 await _transfer(client, bank, f"{number}.{count}", rng)
-            except (kvclient.Conflict, kvclient.errors.DeadlineExceeded):
+            except GIVEN_UP:
                 pass
 
     async def auditor() -> None:
         while not over:
             try:
                 await _audit(client, bank)
-            except (kvclient.Conflict, kvclient.errors.DeadlineExceeded):
+            except GIVEN_UP:
                 pass
 
     tasks = [asyncio.create_task(teller(number)) for number in range(6)]

@@ -28,8 +28,13 @@ def use(cluster: Playground, name: str, transport: str) -> None:
 
 
 def transports(cluster: Playground) -> dict[str, str]:
-    """What the nodes say about it."""
-    return {name: answer.transport for name, answer in harness.statuses(cluster).items()}
+    """Return the transport that each node reports, once all of them have answered."""
+
+    def ask() -> dict[str, str]:
+        answers = harness.statuses(cluster)
+        return {name: answer.transport for name, answer in answers.items()} if len(answers) == len(MIXED) else {}
+
+    return harness.until(ask, what="the status of every node")
 
 
 @pytest.fixture(scope="module")

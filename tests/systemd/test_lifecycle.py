@@ -30,6 +30,7 @@ async def _missing(client: kvclient.AsyncClient, keys: list[str]) -> list[str]:
 
 def test_node_that_systemd_calls_started_has_its_port_open(host: Deployment) -> None:
     """`systemctl start` comes back when the node serves, and not before."""
+    host.start_all()  # The cluster must exist: a node that waits for the other founders reports that it is ready earlier.
     host.stop()
     since = host.machine.mark()
     host.start()
@@ -105,8 +106,9 @@ def test_node_under_load_stops_in_order(host: Deployment) -> None:
     shown = host.machine.show(unit, "ActiveState", "Result", "ExecMainStatus")
     assert shown == {"ActiveState": "inactive", "Result": "success", "ExecMainStatus": "0"}
     entries = host.machine.journal(unit, since=since)
-    order = ['"event":"stopping"', '"role":"follower"', '"event":"stopped"', "Deactivated successfully"]
-    assert [_position(entries, text) for text in order] == sorted(_position(entries, text) for text in order)
+    stop = entries[_position(entries, '"event":"stopping"') :]  # Before that, rebalancing may have moved a leadership.
+    positions = [_position(stop, text) for text in ('"role":"follower"', '"event":"stopped"', "Deactivated successfully")]
+    assert positions == sorted(positions)
     assert not [entry for entry in entries if entry.priority <= ERROR]
 
 
