@@ -1,4 +1,4 @@
-"""Options and fixtures of all tests. They isolate each test from the caller's environment and from earlier logging settings."""
+"""Hooks and fixtures of all tests. They isolate each test from the caller's environment and from earlier logging settings."""
 
 from __future__ import annotations
 
@@ -19,18 +19,13 @@ settings.load_profile("tests")
 os.environ["no_proxy"] = ",".join(filter(None, (os.environ.get("no_proxy"), "127.0.0.1", "localhost")))
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add `--no-skips`."""
-    parser.addoption("--no-skips", action="store_true", help="fail the tests that would be skipped")
-
-
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Turn skips into failures under `--no-skips`."""
+def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Turn skips into failures if the environment variable NO_SKIPS is set."""
     report = yield
-    if report.skipped and item.config.getoption("--no-skips") and isinstance(report.longrepr, tuple):
+    if report.skipped and os.environ.get("NO_SKIPS") and isinstance(report.longrepr, tuple):
         report.outcome = "failed"
-        report.longrepr = f"--no-skips: {report.longrepr[2]}"
+        report.longrepr = f"NO_SKIPS is set: {report.longrepr[2]}"
     return report
 
 

@@ -6,7 +6,7 @@
 Owns the versions of the generators. They live in an environment of their own, `.venv-proto`, because the compiler of
 grpcio-tools 1.76 needs protobuf 6, while kvnode runs with protobuf 7 too: code from an older compiler runs with newer
 libraries, not the other way round. Needs nothing but pip; `buf` (lint, breaking changes) comes from npm, and
-where it is not to be had those two checks are skipped, with a word about it.
+where it is not to be had those two checks are skipped with a message. If NO_SKIPS is set, a missing tool is an error.
 """
 
 from __future__ import annotations
@@ -63,8 +63,7 @@ def generate(target: Path) -> None:
 def check_generated() -> int:
     """Compare client/kvapi with what the protos generate."""
     if _base_python() is None:
-        print(f"proto: skipped the comparison of client/kvapi with protos/: {NO_PYTHON}")
-        return 0
+        return _skip("the comparison of client/kvapi with protos/", NO_PYTHON)
     with tempfile.TemporaryDirectory() as scratch:
         generate(Path(scratch))
         ours, fresh = _generated(GENERATED), _generated(Path(scratch))
@@ -80,8 +79,7 @@ def check_style() -> int:
     """Lint the protos, and compare them with their last version in git."""
     buf, why_not = _buf()
     if why_not:
-        print(f"proto: skipped lint and breaking changes: {why_not}")
-        return 0
+        return _skip("lint and breaking changes", why_not)
     failed = subprocess.run([buf, "lint", "protos"], cwd=ROOT).returncode
     if not failed:
         print("proto: no lint")
@@ -93,6 +91,15 @@ def check_style() -> int:
     if not broken:
         print(f"proto: no breaking changes since {against[:12]}")
     return 1 if failed or broken else 0
+
+
+def _skip(check: str, reason: str) -> int:
+    """Report that a check lacks its tool, and return the exit code."""
+    if os.environ.get("NO_SKIPS"):
+        print(f"proto: NO_SKIPS is set, and {check} cannot run: {reason}", file=sys.stderr)
+        return 1
+    print(f"proto: skipped {check}: {reason}")
+    return 0
 
 
 def _last_version() -> str | None:

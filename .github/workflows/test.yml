@@ -18,23 +18,26 @@ jobs:
         python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0 # The protos are compared with their previous version.
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
       - run: make test PYTHON=python
       - run: make demo
 
-  second-tier:
+  both-tiers:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
-    # The tests of the systemd units need root, namespaces and Debian's packages.
+    timeout-minutes: 90
+    # Some tests of either tier need root, namespaces or Debian's packages.
     container:
       image: buildpack-deps:bookworm
       options: --privileged --init
     env:
-      PYTEST_ADDOPTS: --no-skips
+      NO_SKIPS: "1"
     steps:
       - uses: actions/checkout@v5
       - uses: mamba-org/setup-micromamba@v2
       - run: make tools
+      - run: make test
       - run: make test-slow

@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from tools import wheels
-from tools.compiled import OFF, OPT_LEVEL
+from tools.compiled import OFF, OPT_LEVEL, can_compile
 from tools.lowest import lowest
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -121,7 +121,9 @@ def _made_once(kind: str, inputs: tuple[str, ...], make_in: Callable[[Path], obj
 
 @functools.cache
 def _fingerprint(inputs: tuple[str, ...]) -> str:
-    content = hashlib.sha256(f"{os.path.realpath(SYSTEM_PYTHON)} {sys.implementation.cache_tag} {_BUILD_SETTINGS}".encode())
+    # A build without a compiler yields plain wheels, which must not be reused once a compiler is installed.
+    toolchain = (os.path.realpath(SYSTEM_PYTHON), sys.implementation.cache_tag, _BUILD_SETTINGS, can_compile())
+    content = hashlib.sha256(repr(toolchain).encode())
     for file in _files(inputs):
         content.update(f"{file.relative_to(ROOT)}\0".encode() + hashlib.sha256(file.read_bytes()).digest())
     return content.hexdigest()[:16]
