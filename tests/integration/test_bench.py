@@ -14,7 +14,6 @@ from typing import Any
 from hdrh.histogram import HdrHistogram
 from hdrh.log import HistogramLogReader
 
-import kvclient
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 
@@ -78,7 +77,7 @@ def test_bench_of_two_processes_agrees_with_its_log_and_leaves_no_key(node: Play
     scopes = [scope for line in written for resource in line["resourceSpans"] for scope in resource["scopeSpans"]]
     names = {span["name"] for scope in scopes for span in scope["spans"]}
     assert {"Get", "Put", "Txn"} <= names
-    with kvclient.connect_sync(node.uri) as client:
+    with harness.connect_sync(node) as client:
         assert client.count(prefix="bench/") == 0
 
 
@@ -88,7 +87,7 @@ def test_bench_of_a_number_of_operations_does_exactly_so_many(node: Playground) 
     assert found["total"]["count"] == 101
     assert found["total"]["absent"] == 0
     assert (found["latency_from"], found["intended_per_second"]) == ("actual start", None)
-    with kvclient.connect_sync(node.uri) as client:
+    with harness.connect_sync(node) as client:
         assert [item.key for item in client.range(prefix="bench/")] == [b"bench/%08d" % number for number in range(50)]
 
 

@@ -28,7 +28,7 @@ from tests.support.mirrors import assert_every_accessor_raises
 def kv(node: Playground) -> Iterator[kvclient.Client]:
     """Connect a blocking client."""
     node.up()
-    with kvclient.connect_sync(f"{node.uri}?transport={harness.TRANSPORT}") as client:
+    with harness.connect_sync(node) as client:
         yield client
 
 
@@ -143,7 +143,7 @@ def test_renewal_that_hangs_in_the_transport_is_replaced(
     """Its thread stays blocked, and the lock is renewed on a new connection."""
     monkeypatch.setattr(renewals, "RENEW_TIMEOUT_S_MAX", 0.5)
     unblock = threading.Event()
-    with kvclient.connect_sync(f"{node.uri}?transport={transport}") as kv, kv.lock("hanging", ttl=6):
+    with harness.connect_sync(node, transport) as kv, kv.lock("hanging", ttl=6):
         connection = kv._renewals.pool.get(node.endpoints[0])
         assert connection not in kv._pool.connections.values()
         stub = connection._stubs["kvapi.v1.KV"]
@@ -198,7 +198,7 @@ def test_mirror_that_has_ended_raises_from_every_accessor(kv: kvclient.Client, c
 def test_client_that_is_dropped_with_an_open_mirror_ends_its_threads(node: Playground) -> None:
     """The mirror's stream does not keep the client alive."""
     before = set(threading.enumerate())
-    kvclient.connect_sync(node.uri).mirror("flag/").open()
+    harness.connect_sync(node).mirror("flag/").open()
     harness.until(lambda: gc.collect() >= 0 and set(threading.enumerate()) <= before)
 
 
@@ -212,5 +212,5 @@ def test_client_can_be_first_used_after_the_main_thread_has_ended(node: Playgrou
                 print("held")
         threading.Thread(target=work).start()
     """
-    with harness.running(sys.executable, "-c", program, node.uri.replace("127.0.0.1", "localhost")) as process:
+    with harness.running(sys.executable, "-c", program, harness.uri(node).replace("127.0.0.1", "localhost")) as process:
         assert process.communicate(timeout=60) == ("held\n", "")

@@ -41,7 +41,7 @@ async def done(result: Any) -> Any:
 @asynccontextmanager
 async def client_of(connect: Callable[..., Any], house: House, credentials: Credentials) -> AsyncIterator[Any]:
     """Connect either client."""
-    kv = connect(house.cluster.uri, credentials=credentials)
+    kv = connect(harness.uri(house.cluster), credentials=credentials)
     try:
         yield kv
     finally:

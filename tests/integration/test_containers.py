@@ -48,7 +48,8 @@ def container(unshare: list[str], directory: Path, *more: str) -> Iterator[tuple
     ]
     command = [*unshare, "sh", "-c", 'sleep 1000 & exec "$@"', "sh", sys.executable, "-m", "kvnode", "run", *settings]
     with (directory / "log").open("wb") as log:
-        outer = subprocess.Popen(command, stdout=log, stderr=log, env={"PATH": os.environ["PATH"]})
+        # This environment lacks PYTHONSAFEPATH, so in the checkout Python would import the sources instead of the wheel.
+        outer = subprocess.Popen(command, stdout=log, stderr=log, cwd=directory, env={"PATH": os.environ["PATH"]})
     try:
         yield outer, until(lambda: next(iter(children(outer.pid)), 0), what="process 1")
     finally:

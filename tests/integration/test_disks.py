@@ -186,7 +186,7 @@ def test_data_directory_in_use_is_refused_at_the_start(cluster: Playground) -> N
     assert code == exit_codes.FAILED, said
     assert str(node.data_path) in said
     assert cluster.node("n1").state == "running"
-    with kvclient.connect_sync(cluster.uri) as kv:
+    with harness.connect_sync(cluster) as kv:
         kv.put("in/use", "1")
     harness.await_agreement(cluster)
 

@@ -22,6 +22,8 @@ from tests.support.secured import SETTINGS, kvctl
 
 __all__ = ["run"]
 
+pytestmark = pytest.mark.any_transport
+
 AUTHORITY = Issued("authority")
 
 
@@ -104,7 +106,7 @@ def test_command_with_an_expired_certificate_says_so(
 async def test_both_clients_name_a_foreign_certificate(cluster: Playground, transport: str) -> None:
     """The second address refuses connections, which does not hide the cause."""
     credentials = Issued("admin", Issued("other")).credentials(AUTHORITY)
-    uri = f"{cluster.uri},127.0.0.1:9?timeout=5&transport={transport}"
+    uri = harness.uri(cluster, timeout_s=5, transport=transport).replace("?", ",127.0.0.1:9?")
 
     async def with_asyncio() -> None:
         async with kvclient.connect(uri, credentials=credentials) as kv:

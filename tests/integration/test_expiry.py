@@ -13,6 +13,7 @@ import pytest
 
 import kvclient
 from kvctl.playground.cluster import Playground
+from tests.support import harness
 from tests.support.harness import running, until
 
 STUBBORN = ("--", "sh", "-c", "trap '' TERM; sleep 100 & echo $KVCTL_LOCK_TOKEN; wait")
@@ -33,7 +34,7 @@ def run(cluster: Playground, *words: object, text: str = "") -> subprocess.Compl
 def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
     """They begin together, at a barrier; no thread of the client is left."""
     before = set(threading.enumerate())
-    with kvclient.connect_sync(cluster.uri) as kv, ThreadPoolExecutor(4) as pool:
+    with harness.connect_sync(cluster) as kv, ThreadPoolExecutor(4) as pool:
         kv.put("under-lock", "0")
 
         def count(_: int) -> None:
@@ -51,7 +52,7 @@ def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
 
 
 def test_fork_of_a_holder_holds_nothing_and_releases_nothing(cluster: Playground) -> None:
-    """It leaves the block as its parent does."""
+    """The child leaves the block as its parent does. The client uses kvwire, because grpcio may crash after a fork."""
     program = """if True:
         import os, sys, kvclient
         try:
@@ -61,7 +62,7 @@ def test_fork_of_a_holder_holds_nothing_and_releases_nothing(cluster: Playground
         except kvclient.LockLost:
             os._exit(7)
     """
-    with running(sys.executable, "-c", program, cluster.uri) as process:
+    with running(sys.executable, "-c", program, harness.uri(cluster, transport="kvwire")) as process:
         assert process.communicate(timeout=30)[0] == "7 False 1\n"
 
 

@@ -17,12 +17,16 @@ from typing import Any
 
 import pytest
 
-import kvclient
 import kvwire
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 
 APPS = Path(__file__).with_name("apps")
+
+
+def app_uri(node: Playground) -> str:
+    """Return the URI for the applications. They use kvwire, because grpcio may crash after a fork and blocks gevent."""
+    return harness.uri(node, transport="kvwire")
 
 
 @contextmanager
@@ -41,13 +45,13 @@ def python(*arguments: object, pass_fds: tuple[int, ...] = (), **variables: str)
 @pytest.mark.parametrize("program", ["blocking", "busy", "with_asyncio"])
 def test_client_of_the_parent_works_in_forked_children(node: Playground, program: str) -> None:
     """apps/forks.py says what each program checks."""
-    with python("forks.py", program, node.uri) as process:
+    with python("forks.py", program, app_uri(node)) as process:
         assert process.wait(90) == 0
 
 
 def test_child_of_a_process_that_used_grpcio_uses_kvwire(node: Playground, monkeypatch: pytest.MonkeyPatch) -> None:
     """grpcio 1.86.1 may crash in such a child. The test changes the process id and does not fork."""
-    with kvclient.connect_sync(f"{node.uri}?transport=grpcio") as kv:
+    with harness.connect_sync(node, "grpcio") as kv:
         (of_parent,) = kv._pool.connections.values()
         with monkeypatch.context() as child:
             child.setattr(os, "getpid", lambda: 1)
@@ -75,7 +79,7 @@ GUNICORN = "from gunicorn.app.wsgiapp import run; run()"
 )
 def test_gunicorn_workers_use_the_client_lock_and_mirror_of_the_module(node: Playground, patch: str, options: str) -> None:
     """Requests count under a lock and see a changed flag. With threads or gevent, a waiting request blocks no other."""
-    with socket.create_server(("127.0.0.1", 0)) as listener, kvclient.connect_sync(node.uri) as kv:
+    with socket.create_server(("127.0.0.1", 0)) as listener, harness.connect_sync(node) as kv:
         port, prefix = listener.getsockname()[1], f"web-{listener.getsockname()[1]}"
         arguments = ("-c", patch + GUNICORN, "--bind", f"fd://{listener.fileno()}", "--no-control-socket", "--workers", 2)
 
@@ -84,7 +88,9 @@ def test_gunicorn_workers_use_the_client_lock_and_mirror_of_the_module(node: Pla
                 return json.load(response)
 
         with (
-            python(*arguments, *options.split(), "web", pass_fds=(listener.fileno(),), APP_URI=node.uri, APP_PREFIX=prefix),
+            python(
+                *arguments, *options.split(), "web", pass_fds=(listener.fileno(),), APP_URI=app_uri(node), APP_PREFIX=prefix
+            ),
             ThreadPoolExecutor(6) as pool,
         ):
             replies = list(pool.map(get, ["/" if options == "--preload" else "/wait/6"] * 24))
@@ -97,18 +103,19 @@ def test_gunicorn_workers_use_the_client_lock_and_mirror_of_the_module(node: Pla
 def test_gevent_with_grpcio_is_refused_by_name(node: Playground) -> None:
     """A blocking call of grpcio would stop every greenlet."""
     program = PATCH_FIRST + "import sys, kvclient; kvclient.connect_sync(sys.argv[1]).get('k')"
-    done = subprocess.run([sys.executable, "-c", program, f"{node.uri}?transport=grpcio"], capture_output=True, text=True)
+    command = [sys.executable, "-c", program, harness.uri(node, transport="grpcio")]
+    done = subprocess.run(command, capture_output=True, text=True)
     assert "grpcio would block all greenlets of this gevent process; use transport=kvwire" in done.stderr
 
 
 def test_celery_pool_works_after_a_task_was_killed_for_its_time_limit(node: Playground, tmp_path: Path) -> None:
     """The parent has used the client by then. The killed task's lock ends with its TTL, and is not kept alive by the parent."""
-    variables = {"APP_URI": node.uri, "APP_BROKER": str(tmp_path), "C_FORCE_ROOT": "1"}
+    variables = {"APP_URI": app_uri(node), "APP_BROKER": str(tmp_path), "C_FORCE_ROOT": "1"}
     worker = ("-m", "celery", "--app", "tasks", "worker", "--pool", "prefork", "--concurrency", 1, "--max-tasks-per-child", 2)
     worker += ("--without-mingle", "--without-gossip")
     send = "from tasks import *; count.delay(); overrun.delay(); [count.delay() for _ in range(5)]"
     with python("-c", send, **variables) as sender:
         assert sender.wait(60) == 0
     expected = {b"celery/count": "6", b"celery/timeouts": "1"}
-    with kvclient.connect_sync(node.uri) as kv, kv.mirror("celery/") as seen, python(*worker, **variables):
+    with harness.connect_sync(node) as kv, kv.mirror("celery/") as seen, python(*worker, **variables):
         seen.wait_for(lambda: {key: item.text for key, item in seen.items()} == expected, timeout=90)

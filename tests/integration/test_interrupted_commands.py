@@ -16,7 +16,6 @@ from typing import Any
 import psutil
 import pytest
 
-import kvclient
 from kvclient.backup_file import BackupFile
 from kvctl.playground.cluster import Playground
 from tests.support import harness
@@ -31,7 +30,7 @@ KEYS = 200
 def filled() -> Iterator[Playground]:
     """Provide one node with more data than a pipe holds."""
     with start_cluster(1, shards=2) as cluster:
-        with kvclient.connect_sync(cluster.uri) as kv:
+        with harness.connect_sync(cluster) as kv:
             kv.put_many({f"key/{number}": "x" * 10_000 for number in range(KEYS)})
         yield cluster
 
@@ -132,10 +131,11 @@ def test_bench_whose_process_group_is_terminated_reports_and_cleans_up(filled: P
         harness.until(lambda: log.exists() and "Tag=" in log.read_text())
         os.killpg(process.pid, signal.SIGTERM)
         assert (b"p99" in process.communicate(timeout=TIMEOUT_S)[0], process.returncode) == (True, 143)
-    with kvclient.connect_sync(filled.uri) as kv:
+    with harness.connect_sync(filled) as kv:
         assert not list(kv.range(prefix="bench/"))
 
 
+@pytest.mark.any_transport
 def test_terminated_demo_leaves_no_daemon_and_no_directory(tmp_path: Path) -> None:
     """The daemons run in sessions of their own, so only kvctl can stop them."""
 
@@ -153,6 +153,7 @@ def test_terminated_demo_leaves_no_daemon_and_no_directory(tmp_path: Path) -> No
             daemon.kill()
 
 
+@pytest.mark.any_transport
 def test_terminated_cert_new_writes_all_files(tmp_path: Path) -> None:
     """A partial directory could be neither used nor created again."""
     place = tmp_path / "orders"
@@ -165,6 +166,7 @@ def test_terminated_cert_new_writes_all_files(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("setup", "code"), [("pass", 129), ("signal.signal(signal.SIGHUP, signal.SIG_IGN)", 0)])
+@pytest.mark.any_transport
 def test_hangup_interrupts_once_unless_it_was_ignored(setup: str, code: int) -> None:
     """A second signal does not interrupt the cleanup, and `nohup` keeps its effect."""
     program = f"""if True:

@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 
-import kvclient
 from kvclient.errors import DeadlineExceeded, OutcomeUnknown, Unavailable
 from kvctl.playground.cluster import Playground, PlaygroundError
 from tests.support import harness
@@ -66,7 +65,7 @@ def lose_disk(cluster: Playground, *names: str) -> None:
 def filled() -> Iterator[Playground]:
     """Three nodes, with keys in every shard."""
     with start_cluster() as cluster:
-        with kvclient.connect_sync(cluster.uri) as kv:
+        with harness.connect_sync(cluster) as kv:
             for number in range(40):
                 kv.put(f"order/{number}", str(number))
         yield cluster
@@ -80,19 +79,19 @@ def test_two_empty_nodes_never_outvote_the_one_that_has_the_data(filled: Playgro
         filled.node(name).data_path.rename(tmp_path / name)
     for name in ("n2", "n3"):
         start_and_await_refusal(filled, name, rf"{name} has been a member.*kvctl node replace {name}")
-    with kvclient.connect_sync(f"{filled.uri}?timeout=1") as kv:
+    with harness.connect_sync(filled) as kv:
         with pytest.raises((Unavailable, DeadlineExceeded)):
-            kv.get("order/1")
+            kv.get("order/1", timeout=1)
         # The outcome is unknown if n1's refusal arrives too late. The last assertion shows that the write had no effect.
         with pytest.raises((Unavailable, DeadlineExceeded, OutcomeUnknown)):
-            kv.put("order/1", "new")
+            kv.put("order/1", "new", timeout=1)
     for name in ("n2", "n3"):
         filled.kill(name)
         shutil.rmtree(filled.node(name).data_path)
         (tmp_path / name).rename(filled.node(name).data_path)
         filled.start(name)
     filled.wait_serving()
-    with kvclient.connect_sync(filled.uri) as kv:
+    with harness.connect_sync(filled) as kv:
         assert {item.key: item.value for item in kv.range(prefix="order/")} == {
             f"order/{number}".encode(): str(number).encode() for number in range(40)
         }

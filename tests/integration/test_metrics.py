@@ -127,7 +127,7 @@ def test_node_that_stands_still_answers_503_or_late(cluster: Playground) -> None
 def test_stats_of_all_nodes_are_shown_without_a_port(cluster: Playground) -> None:
     """`kvctl stats` asks over gRPC."""
     done = subprocess.run(
-        [sys.executable, "-m", "kvctl", "stats", "-e", cluster.uri.removeprefix("kv://")],
+        [sys.executable, "-m", "kvctl", "stats", "-e", ",".join(cluster.endpoints)],
         capture_output=True,
         text=True,
         timeout=30,

@@ -14,7 +14,6 @@ from pathlib import Path
 
 import pytest
 
-import kvclient
 from kvctl.playground.cluster import free_base_port
 from tests.support import harness
 from tests.support.cluster import create_cluster, start_cluster
@@ -111,7 +110,7 @@ def test_recipe_for_another_store_brings_its_keys_over(store: str, tmp_path: Pat
     """Where that is installed."""
     (block,) = (block for block in blocks((ROOT / "docs/backup.md").read_text()) if block.place == store)
     program(OTHER_STORES[store][0].split()[0])
-    with start_cluster(1) as cluster, kvclient.connect_sync(cluster.uri) as kv:
+    with start_cluster(1) as cluster, harness.connect_sync(cluster) as kv:
         port = free_base_port(1)
         start, find, fill = (text.format(port=port, place=tmp_path) for text in OTHER_STORES[store])
         with harness.running(*start.split()):

@@ -17,7 +17,7 @@ def test_recipe_does_what_its_page_says(cluster: Playground, recipe: Example) ->
     """Twice, as somebody would who tries it: what the first time left behind is in nobody's way."""
     assert "assert " in recipe.code
     for _ in range(2):
-        recipe.run(f"{cluster.uri}?timeout={harness.REQUEST_TIMEOUT_S}")
+        recipe.run(harness.uri(cluster))
 
 
 def test_recipes_are_one_for_each_section() -> None:

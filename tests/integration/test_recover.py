@@ -34,7 +34,7 @@ def log_of(data: Path) -> dict[str, bytes]:
 
 def stored(cluster: Playground) -> dict[bytes, bytes]:
     """All keys, by strong reads."""
-    with kvclient.connect_sync(cluster.uri) as kv:
+    with harness.connect_sync(cluster) as kv:
         return {item.key: item.value for item in kv.range(prefix="order/")}
 
 
@@ -51,7 +51,7 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
     """The command explains first, and changes nothing before the cluster's id is typed. Then all that the survivor had is
     served, and a node that lost its disk gets everything back."""
     with start_cluster() as cluster:
-        with kvclient.connect_sync(cluster.uri) as kv:
+        with harness.connect_sync(cluster) as kv:
             for key, value in KEYS.items():
                 kv.put(key, value)
             with kv.watch(key) as watch:
@@ -72,7 +72,7 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
         cluster.start("n1")
         cluster.wait_serving()
         assert stored(cluster) == KEYS
-        with kvclient.connect_sync(cluster.uri) as kv, kv.watch(key, resume=token) as watch:
+        with harness.connect_sync(cluster) as kv, kv.watch(key, resume=token) as watch:
             assert [type(watch.next(timeout=10)) for _ in range(2)] == [kvclient.Change, kvclient.Resync]
 
         start_and_await_refusal(cluster, "n2", f"To take it in: kvctl node add n2={n2.address}")

@@ -94,7 +94,7 @@ async def _load(cluster: Playground, clients: Path) -> str:
     """Some of everything; then a leader is killed, is missed, and comes back: its name."""
     provider = TracerProvider(resource=Resource.create({"service.name": "shop"}))
     provider.add_span_processor(BatchSpanProcessor(JsonLinesExporter(clients, size_bytes_max=1 << 24, kept=1)))
-    async with kvclient.connect(f"{cluster.uri}?transport={harness.TRANSPORT}", tracer_provider=provider) as client:
+    async with kvclient.connect(harness.uri(cluster), tracer_provider=provider) as client:
         for number in range(PUTS):
             await client.put(f"report/{number}", "x")
         for number in range(GETS):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 
-import kvclient
 from kvctl.admin import Admin
 from kvctl.availability.ask import collect
 from kvctl.availability.merge import availability
@@ -31,7 +30,7 @@ async def test_rolling_restart_under_load_fails_nothing_and_transfers_leadership
     The load uses both clients, and a third client that is connected only to the leader of its one shard.
     """
     with start_cluster(settings=STABLE_LEADERS, prepare=extend_stop_limits) as cluster:
-        with kvclient.connect_sync(f"{cluster.uri}?timeout={harness.REQUEST_TIMEOUT_S}") as blocking:
+        with harness.connect_sync(cluster) as blocking:
             async with harness.connect(cluster) as client, harness.connect(cluster) as lonely:
                 async with (
                     gaps.Load(client, cluster.shards, CALLERS) as load,

@@ -51,7 +51,7 @@ async def test_cluster_under_load_gets_tls_and_another_authority_without_a_faile
     with start_cluster(directory=tmp_path, shards=4, transport="kvwire") as cluster:
         authority = certify(cluster)
         admin = Credentials.read(authority.directory / "admin")
-        uri = f"{cluster.uri}?timeout=30&transport={transport}"
+        uri = harness.uri(cluster, transport=transport)
         async with AsyncExitStack() as stack:
             plain = await stack.enter_async_context(kvclient.connect(uri))
             async with harness.Writers(plain, "plain") as before:

@@ -148,7 +148,7 @@ class House:
 
     def connect(self, credentials: Credentials, transport: str = "kvwire") -> kvclient.AsyncClient:
         """The SDK."""
-        return kvclient.connect(f"{self.cluster.uri}?timeout=20&transport={transport}", credentials=credentials)
+        return kvclient.connect(harness.uri(self.cluster, transport=transport), credentials=credentials)
 
 
 def path_of(method: Any) -> str:

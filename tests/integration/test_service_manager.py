@@ -14,6 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import harness
+
 WATCHDOG_S = 1.0
 
 
@@ -40,6 +42,7 @@ class Service:
         """The configuration, with `more` behind it."""
         self.config.write_text(
             f'[node]\nname = "n1"\nlisten = "127.0.0.1:{self.port}"\ndata_dir = "{self.config.with_name(directory)}"\n'
+            f'transport = "{harness.TRANSPORT}"\n'
             f'[cluster]\nid = "alone"\nshards = 2\nreplication_factor = 1\n[storage]\nballast_size_bytes = 0\n{more}'
         )
 

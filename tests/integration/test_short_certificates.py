@@ -12,6 +12,8 @@ from tests.support.cluster import create_cluster
 from tests.support.pki import DAY, Issued
 from tests.support.secured import SETTINGS, kvctl
 
+pytestmark = pytest.mark.any_transport
+
 
 def test_health_follows_the_share_of_the_lifetime_that_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is silent at a third, warns at a tenth, and fails at a fiftieth."""

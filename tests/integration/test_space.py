@@ -25,7 +25,7 @@ SETTINGS = {**harness.SMALL_STORAGE, "storage.segment_size_bytes": MIB, "storage
 
 def kvctl(cluster: Playground, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run kvctl against the cluster."""
-    command = [sys.executable, "-m", "kvctl", "--endpoints", cluster.uri, *arguments]
+    command = [sys.executable, "-m", "kvctl", "--endpoints", ",".join(cluster.endpoints), *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
 
 
@@ -54,7 +54,7 @@ def test_full_file_system_is_emptied_and_compacted(transport: str) -> None:
     with (
         harness.small_file_system(16 * MIB) as directory,
         start_cluster(1, SETTINGS, directory, shards=1, transport=transport) as cluster,
-        kvclient.connect_sync(cluster.uri) as kv,
+        harness.connect_sync(cluster, transport) as kv,
     ):
         fill(cluster, kv, 1000)
         assert "n1 is full" in kvctl(cluster, "health").stdout
@@ -76,12 +76,12 @@ def test_full_file_system_is_emptied_and_compacted(transport: str) -> None:
 def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
     """The log keeps its two segments although the directory exceeds the quota."""
     with start_cluster(1, {**SETTINGS, "storage.quota_bytes": 16 * MIB}) as cluster:
-        with kvclient.connect_sync(cluster.uri) as kv:
+        with harness.connect_sync(cluster) as kv:
             fill(cluster, kv, 50_000)
         cluster.down()
         Playground.create(cluster.directory, settings={"storage.quota_bytes": 6 * MIB})
         cluster.up()
-        with kvclient.connect_sync(cluster.uri) as kv:
+        with harness.connect_sync(cluster) as kv:
             with pytest.raises(NoSpace, match=r"storage\.quota_bytes limits it"):
                 kv.put("new", "1")
             invited = kvctl(cluster, "node", "add", "n2=127.0.0.1:1")
@@ -94,11 +94,11 @@ def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
 
 def test_kill_during_a_compaction_loses_nothing() -> None:
     """The node restarts on its old file, removes the unfinished copy, and can be compacted again."""
-    with start_cluster(1, SETTINGS, shards=1) as cluster, kvclient.connect_sync(cluster.uri) as kv:
+    with start_cluster(1, SETTINGS, shards=1) as cluster, harness.connect_sync(cluster) as kv:
         for number in range(60):
             kv.put(f"key/{number}", bytes(1_000_000))
         store = cluster.node("n1").data_path / "store"
-        command = [sys.executable, "-m", "kvctl", "--endpoints", cluster.uri, "node", "compact"]
+        command = [sys.executable, "-m", "kvctl", "--endpoints", ",".join(cluster.endpoints), "node", "compact"]
 
         def is_frozen_during_a_compaction() -> bool:
             # The compaction may finish before this process gets to look. In that case the test starts another one.
@@ -128,7 +128,7 @@ def test_writes_resume_after_scattered_deletes() -> None:
     with (
         harness.small_file_system(16 * MIB) as directory,
         start_cluster(1, {**SETTINGS, "tracing.file": ""}, directory, shards=1) as cluster,
-        kvclient.connect_sync(cluster.uri) as kv,
+        harness.connect_sync(cluster) as kv,
     ):
         fill(cluster, kv, 800)
         keys = [item.key for item in kv.range(prefix="fill/")]
@@ -159,7 +159,7 @@ def test_token_is_revoked_on_a_full_store(tmp_path: Path) -> None:
         secured.kvctl(cluster, "role", "set", "reader", "--read", "fill/")
         secured.kvctl(cluster, "user", "set", "app", "reader")
         token = secured.kvctl(cluster, "token", "new", "app")
-        with kvclient.connect_sync(cluster.uri) as kv:
+        with harness.connect_sync(cluster) as kv:
             fill(cluster, kv, 20_000)
         assert token["id"] in str(secured.kvctl(cluster, "token", "list"))
         secured.kvctl(cluster, "token", "revoke", token["id"])
@@ -175,7 +175,7 @@ def test_follower_without_room_for_its_backlog_catches_up_after_deletes() -> Non
             (small / "data").mkdir(mode=0o700)
             cluster.node("n3").data_path.symlink_to(small / "data")
 
-        with start_cluster(3, SETTINGS, shards=2, prepare=prepare) as cluster, kvclient.connect_sync(cluster.uri) as kv:
+        with start_cluster(3, SETTINGS, shards=2, prepare=prepare) as cluster, harness.connect_sync(cluster) as kv:
             cluster.kill("n3")
             for number in range(180):
                 kv.put(f"fill/{number}", bytes(100_000), timeout=60)

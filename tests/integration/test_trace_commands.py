@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -49,9 +48,7 @@ async def traced_client(cluster: Playground, file: Path) -> AsyncIterator[kvclie
     provider = TracerProvider(resource=Resource({"service.name": "shop", "service.instance.id": "shop-1"}))
     provider.add_span_processor(BatchSpanProcessor(JsonLinesExporter(file)))
     try:
-        async with kvclient.connect(
-            f"{cluster.uri}?timeout=20&transport={harness.TRANSPORT}", tracer_provider=provider
-        ) as client:
+        async with kvclient.connect(harness.uri(cluster), tracer_provider=provider) as client:
             yield client
     finally:
         provider.shutdown()
@@ -60,8 +57,7 @@ async def traced_client(cluster: Playground, file: Path) -> AsyncIterator[kvclie
 def kvctl(cluster: Playground, *arguments: str) -> Any:
     """What the program prints with -o json, in a process of its own."""
     command = [sys.executable, "-m", "kvctl", *arguments, "-o", "json", "-e", ",".join(cluster.endpoints), "-t", "30"]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
-    done = subprocess.run(command, capture_output=True, text=True, env=environment)
+    done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
 

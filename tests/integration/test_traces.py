@@ -49,7 +49,7 @@ async def load(cluster: Playground, path: Path) -> None:
     """Every kind of operation, alone and many at once, each traced by its client into a file."""
     provider = TracerProvider(shutdown_on_exit=False)
     provider.add_span_processor(SimpleSpanProcessor(JsonLinesExporter(path)))
-    async with kvclient.connect(f"{cluster.uri}?timeout=10", tracer_provider=provider) as kv:
+    async with kvclient.connect(harness.uri(cluster), tracer_provider=provider) as kv:
         for number in range(20):
             await kv.put(f"alone{number}", "x")
             await kv.get(f"alone{number}")
@@ -210,7 +210,7 @@ def test_spans_reach_a_collector_over_otlp(tmp_path: Path) -> None:
         # A node that stops waits 0.3 s for its last export, which on a busy machine may not even suffice to connect.
         command = node_command("daemon.SPANS_MAX = 30.0")
         with create_cluster(tmp_path / "cluster", 1, 1, settings, command=command) as cluster:
-            with kvclient.connect_sync(f"{cluster.uri}?timeout=10") as kv:
+            with harness.connect_sync(cluster) as kv:
                 kv.put("collected", "x")
             cluster.down(timeout_s=60)
     finally:

@@ -47,7 +47,7 @@ def test_watch_and_mirror_on_threads_follow_and_leave_nothing_behind(cluster: Pl
     """The largest value too, with its predecessor."""
     large = bytes(1024 * 1024)
     before = set(threading.enumerate())
-    with kvclient.connect_sync(cluster.uri) as kv:
+    with harness.connect_sync(cluster) as kv:
         kv.put("threads/1", large)
         with kv.mirror("threads/") as mirror:
             for change in kv.watch(prefix="threads/", snapshot=True, previous=True):
@@ -133,7 +133,7 @@ def test_kvctl_watch_prints_a_line_a_change_until_ctrl_c(cluster: Playground, sy
 
 def test_loop_that_is_collected_within_the_sdk_ends_its_watch(cluster: Playground) -> None:
     """The collector may run on the thread that has the mutex."""
-    with kvclient.connect_sync(cluster.uri) as kv:
+    with harness.connect_sync(cluster) as kv:
         kv.put("collected", "")
         changes = iter(kv.watch("collected", snapshot=True))
         next(changes)

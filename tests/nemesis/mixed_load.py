@@ -217,7 +217,7 @@ async def main(cluster: Playground) -> int:
     over = asyncio.Event()
     loop = asyncio.get_running_loop()
     loop.add_reader(sys.stdin, over.set)
-    with kvclient.connect_sync(f"{cluster.uri}?transport={harness.TRANSPORT}") as blocking:
+    with harness.connect_sync(cluster) as blocking:
         async with harness.connect(cluster) as kv:
             load = MixedLoad(cluster, kv, blocking)
             await load.prepare()

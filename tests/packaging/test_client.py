@@ -12,6 +12,7 @@ import pytest
 
 from kvctl.playground.cluster import Playground
 from tests.packaging.stage import built
+from tests.support import harness
 from tools import wheels
 
 ABSENT = (
@@ -102,12 +103,12 @@ def test_client_modules_without_extras_can_all_be_imported(python: Path) -> None
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
 def test_client_with_asyncio_reads_what_it_wrote(python: Path, node: Playground, transport: str) -> None:
     """Put, get, a transaction, an eventual write and a range, over both transports."""
-    assert _run(python, ASYNCIO, f"{node.uri}?transport={transport}") == "hello True True\n"
+    assert _run(python, ASYNCIO, harness.uri(node, transport=transport)) == "hello True True\n"
 
 
 def test_client_with_threads_reads_what_they_wrote(python: Path, node: Playground) -> None:
     """Threads share a client."""
-    assert _run(python, THREADS, node.uri) == f"{sum(range(20))}\n"
+    assert _run(python, THREADS, harness.uri(node)) == f"{sum(range(20))}\n"
 
 
 @pytest.mark.parametrize("arguments", [(), ("get", "greeting"), ("--help",)])

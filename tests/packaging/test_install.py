@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-import kvclient
 from kvctl.playground.cluster import Playground
 from tests.packaging.stage import ROOT, SYSTEM_PYTHON, copy_of, make, python_of
+from tests.support import harness
 from tests.support.cluster import create_cluster
 from tools import install
 from tools.install import Layout
@@ -168,7 +168,7 @@ def test_upgrade_under_a_running_node_leaves_it_what_it_was_started_from(
     )
     command = [str(kvnode), "run", "--config", "{config}"]
     cluster = create_cluster(room / "node", 1, 2, None, command=command)
-    with cluster, kvclient.connect_sync(cluster.uri) as kv:
+    with cluster, harness.connect_sync(cluster) as kv:
         kv.put("before", "upgrade")
         monkeypatch.setattr(install, "_make_environment", lambda *arguments: None)
         install.install(layout)

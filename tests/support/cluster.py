@@ -135,5 +135,5 @@ async def client(cluster: Playground) -> AsyncIterator[kvclient.AsyncClient]:
 @pytest.fixture
 def sync_client(cluster: Playground) -> Iterator[kvclient.Client]:
     """Connect the blocking client to `cluster`."""
-    with kvclient.connect_sync(f"{cluster.uri}?timeout={harness.REQUEST_TIMEOUT_S}") as connected:
+    with harness.connect_sync(cluster) as connected:
         yield connected

@@ -461,9 +461,14 @@ class FakeCluster:
         return (1 + max(shard.last for shard in self.shards)) << 16
 
     @property
+    def endpoints(self) -> str:
+        """The addresses of the nodes, separated by commas."""
+        return ",".join(node.address for node in self.nodes.values())
+
+    @property
     def uri(self) -> str:
-        """For `kvclient.connect`."""
-        return "kv://" + ",".join(node.address for node in self.nodes.values())
+        """The URI for `kvclient.connect`. Its timeout only guards against a hang; a busy machine can exceed the default."""
+        return f"kv://{self.endpoints}?timeout=30"
 
     def calls(self, name: str) -> int:
         """How many RPCs of that name all nodes took."""

@@ -133,9 +133,19 @@ async def eventually(condition: Callable[[], object], what: str) -> None:
     await until_async(probe, what=what)
 
 
+def uri(cluster: Playground, timeout_s: float = REQUEST_TIMEOUT_S, transport: str = TRANSPORT) -> str:
+    """Return the cluster's URI with the timeout and the transport of this test run, instead of the SDK's defaults."""
+    return f"{cluster.uri}?timeout={timeout_s}&transport={transport}"
+
+
 def connect(cluster: Playground, timeout_s: float = REQUEST_TIMEOUT_S, transport: str = TRANSPORT) -> kvclient.AsyncClient:
-    """The SDK's asynchronous client."""
-    return kvclient.connect(f"{cluster.uri}?timeout={timeout_s}&transport={transport}")
+    """Return an asyncio client of the cluster."""
+    return kvclient.connect(uri(cluster, timeout_s, transport))
+
+
+def connect_sync(cluster: Playground, transport: str = TRANSPORT) -> kvclient.Client:
+    """Return a blocking client of the cluster."""
+    return kvclient.connect_sync(uri(cluster, transport=transport))
 
 
 # One node at a time.

@@ -11,7 +11,7 @@ import kvclient
 from tests.systemd.deployment import CERTIFICATES, Hosts
 from tests.systemd.lab.network import OWN_ADDRESS
 
-URI = "kv://10.0.0.1:7401,10.0.0.2:7401,10.0.0.3:7401?timeout=10"
+URI = "kv://10.0.0.1:7401,10.0.0.2:7401,10.0.0.3:7401?timeout=30"
 OUTSIDE = "192.0.2.254"
 """An address that is not private, which reaches the hosts all the same."""
 

@@ -30,5 +30,5 @@ def carried_by(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) 
 @pytest_asyncio.fixture
 async def kv(cluster: FakeCluster) -> AsyncIterator[kvclient.AsyncClient]:
     """A client of `cluster` that has its map already, and always takes the nearest node."""
-    async with kvclient.AsyncClient(parse_uri(f"{cluster.uri}?timeout=30"), rng=Unadventurous()) as client:
+    async with kvclient.AsyncClient(parse_uri(cluster.uri), rng=Unadventurous()) as client:
         yield client

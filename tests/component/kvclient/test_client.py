@@ -348,7 +348,7 @@ async def test_client_without_open_connects_with_its_first_operation(cluster: Fa
 async def test_open_nobody_there_says_so_at_once_and_names_every_address() -> None:
     """A wrong address shows when the client is opened, not after its time-out. Who gives a time-out waits for the cluster."""
     async with FakeCluster(nodes=2) as cluster:
-        uri = cluster.uri
+        uri = f"kv://{cluster.endpoints}"
     with pytest.raises(errors.Unavailable) as caught:
         async with asyncio.timeout(60):
             await kvclient.connect(f"{uri}?timeout=3600").__aenter__()
@@ -367,7 +367,7 @@ async def test_open_nobody_there_says_so_at_once_and_names_every_address() -> No
 async def test_open_first_address_swallows_everything_the_second_is_asked_soon(cluster: FakeCluster) -> None:
     """A host that hangs takes connections and never answers: it costs a moment, not its time-out."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        uri = f"kv://127.0.0.1:{silent.getsockname()[1]},{cluster.uri.removeprefix('kv://')}?timeout=60"
+        uri = f"kv://127.0.0.1:{silent.getsockname()[1]},{cluster.endpoints}?timeout=60"
         async with kvclient.connect(uri) as kv:
             await kv.put("k", "v")
 

@@ -100,7 +100,7 @@ async def test_large_values_do_not_share_a_batch_beyond_its_bound() -> None:
 
 async def test_batch_of_more_than_the_limit_leaves_in_several_calls() -> None:
     """The builder takes any number; calls grow with the window, up to the protocol's 1,024."""
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(f"{cluster.uri}?timeout=600") as kv:
+    async with FakeCluster(nodes=1) as cluster, kvclient.connect(f"kv://{cluster.endpoints}?timeout=600") as kv:
         batch = kv.batch()
         for number in range(2_500):
             batch.put(f"k{number}", b"")

@@ -28,7 +28,7 @@ async def later(count: int) -> AsyncIterator[tuple[str, str]]:
 
 async def test_put_many_writes_a_mapping_an_iterable_and_an_async_iterable(cluster: FakeCluster) -> None:
     """However many there are; it says how many."""
-    async with kvclient.connect(f"{cluster.uri}?timeout=60") as kv:
+    async with kvclient.connect(f"kv://{cluster.endpoints}?timeout=60") as kv:
         assert await kv.put_many({"a": "1", b"b": b"2"}) == 2
         assert await kv.put_many(pairs()) == COUNT == await kv.count(prefix="k")
         assert await kv.put_many(later(3), consistency="eventual") == 3
@@ -47,7 +47,7 @@ async def test_put_many_an_item_fails_the_error_says_where_to_go_on(cluster: Fak
     for node in cluster.nodes.values():
         for failing in (b"k1500", b"k1003"):
             node.refusals.append((lambda kind, key, failing=failing: key == failing, NO_SPACE))  # type: ignore[misc]
-    async with kvclient.connect(f"{cluster.uri}?timeout=60") as kv:
+    async with kvclient.connect(f"kv://{cluster.endpoints}?timeout=60") as kv:
         with pytest.raises(errors.NoSpace) as caught:
             await kv.put_many(source())
         assert (caught.value.position, caught.value.key) == (1_003, b"k1003")
@@ -83,8 +83,8 @@ async def test_put_many_wrong_item_or_broken_source_all_before_it_is_written(clu
 async def test_put_many_nobody_there_nothing_is_written() -> None:
     """An error of the whole batch has a position, too."""
     async with FakeCluster(nodes=1) as cluster:
-        uri = cluster.uri
-    kv = kvclient.connect(f"{uri}?timeout=0.2")
+        endpoints = cluster.endpoints
+    kv = kvclient.connect(f"kv://{endpoints}?timeout=0.2")
     with pytest.raises(errors.KvError) as caught:
         await kv.put_many(pairs(3))
     assert caught.value.position == 0
@@ -119,7 +119,7 @@ async def test_get_default_and_exists_tell_an_absent_key(cluster: FakeCluster) -
 
 async def test_delete_prefix_deletes_what_begins_with_it_and_counts(cluster: FakeCluster) -> None:
     """More than a page of keys; every key there is only if that is said."""
-    async with kvclient.connect(f"{cluster.uri}?timeout=60") as kv:
+    async with kvclient.connect(f"kv://{cluster.endpoints}?timeout=60") as kv:
         await kv.put_many([*pairs(1_005), ("other", "1")])
         assert await kv.delete(prefix="k") == 1_005
         assert await kv.delete(prefix="k") == 0
@@ -159,7 +159,7 @@ async def test_json_goes_in_and_comes_out_and_an_error_names_the_key(cluster: Fa
 
 async def test_range_backwards_goes_over_pages_and_keeps_its_limit(cluster: FakeCluster) -> None:
     """From the last key to the first."""
-    async with kvclient.connect(f"{cluster.uri}?timeout=60") as kv:
+    async with kvclient.connect(f"kv://{cluster.endpoints}?timeout=60") as kv:
         await kv.put_many(pairs(1_100))
         keys = [item.key async for item in kv.range(prefix="k", reverse=True, keys_only=True)]
         assert keys == [f"k{number:04}".encode() for number in reversed(range(1_100))]
@@ -170,7 +170,7 @@ async def test_range_backwards_goes_over_pages_and_keeps_its_limit(cluster: Fake
 
 def test_blocking_client_has_all_of_it() -> None:
     """The same operations, with plain iterables."""
-    with running_cluster() as (cluster, _), kvclient.connect_sync(f"{cluster.uri}?timeout=60") as kv:
+    with running_cluster() as (cluster, _), kvclient.connect_sync(f"kv://{cluster.endpoints}?timeout=60") as kv:
         assert kv.put_many(pairs()) == COUNT
         found = kv.get_many(["k0001", "none"])
         assert [value and value.json() for value in found.values()] == [1, None]

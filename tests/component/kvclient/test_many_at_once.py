@@ -19,7 +19,7 @@ from tests.support.fake_network import on_fake_network
 @on_fake_network
 async def test_what_waits_in_the_client_keeps_its_time_a_callers_own_time_out_holds_for_all() -> None:
     """The bound is taken by writes that a node does not answer: the next one waits longer than it may take, and succeeds."""
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(f"{cluster.uri}?timeout=1") as kv:
+    async with FakeCluster(nodes=1) as cluster, kvclient.connect(f"kv://{cluster.endpoints}?timeout=1") as kv:
         held = asyncio.Event()
         cluster.nodes["n1"].faults.extend(Fault(stall=held) for _ in range(2))
         batch = kv.batch()
@@ -74,7 +74,7 @@ async def _set(event: asyncio.Event) -> None:
 
 async def test_overloaded_node_has_fewer_at_once_and_callers_do_not_notice(cluster: FakeCluster) -> None:
     """Refusals halve what is under way; the operations are tried again, and all succeed."""
-    async with kvclient.connect(f"{cluster.uri}?timeout=60") as kv:
+    async with kvclient.connect(f"kv://{cluster.endpoints}?timeout=60") as kv:
         for node in cluster.nodes.values():
             node.faults.extend(Fault(before=OVERLOADED) for _ in range(3))
         assert len(await asyncio.gather(*(kv.put(f"k{number}", "x") for number in range(100)))) == 100

@@ -248,7 +248,7 @@ def interrupted_at(line: int, operate: Callable[[], Any]) -> bool:
 def test_sync_client_interrupted_anywhere_works_on(running: Running) -> None:
     """Time limits and Ctrl-C raise between any two lines: the next operation finds a slot, a queue and a name for itself."""
     cluster, _ = running
-    with kvclient.connect_sync(f"{cluster.uri}?timeout=60&pipeline=1") as kv:
+    with kvclient.connect_sync(f"kv://{cluster.endpoints}?timeout=60&pipeline=1") as kv:
 
         def try_put() -> bool:
             # A lost slot is reclaimed by the first attempt after its timeout, which is therefore short and may expire.

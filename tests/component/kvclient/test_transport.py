@@ -30,7 +30,7 @@ def carriers(cluster: FakeCluster) -> set[str]:
 @pytest.mark.parametrize("transport", TRANSPORTS)
 async def test_connect_transport_in_the_address_carries_all_calls(cluster: FakeCluster, transport: str) -> None:
     """The first question for the map as well as operations and batches."""
-    async with kvclient.connect(f"{cluster.uri}?transport={transport}") as kv:
+    async with kvclient.connect(f"{cluster.uri}&transport={transport}") as kv:
         await kv.put("k", "v")
         assert not [one for one in await kv.batch().get("k").get("j").run() if isinstance(one, errors.KvError)]
     assert carriers(cluster) == {transport}
@@ -41,7 +41,7 @@ async def test_connect_sync_transport_in_the_address_carries_all_calls(cluster: 
     """One address serves both kinds of clients."""
 
     def put() -> None:
-        with kvclient.connect_sync(f"{cluster.uri}?transport={transport}") as kv:
+        with kvclient.connect_sync(f"{cluster.uri}&transport={transport}") as kv:
             kv.put("k", "v")
             assert not [one for one in kv.batch().get("k").get("j").run() if isinstance(one, errors.KvError)]
 
@@ -63,7 +63,7 @@ def _proxies(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("transport", TRANSPORTS)
 async def test_connect_with_a_proxy_in_the_environment_goes_straight_to_the_node(cluster: FakeCluster, transport: str) -> None:
     """A proxy is for the web, and seldom lets anybody back into the private network where the nodes are."""
-    async with kvclient.connect(f"{cluster.uri}?transport={transport}") as kv:
+    async with kvclient.connect(f"{cluster.uri}&transport={transport}") as kv:
         await kv.put("k", "v")
 
 
@@ -81,7 +81,7 @@ async def test_connect_sync_with_a_proxy_in_the_environment_goes_straight_to_the
 @pytest.mark.parametrize("transport", TRANSPORTS)
 async def test_put_nobody_listening_certainly_did_not_happen(transport: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The transport's own word that it could not connect makes a failed write definite."""
-    async with FakeCluster(nodes=2) as cluster, kvclient.connect(f"{cluster.uri}?transport={transport}") as kv:
+    async with FakeCluster(nodes=2) as cluster, kvclient.connect(f"{cluster.uri}&transport={transport}") as kv:
         await kv.put("k", "1", consistency="eventual")
         for node in cluster.nodes.values():
             await node.stop()
@@ -107,7 +107,7 @@ def test_connect_sync_under_eventlet_is_refused_by_name(monkeypatch: pytest.Monk
 @pytest.mark.parametrize("transport", TRANSPORTS)
 async def test_cancel_scope_absorbs_the_cancellation_of_its_call(cluster: FakeCluster, transport: str) -> None:
     """grpcio 1.86.1 replaces a cancellation by a new one, which anyio 4.16.0 lets escape from its scope."""
-    async with kvclient.connect(f"{cluster.uri}?transport={transport}") as kv:
+    async with kvclient.connect(f"{cluster.uri}&transport={transport}") as kv:
         node, stall = cluster.leader_of("k"), asyncio.Event()
         await kv.get("k")
         node.faults.append(Fault(stall=stall))

@@ -167,11 +167,6 @@ class AdminCluster(FakeCluster):
         super().__init__(nodes, shards)
         self.nodes = {name: AdminNode(self, name) for name in self.nodes}
 
-    @property
-    def endpoints(self) -> str:
-        """For --endpoints."""
-        return self.uri.removeprefix("kv://")
-
     def refuse_next(self, refusal: Refusal) -> None:
         """The next operation on a key fails so, at whatever node."""
         for node in self.nodes.values():

@@ -24,7 +24,7 @@ def virtual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def run_load(cluster: FakeCluster, operations: int = 60, timeout_s: float = 5.0) -> Load:
     """So many operations, as fast as they come due."""
-    async with kvclient.connect(f"{cluster.uri}?timeout={timeout_s}") as client:
+    async with kvclient.connect(f"kv://{cluster.endpoints}?timeout={timeout_s}") as client:
         load = Load(client, rate=2000.0)
         asyncio.get_running_loop().call_later(operations / load.rate, load.stop)
         await load.run()

@@ -26,7 +26,7 @@ class FakePlayground:
 
     def __init__(self, cluster: AdminCluster, do: Callable[[Any], Any]) -> None:
         self.cluster, self._do = cluster, do
-        self.names, self.shards, self.uri = list(cluster.nodes), len(cluster.shards), cluster.uri
+        self.names, self.shards, self.uri = list(cluster.nodes), len(cluster.shards), f"kv://{cluster.endpoints}"
         self._away: set[str] = set()
 
     @property

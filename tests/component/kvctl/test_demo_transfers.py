@@ -28,7 +28,7 @@ def play(disturb: Callable[[FakeCluster, Transfers], Awaitable[None]], timeout_s
     """Transfers for a while, disturbed in their middle: what they saw, and whether the book is right in the end."""
 
     async def scenario() -> tuple[Transfers, bool]:
-        async with FakeCluster() as cluster, kvclient.connect(f"{cluster.uri}?timeout={timeout_s}") as client:
+        async with FakeCluster() as cluster, kvclient.connect(f"kv://{cluster.endpoints}?timeout={timeout_s}") as client:
             transfers = Transfers(client)
             await transfers.open()
             running = asyncio.create_task(transfers.run())

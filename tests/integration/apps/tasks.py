@@ -9,7 +9,7 @@ from celery.worker.request import Request
 
 import kvclient
 
-kv = kvclient.connect_sync(os.environ["APP_URI"] + "?timeout=30")
+kv = kvclient.connect_sync(os.environ["APP_URI"])
 kv.get("celery/at-import")
 app = Celery(broker="filesystem://")
 app.conf.broker_transport_options = {

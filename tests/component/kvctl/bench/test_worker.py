@@ -53,7 +53,7 @@ async def work(
 
 def at(cluster: FakeCluster, **changes: Any) -> Plan:
     """A plan for the cluster."""
-    return plan(endpoints=tuple(cluster.uri.removeprefix("kv://").split(",")), **changes)
+    return plan(endpoints=tuple(cluster.endpoints.split(",")), **changes)
 
 
 async def test_worker_loads_measures_and_cleans_up_its_own_keys_only() -> None:
