@@ -17,13 +17,8 @@ from kvnode.types import Seconds
 INTERVAL_MIN: Seconds = 60.0
 TIME_SHARE_MAX = 1 / 2_000
 """A full collection stops the event loop, so collections get at most this share of the time."""
-
-
-def release_free_memory() -> None:
-    """Return the free pages of the C heap to the kernel. Otherwise glibc keeps each arena at its peak size."""
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # Only glibc has this function.
-    if trim is not None:
-        trim(ctypes.c_size_t(0))
+_MALLOC_TRIM = getattr(ctypes.CDLL(None), "malloc_trim", None)
+"""Returns the free pages of the C heap to the kernel. Only glibc has it, and otherwise keeps each arena at its peak size."""
 
 
 async def collect_periodically(cpu_time: Callable[[], Seconds] = time.thread_time) -> None:
@@ -33,5 +28,6 @@ async def collect_periodically(cpu_time: Callable[[], Seconds] = time.thread_tim
         await asyncio.sleep(max(INTERVAL_MIN, duration / TIME_SHARE_MAX))
         began = cpu_time()
         gc.collect()
-        release_free_memory()
+        if _MALLOC_TRIM is not None:
+            _MALLOC_TRIM(ctypes.c_size_t(0))
         duration = cpu_time() - began

@@ -7,16 +7,20 @@ from __future__ import annotations
 
 import asyncio
 import collections
+import contextlib
 import gc
 import itertools
+import ssl
 import tracemalloc
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any
 
 import grpc
 import pytest
 
+import kvwire
+from tests.wire.certificates import authority
 from tests.wire.clock import eventually, guard_s
 from tests.wire.pairs import (
     FOREVER_S,
@@ -160,22 +164,47 @@ async def test_calls_of_every_fate_leave_no_objects(rig: Rig) -> None:
         await asyncio.sleep(0.5)  # Each side ends a call in its own time.
 
 
-@pytest.mark.usefixtures("virtual_clock")
-async def test_answered_call_is_freed_without_the_garbage_collector(rig: Rig) -> None:
+@pytest.fixture
+def _no_garbage_collector() -> Iterator[None]:
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.mark.usefixtures("virtual_clock", "_no_garbage_collector")
+@pytest.mark.parametrize("is_answered", [True, False])
+async def test_ended_call_is_freed_without_the_garbage_collector(rig: Rig, is_answered: bool) -> None:
     """A reference cycle per call would keep each call and its task until a collection, which fragments a node's heap."""
     contexts: list[weakref.ref[Context]] = []
 
     async def echo(request: bytes, context: Context) -> bytes:
         contexts.append(weakref.ref(context))
+        await asyncio.sleep(0 if is_answered else FOREVER_S)
         return request
 
-    call = await rig.unary_unary(echo)
-    gc.disable()
+    method = await rig.unary_unary(echo)
+    with contextlib.suppress(grpc.RpcError):
+        await soon(method(b"x", timeout=1))
+    await eventually(lambda: contexts[0]() is None)
+
+
+@pytest.mark.usefixtures("virtual_clock", "_no_garbage_collector")
+async def test_closed_connection_frees_its_tls_state_without_the_garbage_collector() -> None:
+    """OpenSSL's buffers are the largest part of a connection."""
+    states: list[weakref.ref[ssl.SSLObject]] = []
+    credentials = kvwire.ssl_server_credentials([authority().server])
+    assert credentials.context is not None
+    credentials.context.sni_callback = lambda state, *_: states.append(weakref.ref(state))
+    server = kvwire.server()
+    port = server.add_secure_port("127.0.0.1:0", credentials)
+    await server.start()
     try:
-        await soon(call(b"x"))
-        await eventually(lambda: contexts[0]() is None)
+        trust, options = kvwire.ssl_channel_credentials(authority().root), [("grpc.ssl_target_name_override", "localhost")]
+        async with kvwire.secure_channel(f"127.0.0.1:{port}", trust, options) as channel:
+            await soon(channel.channel_ready())
+        await eventually(lambda: states[0]() is None)
     finally:
-        gc.enable()
+        await server.stop(0)
 
 
 @pytest.mark.slow

@@ -57,17 +57,18 @@ class ClientLink(Link):
 
     def connection_lost(self, error: Exception | None) -> None:
         """Fail the attempt to connect if the server has not sent its SETTINGS yet."""
+        transport = self.transport
         super().connection_lost(error)
         if not self.settled.done():
-            self.settled.set_exception(self._why_unsettled(error))
+            self.settled.set_exception(self._why_unsettled(error, transport))
             self.settled.exception()  # Mark it as retrieved: the attempt may have been cancelled.
 
-    def _why_unsettled(self, error: Exception | None) -> OSError:
+    def _why_unsettled(self, error: Exception | None, transport: asyncio.Transport | None) -> OSError:
         if isinstance(error, ssl.SSLError):  # In TLS 1.3, the alert about a client's certificate follows the handshake.
             return error
         if self.connection.received_at > 0:
             return OSError(NO_GRPC)
-        if isinstance(self.transport, Tls):
+        if isinstance(transport, Tls):
             return OSError(CLOSED_AFTER_HANDSHAKE)
         return ConnectionResetError(errno.ECONNRESET, "closed")
 

@@ -445,6 +445,7 @@ class Connection(Output, Generic[AnyStream]):
         for stream in list(self.streams.values()):
             stream.on_reset(None, why)
         self._tail, self._block, self.has_more = b"", None, False
+        self._decoder.clear_caches()
         self.hold(-self.held)
         self.holds_nothing = True
         self.wants_output()

@@ -98,6 +98,13 @@ class HeaderDecoder:
         """The peer has acknowledged that the dynamic table has no size any more."""
         self._stateful = None
 
+    def clear_caches(self) -> None:
+        """Free the decoded headers of a closed connection."""
+        self.blocks.clear()
+        self._fields.clear()
+        self._beginnings.clear()
+        self._sizes.clear()
+
     def read(self, block: bytes) -> tuple[Head, int]:
         """What is made of a block that is not among `blocks`, and what that cost, in work. What it begins with may be
         remembered, where fields differ each time (a time-out, a trace). Raises as `decode`."""

@@ -101,6 +101,8 @@ class Link(asyncio.Protocol):
         self._finish()
         self.connection.lose(f"the connection is lost: {error}" if error else "the connection is closed")
         self._on_lost(self)
+        # The link and its connection refer to each other, so they stay until a garbage collection. The TLS state need not.
+        self.transport = None
 
     def pause_writing(self) -> None:
         """The peer reads too slowly."""

@@ -57,6 +57,7 @@ async def run(call: ServerCall) -> None:
             call.finish(UNKNOWN, f"the handler of {call.path} ended without an answer")
         if call.callbacks is not None:
             call.call_back(context)
+        call.task = None  # A cancelled task keeps its traceback, whose frames refer to the call.
 
 
 async def _respond(call: ServerCall, outcome: Any) -> None:

@@ -40,7 +40,7 @@ async def unpacked(call: ServerCall, compressed: int, message: bytes) -> bytes:
     """What a compressed message contains, unpacked beside the event loop. Raises `Refused`."""
     unpack = functools.partial(compression.unpack, compressed, message, call.head.encoding, call.message_size_max)
     try:
-        async with call.server.unpacking:  # What is unpacked is counted before more is.
+        async with next(call.server.unpacking):  # What is unpacked is counted before more is.
             content = await call.server.loop.run_in_executor(call.server.unpackers, unpack)
             call.hold(len(content) - call.unpacked_size)  # The handler has done with the one before.
             call.unpacked_size = len(content)

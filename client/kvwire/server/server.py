@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -100,7 +101,8 @@ class Server(grpc.aio.Server):
         self._stopped: asyncio.Event = asyncio.Event()
         self._stopping: asyncio.Task[None] | None = None
         self._unpackers: futures.Executor | None = None
-        self.unpacking = asyncio.Semaphore(UNPACKERS)
+        # With a semaphore, cancelling all waiters at once takes quadratic time on Python 3.14.
+        self.unpacking = itertools.cycle([asyncio.Lock() for _ in range(UNPACKERS)])
         """One for each of the threads that unpack."""
         self._watch: asyncio.TimerHandle | None = None
         self._keepalive: asyncio.TimerHandle | None = None
