@@ -148,7 +148,7 @@ class Revocations:
 
     async def _revoke_one(self) -> None:
         token = await self._admin.add_user("app", read=[PREFIX])
-        key = PREFIX + token.id.encode()
+        key = PREFIX + self._world.namespace + token.id.encode()
         writer = self._stubs[self._admin.node]
         written = await writer.Put(kv_pb2.PutRequest(key=key, value=b"public " + key), timeout=2)
         session = session_ahead(written.served.session, self._rng.choice((3, 10, 30, 100)))

@@ -307,12 +307,12 @@ class Faults:
 
     async def _disk_full(self, node: SimNode) -> None:
         used = sum(node.disk.size(name) for name in node.disk.names())
-        node.disk.capacity_bytes = used + self.rng.choice((0, 4096, 65536))
+        node.disk.capacity_bytes = min(node.disk_size_bytes, used + self.rng.choice((0, 4096, 65536)))
         self._later(0.2, 6.0, self._disk_has_space, node)
 
     @staticmethod
     def _disk_has_space(node: SimNode) -> None:
-        node.disk.capacity_bytes = 2**40
+        node.disk.capacity_bytes = node.disk_size_bytes
 
     def _may_be_lost(self) -> bool:
         return self.world.loop.now > 3.0 and not any(other.lost or other.damage for other in self.world.nodes.values())

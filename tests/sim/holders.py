@@ -135,7 +135,9 @@ class Holders:
         kv, rng, name, value = client.kv, client.rng, client.rng.choice(list(LIMITS)), self._value()
         lock = kv.lock(name, ttl=TTL_S, limit=LIMITS[name], value=value, timeout=rng.choice((None, None, 0, 1.0)))
         self._leases[value] = lock, current_group()
+        is_contended = sum(of == name and not group.killed for of, group in self._inside.values()) >= LIMITS[name]
         async with lock:
+            self._world.counts["contended locks acquired"] += is_contended
             self._on_acquired(name, lock)
             try:
                 await self._world.sleep(rng.choice((0.0, 0.05, 0.3, 0.3, 3.0)))

@@ -98,6 +98,8 @@ class SimNode:
         self.disks += 1
         rng = self.world.loop.random(f"disk {self.name} {self.disks}")
         self.disk = SimulatedDisk(rng, ballast_size_bytes=self.world.config.storage.ballast_size_bytes)
+        self.disk_size_bytes = self.disk.capacity_bytes
+        """The capacity that the disk has when no fault fills it."""
         self.store = MemoryStore(rng)
         self.durable = DurableNode(self.store)
         self.has_joined = self.is_copy = copy is not None
@@ -112,6 +114,7 @@ class SimNode:
 
     def limit_disk(self, capacity_bytes: int) -> None:
         """Make the log and the store share a disk of this size."""
+        self.disk_size_bytes = capacity_bytes
         self.disk.capacity_bytes = capacity_bytes
         self.disk.store_bytes = lambda: self.store.size_bytes
         self.store.free_bytes = self.disk.free_bytes

@@ -139,6 +139,8 @@ class Operators:
         others_lost = any(other.lost or other.damage for other in self.world.nodes.values())
         if spare is None or others_lost or not self._may_go(sim) or self.world.loop.now < 3.0:
             return
+        if any(other.node is not None and other.node.map.restoring for other in self.world.live()):
+            return  # Until a restore is complete, one disk may have the only copy of a shard.
         sim.lose_disk()
         spare.start()
         for _ in range(20):

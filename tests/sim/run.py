@@ -164,8 +164,9 @@ def run_many(tasks: Iterable[tuple[str, str]], jobs: int, until: float, *, keep_
             if not under_way:
                 break
             under_way[0].wait(0.2 if len(under_way) > 1 else 1.0)
-            done, under_way = [r for r in under_way if r.ready()], [r for r in under_way if not r.ready()]
+            done = [one for one in under_way if one.ready()]
             for finished in done:
+                under_way.remove(finished)
                 result = finished.get()
                 total.add(result)
                 if not result.ok:

@@ -99,7 +99,14 @@ MIXES = {
     "everything": _MIGRATION._replace(transactions=True, sums=True, access=True, small_disks=True),
 }
 MIGRATIONS = ("restore", "import")
-"""The scenarios whose first cluster is lost. A second one takes over its data, and goes through all phases."""
+"""The ways in which a second cluster takes over the data of a lost one. The second cluster goes through all phases."""
+
+
+def migration_of(scenario: str, seed: int | str) -> str:
+    """Return the migration of a run, or "" if its first cluster survives."""
+    if scenario == "everything":
+        return random.Random(f"{scenario}/{seed}/migration").choice(("import", "", "restore"))
+    return scenario if scenario in MIGRATIONS else ""
 
 
 class Background(Protocol):
@@ -144,12 +151,18 @@ class Simulation:
     """The phases of one run."""
 
     def __init__(
-        self, loop: SimulatedLoop, trace: Trace, scenario: str, without: Collection[str] = (), legacy: Legacy | None = None
+        self,
+        loop: SimulatedLoop,
+        trace: Trace,
+        scenario: str,
+        without: Collection[str] = (),
+        migration: str = "",
+        legacy: Legacy | None = None,
     ) -> None:
-        """`legacy` is given to the second cluster of a migration."""
+        """Both clusters of a migration get `migration`, and the second one also gets `legacy`."""
         rng = loop.random("shape")
         mix = MIXES.get(scenario, Mix())
-        self._is_doomed = scenario in MIGRATIONS and legacy is None
+        self._is_doomed = bool(migration) and legacy is None
         self.legacy: Legacy | None = None
         """The remains of the first cluster of a migration."""
         nodes, factor = rng.choice(((3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
@@ -170,7 +183,7 @@ class Simulation:
         )
         self._is_light = mix.is_light
         self.world.think_time_factor = mix.think_time_factor
-        if mix.access or self._is_doomed:
+        if legacy is None and (mix.access or migration):
             authenticate_sdk_clients(self.world)
         self.rng, self.loop, self.scenario = rng, loop, scenario
         interval_s_mean = rng.choice((0.2, 0.5, 1.0) if mix.is_light else (0.1, 0.3, 1.0, 3.0))
@@ -197,7 +210,7 @@ class Simulation:
             (mix.small_disks, Hoarder(self.world)),
         )
         self._background = [workload for is_wanted, workload in optional if is_wanted]
-        self._successor = legacy and Successor(self.world, legacy, scenario == "import", self.holders, self.queues)
+        self._successor = legacy and Successor(self.world, legacy, migration == "import", self.holders, self.queues)
         self.releases = Releases(self.world, self.faults.operators)
         self.fault_time = rng.uniform(5.0, 20.0) + 10.0 * (scenario == "expiry")
         if scenario in MIGRATIONS:
@@ -472,11 +485,13 @@ def simulate(
     """
     result = Result(str(seed), scenario, tuple(without))
     started = time.perf_counter()
-    phases = Founding if scenario == "founding" else Filling if scenario == "space" else Simulation
+    migration = migration_of(scenario, seed)
+    simulation = partial(Simulation, migration=migration)
+    phases = Founding if scenario == "founding" else Filling if scenario == "space" else simulation
     name = f"{scenario}/{seed}"
     first = _run_cluster(result, name, lambda loop, trace: phases(loop, trace, scenario, without), sink, tail)
-    if scenario in MIGRATIONS and result.ok:
-        second = partial(Simulation, scenario=scenario, without=without, legacy=first.legacy)
+    if migration and result.ok:
+        second = partial(simulation, scenario=scenario, without=without, legacy=first.legacy)
         _run_cluster(result, f"{name}/successor", second, sink, tail)
     result.real_s = time.perf_counter() - started
     return result

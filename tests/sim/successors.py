@@ -1,4 +1,4 @@
-"""The second half of the scenarios `restore` and `import`: a new cluster takes over the data of a lost one (invariant 25).
+"""The second half of a run with a restore or an import: a new cluster takes over the data of a lost one (invariant 25).
 
 The ordinary workloads and faults run in the new cluster from its first moment. This module brings the data in, and checks what
 the clients of the lost cluster get there.

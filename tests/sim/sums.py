@@ -73,7 +73,7 @@ class SumWorkload:
     def _new(self, counter: int, how: str) -> Addition:
         which, place = self._next[counter]
         self._next[counter] = (which, place + 1) if place + 1 < PLACES else (which + 1, 0)
-        self.additions.append(Addition(b"added%d.%d" % (counter, which), place, how))
+        self.additions.append(Addition(b"%sadded%d.%d" % (self.world.namespace, counter, which), place, how))
         return self.additions[-1]
 
     async def _run(self, client: Client) -> None:

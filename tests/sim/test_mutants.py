@@ -15,11 +15,18 @@ import pytest
 from tests.sim.faults import SCENARIOS
 from tests.sim.mutants import judge, kept
 from tests.sim.mutants.catalog import MUTANTS, find
-from tests.sim.mutants.hunt import UNCHANGED, Ask, Hunt, Quarry
+from tests.sim.mutants.hunt import UNCHANGED, Ask, Hunt, Quarry, process
 from tests.sim.mutants.mutant import Change, Installed, Mutant, path_of
 from tests.support.source_files import PRODUCT, python_files
 
 CANARIES = ("requests-not-remembered", "reads-pass-locks", "log-not-synced")
+INVARIANT_CANARIES = [
+    ("callers-cached-across-changes", kept.Seed("access", "9"), "no answer under revoked rights", " sent a "),
+    ("waiter-trusts-its-wakeup", kept.Seed("expiry", "1"), "no two lock holders", " beside "),
+    ("increments-share-a-revision", kept.Seed("counters", "1"), "one value per revision", " again"),
+    ("verify-ignores-the-trailer", kept.Seed("backup", "3"), "a verified backup restores", " keys differ"),
+]
+"""A mutant, a seed, the rule that must catch it, and a part of the message, because some rules have several checks."""
 SEEDS_MAX = 6
 """For each canary: the seed that is kept catches it, or, where the simulator's choices have changed, one of a few more."""
 CLOCK = "kvnode.protocol.clock"
@@ -93,6 +100,21 @@ def test_hunt_canary_is_caught_and_its_seed_passes_without_it(name: str) -> None
     asyncio.run(hunt.run(1))
     (quarry,) = hunt.quarries
     assert quarry.caught is not None, f"not caught by {quarry.tried} seeds: {quarry.notes}"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "seed", "rule", "text"), INVARIANT_CANARIES, ids=[one[0] for one in INVARIANT_CANARIES])
+async def test_named_invariant_catches_its_canary(name: str, seed: kept.Seed, rule: str, text: str) -> None:
+    """The check of each named invariant can fail. The kept seeds show that it accepts the unchanged product."""
+    others = [kept.Seed(seed.scenario, f"canary.{number}") for number in range(1, SEEDS_MAX)]
+    rules = []
+    async with process(name) as ask:
+        for one in (seed, *others):
+            violations = await ask(one) or []
+            rules.append(judge.caught_by(violations))
+            if rules[-1] == rule and text in violations[0][1]:
+                return
+    pytest.fail(f"the check of {rule!r} did not catch {name}; the runs were caught by {rules}")
 
 
 def _hunted(runs: dict[str, list[judge.Found] | None], seeds: int = 9) -> Quarry:

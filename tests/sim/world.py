@@ -58,6 +58,8 @@ class World:
         `clocks_keep_bound`: they drift within `election.clock_drift_max`, also without leaders' leases.
         `is_successor`: the cluster replaces a lost one, an hour after that one began and under another id."""
         self._clocks_keep_bound = clocks_keep_bound
+        self._numbers = [number + 10 * (is_successor and number > nodes) for number in range(1, nodes + spares + 1)]
+        """The numbers in the machines' names. A spare with a lost member's name would join as `n4~2`, unlike its machine."""
         self._cluster_id = "sim-2" if is_successor else "sim"
         self.epoch_ms = EPOCH_MS + SUCCESSOR_LATER_MS * is_successor
         """The true date at time 0, in Unix milliseconds."""
@@ -86,6 +88,9 @@ class World:
         self.network.addresses = dict(self.config.cluster.members)
         self.listed: dict[NodeName, Mapping[NodeName, str]] = {}
         """`cluster.members` of the nodes whose files are not kept up to date."""
+        if spares and not is_founded:  # A new cluster waits for all configured nodes, so the founders list only each other.
+            founders = {name: self.config.cluster.members[name] for name in self.founders}
+            self.listed = dict.fromkeys(founders, founders)
         self.nodes = {name: SimNode(self, name) for name in self.config.cluster.members}
         self.counts: Counter[str] = Counter()
         self.on_configured: Callable[[SimNode, Replica], None] = lambda sim, replica: None
@@ -95,7 +100,7 @@ class World:
 
     def _random_config(self, nodes: int, shards: int, replication_factor: int) -> Config:
         rng = self.loop.random("config")
-        members = {f"n{i + 1}": f"127.0.0.1:{7401 + i}" for i in range(nodes)}
+        members = {f"n{number}": f"127.0.0.1:{7400 + number}" for number in self._numbers[:nodes]}
         config = Config.randomized(
             rng,
             node=NodeConfig(name="n1", listen=members["n1"], data_dir="simulated"),  # type: ignore[arg-type]
