@@ -34,14 +34,30 @@ PURPOSES = {
         "transactions ok",
         "eventual applied",
         "keys expired",
-        "locks acquired",
+        "contended locks acquired",
         "rights taken away",
         "backups verified, restored and exported",
         "changes of replicas",
         "writes rejected by a full store",
+        "restored keys read",
+        "cannot be called",
+        "partition",
+        "store hangs",
     ),
+    ("everything", "11"): (
+        "contended locks acquired",
+        "rights taken away",
+        "writes rejected by a full store",
+        "keys imported",
+        "imports resumed",
+        "cannot be called",
+        "bridge",
+        "disk full",
+        "power loss of all",
+    ),
+    ("addresses", "8"): ("cannot be called", "nodes move"),
 }
-"""The events that some kept seeds must have. A workload whose requests all fail would pass every check."""
+"""The events and faults that some kept seeds must have. A workload whose requests all fail would pass every check."""
 SDK_SEEDS = ("297", "421", "4", "5", "10", "12", "17")
 """Of the scenario `transactions`, with clients that ask through the SDK."""
 
@@ -62,7 +78,8 @@ def test_world_kept_seed_passes_every_check(scenario: str, seed: str) -> None:
     """A schedule that once broke a promise keeps it now."""
     result = simulate(seed, scenario)
     _demand_ok(result)
-    assert [event for event in PURPOSES.get((scenario, seed), ()) if not result.counts[event]] == []
+    happened = result.counts + result.faults
+    assert [event for event in PURPOSES.get((scenario, seed), ()) if not happened[event]] == []
 
 
 @pytest.mark.slow
