@@ -45,6 +45,8 @@ class DecodingServer:
 
 
 class _SafeHandler(grpc.GenericRpcHandler):
+    """A generic handler for the asyncio server of grpcio 1.81, which ignores `add_registered_method_handlers`."""
+
     def __init__(self, inner: grpc.GenericRpcHandler) -> None:
         self._inner = inner
         self._made: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}

@@ -79,9 +79,11 @@ async def ask_for_change(node: Node, request: members_pb2.ChangeRequest) -> memb
     try:
         response: members_pb2.ChangeResponse = await node.keeper.leaders.ask(0, request, node.loop.time() + ASK_MAX)
     except InDoubt as error:
-        raise OutcomeUnknown(f"the change may have been made, or not; {advice}: {error}", shard=0) from error
+        why = _missing_majority(node) or str(error)
+        raise OutcomeUnknown(f"the change may have been made, or not; {advice}: {why}", shard=0) from error
     except NotAsked as error:
-        raise NoLeader(f"shard 0 has no leader, so that nobody can change {what}: {_silent(node, error)}", shard=0) from error
+        why = _missing_majority(node) or f"{error}; try again"
+        raise NoLeader(f"shard 0 has no leader, so that nobody can change {what}: {why}", shard=0) from error
     return response
 
 
@@ -91,12 +93,12 @@ def _moving(cluster_map: members_pb2.ClusterMap) -> int:
     return sum(shard.HasField("next") for shard in cluster_map.shards) + len(following)
 
 
-def _silent(node: Node, why: Exception) -> str:
-    """What to do about it."""
+def _missing_majority(node: Node) -> str:
+    """Return advice for the operator if too few voters of shard 0 answer, and an empty string otherwise."""
     voters = node.map.shards[0].now.voters
     silent = [name for name in voters if name != node.me.node and node.membership.detector.suspected(name)]
     if 2 * len(silent) < len(voters):
-        return f"{why}; try again"
+        return ""
     names = ", ".join(silent)
     return (
         f"{names} do not answer, and without them there is no majority. Start them with their data directories. Only if "

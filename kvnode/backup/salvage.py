@@ -116,13 +116,14 @@ class Salvage:
                     return _Replayed(shard, one, log)
             except (Corrupt, InvariantViolated):
                 self._troubles.append(f"Shard {shard} of {one.identity.node} cannot be replayed: it is damaged.")
+        stores: list[_Replayed] = []
         for one in remains:
             with suppress(Corrupt):
                 if next(one.store.scan(shard, DATA, successor(DATA)), None):
-                    flushed_alone = _Replayed(shard, one, RaftLog(0, 0))
-                    self._troubles.append(f"Shard {shard} is as the last flush left it: ALL LATER WRITES ARE LOST.")
-                    return flushed_alone
-        return None
+                    stores.append(_Replayed(shard, one, RaftLog(0, 0)))
+        if stores:
+            self._troubles.append(f"Shard {shard} is as the last flush left it: ALL LATER WRITES ARE LOST.")
+        return max(stores, key=lambda store: store.machine.applied, default=None)
 
     def chunks(self) -> Iterator[BackupChunk]:
         """All keys."""

@@ -47,7 +47,8 @@ def follow(node: Node, cluster_map: ClusterMap) -> None:
     for replica in node.replicas.values():
         replica.holder.set_peers(peers)
         node.holdings.serve_if_due(replica)
-    node.log.level = node.holdings.level = cluster_map.level
+    node.log.level = cluster_map.level
+    node.holdings.set_level(cluster_map.level)
 
 
 def hold_what_the_map_says(node: Node) -> None:

@@ -77,13 +77,8 @@ class Holdings:
         self._numbered: dict[Shard, int] = {}
         self._tasks: BackgroundTasks | None = None
 
-    @property
-    def level(self) -> int:
-        """The cluster's: what its members all understand."""
-        return self._level
-
-    @level.setter
-    def level(self, cluster_level: int) -> None:
+    def set_level(self, cluster_level: int) -> None:
+        """Apply the cluster's level to all present and future replicas."""
         self._level = cluster_level
         for replica in self.replicas.values():
             replica.is_of_next_level = cluster_level > level.NEWEST

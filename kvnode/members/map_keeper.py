@@ -389,6 +389,8 @@ class MapKeeper:
                 ) from error
             if node_of(response.message.from_node) != node_of(name):
                 raise ChangeRefused(f"{response.message.from_node} answers at the address of {name}: wait for kvctl health")
+            if response.level_max < following and prepare:
+                raise ChangeRefused(f"{name} has no disk space to get ready, or has just returned to the previous release")
             if response.level_max < following:
                 raise ChangeRefused(f"{name} does not run the new release yet: restart it with that first")
 

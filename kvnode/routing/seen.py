@@ -10,10 +10,10 @@ from kvnode.protocol.eventual.verdict import Current, Stamp, verdict
 from kvnode.shard.numbers import changed
 from kvnode.shard.replica import Replica
 from kvnode.shard.version import Version
-from kvnode.types import Origin, Value
+from kvnode.types import Origin
 
 
-class Seen(Value):
+class Seen:
     """What a replica shows for a key."""
 
     __slots__ = ("tentative", "ttl_ms", "version")
@@ -24,9 +24,6 @@ class Seen(Value):
         """Of a held write without a place in the log."""
         self.ttl_ms = ttl_ms
         """What is left of its time."""
-
-    def _fields(self) -> tuple[object, ...]:
-        return self.version, self.tentative, self.ttl_ms
 
 
 class EventualOrigin(NamedTuple):

@@ -109,8 +109,6 @@ class _Stream:
         try:
             while (answer := await self._call.read()) is not grpc.aio.EOF:
                 self._on_answer(answer)
-            if await self._call.code() is not grpc.StatusCode.OK:
-                error = await _error_of(self._call)
         except grpc.RpcError as broken:
             error = broken
         self._on_end(error)
@@ -157,12 +155,6 @@ class _PromptStream(_Stream):
 
     def _stop(self) -> None:
         """There is nothing else."""
-
-
-async def _error_of(call: Any) -> grpc.RpcError:
-    return grpc.aio.AioRpcError(
-        await call.code(), await call.initial_metadata(), await call.trailing_metadata(), details=await call.details()
-    )
 
 
 def translate(peer: NodeName, error: grpc.RpcError, was_open: bool = False) -> Exception:

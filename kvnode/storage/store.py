@@ -210,7 +210,11 @@ class LmdbStore:
                 self._on_damage(key, value)
 
     def scan(self, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[Row]:
-        return self._rows(self._read or self._begin(), shard, start, end, reverse)
+        try:
+            txn = self._read or self._begin()
+        except lmdb.Error as error:
+            raise self._unreadable(error) from error
+        return self._rows(txn, shard, start, end, reverse)
 
     def commit(self, rows: Mapping[Shard, Iterable[tuple[bytes, bytes | None]]]) -> None:
         deleted_rows = 0
@@ -528,6 +532,9 @@ class LmdbStore:
         return prefix
 
     def _unreadable(self, error: lmdb.Error) -> Exception:
+        """Translate a read error, and drop the shared transaction, because LMDB refuses all its further reads."""
+        with self._lock:
+            self._read = None
         message = f"cannot read the store in {self._where}: {error}"
         if isinstance(error, lmdb.CorruptedError | lmdb.PageNotFoundError):
             return Corrupt(message, file=self._where)

@@ -91,7 +91,10 @@ class Pushes:
 
     def push(self, shard: Shard, txn: Txn) -> None:
         """Has the transaction end in this shard, unless that is under way already."""
-        transactions = self._replicas[shard].machine.transactions
+        replica = self._replicas.get(shard)
+        if replica is None:
+            return  # The shard has moved away while the transaction was in the backlog.
+        transactions = replica.machine.transactions
         prepared, end = transactions.prepared.get(txn), transactions.spreading.get(txn)
         coroutine: Coroutine[Any, Any, Any]
         if prepared is not None:

@@ -8,7 +8,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from functools import partial
 from types import FrameType
 from typing import Any
@@ -214,3 +214,29 @@ def test_client_can_be_first_used_after_the_main_thread_has_ended(node: Playgrou
     """
     with harness.running(sys.executable, "-c", program, harness.uri(node).replace("127.0.0.1", "localhost")) as process:
         assert process.communicate(timeout=60) == ("held\n", "")
+
+
+def test_held_and_leaders_follow_the_holder_of_a_lock(kv: kvclient.Client) -> None:
+    """A write that is guarded by `held` succeeds only until the release, and `leaders` yields each change."""
+    with closing(kv.leaders("fenced")) as leaders, kv.watch(prefix="fenced/") as changes:
+        assert next(leaders) is None
+        with kv.lock("fenced") as lock:
+            assert next(leaders).revision == lock.token
+            held = lock.held()
+            assert kv.txn().if_(held).then(kvclient.Put("fenced/k", '{"a": 1}')).run().succeeded
+        assert not kv.txn().if_(held).then(kvclient.Put("fenced/k", "late")).run().succeeded
+        assert next(leaders) is None
+        assert changes.next(20).json() == {"a": 1}
+
+
+def test_transaction_that_only_reads_in_its_turn_succeeds(kv: kvclient.Client) -> None:
+    """After a conflict the second attempt takes a turn at the key, and gives it up without a write."""
+    seen: list[bytes | None] = []
+
+    def body(transaction: kvclient.Transaction) -> None:
+        seen.append(transaction.get("turn"))
+        if len(seen) == 1:
+            kv.put("turn", "changed")
+
+    kv.run_in_transaction(body)
+    assert seen == [None, b"changed"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 
+from kvapi.v1 import kv_pb2
 from kvctl.playground.cluster import Playground
 from tests.integration.test_members import await_rest, kvctl
 from tests.support import gaps, harness
@@ -27,6 +28,24 @@ def resize(cluster: Playground, size: int) -> None:
     await_rest(cluster)
 
 
+async def watch_through_each_node(cluster: Playground) -> None:
+    """Check that every node serves a watch of all shards. A node relays the shards that it does not hold."""
+    prefix = f"relayed/{len(cluster.names)}/"
+    keys = [f"{prefix}{number}".encode() for number in range(20)]
+    request = kv_pb2.WatchRequest(prefix=prefix.encode(), snapshot=True, consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+    async with harness.connect(cluster) as client:
+        await client.put_many(dict.fromkeys(keys, "v"))
+    for address in cluster.endpoints:
+        async with harness.connect_node(address) as node:
+            call = node.kv.Watch(iter([request]), timeout=60)
+            missing = set(keys)
+            async for response in call:
+                missing.difference_update(event.item.key for event in response.events)
+                if not missing:
+                    break
+            assert not missing, address
+
+
 async def test_cluster_grows_and_shrinks_under_load_and_nobody_notices() -> None:
     """Every operation of the SDK is acknowledged, nothing is lost or done twice, and in the end all replicas agree."""
     with start_cluster(nodes=1, shards=4, nodes_max=max(SIZES)) as cluster:
@@ -36,6 +55,8 @@ async def test_cluster_grows_and_shrinks_under_load_and_nobody_notices() -> None
                 for size in SIZES:
                     await asyncio.to_thread(resize, cluster, size)
                     await load.progress()
+                    if size > 3:  # With three copies, some nodes now lack some shards.
+                        await watch_through_each_node(cluster)
             record = load.record
             assert record.failed == []
             increments = record.succeeded["increment 0"]

@@ -13,6 +13,7 @@ import pytest
 from kvapi.v1 import cluster_pb2
 from kvctl.playground.cluster import Playground, PlaygroundError
 from kvnode.level import NEWEST, TEST_NEXT_LEVEL
+from tests.integration.test_members import kvctl
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 
@@ -72,7 +73,7 @@ async def _roll(cluster: Playground) -> None:
                 await asyncio.sleep(0.005)
 
         writer = asyncio.create_task(write())
-        assert "there is no upgrade to finish" in await _finish(cluster)
+        assert "there is no upgrade to finish" in await asyncio.to_thread(kvctl, cluster, "node", "finish-upgrade")
         with next_release():
             await _restart(cluster, "n1")
             await _restart(cluster, "n3")

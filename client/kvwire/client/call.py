@@ -83,7 +83,7 @@ class Call(grpc.aio.Call):
 
     def on_status(self, status: Status) -> None:
         """The attempt has ended: so has the call."""
-        self.end(status)
+        raise NotImplementedError
 
     def on_writable(self) -> None:
         """What was written has left."""

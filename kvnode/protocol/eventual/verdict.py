@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from kvapi.v1 import kv_pb2
-from kvnode.types import Hlc, Index, NodeName, Value
+from kvnode.types import Hlc, Index, NodeName
 
 STRONG_WRITE = kv_pb2.SUPERSEDED_REASON_STRONG_WRITE
 LATER_WRITE: Final = kv_pb2.SUPERSEDED_REASON_LATER_WRITE
@@ -17,14 +17,11 @@ HORIZON: Final = kv_pb2.SUPERSEDED_REASON_HORIZON
 NOT_A_NUMBER = kv_pb2.SUPERSEDED_REASON_NOT_A_NUMBER
 
 
-class Stamp(Value):
+class Stamp:
     """Order of eventual writes to one key: last writer wins by (HLC, origin)."""
 
     def __init__(self, hlc: Hlc, node: NodeName, incarnation: int) -> None:
         self.hlc, self.node, self.incarnation = hlc, node, incarnation
-
-    def _fields(self) -> tuple[object, ...]:
-        return self.hlc, self.node, self.incarnation
 
     def is_before(self, other: Stamp) -> bool:
         """In that order."""

@@ -19,7 +19,7 @@ from kvnode.protocol.raft.progress import Mode, Progress
 from kvnode.protocol.raft.quorum import reached_by_majority
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role
 from kvnode.protocol.ready import Send
-from kvnode.types import Entry, Index, NodeName, Seconds, Term, Value
+from kvnode.types import Entry, Index, NodeName, Seconds, Term
 
 if TYPE_CHECKING:
     from kvnode.protocol.raft.core import Raft
@@ -33,7 +33,7 @@ COMMIT_NEWS_DELAY: Final[Seconds] = 0.01
 """How long a new commit index waits for an append to travel with, before followers hear of it by an empty one."""
 
 
-class ReadReady(Value):
+class ReadReady:
     """A read that may be served once `index` is applied; index None: leadership was lost first."""
 
     __slots__ = ("index", "token")
@@ -41,9 +41,6 @@ class ReadReady(Value):
     def __init__(self, token: Any, index: Index | None) -> None:
         self.token = token
         self.index = index
-
-    def _fields(self) -> tuple[object, ...]:
-        return self.token, self.index
 
 
 @dataclass(slots=True)

@@ -186,3 +186,12 @@ def test_failure_of_call_grpcs_own_words_come_last(code: grpc.StatusCode, messag
     if isinstance(write, errors.OutcomeUnknown):
         assert write.message == f"the write was sent and its answer is lost: {words}"
     assert failure_of_call(code, message, Refusal(code, "NO_LEADER").trailing(), NODE).message == message
+
+
+@pytest.mark.parametrize(("hint", "leader"), [(NODE, NODE), ("", None)])
+def test_not_leader_names_the_leader_if_the_node_knew_it(hint: str, leader: str | None) -> None:
+    """A node without a leader sends an empty hint."""
+    refusal = kv_pb2.OperationError(code=C.FAILED_PRECONDITION.value[0], reason="NOT_LEADER", metadata={"leader": hint})
+    error = error_from(failure_of_operation(refusal), is_write=True, key=b"k", node=NODE)
+    assert isinstance(error, errors.NotLeader)
+    assert error.leader == leader

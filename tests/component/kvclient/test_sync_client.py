@@ -266,3 +266,39 @@ def test_sync_client_interrupted_anywhere_works_on(running: Running) -> None:
             line += 1
         assert line > 50
         until(lambda: try_put() and is_idle(), what="a client without calls in flight")
+
+
+def test_sync_client_transaction_deletes_and_increments_at_its_commit(running: Running) -> None:
+    """Increments of one key add up, and they cannot be mixed with a read or another write of that key."""
+    cluster, _ = running
+    with kvclient.connect_sync(cluster.uri) as kv:
+        kv.put("both/gone", "v")
+        with kv.transaction() as t:
+            t.delete("both/gone")
+            t.increment("both/sum", 2)
+            t.increment("both/sum")
+            assert t.get("both/gone") is None
+            assert kv.get("both/gone") is not None
+            for misuse in (lambda: t.get("both/sum"), lambda: t.increment("both/gone")):
+                with pytest.raises(errors.InvalidArgument):
+                    misuse()
+        assert [(item.key, item.value) for item in kv.range(prefix="both/")] == [(b"both/sum", b"3")]
+
+
+def test_sync_client_batch_sends_no_write_behind_one_that_has_timed_out() -> None:
+    """The earlier write of the key might still take effect after the later one."""
+    release = asyncio.Event()
+    with running_cluster(nodes=1) as (cluster, do), kvclient.connect_sync(cluster.uri) as kv:
+        kv.put("ordered", "0")
+        leader = cluster.leader_of("ordered")
+        leader.faults.extend(Fault(stall=release) for _ in range(100))
+        batch = kv.batch().put("ordered", "1").put("ordered", "2")
+        assert len(batch) == 2
+        try:
+            first, second = batch.run(timeout=0.05)
+        finally:
+            do(_set(release))
+    assert isinstance(first, errors.KvError)
+    assert isinstance(second, errors.DeadlineExceeded)
+    assert second.definite
+    assert "earlier operations of the batch" in second.message

@@ -16,6 +16,7 @@ import kvwire
 from kvapi.v1 import failure_detection_pb2 as fd
 from kvapi.v1 import failure_detection_pb2_grpc as fd_grpc
 from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, replication_pb2, replication_pb2_grpc
+from kvclient.errors import KvError, Unavailable
 from kvclient.transport import TRANSPORTS
 from kvnode.error_status import abort
 from kvnode.errors import NotLeader
@@ -49,6 +50,8 @@ class Peer(fd_grpc.FailureDetectionServicer, replication_pb2_grpc.ReplicationSer
     ) -> AsyncIterator[fd.HeartbeatResponse]:
         async for request in requests:
             self.asked.set()
+            if request.address:
+                await abort(context, NotLeader("not me", leader="n3"))
             if not self.is_silent:
                 yield fd.HeartbeatResponse(round=request.round)
 
@@ -62,6 +65,10 @@ class Peer(fd_grpc.FailureDetectionServicer, replication_pb2_grpc.ReplicationSer
         if request.turn.wait:
             await asyncio.Event().wait()
         return kv_pb2.GetResponse(value=request.key)
+
+    async def Watch(self, requests: AsyncIterator[kv_pb2.WatchRequest], context: Any) -> AsyncIterator[kv_pb2.WatchResponse]:
+        async for request in requests:
+            yield kv_pb2.WatchResponse(watch=request.watch)
 
 
 class World:
@@ -135,9 +142,10 @@ async def test_calls_that_wait_on_the_peer_hold_up_no_other_call() -> None:
 async def test_peer_that_refuses_is_told_from_one_that_is_not_there(pair: tuple[str, str]) -> None:
     """Its own error arrives as itself, with what it says."""
     async with world(pair) as (_, transport):
-        with pytest.raises(NotLeader) as caught:
-            await transport.call("n2", fd.ProbeRequest(), 60)
-        assert caught.value.metadata["leader"] == "n3"
+        for request in (fd.ProbeRequest(), fd.HeartbeatRequest(address="refused")):
+            with pytest.raises(NotLeader) as caught:
+                await transport.call("n2", request, 60)
+            assert caught.value.metadata["leader"] == "n3"
 
 
 async def test_peer_that_does_not_listen_has_refused(pair: tuple[str, str]) -> None:
@@ -239,8 +247,11 @@ async def test_call_that_takes_too_long_is_unreachable_and_not_refused(pair: tup
 async def test_member_that_is_not_configured_is_unreachable(pair: tuple[str, str]) -> None:
     """Gossip may name nodes that this one has no address of."""
     async with world(pair) as (_, transport):
-        with pytest.raises(PeerUnreachable, match="n9"):
-            await transport.call("n9", fd.ProbeRequest(), 1)
+        for request in (fd.ProbeRequest(), fd.HeartbeatRequest()):
+            with pytest.raises(PeerUnreachable, match="n9"):
+                await transport.call("n9", request, 1)
+        with pytest.raises(Unavailable, match="n9"):
+            transport.watch("n9", lambda response: None, lambda error: None)
 
 
 async def test_peer_that_is_just_back_is_reached_by_an_introduction(pair: tuple[str, str]) -> None:
@@ -252,3 +263,21 @@ async def test_peer_that_is_just_back_is_reached_by_an_introduction(pair: tuple[
         await it.start()
         with pytest.raises(PeerUnreachable, match="UNIMPLEMENTED"):  # (This peer's own word.)
             await transport.call("n2", members_pb2.IntroduceRequest(), 60)
+
+
+@pytest.mark.parametrize("ended_by", ["caller", "peer"])
+async def test_watch_carries_responses_in_order_and_reports_its_end(pair: tuple[str, str], ended_by: str) -> None:
+    """A node relays a watch of a shard that it does not hold over such a stream."""
+    async with world(pair) as (it, transport):
+        received: asyncio.Queue[Any] = asyncio.Queue()
+        stream: Any = transport.watch("n2", received.put_nowait, received.put_nowait)
+        for number in (1, 2, 3):
+            stream.send(kv_pb2.WatchRequest(watch=number))
+        assert [(await received.get()).watch for _ in range(3)] == [1, 2, 3]
+        if ended_by == "caller":
+            stream.cancel()
+        else:
+            await it.server.stop(None)
+        await stream.ended()
+        assert isinstance(received.get_nowait(), KvError)
+        assert received.empty()

@@ -6,7 +6,15 @@ from typing import Any
 
 import pytest
 
-from kvapi.v1 import failure_detection_pb2, kv_pb2, message_pb2, replication_pb2, two_phase_commit_pb2
+from kvapi.v1 import (
+    election_pb2,
+    failure_detection_pb2,
+    kv_pb2,
+    members_pb2,
+    message_pb2,
+    replication_pb2,
+    two_phase_commit_pb2,
+)
 from kvnode.api.check_peer import PeerChecks
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import make_shard_map
@@ -53,7 +61,22 @@ def of(sender: str, request: Any) -> Any:
     return request
 
 
+def introduction(**fields: Any) -> members_pb2.IntroduceRequest:
+    """Return an introduction with a valid map, in which `fields` are replaced."""
+    valid = {"epoch": 1, "history": 1, "copies": 1, "members": [{"name": "n1"}], "shards": [{"now": {"voters": ["n1"]}}] * 2}
+    return members_pb2.IntroduceRequest(map=valid | fields)
+
+
 REFUSED = {
+    "map": [
+        introduction(epoch=U64),
+        introduction(members=[{"name": "n1"}] * 2),
+        introduction(members=[{"name": "n2"}]),
+        introduction(shards=[{}] * 2),
+    ],
+    "message.from_node": [of("n" * 1000, members_pb2.IntroduceRequest())],
+    "moved.shard": [members_pb2.ChangeRequest(moved={"shard": 2, "replicas": {"voters": ["n1"]}})],
+    "last_log_index": [election_pb2.RequestVoteRequest(term=3, last_log_index=U64)],
     "batches[0].writes[0].key": [eventual(key=b""), eventual(key=b"k" * 401), eventual(key=FOREIGN)],
     "batches[0].node": [eventual({"node": "n1"}), eventual({"node": "x" * 300}), eventual({"node": ""})],
     "batches[0].writes[0].node": [eventual(node="n3"), eventual(incarnation=2)],
@@ -83,7 +106,9 @@ def test_peers_request_that_is_malformed_is_refused_with_its_field(field: str, r
     assert refused.value.field == field
 
 
-@pytest.mark.parametrize("one", [eventual(), prepare(), of("n3", replication_pb2.AppendRequest(appends=[append((3, 2), 3)]))])
+@pytest.mark.parametrize(
+    "one", [eventual(), prepare(), introduction(), of("n3", replication_pb2.AppendRequest(appends=[append((3, 2), 3)]))]
+)
 def test_peers_request_that_is_well_formed_is_taken(one: Any) -> None:
     """The same requests, as peers send them."""
     checks().request(one)
@@ -94,6 +119,8 @@ def test_peers_request_that_is_well_formed_is_taken(one: Any) -> None:
     [
         replication_pb2.AppendResponse(results=[{"shard": 7}]),
         replication_pb2.AppendResponse(results=[{"shard": 0, "term": U64}]),
+        replication_pb2.AppendResponse(results=[{"shard": 0, "term": 3, "index": U64}]),
+        failure_detection_pb2.HeartbeatResponse(map=introduction(epoch=0).map),
         replication_pb2.ReplicateEventualResponse(held=[{"shard": 7}]),
         failure_detection_pb2.HeartbeatResponse(acks=[{"shard": 0, "term": U64}]),
     ],

@@ -17,13 +17,21 @@ SESSION, BOUNDED = kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_BOUNDED
 LONG_KEY, LONG_TOKEN = bytes(limits.KEY_SIZE_BYTES_MAX + 1), bytes(limits.SESSION_TOKEN_SIZE_BYTES_MAX + 1)
 
 Put, Get, Delete, Range = kv_pb2.PutRequest, kv_pb2.GetRequest, kv_pb2.DeleteRequest, kv_pb2.RangeRequest
-SINGLE: dict[type, Callable[[Any], None]] = {Put: convert.check_put, Get: convert.check_get, Delete: convert.check_delete}
+Increment, Watch = kv_pb2.IncrementRequest, kv_pb2.WatchRequest
+SINGLE: dict[type, Callable[[Any], None]] = {
+    Put: convert.check_put,
+    Get: convert.check_get,
+    Delete: convert.check_delete,
+    Increment: convert.check_increment,
+}
 
 
 def check(request: Any) -> None:
     """The check for its type."""
     if isinstance(request, Range):
         convert.check_range(request, shards=8)
+    elif isinstance(request, Watch):
+        convert.check_watch(request, shards=8)
     elif isinstance(request, kv_pb2.BatchRequest):
         convert.check_batch(request)
     else:
@@ -55,6 +63,13 @@ BAD: dict[str, tuple[Any, str]] = {
     "token of nonsense with a write": (Put(key=b"k", session=b"\xff\xff"), "session"),
     "token of nonsense with a delete": (Delete(key=b"k", session=b"\xff\xff"), "session"),
     "token of nonsense with a range": (Range(session=b"\xff\xff"), "session"),
+    "eventual increment with a bound": (Increment(key=b"k", consistency=EVENTUAL, max=5), "min"),
+    "bounds in the wrong order": (Increment(key=b"k", min=2, max=1), "min"),
+    "turn of an eventual read": (Get(key=b"k", consistency=EVENTUAL, turn={"transaction": bytes(16)}), "turn"),
+    "turn with a short id": (Get(key=b"k", consistency=STRONG, turn={"transaction": b"t"}), "turn.transaction"),
+    "watch of a key and a prefix": (Watch(key=b"k", prefix=b"p"), "key"),
+    "eventual watch with a bound": (Watch(consistency=EVENTUAL, max_staleness_ms=60_000), "max_staleness_ms"),
+    "watch of an unknown kind": (Watch(only=[77]), "only"),  # type: ignore[list-item]
     "end at start": (Range(start=b"b", end=b"b"), "end"),
     "end below start": (Range(start=b"b", end=b"a"), "end"),
     "text end below start": (Range(start_text="b", end_text="a"), "end"),

@@ -57,3 +57,15 @@ def test_user_of_the_service_is_whoever_has_the_directory(tmp_path: Path, monkey
     monkeypatch.setattr(subject, "SERVICE_USER", "nobody")
     assert look(make_config(tmp_path / "n1"), "").uid == (65534 if os.geteuid() == 0 else os.geteuid())
     assert look(make_config(tmp_path), "", 7).uid == 7
+
+
+def test_holder_on_another_device_counts_only_with_the_directory_open(tmp_path: Path) -> None:
+    """Btrfs shows one device to `stat` and another in the kernel's list, so an equal inode number alone proves nothing."""
+    locks = tmp_path / "locks"
+    locks.write_text(f"1: FLOCK  ADVISORY  WRITE {os.getpid()} ff:ff:{tmp_path.stat().st_ino} 0 EOF\n")
+    assert holder(str(tmp_path), locks) == 0
+    descriptor = os.open(tmp_path, os.O_RDONLY)
+    try:
+        assert holder(str(tmp_path), locks) == os.getpid()
+    finally:
+        os.close(descriptor)

@@ -48,6 +48,10 @@ class Peers:
             await asyncio.sleep(1)
         return f"{to} answers"
 
+    def watch(self, to: str, on_response: Callable[[Any], None], on_end: object) -> Any:
+        """Return the function through which the test sends the peer's responses."""
+        return on_response
+
     async def close(self) -> None:
         """Nothing is open."""
 
@@ -256,5 +260,25 @@ def test_snapshot_on_its_way_when_the_link_is_cut_arrives_in_part_only() -> None
         with pytest.raises(PeerUnreachable):
             await task
         assert [request.offset for _, request, _ in peers.came] == [0, 1, 2, 3]
+
+    run(main, 1)
+
+
+@pytest.mark.parametrize("direction", [IN, OUT])
+def test_watch_that_has_met_a_cut_stays_silent(direction: Any) -> None:
+    """A response after the healing would leave a gap in the stream. A new stream works."""
+
+    async def main(loop: SimulatedLoop) -> None:
+        transport, _, links = world(loop)
+        received: list[Any] = []
+        respond: Any = transport.watch("n2", received.append, lambda error: None)
+        respond("before")
+        links.set({"1": fault_pb2.LinkFault(peer="n2", loss=1, direction=direction)})
+        respond("during")
+        links.set({})
+        respond("after")
+        respond = transport.watch("n2", received.append, lambda error: None)
+        respond("new")
+        assert received == ["before", "new"]
 
     run(main, 1)

@@ -63,6 +63,8 @@ def guard_of(known: access_pb2.AccessRules) -> Guard:
         ({"set_user": {"name": "bob", "roles": ["shpo"]}}, "no role 'shpo'"),
         ({"set_user": {"name": "two words"}}, "a name has"),
         ({"add_token": {"id": ID, "user": "admin", "sha256": bytes(32), "expires_ms": 1}}, "another token"),
+        ({"add_token": {"id": "b" * 12, "user": "admin", "sha256": b"short", "expires_ms": 1}}, "a SHA-256"),
+        ({"add_token": {"id": "b" * 12, "user": "bob", "sha256": bytes(32), "expires_ms": 1}}, "no user 'bob'"),
         ({"set_role": {"name": "large", "read": [bytes(400)] * 1000}}, "delete some first"),
     ],
 )
@@ -173,3 +175,12 @@ def test_user_stays_suspended_until_it_is_resumed() -> None:
     known = changed(known, set_user={"name": "alice", "roles": ["admin"]})
     assert known.users[0].suspended
     assert not changed(known, resume_users={"names": ["alice"]}).users[0].suspended
+
+
+@pytest.mark.parametrize(("key", "keeps_turn"), [(b"own/k", True), (b"other/k", False)])
+def test_reader_takes_a_turn_only_for_a_key_that_it_may_write(key: bytes, keeps_turn: bool) -> None:
+    """A user with read access must not delay the transactions of the key's writers."""
+    caller = Caller("user", "alice", Rights(read=(b"own/", b"other/"), write=(b"own/",)), "")
+    request = kv_pb2.GetRequest(key=key, turn=kv_pb2.Turn(transaction=bytes(16), wait=True))
+    OPERATIONS["get"](caller, request)
+    assert request.HasField("turn") == keeps_turn

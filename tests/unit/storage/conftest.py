@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import NoReturn
 
 import pytest
 
@@ -96,3 +98,12 @@ def machine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Machine]
     real = RealMachine(tmp_path / "data")
     yield real
     real.disk.close_all()
+
+
+def failing_with(number: int) -> Callable[..., NoReturn]:
+    """Return a replacement for a function of `os` that fails with this error number."""
+
+    def fail(*arguments: object, **options: object) -> NoReturn:
+        raise OSError(number, os.strerror(number))
+
+    return fail

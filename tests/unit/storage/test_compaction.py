@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import random
 import shutil
 from collections.abc import Iterator
@@ -10,8 +12,10 @@ from pathlib import Path
 
 import pytest
 
+from kvnode.storage.disk import DiskFailed
 from kvnode.storage.store import LmdbStore
 from kvnode.storage.store_copy import CopyFailed
+from tests.unit.storage.conftest import failing_with
 
 MAP_SIZE_BYTES = 64 << 20
 STEP_SIZE_BYTES = 20_000
@@ -101,3 +105,35 @@ def test_replacing_a_shard_abandons_the_compaction(store: LmdbStore) -> None:
     with pytest.raises(CopyFailed, match="replaced"):
         store.compact(STEP_SIZE_BYTES, iter)
     assert rows(store) == {b"new": b"1"}
+
+
+def test_copy_that_does_not_fit_leaves_the_store_unchanged(store: LmdbStore, tmp_path: Path) -> None:
+    """The copy's files are removed, and the next compaction succeeds."""
+    expected = rows(store)
+    store.begin_compaction()
+    assert store._copy is not None
+    store._copy.env.set_mapsize(64 * 1024)
+    with pytest.raises(CopyFailed, match="cannot copy the store"):
+        store.compact(MAP_SIZE_BYTES, iter)
+    store.discard_compaction()
+    assert sorted(path.name for path in (tmp_path / "store").iterdir()) == ["data.mdb", "lock.mdb"]
+    compact(store)
+    assert rows(store) == expected
+
+
+@pytest.mark.parametrize("call", ["rename", "fsync"])
+def test_store_takes_no_commit_after_its_file_could_not_be_replaced(
+    store: LmdbStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    """A commit might go to a file that a restart does not find. The restart finds all earlier rows in either file."""
+    expected = rows(store)
+    store.begin_compaction()
+    with monkeypatch.context() as patch:
+        patch.setattr(os, call, failing_with(errno.EIO))
+        with pytest.raises(DiskFailed, match="cannot replace the store"):
+            store.compact(MAP_SIZE_BYTES, iter)
+    store.discard_compaction()
+    with pytest.raises(DiskFailed, match="cannot replace the store"):
+        store.commit({0: [(b"later", b"1")]})
+    with closing(LmdbStore(shutil.copytree(tmp_path / "store", tmp_path / "restart"), MAP_SIZE_BYTES)) as restarted:
+        assert rows(restarted) == expected

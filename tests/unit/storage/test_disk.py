@@ -5,13 +5,14 @@ from __future__ import annotations
 import errno
 import os
 import random
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from kvnode.storage.disk import BALLAST_NAME, DiskFailed, OutOfSpace, RealDisk
 from tests.sim.disk import SimulatedDisk
-from tests.unit.storage.conftest import Machine
+from tests.unit.storage.conftest import Machine, failing_with
 
 MIB = 1024 * 1024
 
@@ -135,11 +136,8 @@ def test_real_disk_after_an_io_error_every_write_fails(tmp_path: Path, monkeypat
     disk.preallocate("a", 512)
     disk.write("a", 0, b"x")
 
-    def fail(*_: object) -> None:
-        raise OSError(errno.EIO, os.strerror(errno.EIO))
-
     with monkeypatch.context() as patch:
-        patch.setattr(os, call, fail)
+        patch.setattr(os, call, failing_with(errno.EIO))
         failing = (lambda: disk.write("a", 0, b"y")) if call == "pwrite" else (lambda: disk.sync("a"))
         with pytest.raises(DiskFailed, match=r"a: Input/output error. Stop the node"):
             failing()
@@ -164,10 +162,7 @@ def test_real_disk_enospc_while_reserving_is_out_of_space_but_while_writing_is_f
     """Only where nothing can have been damaged is a full disk an ordinary condition."""
     disk = RealDisk(tmp_path)
     disk.preallocate("a", 512)
-
-    def fail(*_: object) -> None:
-        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-
+    fail = failing_with(errno.ENOSPC)
     with monkeypatch.context() as patch:
         patch.setattr(os, "posix_fallocate", fail)
         with pytest.raises(OutOfSpace):
@@ -236,3 +231,71 @@ def test_simulated_disk_failed_sync_loses_data_that_reads_still_show() -> None:
         disk.crash()
         lost += disk.read("a", 0, 1) == b"\0"
     assert 0 < lost < 20
+
+
+FAILING_CALLS: dict[str, Callable[[RealDisk], object]] = {
+    "posix_fallocate": lambda disk: disk.preallocate("b", 512),
+    "fsync": lambda disk: disk.sync_directory(),
+    "rename": lambda disk: disk.rename("a", "b"),
+    "unlink": lambda disk: disk.remove("a"),
+}
+
+
+@pytest.mark.parametrize("call", FAILING_CALLS)
+def test_real_disk_io_error_of_a_directory_change_is_final(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+    """The disk refuses later writes with the first error, although the operating system would accept them."""
+    disk = RealDisk(tmp_path)
+    disk.preallocate("a", 512)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, call, failing_with(errno.EIO))
+        with pytest.raises(DiskFailed, match="Input/output error") as first:
+            FAILING_CALLS[call](disk)
+    with pytest.raises(DiskFailed) as later:
+        disk.write("a", 0, b"x")
+    assert str(later.value) == str(first.value)
+    disk.close_all()
+
+
+def test_real_disk_reservation_that_cannot_be_undone_is_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """`OutOfSpace` promises that nothing has changed, which is unknown if the file cannot be truncated again."""
+    disk = RealDisk(tmp_path)
+    disk.preallocate("a", 512)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "posix_fallocate", failing_with(errno.ENOSPC))
+        patch.setattr(os, "ftruncate", failing_with(errno.EIO))
+        with pytest.raises(DiskFailed, match="cannot give back the space"):
+            disk.preallocate("a", 1024)
+    disk.close_all()
+
+
+def test_real_disk_without_a_free_inode_is_out_of_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A file that cannot be created leaves nothing to undo, and the disk stays usable."""
+    disk = RealDisk(tmp_path)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "open", failing_with(errno.ENOSPC))
+        with pytest.raises(OutOfSpace):
+            disk.preallocate("a", 512)
+    disk.preallocate("a", 512)
+    disk.close_all()
+
+
+def test_real_disk_continues_a_short_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The operating system may write fewer bytes than it was given."""
+    disk = RealDisk(tmp_path)
+    pwrite = os.pwrite
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pwrite", lambda fd, data, offset: pwrite(fd, data[:3], offset))
+        disk.write("a", 2, b"0123456789")
+    assert disk.read("a") == b"\0\0" + b"0123456789"
+    disk.close_all()
+
+
+def test_real_disk_read_error_names_the_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """An error of an open file is the disk's failure, and never an empty result."""
+    disk = RealDisk(tmp_path)
+    disk.preallocate("a", 512)
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "fstat", failing_with(errno.EIO))
+        with pytest.raises(DiskFailed, match=r"cannot read .*/a: Input/output error"):
+            disk.read("a")
+    disk.close_all()

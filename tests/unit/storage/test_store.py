@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import random
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -339,3 +339,36 @@ def test_store_lmdb_reads_during_commits_see_whole_transactions(tmp_path: Path) 
 def test_successor_is_the_first_key_behind_a_prefix(prefix: bytes, after: bytes | None) -> None:
     """Where a prefix ends."""
     assert successor(prefix) == after
+
+
+READS: dict[str, Callable[[LmdbStore], object]] = {
+    "get": lambda store: store.get(1, b"0500"),
+    "scan": lambda store: next(store.scan(1, b"0500", None)),
+    "scrub": lambda store: store.scrub(b"\0\1" + b"0500", 1),
+}
+
+
+@pytest.mark.parametrize("read", READS)
+def test_store_lmdb_page_that_is_lost_is_corrupt_and_other_pages_stay_readable(tmp_path: Path, read: str) -> None:
+    """LMDB refuses every further read of the transaction that met the page, and all reads share one transaction."""
+    with closing(LmdbStore(tmp_path, 8 * MIB)) as store:
+        store.add_checksums()
+        store.commit({1: [(b"%04d" % number, b"value of %04d" % number) for number in range(1000)], 2: [(b"k", b"whole")]})
+        page_bytes = store.usage().page_bytes
+    data = (tmp_path / "data.mdb").read_bytes()
+    pages = (data[start : start + page_bytes] for start in range(0, len(data), page_bytes))
+    (tmp_path / "data.mdb").write_bytes(b"".join(bytes(page_bytes) if b"value of 0500" in page else page for page in pages))
+    with closing(LmdbStore(tmp_path, 8 * MIB)) as store:
+        for _ in range(2):
+            with pytest.raises(Corrupt, match="cannot read the store"):
+                READS[read](store)
+            assert store.get(2, b"k") == b"whole"
+
+
+@pytest.mark.parametrize("read", READS)
+def test_store_lmdb_read_error_is_a_disk_failure(tmp_path: Path, read: str) -> None:
+    """No error of the lmdb package reaches the caller."""
+    with closing(LmdbStore(tmp_path, MIB)) as store, closing(store._env):
+        store._env = _FailingEnvironment(lmdb.Error("mdb_txn_begin: Input/output error"))
+        with pytest.raises(DiskFailed, match="cannot read the store"):
+            READS[read](store)

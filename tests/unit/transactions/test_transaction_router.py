@@ -9,9 +9,11 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
-from kvnode.errors import Conflict, InvalidRequest, NotLeader, Overloaded, StaleShardMap
+from kvnode.errors import Conflict, InvalidRequest, KvnodeError, NotLeader, Overloaded, StaleShardMap
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing import session
+from kvnode.transactions.pushes import ASK_WITHIN, AT_ONCE_PER_ANCHOR_MAX
+from kvnode.transactions.shard_leaders import ShardLeaders
 from kvnode.types import Txn
 from tests.support.state_machine import Compare, get, named, part, put, ranged, request, txn
 from tests.support.two_phase_harness import PUSH_AFTER, TwoPhaseHarness, simulated, turns
@@ -353,3 +355,74 @@ async def test_transaction_ended_by_an_operator_ends_wherever_it_is_under_way(ha
     await harness.decide(TWO)
     assert [await harness.two_phase.pushes.end(one, 0) for one in (ONE, TWO)] == [False, True]
     assert [harness.state(one, 1) for one in (ONE, TWO)] == [State.ABORTED, State.COMMITTED]
+
+
+async def abandon_many(harness: TwoPhaseHarness) -> list[Txn]:
+    """Prepare more transactions in shard 1 than a node pushes at once, and push them all."""
+    abandoned = [txn(number, 10 + number) for number in range(1, AT_ONCE_PER_ANCHOR_MAX + 4)]
+    for number, one in enumerate(abandoned):
+        await harness.prepare(one, part(put(harness.key(1, b"%d" % number))), shard=1)
+    for one in abandoned:
+        harness.two_phase.pushes.push(1, one)
+    return abandoned
+
+
+@simulated
+async def test_pushes_beyond_the_limit_follow_when_others_end(harness: TwoPhaseHarness) -> None:
+    """They wait in a backlog and need no further step."""
+    abandoned = await abandon_many(harness)
+    assert len(harness.two_phase.pushes._tasks) == AT_ONCE_PER_ANCHOR_MAX
+    await asyncio.sleep(0.5)
+    assert {harness.state(one, 1) for one in abandoned} == {State.ABORTED}
+
+
+@simulated
+async def test_backlog_of_a_shard_that_has_moved_away_is_dropped(harness: TwoPhaseHarness) -> None:
+    """The pushes in flight end after the node has given the shard up."""
+    await abandon_many(harness)
+    harness.driver.forget(1)
+    del harness.replicas[1]
+    await asyncio.sleep(2 * ASK_WITHIN)
+    assert not harness.loop.unhandled  # type: ignore[attr-defined]
+    assert not any(harness.two_phase.pushes._backlog.values())
+
+
+@pytest.mark.interpreted
+@pytest.mark.parametrize("role", ["coordinator", "push"])
+@simulated
+async def test_defect_in_a_background_task_stops_the_node(
+    harness: TwoPhaseHarness, monkeypatch: pytest.MonkeyPatch, role: str
+) -> None:
+    """No caller awaits these tasks, so an unexpected exception would otherwise go unnoticed."""
+    await harness.prepare(ONE, part(put(harness.key(1, b"abandoned"))), shard=1)
+    fatal: list[BaseException] = []
+    defect = ZeroDivisionError()
+
+    async def ask(*arguments: object) -> None:
+        raise defect
+
+    monkeypatch.setattr(harness.driver, "fatal", fatal.append)
+    monkeypatch.setattr(ShardLeaders, "ask", ask)
+    if role == "push":
+        harness.two_phase.pushes.push(1, ONE)
+    else:
+        with pytest.raises(KvnodeError):
+            await run_txn(harness, put(harness.key(0)), put(harness.key(1)), seconds=0.1)
+    await turns()
+    assert set(fatal) == {defect}
+
+
+@simulated
+async def test_transaction_beyond_the_coordinators_limit_is_refused(
+    harness: TwoPhaseHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The refusal is definite, and the node accepts transactions again when the earlier one has ended."""
+    monkeypatch.setattr(limits, "TRANSACTIONS_COORDINATED_MAX", 1)
+    a, b = harness.key(0), harness.key(1)
+    first, second = (run_txn(harness, put(a, data), put(b, data)) for data in (b"1", b"2"))
+    with pytest.raises(Overloaded, match="transactions are in progress"):
+        await second
+    await first
+    await asyncio.sleep(0.5)
+    assert (value(harness, a), value(harness, b)) == (b"1", b"1")
+    assert (await run_txn(harness, put(a), put(b))).succeeded

@@ -323,3 +323,15 @@ def test_restore_drops_tokens_and_suspends_users_unless_they_are_trusted(trust_u
     """The backup cannot know who was deleted after it."""
     access = restore.first_map(configuration("n1"), header_after_removal(), "uid", 1, EPOCH_MS, False, trust_users).access
     assert ([(user.name, user.suspended) for user in access.users], list(access.tokens)) == ([("alice", not trust_users)], [])
+
+
+def test_restore_in_several_commits_keeps_every_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A large backup is not written in one transaction. Here each chunk is a commit of its own."""
+    backup = in_cluster(filled_backup, shards=3)
+    monkeypatch.setattr(restore, "COMMIT_SIZE_BYTES", 1)
+
+    async def read(cluster: SimulatedCluster) -> dict[str, bytes]:
+        async with await cluster.client() as kv:
+            return {item.key.decode(): item.value async for item in kv.range(prefix="key/")}
+
+    assert in_restored_cluster(backup, read, shards=2) == dict.fromkeys(KEYS, b"saved")

@@ -61,3 +61,31 @@ async def test_transaction_whose_logs_end_anywhere_is_whole_absent_or_named(clus
         assert ("missing in shard" in words) == (len(keys) == 1), (lengths, words)
         assert len(keys) != 1 or f"(keys: {keys[0].decode()!r}) and missing in shard {1 - KEYS.index(keys[0])}" in words
     assert seen == {0, 1, 2}
+
+
+async def flushed_remains(cluster: SimulatedCluster, kv: AsyncClient, name: str) -> Remains:
+    """Return the remains of a node whose store has k=`name`, and whose log lacks the entry behind its store."""
+    await kv.put("k", name)
+    await asyncio.sleep(0.5)
+    assert await cluster.node(name).flusher.flush()
+    for value in ("lost", "behind the gap"):
+        await kv.put("k", value)
+    await asyncio.sleep(0.5)
+    left = remains(cluster, name)
+    del left.recovered.shard(0).entries[:-1]
+    return left
+
+
+@on_simulated_cluster()
+async def test_salvage_without_a_whole_log_takes_the_latest_flush(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """The order of the directories does not matter, and the losses name each damaged log."""
+    older = await flushed_remains(cluster, kv, "n3")
+    newer = await flushed_remains(cluster, kv, "n2")
+    for given in ([older, newer], [newer, older]):
+        found = Salvage(given)
+        assert contents(found.chunks())[b"k"].value == b"n2"
+        assert sorted(found.header.losses[:3]) == [
+            "Shard 0 is as the last flush left it: ALL LATER WRITES ARE LOST.",
+            "Shard 0 of n2 cannot be replayed: it is damaged.",
+            "Shard 0 of n3 cannot be replayed: it is damaged.",
+        ]

@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import nullcontext
+
+import pytest
 
 from kvclient import AsyncClient, AsyncTransaction
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -32,3 +35,24 @@ async def test_second_attempt_outlasts_a_shard_without_a_leader(cluster: Simulat
     cluster.network.heal()
     await running
     assert attempts >= 2
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@on_simulated_cluster(nodes=1)
+async def test_attempt_that_writes_nothing_gives_up_its_turn(cluster: SimulatedCluster, kv: AsyncClient, fails: bool) -> None:
+    """The next transaction in the key's queue does not have to wait until the turn expires."""
+    turns = cluster.node("n1").local.turns
+    held: list[bool] = []
+
+    async def body(transaction: AsyncTransaction) -> None:
+        await transaction.get("key")
+        held.append(bool(turns._held))
+        if len(held) == 1:
+            await kv.put("key", "changed")
+        elif fails:
+            raise ZeroDivisionError
+
+    with pytest.raises(ZeroDivisionError) if fails else nullcontext():
+        await kv.run_in_transaction(body)
+    assert held == [False, True]
+    assert not turns._held

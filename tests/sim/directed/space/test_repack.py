@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+
+import pytest
 
 from kvclient import AsyncClient
 from kvnode.runtime.compaction import MARGIN_BYTES_MIN, Compaction
@@ -73,3 +76,26 @@ async def test_compaction_repacks_if_the_bytes_in_use_do_not_fit(
         await cluster.until(lambda: not compaction.status.running)
         assert not compaction.status.error
         assert store.size_bytes < 0.6 * before.file_bytes
+
+
+@on_simulated_cluster(nodes=1)
+async def test_compaction_is_abandoned_when_the_disk_fills_up(
+    cluster: SimulatedCluster, kv: AsyncClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node removes the copy, reports the reason, and compacts again when there is room."""
+    monkeypatch.setattr("kvnode.runtime.compaction.STEP_SIZE_BYTES", 10_000)
+    sim = cluster.nodes["n1"]
+    with sparse_store(cluster, tmp_path) as (store, compaction):
+        before = store.usage()
+        await limit(cluster, 64 * MIB)
+        compaction.start()
+        while not compaction.status.copied_bytes:
+            await asyncio.sleep(0.00001)
+        sim.limit_disk(64 * MIB - sim.disk.free_bytes())
+        await cluster.until(lambda: not compaction.status.running)
+        assert "the store is unchanged: the file system has filled up" in compaction.status.error
+        assert (store.usage(), sorted(os.listdir(tmp_path))) == (before, ["data.mdb", "lock.mdb"])
+        await limit(cluster, 64 * MIB)
+        compaction.start()
+        await cluster.until(lambda: not compaction.status.running)
+        assert not compaction.status.error

@@ -1,0 +1,72 @@
+"""Tests of what an operator is told when a change of the members cannot proceed."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvapi.v1 import cluster_pb2, members_pb2
+from kvclient import AsyncClient
+from kvnode import level
+from kvnode.api.members_admin import MembersAdmin
+from kvnode.errors import ChangeRefused, NoLeader, OutcomeUnknown
+from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.releases import FINISH, NEXT
+from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
+
+
+def admin(cluster: SimulatedCluster) -> MembersAdmin:
+    """Return the service of n1, which leads shard 0 at first."""
+    return MembersAdmin(cluster.node("n1"), list)
+
+
+@on_in_memory_cluster
+async def test_change_without_a_majority_names_the_silent_voters(cluster: InMemoryCluster) -> None:
+    """The advice is the same whether their hosts refuse the connection or stay silent, which leaves the outcome unknown."""
+    cluster.cut_off = {"n2", "n3"}
+    await asyncio.sleep(5)
+    for is_refused, error in ((True, NoLeader), (False, OutcomeUnknown)):
+        cluster.cut_off_is_dead = is_refused
+        with pytest.raises(error, match=r"n[23], n[23] do not answer.*Start them.*stop n1.*kvnode recover"):
+            await MembersAdmin(cluster.nodes["n1"], list).change(FINISH)
+
+
+@on_simulated_cluster()
+async def test_list_shows_invited_and_waiting_nodes_with_the_next_step(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+    """n3 has come back with an empty directory, n4 is invited, and n5 has come without an invitation."""
+    await admin(cluster).change(cluster_pb2.ChangeMembersRequest(add={"name": "n4", "address": "127.0.0.1:7404"}))
+    for name in ("n3", "n5"):
+        sender = {"from_node": name, "from_uid": f"empty-{name}"}
+        await cluster.node("n1").keeper.on_introduce(members_pb2.IntroduceRequest(message=sender, address=f"{name}:1"))
+    listed = await admin(cluster).nodes(cluster_pb2.NodesRequest())
+    advice = [(one.member.name, one.waits_for.rpartition(": ")[2]) for one in listed.nodes if one.waits_for]
+    assert advice == [("n4", "start it"), ("n3", "kvctl node replace n3"), ("n5", "kvctl node add n5=n5:1")]
+
+
+@on_simulated_cluster()
+async def test_upgrade_is_not_finished_while_a_member_is_down(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """That member may still have the previous release, so no other member raises its data directory."""
+    prepared: list[int] = []
+    monkeypatch.setattr(level, "newest", lambda: NEXT)
+    for name in cluster.nodes:
+        monkeypatch.setattr(cluster.node(name).keeper, "prepare_level", prepared.append)
+    cluster.nodes["n3"].kill()
+    with pytest.raises(ChangeRefused, match="n3 does not answer"):
+        await admin(cluster).change(FINISH)
+    assert (cluster.node("n1").map.level, prepared) == (level.NEWEST, [])
+
+
+@pytest.mark.parametrize("name", ["n1", "n2"])
+@on_simulated_cluster()
+async def test_upgrade_is_not_finished_if_a_member_cannot_raise_its_directory(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    """The previous release would accept that directory, and then meet entries that it does not know."""
+    monkeypatch.setattr(level, "newest", lambda: NEXT)
+    monkeypatch.setattr(cluster.node(name).keeper, "prepare_level", lambda following: False)
+    with pytest.raises(ChangeRefused, match=f"{name} has no disk space"):
+        await admin(cluster).change(FINISH)
+    assert cluster.node("n1").map.level == level.NEWEST

@@ -1,0 +1,22 @@
+"""Tests of the deserializers that a server gets through generic handlers."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from kvapi.v1 import kv_pb2, kv_pb2_grpc
+from kvnode.api.decoding import DecodingServer, Unreadable
+
+
+def test_server_that_ignores_registered_handlers_gets_safe_generic_ones() -> None:
+    """The asyncio server of grpcio 1.81 is such a server."""
+    handlers: list[Any] = []
+    server = SimpleNamespace(add_generic_rpc_handlers=handlers.extend, add_registered_method_handlers=lambda *_: None)
+    decoding: Any = DecodingServer(server)
+    kv_pb2_grpc.add_KVServicer_to_server(kv_pb2_grpc.KVServicer(), decoding)  # type: ignore[abstract]
+    (generic,) = handlers
+    deserialize = generic.service(SimpleNamespace(method="/kvapi.v1.KV/Get")).request_deserializer
+    assert deserialize(kv_pb2.GetRequest(key=b"k").SerializeToString()).key == b"k"
+    assert isinstance(deserialize(b"\xff\xff"), Unreadable)
+    assert generic.service(SimpleNamespace(method="/kvapi.v1.KV/Unknown")) is None
