@@ -83,6 +83,8 @@ async def test_error_of_a_call_says_code_details_and_metadata(rig: Rig) -> None:
     assert "NOT_FOUND" in str(error)
     assert "gone" in str(error)
     assert isinstance(error.debug_error_string(), str)
+    assert "gone" in await call.debug_error_string()
+    assert "NOT_FOUND" in repr(call)
     with pytest.raises(grpc.aio.AioRpcError, match="gone"):
         await call
 

@@ -15,6 +15,7 @@ import pytest
 
 import kvclient
 from kvclient import errors
+from kvclient._requests import get_call
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, Fault, running_cluster
 from tests.support.harness import until
 
@@ -302,3 +303,17 @@ def test_sync_client_batch_sends_no_write_behind_one_that_has_timed_out() -> Non
     assert isinstance(second, errors.DeadlineExceeded)
     assert second.definite
     assert "earlier operations of the batch" in second.message
+
+
+def test_sync_client_queued_call_whose_time_is_over_is_not_sent(running: Running) -> None:
+    """The error is definite, and the connection gets its slot back."""
+    cluster, _ = running
+    with kvclient.connect_sync(cluster.uri) as kv:
+        connection = kv._pool.get(cluster.leader_of("late").address)
+        call = get_call(b"late", kvclient.Consistency.STRONG, None)
+        call.attempt_deadline = 0.0
+        (ticket,) = connection.start([call])
+        with pytest.raises(errors.DeadlineExceeded, match="before the operation was sent") as caught:
+            connection.wait(ticket)
+        assert caught.value.definite
+        assert connection._lane.in_flight == 0
