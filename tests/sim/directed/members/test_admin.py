@@ -1,4 +1,4 @@
-"""Tests of what an operator is told when a change of the members cannot proceed."""
+"""Tests of the advice that an operator receives when a change of the members cannot proceed."""
 
 from __future__ import annotations
 
