@@ -15,6 +15,7 @@ import pytest
 
 import kvclient
 from kvclient import errors
+from kvclient._requests import get_call
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, Fault, running_cluster
 from tests.support.harness import until
 
@@ -266,3 +267,53 @@ def test_sync_client_interrupted_anywhere_works_on(running: Running) -> None:
             line += 1
         assert line > 50
         until(lambda: try_put() and is_idle(), what="a client without calls in flight")
+
+
+def test_sync_client_transaction_deletes_and_increments_at_its_commit(running: Running) -> None:
+    """Increments of one key add up, and they cannot be mixed with a read or another write of that key."""
+    cluster, _ = running
+    with kvclient.connect_sync(cluster.uri) as kv:
+        kv.put("both/gone", "v")
+        with kv.transaction() as t:
+            t.delete("both/gone")
+            t.increment("both/sum", 2)
+            t.increment("both/sum")
+            assert t.get("both/gone") is None
+            assert kv.get("both/gone") is not None
+            for misuse in (lambda: t.get("both/sum"), lambda: t.increment("both/gone")):
+                with pytest.raises(errors.InvalidArgument):
+                    misuse()
+        assert [(item.key, item.value) for item in kv.range(prefix="both/")] == [(b"both/sum", b"3")]
+
+
+def test_sync_client_batch_sends_no_write_behind_one_that_has_timed_out() -> None:
+    """The earlier write of the key might still take effect after the later one."""
+    release = asyncio.Event()
+    with running_cluster(nodes=1) as (cluster, do), kvclient.connect_sync(cluster.uri) as kv:
+        kv.put("ordered", "0")
+        leader = cluster.leader_of("ordered")
+        leader.faults.extend(Fault(stall=release) for _ in range(100))
+        batch = kv.batch().put("ordered", "1").put("ordered", "2")
+        assert len(batch) == 2
+        try:
+            first, second = batch.run(timeout=0.05)
+        finally:
+            do(_set(release))
+    assert isinstance(first, errors.KvError)
+    assert isinstance(second, errors.DeadlineExceeded)
+    assert second.definite
+    assert "earlier operations of the batch" in second.message
+
+
+def test_sync_client_queued_call_whose_time_is_over_is_not_sent(running: Running) -> None:
+    """The error is definite, and the connection gets its slot back."""
+    cluster, _ = running
+    with kvclient.connect_sync(cluster.uri) as kv:
+        connection = kv._pool.get(cluster.leader_of("late").address)
+        call = get_call(b"late", kvclient.Consistency.STRONG, None)
+        call.attempt_deadline = 0.0
+        (ticket,) = connection.start([call])
+        with pytest.raises(errors.DeadlineExceeded, match="before the operation was sent") as caught:
+            connection.wait(ticket)
+        assert caught.value.definite
+        assert connection._lane.in_flight == 0
