@@ -23,7 +23,7 @@ def test_proto_check_without_npm(value: str, code: int, monkeypatch: pytest.Monk
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("value", "code"), [("", 0), ("1", 1)])
-def test_skipped_test(value: str, code: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_skipped_test_fails_the_run(value: str, code: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """A test that lacks its tool skips itself."""
     monkeypatch.setenv("NO_SKIPS", value)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))

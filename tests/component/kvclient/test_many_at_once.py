@@ -12,6 +12,7 @@ import kvclient
 from kvclient import errors
 from kvclient._backend import sync
 from kvclient._window import UNDER_WAY_AT_FIRST, UNDER_WAY_MAX
+from tests.sim.loop import SimulatedLoop
 from tests.support.fake_cluster import OVERLOADED, FakeCluster, Fault, running_cluster
 from tests.support.fake_network import on_fake_network
 
@@ -38,13 +39,19 @@ async def test_what_waits_in_the_client_keeps_its_time_a_callers_own_time_out_ho
         assert await kv.get("hurried") is None
 
 
+@on_fake_network
 async def test_busy_event_loop_while_many_are_started_costs_them_no_time(cluster: FakeCluster) -> None:
-    """It reads no answers meanwhile; that is no fault of the nodes, and none is asked twice."""
-    async with kvclient.connect(cluster.uri) as kv:
+    """The client reads no answers meanwhile. That is no fault of the nodes, so no operation is sent twice."""
+    loop = asyncio.get_running_loop()
+    assert isinstance(loop, SimulatedLoop)
+
+    def block_the_loop() -> None:
+        loop.now += 0.6
+
+    async with kvclient.connect(f"kv://{cluster.endpoints}?timeout=0.5") as kv:
         await kv.put("k", "0")
         started = [asyncio.create_task(kv.put(f"k{number}", "x", timeout=None)) for number in range(50)]
-        kv._admissions._window._timeout = 0.5
-        asyncio.get_running_loop().call_soon(time.sleep, 0.6)
+        loop.call_soon(block_the_loop)
         assert all(one.revision for one in await asyncio.gather(*started))
         (puts,) = kv.statistics().operations
         assert puts.attempts == puts.count == 51
