@@ -17,7 +17,7 @@ from typing import Any
 import structlog
 
 from kvapi.v1 import failure_detection_pb2, gossip_pb2, members_pb2, message_pb2, replication_pb2
-from kvnode import level
+from kvnode import cluster_version
 from kvnode.api.check_peer import PeerChecks
 from kvnode.api.kv_service import KvService
 from kvnode.api.overload import Overload
@@ -131,7 +131,7 @@ class Node:
         recovered = replay(ports.watch_replay(self.log.recover()))
         self.map = known_map(config, recovered, cluster_map, self.log, ports.disk, ports.new_uid)
         self.identity = next_life(config, recovered, self.map, self.log, ports.rng.getrandbits(63) or 1)
-        if self.map.level >= level.BACKUP:
+        if self.map.level >= cluster_version.BACKUP:
             with suppress(OutOfSpace):  # Then at a later start.
                 self.store.add_checksums()
         self.me = Origin(self.identity.node, self.identity.incarnation)

@@ -6,7 +6,7 @@ from typing import Any
 
 from kvapi.v1 import backup_pb2, backup_pb2_grpc
 from kvnode.backup.backups import Backups
-from kvnode.error_status import answer
+from kvnode.grpc_status import answer
 
 
 class BackupService(backup_pb2_grpc.BackupServicer):

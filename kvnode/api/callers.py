@@ -9,10 +9,10 @@ from librt.strings import BytesWriter
 
 import kvwire
 from kvapi.v1 import kv_pb2
-from kvnode import wire
+from kvnode.codec import protobuf
 from kvnode.api.kv_service import KvService, ReadBudget
 from kvnode.api.overload import Admitted
-from kvnode.error_status import finish, to_operation_error
+from kvnode.grpc_status import finish, to_operation_error
 from kvnode.errors import KvnodeError, Overloaded
 from kvnode.observe.stages import REPLY, Timeline
 from kvnode.routing.context import RequestContext
@@ -50,14 +50,14 @@ class Part(Caller):
     def __init__(self, batch: Batch, operation: kv_pb2.BatchOperation, number: int) -> None:
         super().__init__(batch.caller.call, batch.caller.until, batch.caller.user)
         self.batch, self.operation, self.number = batch, operation, number
-        reader = wire.Reader(operation.SerializeToString())
+        reader = protobuf.Reader(operation.SerializeToString())
         self.put, self.get = reader.nested(PUT), reader.nested(GET)
         """The encoded request, if it is of that kind."""
 
     def answer(self, response: bytes) -> None:
         """See `Caller`."""
         result = BytesWriter()
-        wire.nested(result, GET if self.put is None else PUT, response)
+        protobuf.nested(result, GET if self.put is None else PUT, response)
         encoded = result.getvalue()
         if self.put is None:
             try:
@@ -105,7 +105,7 @@ class Batch:
         self.timeline.enter(REPLY)
         out = BytesWriter()
         for result in self._results:
-            wire.nested(out, 1, result)
+            protobuf.nested(out, 1, result)
         self.caller.answer(out.getvalue())
         self.service.calls.end(self.timeline)
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from kvapi.v1 import kv_pb2, two_phase_commit_pb2
 from kvclient.hashing import hashed_part
 from kvclient.lease_rules import shard_of_lease
-from kvnode import level, limits
+from kvnode import cluster_version, limits
 from kvnode.api import convert
 from kvnode.api.check_txn import inside
 from kvnode.errors import InvalidRequest
@@ -81,4 +81,4 @@ def check_ttl(ttl_ms: int) -> None:
 
 
 def _check_level(shard_map: ShardMap) -> None:
-    level.require(shard_map.level, level.EXPIRY, "expiry, leases and locks")
+    cluster_version.require(shard_map.level, cluster_version.EXPIRY, "expiry, leases and locks")

@@ -15,11 +15,11 @@ from kvnode import __version__
 from kvnode.api.members_admin import MembersAdmin
 from kvnode.api.observation import Observation
 from kvnode.api.transaction_admin import TransactionAdmin
-from kvnode.error_status import abort
+from kvnode.grpc_status import abort
 from kvnode.errors import InvalidRequest, KvnodeError, NoLeader, NotLeader
 from kvnode.observe.calls import headers_of
 from kvnode.protocol.raft import leader
-from kvnode.routing.responses import ROLES
+from kvnode.codec.responses import ROLES
 from kvnode.routing.shard_map import KEY_HASH
 from kvnode.runtime.waiting import wait_for_news
 from kvnode.shard.replica import Replica

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from kvapi.v1 import kv_pb2, two_phase_commit_pb2
-from kvnode import limits, plain
+from kvnode import limits
+from kvnode.codec import kv
 from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.routing import session
 from kvnode.shard.client_sessions import RequestId
@@ -30,13 +31,13 @@ def check_put(request: kv_pb2.PutRequest) -> None:
     _check_write(request)
 
 
-def check_plain(request: plain.Request) -> None:
+def check_plain(request: kv.Request) -> None:
     """The same of a plain put or get, but for its session, which `LocalShards.check_generation` reads."""
     check_key(request.key)
     check_value(request.value)
     if request.request is not None:
         _check_name(request.request, "request")
-        if request.consistency == plain.EVENTUAL:
+        if request.consistency == kv.EVENTUAL:
             raise InvalidRequest("request", ONLY_STRONG_NAMED)
 
 

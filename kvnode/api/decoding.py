@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import grpc
 from google.protobuf.message import DecodeError
 
-from kvnode.error_status import abort
+from kvnode.grpc_status import abort
 from kvnode.errors import InvalidRequest
 
 Behavior = Callable[[Any, Any], Any]

@@ -24,7 +24,7 @@ from kvnode.api.decoding import Behavior, Unreadable
 from kvnode.api.judge import Judge, Prompt, gate
 from kvnode.api.permissions import key_of
 from kvnode.api.watch_call import RefusedWatch
-from kvnode.error_status import abort, to_operation_error
+from kvnode.grpc_status import abort, to_operation_error
 from kvnode.errors import KvnodeError
 from kvnode.security.caller import ANYBODY, CALLER, Caller
 from kvnode.security.guard import Guard

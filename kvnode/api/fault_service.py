@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvapi.v1 import fault_pb2, fault_pb2_grpc
-from kvnode.error_status import abort
+from kvnode.grpc_status import abort
 from kvnode.errors import KvnodeError
 from kvnode.faults.injector import Injector
 

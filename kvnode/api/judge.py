@@ -7,11 +7,12 @@ from typing import Any, Final
 
 import kvwire
 from kvapi.v1 import kv_pb2, members_pb2
-from kvnode import limits, plain
+from kvnode import limits
+from kvnode.codec import kv
 from kvnode.api import permissions
 from kvnode.api.decoding import Unreadable
 from kvnode.api.permissions import NOBODY, TABLE
-from kvnode.error_status import finish
+from kvnode.grpc_status import finish
 from kvnode.errors import KvnodeError, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import CHANGE, REFUSED, WRITE
@@ -101,8 +102,8 @@ class Judge:
     def _is_plainly_allowed(self, caller: Caller, message: bytes) -> bool:
         """Whether it is a plain put or get of a key of the caller's: their rules ask nothing else."""
         if self.path == PUT:
-            return (put := plain.put(message)) is not None and put.key.startswith(caller.rights.write)
-        return self.path == GET and (get := plain.get(message)) is not None and get.key.startswith(caller.rights.read)
+            return (put := kv.put(message)) is not None and put.key.startswith(caller.rights.write)
+        return self.path == GET and (get := kv.get(message)) is not None and get.key.startswith(caller.rights.read)
 
     def prompt(self, inner: Prompt, call: kvwire.ServerCall, message: bytes) -> bool:
         """Has `inner` serve what is allowed, and needs no line."""

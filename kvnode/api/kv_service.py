@@ -17,7 +17,7 @@ from kvnode import limits
 from kvnode.api import check_expiry, check_txn, convert
 from kvnode.api.overload import Admitted, Overload
 from kvnode.api.watch_call import serve_watches
-from kvnode.error_status import abort, to_operation_error
+from kvnode.grpc_status import abort, to_operation_error
 from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, Overloaded
 from kvnode.invariant import InvariantViolated
 from kvnode.observe.calls import Calls, Headers, headers_of

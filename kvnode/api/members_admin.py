@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from kvapi.v1 import cluster_pb2, members_pb2, message_pb2
-from kvnode import level
+from kvnode import cluster_version
 from kvnode.errors import NoLeader, OutcomeUnknown
 from kvnode.protocol.placement.cluster_map import held_by
 from kvnode.protocol.placement.moves import next_moves
@@ -41,7 +41,7 @@ class MembersAdmin:
             moving=_moving(cluster_map),
             waits_for=node.keeper.waits_for(),
             level=cluster_map.level,
-            level_max=level.newest(),
+            level_max=cluster_version.newest(),
         )
         leaders = [node.router.leader_of(shard) for shard in range(len(cluster_map.shards))]
         for member in cluster_map.members:

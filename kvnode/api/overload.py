@@ -15,7 +15,7 @@ from typing import Final
 
 import kvwire
 from kvnode import limits
-from kvnode.error_status import DETAILS_KEY, to_status
+from kvnode.grpc_status import DETAILS_KEY, to_status
 from kvnode.errors import Overloaded
 from kvnode.routing.context import Parking
 from kvnode.types import NodeName, Seconds

@@ -11,7 +11,7 @@ import grpc
 
 from kvnode import limits
 from kvnode.api.peer_streams import PeerStreams
-from kvnode.error_status import abort
+from kvnode.grpc_status import abort
 from kvnode.errors import KvnodeError
 from kvnode.runtime.endpoint import Endpoint
 from kvnode.runtime.rpcs import HEARTBEAT, PEER_RPCS

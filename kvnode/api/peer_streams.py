@@ -8,7 +8,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 import kvwire
-from kvnode.error_status import finish
+from kvnode.grpc_status import finish
 from kvnode.errors import InvalidRequest, KvnodeError
 from kvnode.runtime.inbound import Inbound
 

@@ -15,7 +15,7 @@ from kvclient.addresses import as_target
 from kvnode import limits
 from kvnode.api.decoding import DecodingServer
 from kvnode.api.door import Door
-from kvnode.refusals import cannot_listen
+from kvnode.process.startup_errors import cannot_listen
 from kvnode.security.guard import Guard
 from kvnode.types import Seconds
 

@@ -20,18 +20,19 @@ from google.protobuf.message import DecodeError
 
 import kvwire
 from kvapi.v1 import kv_pb2
-from kvnode import limits, plain
+from kvnode import limits
+from kvnode.codec import kv
 from kvnode.api import check_expiry, convert
 from kvnode.api.callers import Batch, Caller, Part
 from kvnode.api.kv_service import KvService
 from kvnode.errors import KvnodeError, NoLeader
 from kvnode.invariant import InvariantViolated
 from kvnode.observe.stages import OPERATIONS, READ_INDEX, REPLY, Timeline
-from kvnode.plain import EVENTUAL, STRONG
+from kvnode.codec.kv import EVENTUAL, STRONG
 from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing.context import time_to_serve
-from kvnode.routing.responses import write_result
+from kvnode.codec.responses import write_result
 from kvnode.shard.replica import Replica
 from kvnode.shard.transaction_table import Locked
 from kvnode.types import Index, Seconds
@@ -134,14 +135,14 @@ class ShortWay:
             return True
 
     def _put(self, message: bytes, caller: Caller) -> bool:
-        request, full = plain.put(message), None
+        request, full = kv.put(message), None
         if request is None:
             full = kv_pb2.PutRequest.FromString(message)
             convert.check_put(full)
             check_expiry.check_put(full, self._map)
             if full.acks > 1:
                 return False
-            request = plain.Request(full.key, full.value, full.consistency, full.session)
+            request = kv.Request(full.key, full.value, full.consistency, full.session)
         replica = self._replica(request)
         if replica is None:
             return False
@@ -168,13 +169,13 @@ class ShortWay:
         return True
 
     def _get(self, message: bytes, caller: Caller) -> bool:
-        request, turn = plain.get(message), None
+        request, turn = kv.get(message), None
         if request is None:
             full = kv_pb2.GetRequest.FromString(message)
             convert.check_get(full)
             if full.text or full.consistency not in (STRONG, EVENTUAL):
                 return False
-            request = plain.Request(full.key, b"", full.consistency, full.session)
+            request = kv.Request(full.key, b"", full.consistency, full.session)
             turn = full.turn if full.HasField("turn") else None
         replica = self._replica(request)
         if replica is None:
@@ -195,7 +196,7 @@ class ShortWay:
         self._wait(read)
         return True
 
-    def _replica(self, request: plain.Request) -> Replica | None:
+    def _replica(self, request: kv.Request) -> Replica | None:
         """Of its key, if that is here. Raises what is wrong with the request."""
         convert.check_plain(request)
         if len(request.session) or self._intake.refusal:
@@ -302,7 +303,7 @@ def _unexpected(error: Exception) -> KvnodeError:
 class _Request:
     """A request under way, as a token (`runtime.tokens.Token`)."""
 
-    def __init__(self, way: ShortWay, caller: Caller, request: plain.Request, replica: Replica, timeline: Timeline) -> None:
+    def __init__(self, way: ShortWay, caller: Caller, request: kv.Request, replica: Replica, timeline: Timeline) -> None:
         self.way, self.caller, self.request, self.replica = way, caller, request, replica
         self.timeline = timeline
         self.is_answered = False

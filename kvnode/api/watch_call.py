@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
 from kvnode.api import convert
-from kvnode.error_status import abort
+from kvnode.grpc_status import abort
 from kvnode.errors import InvalidRequest, KvnodeError, Overloaded
 from kvnode.watch.stream import Stream
 from kvnode.watch.watches import Watches

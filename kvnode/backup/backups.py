@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import backup_pb2, cuts_pb2
-from kvnode import __version__, level, limits
+from kvnode import __version__, cluster_version, limits
 from kvnode.backup.cuts import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, Cuts
 from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
 from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, node_of
@@ -77,7 +77,7 @@ class Backups:
     async def begin(self, request: backup_pb2.BeginBackupRequest) -> backup_pb2.BeginBackupResponse:
         """One attempt. Raises `Unavailable` where another may succeed."""
         node = self._node
-        level.require(node.map.level, level.BACKUP, "backups")
+        cluster_version.require(node.map.level, cluster_version.BACKUP, "backups")
         node.local.intake.check_serving()
         node.local.intake.check_not_split()
         if request.hold_ms > HOLD_MS_MAX:

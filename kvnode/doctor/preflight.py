@@ -16,7 +16,7 @@ from kvnode.doctor.place import existing
 from kvnode.doctor.ports import bind
 from kvnode.doctor.subject import Subject, as_user, look
 from kvnode.process.certificates import load_tls
-from kvnode.refusals import cannot_listen
+from kvnode.process.startup_errors import cannot_listen
 from kvnode.storage.directory import obstacle
 
 

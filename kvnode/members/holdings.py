@@ -20,7 +20,7 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from kvapi.v1 import replication_pb2
-from kvnode import level, limits
+from kvnode import cluster_version, limits
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, NoLeader
 from kvnode.protocol.raft.core import RaftSettings
@@ -81,7 +81,7 @@ class Holdings:
         """Apply the cluster's level to all present and future replicas."""
         self._level = cluster_level
         for replica in self.replicas.values():
-            replica.is_of_next_level = cluster_level > level.NEWEST
+            replica.is_of_next_level = cluster_level > cluster_version.NEWEST
 
     # ---- the start --------------------------------------------------------------------------------------------------
 
@@ -114,7 +114,7 @@ class Holdings:
             now=now,
             floor=self._floors.get(shard, (0, 0)),
         )
-        replica.on_configured, replica.is_of_next_level = self.serve_if_due, self._level > level.NEWEST
+        replica.on_configured, replica.is_of_next_level = self.serve_if_due, self._level > cluster_version.NEWEST
         replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)
         replica.restore_held(found.eventual, now)
 

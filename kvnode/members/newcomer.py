@@ -15,7 +15,7 @@ from typing import Any
 import structlog
 
 from kvapi.v1 import members_pb2, message_pb2
-from kvnode import level
+from kvnode import cluster_version
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, WrongCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, member_of, member_with
@@ -41,7 +41,7 @@ def founding(config: Config) -> str:
 def found_alone(config: Config, uid: str, history: int) -> ClusterMap:
     """The first map of a cluster of one."""
     founder = Founder(config.node.advertise, uid, config.node.zone)
-    return found({config.node.name: founder}, config.cluster.shards, config.cluster.replication_factor, history, level.NEWEST)
+    return found({config.node.name: founder}, config.cluster.shards, config.cluster.replication_factor, history, cluster_version.NEWEST)
 
 
 class NoCluster(Exception):
@@ -158,9 +158,9 @@ class Newcomer:
                 what = f"{self._name} is no member of {self._config.cluster.id} yet"
                 self.waits_for = f"{what}. To take it in: kvctl node add {self._name}={self._config.node.advertise}"
             return None
-        if not level.is_spoken(latest.level):
+        if not cluster_version.is_spoken(latest.level):
             raise WrongCluster(
-                f"the cluster is of level {latest.level}, this release understands {level.OLDEST} to {level.newest()}: "
+                f"the cluster is of level {latest.level}, this release understands {cluster_version.OLDEST} to {cluster_version.newest()}: "
                 "install the release that the other nodes run"
             )
         if len(latest.shards) != self._config.cluster.shards:
@@ -177,7 +177,7 @@ class Newcomer:
         for name, answer in others.items():
             founders[name] = Founder(config.cluster.members[name], answer.message.from_uid, answer.zone)
         logger.info("founds the cluster", cluster=config.cluster.id, members=sorted(founders))
-        return found(founders, config.cluster.shards, config.cluster.replication_factor, self._new_history(), level.NEWEST)
+        return found(founders, config.cluster.shards, config.cluster.replication_factor, self._new_history(), cluster_version.NEWEST)
 
     async def handle(self, request: members_pb2.IntroduceRequest) -> members_pb2.IntroduceResponse:
         """Another node asks: this one is empty. Raises `WrongCluster` for a node of another cluster."""

@@ -22,7 +22,7 @@ from kvclient.addresses import as_target
 from kvnode.limits import METRICS_CONNECTIONS_MAX as CONNECTIONS_MAX
 from kvnode.observe.metric_readers import Reading
 from kvnode.observe.metrics import Exposition, Metrics
-from kvnode.refusals import cannot_listen
+from kvnode.process.startup_errors import cannot_listen
 from kvnode.types import Seconds
 from kvwire.core import addresses
 from kvwire.server.listener import Listener

@@ -29,7 +29,7 @@ from kvnode import __version__
 from kvnode.config.fields import headers
 from kvnode.config.settings import Tracing as TracingSettings
 from kvnode.observe.token_bucket import TokenBucket
-from kvnode.refusals import cannot_write_spans
+from kvnode.process.startup_errors import cannot_write_spans
 from kvnode.types import Seconds
 
 TRACEPARENT, TRACESTATE = "traceparent", "tracestate"

@@ -49,7 +49,7 @@ from kvnode.process.service_manager import ServiceManager
 from kvnode.process.status_line import status_line
 from kvnode.process.supervision import Supervision, replaying
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
-from kvnode.refusals import cannot_start
+from kvnode.process.startup_errors import cannot_start
 from kvnode.runtime.grpc_transport import GrpcTransport
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import ThreadWorker

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final
 
 from kvapi.v1 import replication_pb2
-from kvnode import limits, plain
+from kvnode import limits
+from kvnode.codec import kv
 from kvnode.errors import (
     InvalidRequest,
     NoSpace,
@@ -118,12 +119,12 @@ class Intake:
             command.traceparent = traceparent
         return self._propose(replica, command.SerializeToString(), self._growth_of(replica, command), token, timeline)
 
-    def start_plain(self, replica: Replica, put: plain.Request, token: Any, timeline: Timeline) -> Index:
+    def start_plain(self, replica: Replica, put: kv.Request, token: Any, timeline: Timeline) -> Index:
         """The same for a plain put."""
         self._admit(replica, is_map=False)
         if self._may_be_alone(replica):
             replica.machine.version(put.key)
-        data = plain.encode_command(put, self._clock(), timeline.traceparent, replica.age_ms())
+        data = kv.encode_command(put, self._clock(), timeline.traceparent, replica.age_ms())
         return self._propose(replica, data, ADDS, token, timeline)
 
     def _admit(self, replica: Replica, is_map: bool) -> None:

@@ -27,7 +27,7 @@ from kvnode.routing import session
 from kvnode.routing.context import RequestContext
 from kvnode.routing.intake import Intake
 from kvnode.routing.lock_waits import LockWaits
-from kvnode.routing.responses import Responses
+from kvnode.codec.responses import Responses
 from kvnode.routing.shard_map import ShardMap
 from kvnode.routing.turns import Turns
 from kvnode.runtime.driver import Driver

@@ -32,7 +32,7 @@ from kvnode.routing import session
 from kvnode.routing.context import RequestContext
 from kvnode.routing.local import LocalShards
 from kvnode.routing.range_router import RangeRouter
-from kvnode.routing.responses import write_result
+from kvnode.codec.responses import write_result
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.transport import PeerUnreachable, Transport
 from kvnode.runtime.waiting import wait_for_news

@@ -13,7 +13,8 @@ from google.protobuf.message import DecodeError
 from librt.strings import BytesWriter
 
 from kvapi.v1 import kv_pb2
-from kvnode import limits, wire
+from kvnode import limits
+from kvnode.codec import protobuf
 from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.replica import Replica
@@ -146,20 +147,20 @@ def _encode(replica: Replica, generation: int, revision: Index, needed: dict[Ori
             else:
                 origins.append(_encode_origin(origin, sequence))
     seen, token = BytesWriter(), BytesWriter()
-    wire.number(seen, 1, replica.shard)
-    wire.number(seen, 2, revision)
+    protobuf.number(seen, 1, replica.shard)
+    protobuf.number(seen, 2, revision)
     for encoded in origins:
-        wire.nested(seen, 3, encoded)
-    wire.fixed(seen, 4, hlc)
-    wire.fixed(seen, 5, replica.machine.history)
-    wire.number(seen, 8, generation)
-    wire.nested(token, 1, seen.getvalue())
+        protobuf.nested(seen, 3, encoded)
+    protobuf.fixed(seen, 4, hlc)
+    protobuf.fixed(seen, 5, replica.machine.history)
+    protobuf.number(seen, 8, generation)
+    protobuf.nested(token, 1, seen.getvalue())
     return token.getvalue()
 
 
 def _encode_origin(origin: Origin, sequence: int) -> bytes:
     out = BytesWriter()
-    wire.blob(out, 1, origin.node.encode())
-    wire.number(out, 2, origin.incarnation)
-    wire.number(out, 3, sequence)
+    protobuf.blob(out, 1, origin.node.encode())
+    protobuf.number(out, 2, origin.incarnation)
+    protobuf.number(out, 3, sequence)
     return out.getvalue()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvclient.hashing import KEY_HASH, shard_of
-from kvnode.level import NEWEST
+from kvnode.cluster_version import NEWEST
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.protocol.placement.dealing import deal
 from kvnode.types import NodeName, Shard

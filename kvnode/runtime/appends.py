@@ -12,7 +12,8 @@ from typing import Any, Final
 from librt.strings import BytesWriter
 
 from kvapi.v1 import replication_pb2
-from kvnode import limits, wire
+from kvnode import limits
+from kvnode.codec import protobuf
 from kvnode.observe.log_times import LogTimes
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
@@ -75,7 +76,7 @@ class Appends:
             if append is None or replica.raft.append_wanted or not replica.raft.replicates(self.peer):
                 self._driver.wake(shard)
             if append is not None:
-                wire.nested(request, 2, append.SerializeToString())
+                protobuf.nested(request, 2, append.SerializeToString())
         return _parse(request.getvalue()) if len(request) else None
 
     def _on_answer(self, request: replication_pb2.AppendRequest, sent: float, answer: Any) -> None:

@@ -8,7 +8,8 @@ from typing import Any, Final
 from librt.strings import BytesWriter
 
 from kvapi.v1 import failure_detection_pb2, members_pb2, message_pb2
-from kvnode import level, wire
+from kvnode import cluster_version
+from kvnode.codec import protobuf
 from kvnode.errors import InvalidRequest, Unavailable, WrongCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.runtime.lives import Lives
@@ -66,8 +67,8 @@ class Envelopes:
                 self._sealed[to, type(message)] = known
         out = BytesWriter()
         out.write(known)
-        wire.number(out, 1, self._next_id)
-        wire.fixed(out, 5, self.clock())
+        protobuf.number(out, 1, self._next_id)
+        protobuf.fixed(out, 5, self.clock())
         message.message.MergeFromString(out.getvalue())
         return message
 
@@ -88,10 +89,10 @@ class Envelopes:
                 f"{envelope.cluster_id[:64] or 'none'}: check cluster.id and cluster.members in both configurations"
             )
         # (Who belongs to no cluster yet speaks none: it learns by the map whether it can join.)
-        if envelope.history and not level.is_spoken(envelope.protocol_version):
+        if envelope.history and not cluster_version.is_spoken(envelope.protocol_version):
             raise WrongCluster(
-                f"{sender[:64]} speaks level {envelope.protocol_version} of the peer protocols, {self.me} {level.OLDEST} to "
-                f"{level.newest()}: install a release that both know"
+                f"{sender[:64]} speaks level {envelope.protocol_version} of the peer protocols, {self.me} {cluster_version.OLDEST} to "
+                f"{cluster_version.newest()}: install a release that both know"
             )
         if not 0 < len(envelope.from_uid) <= UID_SIZE_MAX:
             raise InvalidRequest("message.from_uid", f"{sender} does not say which data directory it has")

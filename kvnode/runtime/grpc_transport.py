@@ -25,7 +25,7 @@ from kvclient.feeds import OnEnd, OnResponse, WatchStream
 from kvclient.transport import async_channel
 from kvclient.watch_stream import AsyncWatchStream
 from kvnode import limits
-from kvnode.error_status import from_rpc_error
+from kvnode.grpc_status import from_rpc_error
 from kvnode.errors import Unauthenticated
 from kvnode.observe.calls import ACCESS_EPOCH, HOPS
 from kvnode.observe.tracing import inject

@@ -19,7 +19,8 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvnode import limits, plain
+from kvnode import limits
+from kvnode.codec import kv
 from kvnode.errors import CompareFailed, SessionExpired
 from kvnode.types import Hlc, Index, Value
 
@@ -55,7 +56,7 @@ class ComparedInVain(NamedTuple):
         return CompareFailed(self.message, revision=self.revision)
 
 
-RequestId = plain.RequestId | kv_pb2.RequestId
+RequestId = kv.RequestId | kv_pb2.RequestId
 Result = WriteResult | ComparedInVain | bytes
 """Of a put or delete; of one that compared in vain; of a transaction: its serialized `TxnResponse`."""
 

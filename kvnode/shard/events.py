@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from librt.strings import BytesWriter, read_f64_le, write_f64_le
 
-from kvnode import wire
+from kvnode.codec import protobuf
 from kvnode.protocol.eventual.verdict import Superseded
 from kvnode.shard.version import Version, decode_version, row_of
 from kvnode.types import Index
@@ -131,7 +131,7 @@ class Events:
     def event(self, at: int) -> Event:
         """The one at that index of the columns."""
         packed = self._packed[at]
-        reader, now = wire.Reader(packed[:-8]), read_f64_le(packed, len(packed) - 8)
+        reader, now = protobuf.Reader(packed[:-8]), read_f64_le(packed, len(packed) - 8)
         row, old = reader.blob(1), reader.nested(2)
         source = Source(reader.number(3), reader.blob(4).decode(), reader.blob(5).decode(), reader.blob(6))
         reason: Any = reader.number(7)
@@ -166,16 +166,16 @@ class Events:
 
 def _pack(row: bytes, old: Version | None, source: Source, lost: Superseded | None, applied_at: float) -> bytes:
     out = BytesWriter()
-    wire.nested(out, 1, row)
+    protobuf.nested(out, 1, row)
     if old is not None:
-        wire.nested(out, 2, row_of(old))
-    wire.number(out, 3, source.cause)
+        protobuf.nested(out, 2, row_of(old))
+    protobuf.number(out, 3, source.cause)
     if source.name or source.traceparent:
-        wire.blob(out, 4, source.name.encode())
-        wire.blob(out, 5, source.traceparent.encode())
-    wire.blob(out, 6, source.writer)
+        protobuf.blob(out, 4, source.name.encode())
+        protobuf.blob(out, 5, source.traceparent.encode())
+    protobuf.blob(out, 6, source.writer)
     if lost is not None:
-        wire.number(out, 7, lost.reason)
-        wire.fixed(out, 8, lost.by)
+        protobuf.number(out, 7, lost.reason)
+        protobuf.fixed(out, 8, lost.by)
     write_f64_le(out, applied_at)
     return out.getvalue()

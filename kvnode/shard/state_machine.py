@@ -11,7 +11,8 @@ from typing import Final
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvclient.lease_rules import OWNER_MAX
-from kvnode import limits, plain
+from kvnode import limits
+from kvnode.codec import kv
 from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, LeaseEnded, NotANumber, Overloaded, SessionExpired
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.verdict import NOT_A_NUMBER, Stamp, Superseded, verdict
@@ -35,7 +36,7 @@ WRITE: Final[int] = kv_pb2.EVENT_CAUSE_WRITE
 TRANSACTION: Final[int] = kv_pb2.EVENT_CAUSE_TRANSACTION
 EVENTUAL: Final[int] = kv_pb2.EVENT_CAUSE_EVENTUAL
 _U64: Final = struct.Struct(">Q")
-Command = plain.Command | Sequencing | replication_pb2.Command
+Command = kv.Command | Sequencing | replication_pb2.Command
 
 
 class StateMachine(State):
@@ -45,7 +46,7 @@ class StateMachine(State):
         """Applies the next entry. Answers the outcome of what a client or a coordinator asked for, or the eventual writes that
         got their place."""
         invariant(entry.index == self.applied + 1, "entry %s applied behind %s", entry.index, self.applied)
-        put = plain.command(entry.data) if entry.index > 1 else None
+        put = kv.command(entry.data) if entry.index > 1 else None
         if put is not None:
             result = self._execute_once(entry.index, put, put.request)
         elif entry.index > 1 and (sequencing := decode_sequencing(entry.data)) is not None:
@@ -81,7 +82,7 @@ class StateMachine(State):
         self._mix(request.session + request.sequence.to_bytes(8, "big"))
 
     def _execute(self, index: Index, command: Command) -> Applied:
-        if isinstance(command, plain.Command):
+        if isinstance(command, kv.Command):
             self.events.source = Source(WRITE, "", "", b"" if command.request is None else command.request.session)
             return self._strong(index, command.hlc, command.key, command.value, None)
         if isinstance(command, Sequencing):

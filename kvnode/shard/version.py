@@ -9,7 +9,7 @@ from librt.strings import BytesWriter, read_i64_be, write_i64_be
 from kvnode.errors import Corrupt
 from kvnode.protocol.eventual.verdict import Current, Stamp
 from kvnode.types import Hlc, Index, NodeName, Value
-from kvnode.wire import signed, unsigned
+from kvnode.codec.protobuf import signed, unsigned
 
 _HEADER_SIZE: Final = 50
 """Flags, six numbers of eight bytes with the highest first, and the size of the origin's name."""

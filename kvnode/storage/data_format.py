@@ -1,6 +1,6 @@
 """The version of what a data directory holds: where it stands, and which ones this release reads and writes.
 
-Owns the number, for the whole directory: segments, records, the store's rows. It is the cluster's level (`kvnode.level`): a
+Owns the number, for the whole directory: segments, records, the store's rows. It is the cluster's level (`kvnode.cluster_version`): a
 directory is raised to the next one before the cluster writes anything of it. It stands in the file `FORMAT`, and in the header
 of every segment, so that a segment tells its own. Never interprets anything else of the directory, and changes nothing in one
 whose version this release does not know.
@@ -20,12 +20,12 @@ import re
 import struct
 from typing import Final, NamedTuple
 
-from kvnode import __version__, level
+from kvnode import __version__, cluster_version
 from kvnode.errors import RESTORE, UnknownFormat
 from kvnode.storage import frame
 from kvnode.storage.disk import Disk, OutOfSpace
 
-VERSION: Final = level.OLDEST
+VERSION: Final = cluster_version.OLDEST
 """What a new directory begins with."""
 UNMARKED: Final = 1
 """What a directory without `FORMAT` has: releases that did not write one knew no other format."""
@@ -74,11 +74,11 @@ def version_of(disk: Disk, where: str) -> Mark:
 
 def check(mark: Mark, where: str) -> None:
     """Raises `UnknownFormat` unless this release reads what `where`, a directory or a file of one, holds."""
-    if level.is_spoken(mark.version):
+    if cluster_version.is_spoken(mark.version):
         return
     release = f"kvnode {mark.release}" if mark.release else f"a release of kvnode that reads format {mark.version}"
-    age = "a newer" if mark.version > level.newest() else "another"
-    reads = f"{level.OLDEST}" if level.newest() == level.OLDEST else f"{level.OLDEST} to {level.newest()}"
+    age = "a newer" if mark.version > cluster_version.newest() else "another"
+    reads = f"{cluster_version.OLDEST}" if cluster_version.newest() == cluster_version.OLDEST else f"{cluster_version.OLDEST} to {cluster_version.newest()}"
     raise UnknownFormat(
         f"{where} has data format {mark.version}, of {age} release; this one, {__version__}, reads format {reads}. "
         f"Nothing was changed. Install {release}. (Do not start a copy from before that: it has forgotten what this node "

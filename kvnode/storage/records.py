@@ -23,7 +23,7 @@ from librt.strings import BytesWriter, write_i32_le, write_i64_le
 
 from kvnode.errors import Corrupt
 from kvnode.types import Index, NodeName, Shard, Term, Value
-from kvnode.wire import signed
+from kvnode.codec.protobuf import signed
 
 
 class EntryRecord(Value):

@@ -15,7 +15,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap
 from kvnode.routing.local import LocalShards
-from kvnode.routing.responses import ROLES
+from kvnode.codec.responses import ROLES
 from kvnode.shard.events import ORDINAL_BITS, WHOLE, Event, Position, behind, complete
 from kvnode.shard.state_machine import source_of
 from kvnode.shard.version import encode_version

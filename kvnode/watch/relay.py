@@ -11,7 +11,7 @@ from collections.abc import Callable
 from kvapi.v1 import kv_pb2
 from kvclient.errors import KvError
 from kvclient.feeds import Feeds
-from kvnode.error_status import rebuilt
+from kvnode.grpc_status import rebuilt
 from kvnode.errors import KvnodeError
 from kvnode.types import Shard
 from kvnode.watch.page import ENCODE_US, Budget, Page

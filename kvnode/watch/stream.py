@@ -12,7 +12,7 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from kvapi.v1 import kv_pb2
-from kvnode.error_status import to_operation_error
+from kvnode.grpc_status import to_operation_error
 from kvnode.errors import KvnodeError, StaleShardMap
 from kvnode.runtime.tokens import deliver
 from kvnode.types import Shard

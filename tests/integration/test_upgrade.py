@@ -1,4 +1,4 @@
-"""From one release to the next on a running cluster, with a made-up next level: see `kvnode.level`."""
+"""From one release to the next on a running cluster, with a made-up next level: see `kvnode.cluster_version`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from kvapi.v1 import cluster_pb2
 from kvctl.playground.cluster import Playground, PlaygroundError
-from kvnode.level import NEWEST, TEST_NEXT_LEVEL
+from kvnode.cluster_version import NEWEST, TEST_NEXT_LEVEL
 from tests.integration.test_members import kvctl
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster

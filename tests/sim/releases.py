@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from unittest.mock import patch
 
 from kvapi.v1 import cluster_pb2
-from kvnode import level
+from kvnode import cluster_version
 from kvnode.storage import data_format
 
 from .loop import current_group
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from .operators import Operators
     from .world import World
 
-NEXT = level.NEWEST + 1
+NEXT = cluster_version.NEWEST + 1
 FINISH = cluster_pb2.ChangeMembersRequest(finish_upgrade=cluster_pb2.FinishUpgrade())
 
 
@@ -30,13 +30,13 @@ class Releases:
 
     def __init__(self, world: World, operators: Operators) -> None:
         self._world, self._operators, self._rng = world, operators, world.loop.random("releases")
-        self._newest = dict.fromkeys(world.nodes, level.NEWEST)
+        self._newest = dict.fromkeys(world.nodes, cluster_version.NEWEST)
         self._tasks: list[asyncio.Task[None]] = []
         self._is_running = False
 
     def installed(self) -> AbstractContextManager[object]:
         """Within, each node understands what its machine's release does."""
-        return patch.object(level, "newest", lambda: self._newest.get(group.name, NEXT) if (group := current_group()) else NEXT)
+        return patch.object(cluster_version, "newest", lambda: self._newest.get(group.name, NEXT) if (group := current_group()) else NEXT)
 
     def start(self) -> None:
         """One person restarts nodes; another wants to end the upgrade, and does not ask the first."""
@@ -74,7 +74,7 @@ class Releases:
             if (old := self._old()) and self._rng.random() < 0.85:
                 await self._restart(self._rng.choice(old), NEXT)
             else:
-                await self._restart(self._rng.choice(list(self._world.nodes.values())), level.NEWEST)
+                await self._restart(self._rng.choice(list(self._world.nodes.values())), cluster_version.NEWEST)
             await self._world.sleep(self._rng.expovariate(1 / 0.7))
 
     async def _restart(self, sim: SimNode, newest: int) -> None:

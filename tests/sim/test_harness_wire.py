@@ -14,7 +14,7 @@ from kvclient._backend.async_ import invoke
 from kvclient._backend.channels import ChannelClosed
 from kvclient._status import never_connected
 from kvnode.api.decoding import DecodingServer
-from kvnode.error_status import abort, from_rpc_error
+from kvnode.grpc_status import abort, from_rpc_error
 from kvnode.errors import Conflict
 from kvnode.observe.calls import HOPS
 
@@ -143,7 +143,7 @@ def test_wire_call_ends_as_with_grpcio(name: str) -> None:
 
 
 def test_wire_error_of_kvnode_is_understood_as_such() -> None:
-    """What `kvnode.error_status` packs on the one side it unpacks on the other."""
+    """What `kvnode.grpc_status` packs on the one side it unpacks on the other."""
 
     async def main(world: World) -> None:
         with pytest.raises(grpc.aio.AioRpcError) as caught:

@@ -26,7 +26,7 @@ import grpc
 import grpc.aio
 
 from kvapi.v1.kv_pb2 import WatchResponse
-from kvnode.error_status import DETAILS_KEY, to_status
+from kvnode.grpc_status import DETAILS_KEY, to_status
 from kvnode.errors import Overloaded
 from kvnode.runtime.rpcs import FORWARDED_RPCS
 from kvnode.runtime.transport import PeerUnreachable

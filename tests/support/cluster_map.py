@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from kvnode import level
+from kvnode import cluster_version
 from kvnode.config.settings import Config
 from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found
 
@@ -16,4 +16,4 @@ def founded(config: Config, names: Collection[str] = ()) -> ClusterMap:
     cluster = config.cluster
     members = {name: address for name, address in cluster.members.items() if not names or name in names}
     founders = {name: Founder(address, f"{name}-disk1") for name, address in members.items()}
-    return found(founders, cluster.shards, cluster.replication_factor, HISTORY, level.NEWEST)
+    return found(founders, cluster.shards, cluster.replication_factor, HISTORY, cluster_version.NEWEST)

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from librt.strings import BytesWriter
 
 from kvapi.v1 import replication_pb2
-from kvnode import wire
+from kvnode.codec import protobuf
 from kvnode.types import Change, Hlc, Index, Origin, Value
 
 _origin: Final = lru_cache(maxsize=256)(Origin)
@@ -84,20 +84,20 @@ class Write(Value):
     def encode(self) -> bytes:
         """For the disk and for peers."""
         out, change = BytesWriter(), self.change
-        wire.blob(out, 1, self.origin.node.encode())
-        wire.number(out, 2, self.origin.incarnation)
-        wire.number(out, 3, self.sequence)
-        wire.fixed(out, 4, self.hlc)
-        wire.number(out, 5, self.base)
-        wire.blob(out, 6, self.key)
-        wire.blob(out, 7, self.value)
+        protobuf.blob(out, 1, self.origin.node.encode())
+        protobuf.number(out, 2, self.origin.incarnation)
+        protobuf.number(out, 3, self.sequence)
+        protobuf.fixed(out, 4, self.hlc)
+        protobuf.number(out, 5, self.base)
+        protobuf.blob(out, 6, self.key)
+        protobuf.blob(out, 7, self.value)
         if not isinstance(change, bytes) or self.traceparent:
             by = change if isinstance(change, int) else None
             rest = replication_pb2.EventualWrite(deletion=change is None, traceparent=self.traceparent, increment=by)
             out.write(rest.SerializeToString())
-        wire.number(out, 11, self.ttl_ms)
+        protobuf.number(out, 11, self.ttl_ms)
         if self.keep_ttl != self.adds:
-            wire.number(out, 12, int(self.keep_ttl), optional=True)
+            protobuf.number(out, 12, int(self.keep_ttl), optional=True)
         return out.getvalue()
 
 
@@ -113,7 +113,7 @@ def write_of(message: replication_pb2.EventualWrite) -> Write:
 
 def decode_write(data: bytes) -> Write:
     """Raises `DecodeError`."""
-    reader = wire.Reader(data)
+    reader = protobuf.Reader(data)
     node, incarnation, sequence, hlc = reader.blob(1), reader.number(2), reader.number(3), reader.fixed(4)
     base, key, value, ttl_ms = reader.number(5), reader.blob(6), reader.blob(7), reader.number(11)
     if reader.is_done and node.isascii():
@@ -131,20 +131,20 @@ class Sequencing:
         """The entry."""
         out, operation = BytesWriter(), BytesWriter()
         for write in self.writes:
-            wire.nested(operation, 1, write.encode())
-        wire.fixed(out, 1, self.hlc)
-        wire.nested(out, 5, operation.getvalue())
-        wire.number(out, 21, self.age_ms)
+            protobuf.nested(operation, 1, write.encode())
+        protobuf.fixed(out, 1, self.hlc)
+        protobuf.nested(out, 5, operation.getvalue())
+        protobuf.number(out, 21, self.age_ms)
         return out.getvalue()
 
 
 def decode_sequencing(data: bytes) -> Sequencing | None:
     """Of an entry; None: ask the library. Raises `DecodeError`."""
-    reader = wire.Reader(data)
+    reader = protobuf.Reader(data)
     hlc, operation, age_ms = reader.fixed(1), reader.nested(5), reader.number(21)
     if operation is None or not reader.is_done:
         return None
-    inner = wire.Reader(operation)
+    inner = protobuf.Reader(operation)
     parts: list[bytes] = []
     while (part := inner.nested(1)) is not None:
         parts.append(part)

@@ -14,7 +14,7 @@ from kvapi.v1 import election_pb2, replication_pb2
 from kvnode.invariant import invariant
 from kvnode.protocol.raft import leadership
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
-from kvnode.protocol.raft.messages import shard_append
+from kvnode.codec.raft import shard_append
 from kvnode.protocol.raft.progress import Mode, Progress
 from kvnode.protocol.raft.quorum import reached_by_majority
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role

@@ -11,7 +11,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from kvapi.v1 import replication_pb2
-from kvnode import plain
+from kvnode.codec import kv
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
 from kvnode.protocol.raft.core import Raft
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role
@@ -66,7 +66,7 @@ def why_not_append(r: Raft, append: replication_pb2.ShardAppend) -> str | None:
 
 def _is_command(kind: int, data: bytes) -> bool:
     """Whether it is one, of the kind that it says: who votes is known from there on, before it is applied."""
-    if plain.command(data) is not None:
+    if kv.command(data) is not None:
         return kind == ENTRY_COMMAND
     try:
         command = _parse(data)

@@ -18,7 +18,7 @@ from kvapi.v1 import failure_detection_pb2_grpc as fd_grpc
 from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, replication_pb2, replication_pb2_grpc
 from kvclient.errors import KvError, Unavailable
 from kvclient.transport import TRANSPORTS
-from kvnode.error_status import abort
+from kvnode.grpc_status import abort
 from kvnode.errors import NotLeader
 from kvnode.observe.calls import HOPS
 from kvnode.runtime.background import Background

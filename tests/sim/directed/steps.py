@@ -9,7 +9,7 @@ import grpc
 
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import AsyncClient
-from kvnode.error_status import from_rpc_error
+from kvnode.grpc_status import from_rpc_error
 from tests.sim.access import PREFIX, session_ahead
 from tests.sim.cluster import SimulatedCluster
 from tests.sim.operators import Operators

@@ -7,7 +7,7 @@ import random
 
 import pytest
 
-from kvnode import level
+from kvnode import cluster_version
 from kvnode.config.settings import Cluster, Config, Security
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import UnusableDirectory, WrongCluster
@@ -74,7 +74,7 @@ def test_map_that_a_directory_has_counts_and_not_the_one_that_is_given() -> None
     assert directory.start(first)[0] == first
     assert directory.start(successor(first))[0] == first
     assert directory.start()[0] == first
-    assert directory.disk.read("FORMAT").startswith(f"kvnode data format {level.NEWEST}\n".encode())
+    assert directory.disk.read("FORMAT").startswith(f"kvnode data format {cluster_version.NEWEST}\n".encode())
 
 
 def test_directory_is_the_member_that_the_map_says() -> None:

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import members_pb2
-from kvnode import level
+from kvnode import cluster_version
 from kvnode.members import map_keeper
 from kvnode.members.map_keeper import MapKeeper
 from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, successor
 from tests.support.virtual_time import in_virtual_time
 
-MAP = found({name: Founder(f"{name}:1", f"uid-{name}") for name in ("n1", "n2", "n3")}, 1, 2, 7, level.NEWEST)
+MAP = found({name: Founder(f"{name}:1", f"uid-{name}") for name in ("n1", "n2", "n3")}, 1, 2, 7, cluster_version.NEWEST)
 
 
 def without(name: str) -> ClusterMap:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import members_pb2, message_pb2
-from kvnode import level
+from kvnode import cluster_version
 from kvnode.config.settings import Cluster, Config, Security
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import KvnodeError, Unavailable, WrongCluster
@@ -207,9 +207,9 @@ async def test_peer_that_refuses_is_quoted(hosts: Hosts) -> None:
 @pytest.mark.parametrize(
     ("shards", "cluster_level", "words"),
     [
-        (4, level.NEWEST + 1, "install the release that the other nodes run"),
-        (4, level.OLDEST - 1, "install the release that the other nodes run"),
-        (16, level.NEWEST, "the cluster has 4 shards, the configuration of n3 says 16: set cluster.shards = 4"),
+        (4, cluster_version.NEWEST + 1, "install the release that the other nodes run"),
+        (4, cluster_version.OLDEST - 1, "install the release that the other nodes run"),
+        (16, cluster_version.NEWEST, "the cluster has 4 shards, the configuration of n3 says 16: set cluster.shards = 4"),
     ],
 )
 def test_node_that_does_not_fit_into_its_cluster_ends(shards: int, cluster_level: int, words: str) -> None:

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, message_pb2, replication_pb2
-from kvnode import level
+from kvnode import cluster_version
 from kvnode.errors import InvalidRequest, OldCopy, Unavailable, WrongCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, successor
 from kvnode.runtime.envelope import Envelopes
 from kvnode.runtime.lives import Life, Lives
 
 HISTORY = 7
-MAP = found({name: Founder(f"{name}:1", f"uid-{name}") for name in "abc"}, 4, 3, HISTORY, level.NEWEST)
+MAP = found({name: Founder(f"{name}:1", f"uid-{name}") for name in "abc"}, 4, 3, HISTORY, cluster_version.NEWEST)
 MARK = 55
 """Of the start of b that a has met."""
 
@@ -54,7 +54,7 @@ def test_sealed_message_of_a_member_is_taken() -> None:
     envelopes().check(message)
     envelope = message.message
     assert (envelope.from_node, envelope.to_node, envelope.from_incarnation, envelope.from_uid) == ("b", "a", 2, "uid-b")
-    assert (envelope.type, envelope.protocol_version, envelope.id) == (message_pb2.MESSAGE_TYPE_DATA, level.NEWEST, 1)
+    assert (envelope.type, envelope.protocol_version, envelope.id) == (message_pb2.MESSAGE_TYPE_DATA, cluster_version.NEWEST, 1)
     assert (envelope.cluster_id, envelope.history) == ("c1", HISTORY)
 
 
@@ -100,10 +100,10 @@ def test_member_that_comes_back_without_its_disk_is_refused() -> None:
 
 def test_message_of_a_level_that_both_speak_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     """While the cluster's level rises, some members have heard of it and some have not."""
-    message = sealed(protocol_version=level.NEWEST + 1)
+    message = sealed(protocol_version=cluster_version.NEWEST + 1)
     with pytest.raises(WrongCluster, match="speaks level"):
         envelopes().check(message)
-    monkeypatch.setenv(level.TEST_NEXT_LEVEL, "1")
+    monkeypatch.setenv(cluster_version.TEST_NEXT_LEVEL, "1")
     envelopes().check(message)
 
 

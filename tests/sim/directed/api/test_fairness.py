@@ -14,7 +14,7 @@ from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient import AsyncClient
 from kvnode import limits
 from kvnode.api import overload
-from kvnode.error_status import from_rpc_error
+from kvnode.grpc_status import from_rpc_error
 from kvnode.errors import KvnodeError, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.locks import Locks

@@ -8,7 +8,7 @@ import pytest
 
 from kvapi.v1 import cluster_pb2, members_pb2
 from kvclient import AsyncClient
-from kvnode import level
+from kvnode import cluster_version
 from kvnode.api.members_admin import MembersAdmin
 from kvnode.errors import ChangeRefused, NoLeader, OutcomeUnknown
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -50,13 +50,13 @@ async def test_upgrade_is_not_finished_while_a_member_is_down(
 ) -> None:
     """That member may still have the previous release, so no other member raises its data directory."""
     prepared: list[int] = []
-    monkeypatch.setattr(level, "newest", lambda: NEXT)
+    monkeypatch.setattr(cluster_version, "newest", lambda: NEXT)
     for name in cluster.nodes:
         monkeypatch.setattr(cluster.node(name).keeper, "prepare_level", prepared.append)
     cluster.nodes["n3"].kill()
     with pytest.raises(ChangeRefused, match="n3 does not answer"):
         await admin(cluster).change(FINISH)
-    assert (cluster.node("n1").map.level, prepared) == (level.NEWEST, [])
+    assert (cluster.node("n1").map.level, prepared) == (cluster_version.NEWEST, [])
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"])
@@ -65,8 +65,8 @@ async def test_upgrade_is_not_finished_if_a_member_cannot_raise_its_directory(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """The previous release would accept that directory, and then meet entries that it does not know."""
-    monkeypatch.setattr(level, "newest", lambda: NEXT)
+    monkeypatch.setattr(cluster_version, "newest", lambda: NEXT)
     monkeypatch.setattr(cluster.node(name).keeper, "prepare_level", lambda following: False)
     with pytest.raises(ChangeRefused, match=f"{name} has no disk space"):
         await admin(cluster).change(FINISH)
-    assert cluster.node("n1").map.level == level.NEWEST
+    assert cluster.node("n1").map.level == cluster_version.NEWEST

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 from librt.strings import BytesWriter
 
 from kvapi.v1 import replication_pb2
-from kvnode import wire
+from kvnode.codec import protobuf
 from kvnode.types import Entry, Index
 
 if TYPE_CHECKING:
@@ -19,15 +19,15 @@ _parse: Final = replication_pb2.ShardAppend.FromString
 def shard_append(r: Raft, previous: Index, entries: list[Entry]) -> replication_pb2.ShardAppend:
     """With the entries behind `previous`."""
     out, one = BytesWriter(), BytesWriter()
-    wire.number(out, 1, r.shard)
-    wire.number(out, 2, r.term)
-    wire.number(out, 3, previous)
-    wire.number(out, 4, r.log.term(previous) or 0)
-    wire.number(out, 5, r.commit)
+    protobuf.number(out, 1, r.shard)
+    protobuf.number(out, 2, r.term)
+    protobuf.number(out, 3, previous)
+    protobuf.number(out, 4, r.log.term(previous) or 0)
+    protobuf.number(out, 5, r.commit)
     for entry in entries:
         one.truncate(0)
-        wire.number(one, 1, entry.term)
-        wire.number(one, 2, entry.kind)
-        wire.blob(one, 3, entry.data)
-        wire.nested(out, 6, one.getvalue())
+        protobuf.number(one, 1, entry.term)
+        protobuf.number(one, 2, entry.kind)
+        protobuf.blob(one, 3, entry.data)
+        protobuf.nested(out, 6, one.getvalue())
     return _parse(out.getvalue())

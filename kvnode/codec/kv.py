@@ -11,7 +11,7 @@ from typing import Final
 from librt.strings import BytesWriter
 
 from kvapi.v1 import kv_pb2
-from kvnode import wire
+from kvnode.codec import protobuf
 from kvnode.types import Hlc
 
 STRONG: Final[int] = kv_pb2.CONSISTENCY_STRONG
@@ -22,7 +22,7 @@ class RequestId:
     """As `kv_pb2.RequestId`."""
 
     def __init__(self, encoded: bytes) -> None:
-        self.encoded, reader = encoded, wire.Reader(encoded)
+        self.encoded, reader = encoded, protobuf.Reader(encoded)
         self.session, self.sequence, self.acknowledged = reader.blob(1), reader.number(2), reader.number(3)
         self.started, self.is_plain = reader.fixed(4), reader.is_done
 
@@ -44,25 +44,25 @@ class Command:
 
 def put(message: bytes) -> Request | None:
     """A strong or an eventual one."""
-    reader = wire.Reader(message)
+    reader = protobuf.Reader(message)
     read = Request(reader.blob(1), reader.blob(2), reader.number(3), reader.blob(9), _request_id(reader.nested(10)))
     return read if reader.is_done and read.consistency in (STRONG, EVENTUAL) and _is_plain(read.request) else None
 
 
 def get(message: bytes) -> Request | None:
     """A strong or an eventual one."""
-    reader = wire.Reader(message)
+    reader = protobuf.Reader(message)
     read = Request(reader.blob(1), b"", reader.number(2), reader.blob(5))
     return read if reader.is_done and read.consistency in (STRONG, EVENTUAL) else None
 
 
 def command(data: bytes) -> Command | None:
     """Of an entry."""
-    reader = wire.Reader(data)
+    reader = protobuf.Reader(data)
     hlc, operation = reader.fixed(1), reader.nested(3)
     if operation is None:
         return None
-    inner = wire.Reader(operation)
+    inner = protobuf.Reader(operation)
     read = Command(hlc, inner.blob(1), inner.blob(2), _request_id(reader.nested(15)), reader.number(21))
     return read if reader.is_done and inner.is_done and _is_plain(read.request) else None
 
@@ -70,15 +70,15 @@ def command(data: bytes) -> Command | None:
 def encode_command(request: Request, hlc: Hlc, traceparent: str, age_ms: int) -> bytes:
     """The entry of a strong put."""
     out, operation = BytesWriter(), BytesWriter()
-    wire.blob(operation, 1, request.key)
-    wire.blob(operation, 2, request.value)
-    wire.fixed(out, 1, hlc)
-    wire.nested(out, 3, operation.getvalue())
+    protobuf.blob(operation, 1, request.key)
+    protobuf.blob(operation, 2, request.value)
+    protobuf.fixed(out, 1, hlc)
+    protobuf.nested(out, 3, operation.getvalue())
     if request.request is not None:
-        wire.nested(out, 15, request.request.encoded)
+        protobuf.nested(out, 15, request.request.encoded)
     if traceparent:
-        wire.blob(out, 17, traceparent.encode())
-    wire.number(out, 21, age_ms)
+        protobuf.blob(out, 17, traceparent.encode())
+    protobuf.number(out, 21, age_ms)
     return out.getvalue()
 
 

@@ -8,9 +8,9 @@ from typing import Final
 from librt.strings import BytesWriter
 
 from kvapi.v1 import kv_pb2
-from kvnode import wire
+from kvnode.codec import protobuf
 from kvnode.errors import InvalidRequest
-from kvnode.plain import EVENTUAL, STRONG
+from kvnode.codec.kv import EVENTUAL, STRONG
 from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.raft.role import Role
 from kvnode.routing import session
@@ -49,37 +49,37 @@ class Responses:
     ) -> bytes:
         """A `Served`. `revision`: what the operation saw, or the applied index; `writes` and `hlc`: see `session.advance`."""
         out, applied = BytesWriter(), replica.applied
-        wire.blob(out, 1, self._me)
-        wire.number(out, 2, LEADER if replica.is_leader else ROLES[replica.raft.role])
-        wire.number(out, 3, consistency)
-        wire.number(out, 4, replica.shard)
-        wire.number(out, 5, applied)
-        wire.fixed(out, 6, self._clock())
+        protobuf.blob(out, 1, self._me)
+        protobuf.number(out, 2, LEADER if replica.is_leader else ROLES[replica.raft.role])
+        protobuf.number(out, 3, consistency)
+        protobuf.number(out, 4, replica.shard)
+        protobuf.number(out, 5, applied)
+        protobuf.fixed(out, 6, self._clock())
         if consistency == STRONG:
-            wire.number(out, 7, 0, optional=True)
+            protobuf.number(out, 7, 0, optional=True)
         elif (staleness := replica.staleness(self._time())) is not None:
-            wire.number(out, 7, int(staleness * 1000) + 1)
+            protobuf.number(out, 7, int(staleness * 1000) + 1)
         seen = applied if revision is None else revision
-        wire.blob(out, 8, session.advance(token, replica, self._map.generation, seen, writes, hlc))
-        wire.number(out, 9, self._map.epoch)
+        protobuf.blob(out, 8, session.advance(token, replica, self._map.generation, seen, writes, hlc))
+        protobuf.number(out, 9, self._map.epoch)
         return out.getvalue()
 
     def written(self, replica: Replica, token: bytes, result: WriteResult, sequence_prefix: bytes = b"") -> bytes:
         """Encode the `PutResponse` to a strong put. `sequence_prefix` is the request's key if the put was sequential."""
         out = BytesWriter()
         revision = result.revision
-        wire.number(out, 1, revision)
+        protobuf.number(out, 1, revision)
         if sequence_prefix:
-            wire.blob(out, 4, sequential_key(sequence_prefix, revision + result.sequence_offset))
-        wire.nested(out, 15, self.served(replica, STRONG, token, revision))
+            protobuf.blob(out, 4, sequential_key(sequence_prefix, revision + result.sequence_offset))
+        protobuf.nested(out, 15, self.served(replica, STRONG, token, revision))
         return out.getvalue()
 
     def accepted(self, replica: Replica, token: bytes, write: Write, acks: int) -> bytes:
         """The `PutResponse` to an eventual put."""
         out, sequence = BytesWriter(), write.sequence
-        wire.blob(out, 2, (operation_id(replica.shard, replica.me, sequence) + self._map.operation_suffix).encode())
-        wire.number(out, 3, acks)
-        wire.nested(out, 15, self.served(replica, EVENTUAL, token, None, {replica.me: sequence}, write.hlc))
+        protobuf.blob(out, 2, (operation_id(replica.shard, replica.me, sequence) + self._map.operation_suffix).encode())
+        protobuf.number(out, 3, acks)
+        protobuf.nested(out, 15, self.served(replica, EVENTUAL, token, None, {replica.me: sequence}, write.hlc))
         return out.getvalue()
 
     def shown(self, replica: Replica, token: bytes, key: bytes, level: int) -> bytes:
@@ -87,19 +87,19 @@ class Responses:
         out, seen = BytesWriter(), look(replica, key, tentative=level in (EVENTUAL, SESSION))
         if seen is not None and (value := seen.version.value) is not None:
             version = seen.version
-            wire.number(out, 1, 1)
-            wire.blob(out, 2, value)
-            wire.number(out, 3, version.revision)
-            wire.number(out, 4, version.create_revision)
-            wire.number(out, 5, version.version)
-            wire.fixed(out, 6, version.hlc)
-            wire.number(out, 7, int(seen.tentative is not None))
+            protobuf.number(out, 1, 1)
+            protobuf.blob(out, 2, value)
+            protobuf.number(out, 3, version.revision)
+            protobuf.number(out, 4, version.create_revision)
+            protobuf.number(out, 5, version.version)
+            protobuf.fixed(out, 6, version.hlc)
+            protobuf.number(out, 7, int(seen.tentative is not None))
             if seen.ttl_ms is not None:
-                wire.number(out, 10, seen.ttl_ms, optional=True)
-            wire.number(out, 11, version.lease)
+                protobuf.number(out, 10, seen.ttl_ms, optional=True)
+            protobuf.number(out, 11, version.lease)
         # (A tentative deletion is something that the session has seen, too.)
         writes = {seen.tentative.origin: seen.tentative.sequence} if seen and seen.tentative else None
-        wire.nested(out, 15, self.served(replica, level, token, writes=writes, hlc=seen.version.hlc if seen else 0))
+        protobuf.nested(out, 15, self.served(replica, level, token, writes=writes, hlc=seen.version.hlc if seen else 0))
         return out.getvalue()
 
 

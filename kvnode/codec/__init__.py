@@ -1,0 +1,1 @@
+"""Hand-written protobuf codecs for the messages that every request uses."""
