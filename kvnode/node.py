@@ -18,9 +18,9 @@ import structlog
 
 from kvapi.v1 import failure_detection_pb2, gossip_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import cluster_version
-from kvnode.api.check_peer import PeerChecks
+from kvnode.api.validation.peer import PeerChecks
 from kvnode.api.kv_service import KvService
-from kvnode.api.overload import Overload
+from kvnode.api.admission import Overload
 from kvnode.backup.backups import Backups
 from kvnode.config.settings import Config
 from kvnode.members.addresses import Addresses

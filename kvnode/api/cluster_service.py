@@ -13,7 +13,7 @@ from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
 from kvclient.expiry import Urgency
 from kvnode import __version__
 from kvnode.api.members_admin import MembersAdmin
-from kvnode.api.observation import Observation
+from kvnode.api.diagnostics import Observation
 from kvnode.api.transaction_admin import TransactionAdmin
 from kvnode.grpc_status import abort
 from kvnode.errors import InvalidRequest, KvnodeError, NoLeader, NotLeader

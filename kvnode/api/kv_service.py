@@ -14,9 +14,9 @@ import kvwire
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient.lease_rules import shard_of_lease
 from kvnode import limits
-from kvnode.api import check_expiry, check_txn, convert
-from kvnode.api.overload import Admitted, Overload
-from kvnode.api.watch_call import serve_watches
+from kvnode.api.validation import lease, txn as validation_txn, kv
+from kvnode.api.admission import Admitted, Overload
+from kvnode.api.watch_handler import serve_watches
 from kvnode.grpc_status import abort, to_operation_error
 from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, Overloaded
 from kvnode.invariant import InvariantViolated
@@ -202,80 +202,80 @@ class KvService(kv_pb2_grpc.KVServicer):
 
     def put(self, request: kv_pb2.PutRequest, context: RequestContext) -> Awaitable[kv_pb2.PutResponse]:
         """Checks and serves a put. Raises `KvnodeError`."""
-        convert.check_put(request)
-        check_expiry.check_put(request, self.router.map)
+        kv.check_put(request)
+        lease.check_put(request, self.router.map)
         self.router.local.check_generation(request.session)
         return self.router.put(request, context)
 
     async def get(self, request: kv_pb2.GetRequest, context: RequestContext) -> kv_pb2.GetResponse:
         """Checks and serves a get."""
-        convert.check_get(request)
+        kv.check_get(request)
         self.router.local.check_generation(request.session)
         response = await self.router.get(request, context)
         if request.text:
-            convert.show_text(response, request.key)
+            kv.show_text(response, request.key)
         return response
 
     def delete(self, request: kv_pb2.DeleteRequest, context: RequestContext) -> Awaitable[kv_pb2.DeleteResponse]:
         """Checks and serves a delete."""
-        convert.check_delete(request)
+        kv.check_delete(request)
         self.router.local.check_generation(request.session)
         return self.router.delete(request, context)
 
     def increment(self, request: kv_pb2.IncrementRequest, context: RequestContext) -> Awaitable[kv_pb2.IncrementResponse]:
         """Checks and serves an increment."""
-        convert.check_increment(request)
-        check_expiry.check_increment(request, self.router.map)
+        kv.check_increment(request)
+        lease.check_increment(request, self.router.map)
         self.router.local.check_generation(request.session)
         return self.router.increment(request, context)
 
     async def range(self, request: kv_pb2.RangeRequest, context: RequestContext) -> kv_pb2.RangeResponse:
         """Checks and serves one page of a range."""
-        convert.check_range(request, self.router.map.shards)
+        kv.check_range(request, self.router.map.shards)
         self.router.local.check_generation(request.session)
         response = await self.router.range(request, context)
         if request.text:
             for item in response.items:
-                convert.show_text(item, item.key)
+                kv.show_text(item, item.key)
         return response
 
     async def txn(self, request: kv_pb2.TxnRequest, context: RequestContext) -> kv_pb2.TxnResponse:
         """Checks and serves a transaction."""
-        check_txn.check_txn(request)
-        check_expiry.check_txn(request, self.router.map)
+        validation_txn.check_txn(request)
+        lease.check_txn(request, self.router.map)
         self.router.local.check_generation(request.session)
         response = await self._transactions.txn(request, context)
         if request.text:
-            check_txn.show_text(request, response)
+            validation_txn.show_text(request, response)
         return response
 
     def grant(self, request: kv_pb2.GrantRequest, context: RequestContext) -> Awaitable[kv_pb2.GrantResponse]:
         """Checks and serves a grant."""
-        check_expiry.check_grant(request, self.router.map)
+        lease.check_grant(request, self.router.map)
         self.router.local.intake.check_not_split()
         return self._leases.grant(request, context)
 
     def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> Awaitable[kv_pb2.RenewResponse]:
         """Checks and serves a renewal."""
-        check_expiry.check_leases("leases", request.leases, self.router.map)
+        lease.check_leases("leases", request.leases, self.router.map)
         self.router.local.intake.check_not_split()
         return self._leases.renew(request, context)
 
     def revoke(self, request: kv_pb2.RevokeRequest, context: RequestContext) -> Awaitable[kv_pb2.RevokeResponse]:
         """Checks and serves a revocation."""
-        check_expiry.check_leases("lease", [request.lease], self.router.map)
+        lease.check_leases("lease", [request.lease], self.router.map)
         self.router.local.intake.check_not_split()
         return self._leases.revoke(request, context)
 
     def leases(self, request: kv_pb2.LeasesRequest, context: RequestContext) -> Awaitable[kv_pb2.LeasesResponse]:
         """Checks and serves a page of leases."""
-        convert.check_shard(request.shard, self.router.map.shards)
+        kv.check_shard(request.shard, self.router.map.shards)
         self.router.local.intake.check_not_split()
         return self._leases.leases(request, context)
 
     async def batch(self, request: kv_pb2.BatchRequest, context: RequestContext) -> kv_pb2.BatchResponse:
         """Serves independent operations at once; each has its own outcome."""
-        convert.check_batch(request)
+        kv.check_batch(request)
         context.timeline.describe("db.operation.batch.size", len(request.operations))
         context.timeline.enter(OPERATIONS)
         budget = ReadBudget(context.parked)

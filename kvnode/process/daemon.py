@@ -26,9 +26,9 @@ import uvloop
 from kvnode import __version__
 from kvnode.api.fault_service import FaultService
 from kvnode.api.peer_service import PeerService
-from kvnode.api.port import Port
+from kvnode.api.listener import Port
 from kvnode.api.server import KV_SERVICE, LEADER_SERVICE, Server
-from kvnode.api.waiting_room import WaitingRoom
+from kvnode.api.bootstrap_server import WaitingRoom
 from kvnode.config.settings import Config, ConfigError
 from kvnode.errors import KvnodeError, UnusableDirectory
 from kvnode.faults.injector import Injector

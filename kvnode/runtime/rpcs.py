@@ -1,7 +1,7 @@
 """The RPCs between nodes, in one table that is read from their services' descriptors.
 
 Who serves, calls, seals or forwards a request looks here. A new RPC needs its proto, a handler (`runtime.endpoint`) and a check
-(`api.check_peer`), and nothing else.
+(`api.validation.peer`), and nothing else.
 """
 
 from __future__ import annotations

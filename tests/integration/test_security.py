@@ -30,7 +30,7 @@ from kvclient.credentials import PLAIN
 from kvclient.transport import TRANSPORTS, async_channel, blocking_channel
 from kvctl.authority import Authority
 from kvctl.playground.cluster import Playground
-from kvnode.api import permissions
+from kvnode.api.auth import policy
 from tests.sim.access import SESSION, session_ahead
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS
@@ -176,8 +176,8 @@ def house(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 @pytest.mark.smoke
 def test_every_method_and_nested_operation_of_the_descriptors_has_a_rule() -> None:
     """And no rule is left over."""
-    assert {*permissions.TABLE, permissions.OPEN} == {*map(path_of, METHODS.values()), "/grpc.health.v1.Health/List"}
-    assert set(permissions.OPERATIONS) == {field.name for field in kv_pb2.BatchOperation.DESCRIPTOR.oneofs[0].fields}
+    assert {*policy.TABLE, policy.OPEN} == {*map(path_of, METHODS.values()), "/grpc.health.v1.Health/List"}
+    assert set(policy.OPERATIONS) == {field.name for field in kv_pb2.BatchOperation.DESCRIPTOR.oneofs[0].fields}
 
 
 @pytest.mark.smoke
@@ -352,7 +352,7 @@ async def test_caller_takes_no_node_for_another_one(house: House) -> None:
     """As nodes call each other."""
     async with async_channel(house.transport, house.addresses["n1"], (), house.who["n2"], "n3") as channel:
         with pytest.raises(grpc.RpcError, match="failed to connect"):
-            await channel.unary_unary(permissions.OPEN)(b"", timeout=10)
+            await channel.unary_unary(policy.OPEN)(b"", timeout=10)
 
 
 async def test_grpcurl_with_a_certificate_or_a_token_finds_its_way_by_reflection(house: House) -> None:

@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import kv_pb2, members_pb2
-from kvnode.api.door import Door
+from kvnode.api.auth.interceptor import Door
 from kvnode.api.peer_service import PeerService
 from kvnode.api.server import CLOSE_MAX, add_services
 from kvnode.errors import Corrupt, NotAMember, OldCopy, WrongCluster
@@ -235,7 +235,7 @@ class SimNode:
         newcomer = Newcomer(world.config_of(self.name), uid, ports.transport, ports.loop, lambda: rng.getrandbits(63) or 1)
 
         async def answer(request: Any) -> Any:
-            """As `kvnode.api.waiting_room` does."""
+            """As `kvnode.api.bootstrap_server` does."""
             if isinstance(request, members_pb2.IntroduceRequest):
                 return await newcomer.handle(request)
             raise NotAMember(f"this node serves nothing yet: {newcomer.waits_for}")

@@ -22,7 +22,7 @@ from kvclient.tls_errors import explain_tls_failure
 from kvclient.transport import TRANSPORTS, async_channel
 from kvctl.authority import Authority
 from kvctl.unreachable import look_at
-from kvnode.api.port import Port
+from kvnode.api.listener import Port
 from kvnode.config.settings import Config, ConfigError
 from kvnode.doctor.certificates import check_certificates
 from kvnode.doctor.subject import look

@@ -9,7 +9,7 @@ MUTANTS = (
         "authorized-only-on-entry",
         "A read that waits is not authorized again when its token is revoked.",
         ("access",),
-        (Change("kvnode.api.door", "if self._judge.runs_to_completion:", "if True:"),),
+        (Change("kvnode.api.auth.interceptor", "if self._judge.runs_to_completion:", "if True:"),),
     ),
     Mutant(
         "rules-only-from-the-leader",
@@ -21,7 +21,7 @@ MUTANTS = (
         "fast-calls-not-authorized-again",
         "A call that waits on the fast path is answered although its user has lost the right meanwhile.",
         ("access",),
-        (Change("kvnode.api.judge", "self._guard.active_calls.add(active)", "pass"),),
+        (Change("kvnode.api.auth.authorizer", "self._guard.active_calls.add(active)", "pass"),),
     ),
     Mutant(
         "callers-cached-across-changes",
@@ -37,7 +37,7 @@ MUTANTS = (
         "fast-put-needs-only-read",
         "The fast path's own check of a put looks at the prefixes that the user may read.",
         ("access",),
-        (Change("kvnode.api.judge", "put.key.startswith(caller.rights.write)", "put.key.startswith(caller.rights.read)"),),
+        (Change("kvnode.api.auth.authorizer", "put.key.startswith(caller.rights.write)", "put.key.startswith(caller.rights.read)"),),
     ),
     Mutant(
         "else-branch-not-authorized",
@@ -45,7 +45,7 @@ MUTANTS = (
         ("access",),
         (
             Change(
-                "kvnode.api.permissions",
+                "kvnode.api.auth.policy",
                 "    for one in (*request.then, *request.otherwise):\n        operation(",
                 "    for one in request.then:\n        operation(",
             ),
@@ -55,13 +55,13 @@ MUTANTS = (
         "watch-outlives-its-role",
         "A running watch continues when its user may no longer read its prefix.",
         ("access",),
-        (Change("kvnode.api.judge", "not caller.rights.reads_all_of(before.rights)", "False"),),
+        (Change("kvnode.api.auth.authorizer", "not caller.rights.reads_all_of(before.rights)", "False"),),
     ),
     Mutant(
         "interrupted-write-called-refused",
         "A write whose user loses the right while it is in the log is reported as refused.",
         ("access",),
-        (Change("kvnode.api.judge", "if permissions.may_write(request):", "if False:"),),
+        (Change("kvnode.api.auth.authorizer", "if permissions.may_write(request):", "if False:"),),
     ),
     Mutant(
         "expired-tokens-accepted",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-FAST_PATH = "kvnode.api.short_way"
+FAST_PATH = "kvnode.api.fast_path"
 
 
 def _mutant(name: str, story: str, module: str, old: str, new: str) -> Mutant:
@@ -46,7 +46,7 @@ MUTANTS = (
     _mutant(
         "fast-batch-in-order-of-completion",
         "The results of a batch are returned in the order in which its operations finished.",
-        "kvnode.api.callers",
+        "kvnode.api.responders",
         "self._results[number] = result",
         "self._results[-self._missing] = result",
     ),

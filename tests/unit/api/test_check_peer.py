@@ -15,7 +15,7 @@ from kvapi.v1 import (
     replication_pb2,
     two_phase_commit_pb2,
 )
-from kvnode.api.check_peer import PeerChecks
+from kvnode.api.validation.peer import PeerChecks
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import make_shard_map
 from kvnode.shard.replica import Replica

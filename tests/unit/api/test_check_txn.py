@@ -8,8 +8,8 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.api import convert
-from kvnode.api.check_txn import check_txn, show_text
+from kvnode.api.validation import kv
+from kvnode.api.validation.txn import check_txn, show_text
 from kvnode.errors import InvalidRequest
 
 Compare, Operation, Txn, RequestId = kv_pb2.Compare, kv_pb2.BatchOperation, kv_pb2.TxnRequest, kv_pb2.RequestId
@@ -197,8 +197,8 @@ def test_name_of_a_request_that_names_nothing_is_refused(case: str, kind: str) -
     """Else two clients could share a session, or a result be forgotten before it is known."""
     name, field = BAD_NAMES[case]
     check = {
-        "put": lambda: convert.check_put(Put(key=b"k", request=name)),
-        "delete": lambda: convert.check_delete(Delete(key=b"k", request=name)),
+        "put": lambda: kv.check_put(Put(key=b"k", request=name)),
+        "delete": lambda: kv.check_delete(Delete(key=b"k", request=name)),
         "txn": lambda: check_txn(txn(put(), request=name)),
     }
     with pytest.raises(InvalidRequest) as error:
@@ -209,8 +209,8 @@ def test_name_of_a_request_that_names_nothing_is_refused(case: str, kind: str) -
 def test_name_of_an_eventual_write_is_refused() -> None:
     """Only strong writes execute once by name."""
     for request, check in (
-        (Put(key=b"k", consistency=EVENTUAL, request=NAME), convert.check_put),
-        (Delete(key=b"k", consistency=EVENTUAL, request=NAME), convert.check_delete),
+        (Put(key=b"k", consistency=EVENTUAL, request=NAME), kv.check_put),
+        (Delete(key=b"k", consistency=EVENTUAL, request=NAME), kv.check_delete),
     ):
         with pytest.raises(InvalidRequest) as error:
             check(request)  # type: ignore[operator]
@@ -220,6 +220,6 @@ def test_name_of_an_eventual_write_is_refused() -> None:
 def test_name_of_a_strong_write_is_taken() -> None:
     """The first request of a client, with nothing acknowledged; whatever its clock says."""
     name = RequestId(session=bytes(16), sequence=1, started=0)
-    convert.check_put(Put(key=b"k", request=name, if_revision=0))
-    convert.check_delete(Delete(key=b"k", request=name))
+    kv.check_put(Put(key=b"k", request=name, if_revision=0))
+    kv.check_delete(Delete(key=b"k", request=name))
     check_txn(txn(get(), request=name))

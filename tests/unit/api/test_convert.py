@@ -9,7 +9,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.api import convert
+from kvnode.api.validation import kv
 from kvnode.errors import InvalidRequest
 
 STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
@@ -19,21 +19,21 @@ LONG_KEY, LONG_TOKEN = bytes(limits.KEY_SIZE_BYTES_MAX + 1), bytes(limits.SESSIO
 Put, Get, Delete, Range = kv_pb2.PutRequest, kv_pb2.GetRequest, kv_pb2.DeleteRequest, kv_pb2.RangeRequest
 Increment, Watch = kv_pb2.IncrementRequest, kv_pb2.WatchRequest
 SINGLE: dict[type, Callable[[Any], None]] = {
-    Put: convert.check_put,
-    Get: convert.check_get,
-    Delete: convert.check_delete,
-    Increment: convert.check_increment,
+    Put: kv.check_put,
+    Get: kv.check_get,
+    Delete: kv.check_delete,
+    Increment: kv.check_increment,
 }
 
 
 def check(request: Any) -> None:
     """The check for its type."""
     if isinstance(request, Range):
-        convert.check_range(request, shards=8)
+        kv.check_range(request, shards=8)
     elif isinstance(request, Watch):
-        convert.check_watch(request, shards=8)
+        kv.check_watch(request, shards=8)
     elif isinstance(request, kv_pb2.BatchRequest):
-        convert.check_batch(request)
+        kv.check_batch(request)
     else:
         SINGLE[type(request)](request)
 
@@ -124,16 +124,16 @@ def test_good_request_at_the_door_is_taken(request_: Any) -> None:
 def test_text_fields_checked_become_bytes() -> None:
     """Afterwards there is one key, one value, one level."""
     request = Put(key_text="schlüssel", value_text="wert")
-    convert.check_put(request)
+    kv.check_put(request)
     assert (request.key, request.value, request.key_text, request.value_text) == ("schlüssel".encode(), b"wert", "", "")
     assert request.consistency == STRONG
     ranged = Range(prefix_text="a", start_text="ab", end_text="b")
-    convert.check_range(ranged, 8)
+    kv.check_range(ranged, 8)
     assert (ranged.prefix, ranged.start, ranged.end) == (b"a", b"ab", b"b")
 
 
 def test_text_shown_of_undecodable_bytes_is_replaced() -> None:
     """For people; the bytes are there too."""
     response = kv_pb2.GetResponse(value=b"\xffv")
-    convert.show_text(response, b"k\xfe")
+    kv.show_text(response, b"k\xfe")
     assert (response.key_text, response.value_text) == ("k\ufffd", "\ufffdv")

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
-from kvnode.api.decoding import DecodingServer, Unreadable
+from kvnode.api.validation.malformed import DecodingServer, Unreadable
 
 
 def test_server_that_ignores_registered_handlers_gets_safe_generic_ones() -> None:

@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvnode.api.judge import Judge
+from kvnode.api.auth.authorizer import Judge
 from kvnode.errors import Unauthenticated
 
 

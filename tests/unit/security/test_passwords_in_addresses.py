@@ -11,7 +11,7 @@ import kvclient
 from kvapi.v1 import cluster_pb2
 from kvclient.errors import InvalidArgument
 from kvclient.uri import parse_uri
-from kvnode.api.door import _described
+from kvnode.api.auth.interceptor import _described
 from kvnode.config.settings import Config, ConfigError
 from kvnode.process.command import main
 from tests.support.kvctl_runner import Run, run

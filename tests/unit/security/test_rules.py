@@ -18,7 +18,7 @@ from kvapi.v1 import access_pb2, kv_pb2
 from kvapi.v1.members_pb2 import ClusterMap
 from kvclient.expiry import DAY_S, Urgency
 from kvclient.lease_rules import OWNER_MAX
-from kvnode.api.permissions import OPERATIONS
+from kvnode.api.auth.policy import OPERATIONS
 from kvnode.config.settings import Security
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.routing.ranges import range_bounds

@@ -13,7 +13,7 @@ import pytest
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient import AsyncClient
 from kvnode import limits
-from kvnode.api import overload
+from kvnode.api import admission
 from kvnode.grpc_status import from_rpc_error
 from kvnode.errors import KvnodeError, Unavailable
 from kvnode.protocol.raft import leader
@@ -29,8 +29,8 @@ PUT = kv_pb2.PutRequest(key=b"other", value=b"v")
 
 @pytest.fixture(autouse=True)
 def _small_admission_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(overload, "UNDER_WAY_MIN", 8)
-    monkeypatch.setattr(overload, "WAIT_S_MAX", 0.0)
+    monkeypatch.setattr(admission, "UNDER_WAY_MIN", 8)
+    monkeypatch.setattr(admission, "WAIT_S_MAX", 0.0)
 
 
 async def waiting_get(cluster: SimulatedCluster) -> kv_pb2.GetRequest:
@@ -132,7 +132,7 @@ async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
     local = cluster.node("n1").local
     holder = local.locks.age()
     await local.locks.until_free(local.replicas[0], Locks(writes=(KEY,)), RequestContext(0.0), holder, holder)
-    monkeypatch.setattr(overload, "UNDER_WAY_MIN", 64)
+    monkeypatch.setattr(admission, "UNDER_WAY_MIN", 64)
     monkeypatch.setattr(cluster.node("n1").kv.overload, "_limit", 64)
     stub = cluster.stub(node)
     batches = []
@@ -256,7 +256,7 @@ async def test_user_with_few_requests_is_admitted_while_another_fills_the_node(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The busy user still gets the node's whole limit."""
-    monkeypatch.setattr(overload, "RESERVED_PER_USER", 2)
+    monkeypatch.setattr(admission, "RESERVED_PER_USER", 2)
     admin = Admin(cluster)
     busy = await admin.add_user("busy", write=[b""])
     modest = await admin.add_user("modest", write=[b""])

@@ -11,8 +11,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvnode.api.overload import UNDER_WAY_MIN, WAIT_S_MAX, WINDOW, Overload
-from kvnode.api.short_way import ShortWay
+from kvnode.api.admission import UNDER_WAY_MIN, WAIT_S_MAX, WINDOW, Overload
+from kvnode.api.fast_path import ShortWay
 from kvnode.errors import Corrupt
 from kvnode.routing.context import RequestContext
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster

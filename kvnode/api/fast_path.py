@@ -22,8 +22,8 @@ import kvwire
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.codec import kv
-from kvnode.api import check_expiry, convert
-from kvnode.api.callers import Batch, Caller, Part
+from kvnode.api.validation import lease, kv as validation_kv
+from kvnode.api.responders import Batch, Caller, Part
 from kvnode.api.kv_service import KvService
 from kvnode.errors import KvnodeError, NoLeader
 from kvnode.invariant import InvariantViolated
@@ -138,8 +138,8 @@ class ShortWay:
         request, full = kv.put(message), None
         if request is None:
             full = kv_pb2.PutRequest.FromString(message)
-            convert.check_put(full)
-            check_expiry.check_put(full, self._map)
+            validation_kv.check_put(full)
+            lease.check_put(full, self._map)
             if full.acks > 1:
                 return False
             request = kv.Request(full.key, full.value, full.consistency, full.session)
@@ -172,7 +172,7 @@ class ShortWay:
         request, turn = kv.get(message), None
         if request is None:
             full = kv_pb2.GetRequest.FromString(message)
-            convert.check_get(full)
+            validation_kv.check_get(full)
             if full.text or full.consistency not in (STRONG, EVENTUAL):
                 return False
             request = kv.Request(full.key, b"", full.consistency, full.session)
@@ -198,14 +198,14 @@ class ShortWay:
 
     def _replica(self, request: kv.Request) -> Replica | None:
         """Of its key, if that is here. Raises what is wrong with the request."""
-        convert.check_plain(request)
+        validation_kv.check_plain(request)
         if len(request.session) or self._intake.refusal:
             self.local.check_generation(request.session)
         return self._replicas.get(self._map.shard_of(request.key))
 
     def _batch(self, message: bytes, caller: Caller) -> bool:
         request = kv_pb2.BatchRequest.FromString(message)
-        convert.check_batch(request)
+        validation_kv.check_batch(request)
         timeline = self._since(caller, self._calls.begin("batch", 0, caller.call))
         timeline.describe("db.operation.batch.size", len(request.operations))
         timeline.enter(OPERATIONS)

@@ -19,11 +19,12 @@ from kvapi.v1 import access_pb2, cluster_pb2, kv_pb2, members_pb2
 from kvclient.addresses import redact_message
 from kvclient.credentials import TOKEN_FORM
 from kvnode import limits
-from kvnode.api import convert, permissions
-from kvnode.api.decoding import Behavior, Unreadable
-from kvnode.api.judge import Judge, Prompt, gate
-from kvnode.api.permissions import key_of
-from kvnode.api.watch_call import RefusedWatch
+from kvnode.api.validation import kv
+from kvnode.api.auth import policy
+from kvnode.api.validation.malformed import Behavior, Unreadable
+from kvnode.api.auth.authorizer import Judge, Prompt, gate
+from kvnode.api.auth.policy import key_of
+from kvnode.api.watch_handler import RefusedWatch
 from kvnode.grpc_status import abort, to_operation_error
 from kvnode.errors import KvnodeError
 from kvnode.security.caller import ANYBODY, CALLER, Caller
@@ -50,7 +51,7 @@ class Door:
         for name, handler in handlers.items():
             path = f"/{service}/{name}"
             judge = self._judges[path] = Judge(self._guard, path, handler)
-            guarded[name] = handler if path == permissions.OPEN else _Method(self._guard, judge, handler).handler()
+            guarded[name] = handler if path == policy.OPEN else _Method(self._guard, judge, handler).handler()
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, guarded),))
         self._server.add_registered_method_handlers(service, guarded)
 
@@ -90,7 +91,7 @@ class _Method:
                 response = await self._unary(caller, request, context)
             caller = call.caller
             if type(response) is kv_pb2.OperationResponse and response.key and not response.key.startswith(caller.rights.read):
-                raise permissions.denied(caller, "ask about this operation, which is of another's key")
+                raise policy.denied(caller, "ask about this operation, which is of another's key")
             if (
                 type(response) is members_pb2.IntroduceResponse
                 and caller is not ANYBODY
@@ -113,10 +114,10 @@ class _Method:
         """Each operation by itself: an SDK puts those of many callers into one."""
         refusals: dict[int, KvnodeError] = {}
         if caller is not ANYBODY:
-            convert.check_batch(request)
+            kv.check_batch(request)
             for number, operation in enumerate(request.operations):
                 try:
-                    permissions.operation(caller, operation)
+                    policy.operation(caller, operation)
                 except KvnodeError as error:
                     refusals[number] = self._judge.refused(error, context.peer())
         for number in reversed(refusals):
@@ -128,10 +129,10 @@ class _Method:
 
     async def _renew(self, caller: Caller, request: kv_pb2.RenewRequest, context: Any) -> Any:
         """Renew the leases that the caller may use, and report the others. The SDK renews unrelated leases in one call."""
-        denied = [lease for lease in request.leases if not permissions.may_use_lease(caller, lease)]
+        denied = [lease for lease in request.leases if not policy.may_use_lease(caller, lease)]
         if 0 < len(denied) < len(request.leases):
-            self._judge.refused(permissions.denied(caller, f"renew lease {denied[0]}"), context.peer())
-            request.leases[:] = [lease for lease in request.leases if permissions.may_use_lease(caller, lease)]
+            self._judge.refused(policy.denied(caller, f"renew lease {denied[0]}"), context.peer())
+            request.leases[:] = [lease for lease in request.leases if policy.may_use_lease(caller, lease)]
         self._judge.check(caller, request)
         response = await self._audited(caller, request, context)
         response.denied.extend(denied)
@@ -240,7 +241,7 @@ class _TaskCall:
         context = self._context
         if self._error is not None or context.done():
             return
-        if not self.caller.user and permissions.may_write(self._request):
+        if not self.caller.user and policy.may_write(self._request):
             return  # The entry node decides about the answer to a forwarded write. Only that node knows the user.
         self._map = self._guard.map
         metadata = context.invocation_metadata() or ()
@@ -259,14 +260,14 @@ def _described(request: Any) -> str | None:
             request.operations if isinstance(request, kv_pb2.BatchRequest) else chain(request.then, request.otherwise)
         )
         parts = islice(parts, max(limits.BATCH_OPERATIONS_MAX, limits.TRANSACTION_OPERATIONS_MAX))
-        writes = [(which, one) for one in parts if (which := one.WhichOneof("operation") or "") in permissions.WRITES]
+        writes = [(which, one) for one in parts if (which := one.WhichOneof("operation") or "") in policy.WRITES]
         return ", ".join(f"{which} {_described(getattr(one, which))}" for which, one in writes) or None
     if hasattr(request, "key_text"):
-        return repr(key_of(request)[: permissions.SHOWN_SIZE_BYTES_MAX])[1:]
+        return repr(key_of(request)[: policy.SHOWN_SIZE_BYTES_MAX])[1:]
     if isinstance(request, access_pb2.ChangeAccessRequest) and request.HasField("add_token"):
         request = access_pb2.ChangeAccessRequest(add_token=request.add_token)
         request.add_token.ClearField("sha256")
     text = TOKEN_FORM.sub(r"kvt_\1", text_format.MessageToString(request, as_one_line=True))
     if isinstance(request, cluster_pb2.ChangeMembersRequest):
-        return redact_message(text[: permissions.SHOWN_SIZE_BYTES_MAX])
+        return redact_message(text[: policy.SHOWN_SIZE_BYTES_MAX])
     return text

@@ -9,9 +9,9 @@ import kvwire
 from kvapi.v1 import kv_pb2, members_pb2
 from kvnode import limits
 from kvnode.codec import kv
-from kvnode.api import permissions
-from kvnode.api.decoding import Unreadable
-from kvnode.api.permissions import NOBODY, TABLE
+from kvnode.api.auth import policy
+from kvnode.api.validation.malformed import Unreadable
+from kvnode.api.auth.policy import NOBODY, TABLE
 from kvnode.grpc_status import finish
 from kvnode.errors import KvnodeError, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.security.active_calls import ActiveCalls
@@ -43,7 +43,7 @@ class Judge:
         """Who calls. Raises as `Guard.identify`, and for who lacks the method's right."""
         caller, right = self._guard.identify(connection, metadata, peer), self.row.right
         if right and not getattr(caller.rights, right, False):
-            raise permissions.denied(caller, f"call {self.path[1:]}: {permissions.LACKS[right]}")
+            raise policy.denied(caller, f"call {self.path[1:]}: {policy.LACKS[right]}")
         return caller
 
     def caller_of(self, call: kvwire.ServerCall) -> Caller:
@@ -163,7 +163,7 @@ class _PromptedCall:
 
 def _interruption(refusal: KvnodeError, request: Any) -> KvnodeError:
     """Return the error for a call that was admitted and would be refused now. `request` is None for a stream."""
-    if permissions.may_write(request):  # Clients treat a refusal as definite, but the write may be in a log already.
+    if policy.may_write(request):  # Clients treat a refusal as definite, but the write may be in a log already.
         return OutcomeUnknown(f"the caller lost its right; the write may or may not take effect: {refusal.message}")
     if request is None and isinstance(refusal, Unauthenticated):  # The client may have newer credentials by now.
         return Unavailable(f"{refusal.message}; resume with what you have now")
@@ -176,7 +176,7 @@ def gate(judges: dict[str, Judge], call: kvwire.ServerCall) -> bool:
     """For `kvwire.Server.gate`: a caller is judged by the headers first, so that nothing is kept for strangers."""
     link = call.link
     judge = judges.get(call.path)
-    if judge is None or judge.path == permissions.OPEN:
+    if judge is None or judge.path == policy.OPEN:
         call.message_size_max = STRANGER_SIZE_BYTES_MAX
         return True
     try:

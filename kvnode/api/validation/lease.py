@@ -8,8 +8,8 @@ from kvapi.v1 import kv_pb2, two_phase_commit_pb2
 from kvclient.hashing import hashed_part
 from kvclient.lease_rules import shard_of_lease
 from kvnode import cluster_version, limits
-from kvnode.api import convert
-from kvnode.api.check_txn import inside
+from kvnode.api.validation import kv
+from kvnode.api.validation.txn import inside
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.sequences import sequential_key
@@ -32,7 +32,7 @@ def check_put(request: kv_pb2.PutRequest, shard_map: ShardMap) -> None:
         where = f"it is of shard {shard_of_lease(request.lease)}, the key of shard {shard}"
         raise InvalidRequest("lease", f"{where}; grant one with this key, or give the keys the same {{tag}}")
     if request.sequential:
-        convert.check_key(sequential_key(request.key, 0))
+        kv.check_key(sequential_key(request.key, 0))
         if hashed_part(request.key) == request.key:
             raise InvalidRequest("sequential", "the key needs a {tag}, or what is appended would change its shard")
 
@@ -56,7 +56,7 @@ def check_txn(request: kv_pb2.TxnRequest | two_phase_commit_pb2.TransactionPart,
 def check_grant(request: kv_pb2.GrantRequest, shard_map: ShardMap) -> None:
     """As `check_put`; afterwards `key` and `ttl_ms` are set."""
     _check_level(shard_map)
-    convert.take_text(request, "key", "key_text")
+    kv.take_text(request, "key", "key_text")
     if not request.key:
         raise InvalidRequest("key", "empty; a lease belongs to one shard: name a key that it is for")
     request.ttl_ms = request.ttl_ms or limits.LEASE_TTL_MS_DEFAULT

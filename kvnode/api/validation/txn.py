@@ -7,7 +7,7 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.api import convert
+from kvnode.api.validation import kv
 from kvnode.errors import InvalidRequest
 
 _UNUSED = (
@@ -31,10 +31,10 @@ def check_txn(request: kv_pb2.TxnRequest) -> None:
     check_size(request)
     for _ in check_operations(request.compare, request.then, request.otherwise):
         pass
-    convert.check_request_id(request, "request")
-    convert.check_session(request)
+    kv.check_request_id(request, "request")
+    kv.check_session(request)
     if request.turn:
-        convert.check_turn(request.turn, "turn")
+        kv.check_turn(request.turn, "turn")
 
 
 def check_size(request: kv_pb2.TxnRequest) -> None:
@@ -79,11 +79,11 @@ def _check_compare(path: str, compare: kv_pb2.Compare) -> None:
     if compare.operator not in kv_pb2.CompareOperator.values():
         raise InvalidRequest(f"{path}.operator", f"{compare.operator} is not a comparison")
     with inside(path):
-        convert.take_text(compare, "key", "key_text")
+        kv.take_text(compare, "key", "key_text")
         if compare.WhichOneof("operand") == "value_text":
             compare.value = compare.value_text.encode()
-        convert.check_key(compare.key)
-        convert.check_value(compare.value)
+        kv.check_key(compare.key)
+        kv.check_value(compare.value)
     ordered = compare.operator in (kv_pb2.COMPARE_OPERATOR_GREATER, kv_pb2.COMPARE_OPERATOR_LESS)
     if ordered and compare.WhichOneof("operand") == "exists":
         raise InvalidRequest(f"{path}.operator", "existence can only be compared with = and !=")
@@ -105,24 +105,24 @@ def _check_operation(path: str, operation: kv_pb2.BatchOperation) -> bytes | Non
         if which == "range":
             _check_range(one)
             return None
-        convert.take_text(one, "key", "key_text")
-        convert.check_key(one.key)
+        kv.take_text(one, "key", "key_text")
+        kv.check_key(one.key)
         if which == "increment":
-            convert.check_bounds(one)
+            kv.check_bounds(one)
         if which == "put":
-            convert.take_text(one, "value", "value_text")
-            convert.check_value(one.value)
+            kv.take_text(one, "value", "value_text")
+            kv.check_value(one.value)
     return bytes(one.key)
 
 
 def _check_range(request: kv_pb2.RangeRequest) -> None:
-    convert.take_text(request, "prefix", "prefix_text")
+    kv.take_text(request, "prefix", "prefix_text")
     if not request.prefix:
         raise InvalidRequest("prefix", "empty; a range in a transaction needs a prefix")
     for name in ("count_only", "reverse", "start_text", "end_text"):
         if getattr(request, name):
             raise InvalidRequest(name, "a range of a transaction has a prefix, a limit and keys_only, and nothing else")
-    convert.check_range_limits(request)
+    kv.check_range_limits(request)
 
 
 class inside:
@@ -143,6 +143,6 @@ def show_text(request: kv_pb2.TxnRequest, response: kv_pb2.TxnResponse) -> None:
     """Adds keys and values as text to what was read."""
     for operation, result in zip(request.then if response.succeeded else request.otherwise, response.results, strict=False):
         if result.WhichOneof("result") == "get":
-            convert.show_text(result.get, operation.get.key)
+            kv.show_text(result.get, operation.get.key)
         for item in result.range.items if result.WhichOneof("result") == "range" else ():
-            convert.show_text(item, item.key)
+            kv.show_text(item, item.key)

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
-from kvnode.api import convert
+from kvnode.api.validation import kv
 from kvnode.grpc_status import abort
 from kvnode.errors import InvalidRequest, KvnodeError, Overloaded
 from kvnode.watch.stream import Stream
@@ -77,7 +77,7 @@ def _take(stream: Stream, shards: int, request: kv_pb2.WatchRequest | RefusedWat
         stream.end(request.watch, request.error)
     else:
         try:
-            convert.check_watch(request, shards)
+            kv.check_watch(request, shards)
             stream.begin(request)
         except KvnodeError as error:
             stream.end(request.watch, error)

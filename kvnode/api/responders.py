@@ -11,7 +11,7 @@ import kvwire
 from kvapi.v1 import kv_pb2
 from kvnode.codec import protobuf
 from kvnode.api.kv_service import KvService, ReadBudget
-from kvnode.api.overload import Admitted
+from kvnode.api.admission import Admitted
 from kvnode.grpc_status import finish, to_operation_error
 from kvnode.errors import KvnodeError, Overloaded
 from kvnode.observe.stages import REPLY, Timeline

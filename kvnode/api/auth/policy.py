@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from kvapi.v1 import kv_pb2
 from kvclient.lease_rules import OWNER_SHIFT
 from kvnode import limits
-from kvnode.api import check_txn, convert
+from kvnode.api.validation import txn, kv
 from kvnode.errors import PermissionDenied, Unavailable
 from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.routing.ranges import range_bounds
@@ -103,13 +103,13 @@ def may_write(request: Any) -> bool:
 
 
 def _batch(caller: Caller, request: kv_pb2.BatchRequest) -> None:
-    convert.check_batch(request)
+    kv.check_batch(request)
     for one in request.operations:
         operation(caller, one)
 
 
 def _txn(caller: Caller, request: kv_pb2.TxnRequest) -> None:
-    check_txn.check_size(request)
+    txn.check_size(request)
     for compare in request.compare:
         _read(caller, compare)
     for one in (*request.then, *request.otherwise):

@@ -13,7 +13,7 @@ from typing import Any, Final
 from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, replication_pb2, two_phase_commit_pb2
 from kvclient.addresses import WrongAddress, host_and_port
 from kvnode import limits
-from kvnode.api import check_expiry, check_txn, convert
+from kvnode.api.validation import lease, txn, kv
 from kvnode.errors import InvalidRequest, StaleShardMap
 from kvnode.protocol.placement.cluster_map import why_not_map
 from kvnode.protocol.raft import validation
@@ -175,10 +175,10 @@ class PeerChecks:
             raise InvalidRequest(
                 f"{path}.sequence", f"no write can have number {write.sequence}, clock {write.hlc}, base {write.base}"
             )
-        with check_txn.inside(path):
+        with txn.inside(path):
             self._check_key(batch.shard, write.key)
-            convert.check_value(write.value)
-            check_expiry.check_ttl(write.ttl_ms)
+            kv.check_value(write.value)
+            lease.check_ttl(write.ttl_ms)
 
     def _held(self, answer: replication_pb2.ReplicateEventualResponse) -> None:
         for number, held in enumerate(answer.held):
@@ -195,7 +195,7 @@ class PeerChecks:
             raise StaleShardMap(f"there is no shard {shard}, the cluster has {self._map.shards}", shard=shard)
 
     def _check_key(self, shard: Shard, key: bytes) -> None:
-        convert.check_key(key)
+        kv.check_key(key)
         if self._map.shard_of(key) != shard:
             raise InvalidRequest("key", f"it belongs to shard {self._map.shard_of(key)}, not to {shard}")
 
@@ -212,21 +212,21 @@ class PeerChecks:
         self._check_part(request.shard, request.part)
 
     def _check_part(self, shard: Shard, part: two_phase_commit_pb2.TransactionPart) -> None:
-        with check_txn.inside("part"):
+        with txn.inside("part"):
             count = len(part.compare) + len(part.then) + len(part.otherwise)
             if count > limits.TRANSACTION_OPERATIONS_MAX:
                 raise InvalidRequest(
                     "then", f"{count} operations, a transaction has at most {limits.TRANSACTION_OPERATIONS_MAX}"
                 )
-            for path, key in check_txn.check_operations(part.compare, part.then, part.otherwise):
+            for path, key in txn.check_operations(part.compare, part.then, part.otherwise):
                 if self._map.shard_of(key) != shard:
                     raise InvalidRequest(path, f"key {key!r} belongs to shard {self._map.shard_of(key)}, not to {shard}")
-            check_expiry.check_txn(part, self._map)
+            lease.check_txn(part, self._map)
 
     @staticmethod
     def _decide(request: two_phase_commit_pb2.DecideRequest) -> None:
         _check_start(request.transaction)
-        convert.check_request_id(request, "request")
+        kv.check_request_id(request, "request")
         size = request.response.ByteSize()
         if size > limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX:
             raise InvalidRequest(

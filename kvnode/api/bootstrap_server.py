@@ -10,7 +10,7 @@ import grpc
 from grpc_health.v1 import health_pb2_grpc
 
 from kvapi.v1 import members_pb2
-from kvnode.api.port import Port
+from kvnode.api.listener import Port
 from kvnode.api.server import KV_SERVICE, LEADER_SERVICE
 from kvnode.api.standard import Health
 from kvnode.grpc_status import abort

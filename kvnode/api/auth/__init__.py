@@ -1,0 +1,1 @@
+"""Authenticates and authorizes each call before a service receives it."""

@@ -1,0 +1,1 @@
+"""Validates the requests of clients and peers."""
