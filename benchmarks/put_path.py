@@ -21,7 +21,7 @@ from typing import Any
 from kvctl.playground.cluster import free_base_port
 from kvnode.config.settings import Config
 from kvnode.process.daemon import Process
-from kvnode.process.service_manager import ServiceManager
+from kvnode.process.sd_notify import ServiceManager
 
 ROUNDS = 20
 OURS = ("/kvnode/", "/kvwire/", "/kvclient/")

@@ -21,7 +21,7 @@ from kvnode import cluster_version
 from kvnode.api.validation.peer import PeerChecks
 from kvnode.api.kv_service import KvService
 from kvnode.api.admission import Overload
-from kvnode.backup.backups import Backups
+from kvnode.backup.coordinator import Backups
 from kvnode.config.settings import Config
 from kvnode.members.addresses import Addresses
 from kvnode.members.following import follow, hold_what_the_map_says, peers_in

@@ -46,7 +46,7 @@ SERVER = (
         f"kvnode/api/{name}.py"
         for name in ("callers", "check_expiry", "check_peer", "convert", "judge", "overload", "peer_streams", "short_way")
     ),
-    "kvnode/backup/view.py",
+    "kvnode/backup/shard_snapshot.py",
     "kvnode/security/guard.py",
     *(
         f"kvnode/observe/{name}.py"

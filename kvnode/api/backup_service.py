@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvapi.v1 import backup_pb2, backup_pb2_grpc
-from kvnode.backup.backups import Backups
+from kvnode.backup.coordinator import Backups
 from kvnode.grpc_status import answer
 
 

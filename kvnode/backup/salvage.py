@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from kvapi.v1 import cuts_pb2, members_pb2, replication_pb2
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
-from kvnode.backup.backups import header_of
-from kvnode.backup.view import View
+from kvnode.backup.coordinator import header_of
+from kvnode.backup.shard_snapshot import View
 from kvnode.errors import Corrupt, UnusableDirectory
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.clock import BOUND_AHEAD_MS

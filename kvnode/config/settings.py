@@ -26,7 +26,7 @@ from pydantic import (
 )
 
 from kvclient.addresses import host_and_port
-from kvnode.config.contradictions import contradictions
+from kvnode.config.validation import contradictions
 from kvnode.config.fields import (
     GIB,
     KIB,
@@ -40,7 +40,7 @@ from kvnode.config.fields import (
     Name,
     Size,
 )
-from kvnode.config.layers import ConfigError, Contradictions, Layers, Tree, explain, read_layers
+from kvnode.config.sources import ConfigError, Contradictions, Layers, Tree, explain, read_layers
 from kvnode.limits import ACKS_MAX, NODES_MAX, SHARDS_MAX
 
 __all__ = ["Cluster", "Config", "ConfigError", "Node"]

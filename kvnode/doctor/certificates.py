@@ -11,7 +11,7 @@ from kvclient.expiry import Urgency
 from kvclient.x509 import GRPCIO_ISSUER_KEY_TYPES, GRPCIO_KEY_TYPES, describe_certificates, issuer_key_types
 from kvnode.config.settings import Config, ConfigError, Security
 from kvnode.doctor.finding import Finding, ok, problem, warning
-from kvnode.doctor.subject import Subject, as_user
+from kvnode.doctor.target import Subject, as_user
 from kvnode.security.tls import Tls, peer_credentials
 
 NAME = "certificates"

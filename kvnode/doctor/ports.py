@@ -17,10 +17,10 @@ from pathlib import Path
 
 from kvclient.addresses import as_target
 from kvnode.config.settings import Config
-from kvnode.doctor.asking import Answer, Silence
+from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.finding import Finding, ok, problem, warning
 from kvnode.doctor.peers import is_member
-from kvnode.doctor.subject import Subject
+from kvnode.doctor.target import Subject
 from kvnode.types import Seconds
 from kvwire.core import addresses
 

@@ -10,12 +10,12 @@ import os
 from collections.abc import Iterator
 
 from kvnode.config.settings import Config, ConfigError
-from kvnode.doctor.contents import check_contents
+from kvnode.doctor.data_dir import check_contents
 from kvnode.doctor.finding import Level
-from kvnode.doctor.place import existing
+from kvnode.doctor.filesystem import existing
 from kvnode.doctor.ports import bind
-from kvnode.doctor.subject import Subject, as_user, look
-from kvnode.process.certificates import load_tls
+from kvnode.doctor.target import Subject, as_user, look
+from kvnode.process.cert_reloader import load_tls
 from kvnode.process.startup_errors import cannot_listen
 from kvnode.storage.directory import obstacle
 

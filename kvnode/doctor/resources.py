@@ -16,7 +16,7 @@ from kvnode import limits
 from kvnode.config.fields import MIB
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warning
-from kvnode.doctor.subject import Subject
+from kvnode.doctor.target import Subject
 from kvnode.routing.shard_map import make_shard_map
 
 FILES, MEMORY = "open files", "memory"

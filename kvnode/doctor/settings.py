@@ -10,10 +10,10 @@ import os
 from collections.abc import Iterator
 
 from kvclient.addresses import is_loopback
-from kvnode.config.layers import ConfigError
+from kvnode.config.sources import ConfigError
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, ok, problem, warning
-from kvnode.doctor.subject import Subject, as_user
+from kvnode.doctor.target import Subject, as_user
 
 NAME = "configuration"
 _WILDCARDS = ("0.0.0.0", "[::]")

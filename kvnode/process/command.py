@@ -19,7 +19,7 @@ from typing import NoReturn
 
 from kvclient.addresses import redact_message
 from kvnode import __version__
-from kvnode.config.layers import CREDENTIALS_DIRECTORY
+from kvnode.config.sources import CREDENTIALS_DIRECTORY
 from kvnode.config.settings import PRESETS, Config, ConfigError
 from kvnode.observe.systemd_journal import is_journal, priority
 from kvnode.process.exit_codes import UNUSABLE_CONFIG

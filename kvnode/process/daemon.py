@@ -42,12 +42,12 @@ from kvnode.observe.metrics_server import MetricsServer
 from kvnode.observe.observer import Observer
 from kvnode.observe.tracing import Tracing
 from kvnode.process import reload
-from kvnode.process.certificates import Certificates
+from kvnode.process.cert_reloader import Certificates
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, exit_code
-from kvnode.process.garbage import collect_periodically
-from kvnode.process.service_manager import ServiceManager
+from kvnode.process.gc_timer import collect_periodically
+from kvnode.process.sd_notify import ServiceManager
 from kvnode.process.status_line import status_line
-from kvnode.process.supervision import Supervision, replaying
+from kvnode.process.watchdog import Supervision, replaying
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
 from kvnode.process.startup_errors import cannot_start
 from kvnode.runtime.grpc_transport import GrpcTransport
@@ -76,7 +76,7 @@ GREETING_MAX: Seconds = 0.5
 HEALTH_INTERVAL: Seconds = 0.5
 ALLOCATIONS_PER_COLLECTION = 100_000
 """With Python's default of 700, the garbage collector scans the requests in flight hundreds of times a second, which takes a
-quarter of a busy event loop's time. `kvnode.process.garbage` adds full collections by time."""
+quarter of a busy event loop's time. `kvnode.process.gc_timer` adds full collections by time."""
 THREAD_SWITCH_INTERVAL: Seconds = 0.0005
 """The log and store threads must not hold the interpreter for long while the event loop has work."""
 

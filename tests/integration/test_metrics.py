@@ -159,7 +159,7 @@ def test_node_without_metrics_listen_serves_none(tmp_path: Path) -> None:
 def test_idle_node_runs_full_garbage_collections(tmp_path: Path) -> None:
     """An idle node allocates too little to trigger them. The launcher shortens their interval."""
     launcher = (
-        "import runpy, kvnode.process.garbage as garbage; garbage.INTERVAL_MIN = 0.1; garbage.TIME_SHARE_MAX = 0.5; "
+        "import runpy, kvnode.process.gc_timer as garbage; garbage.INTERVAL_MIN = 0.1; garbage.TIME_SHARE_MAX = 0.5; "
         "runpy.run_module('kvnode', run_name='__main__')"
     )
     command = [sys.executable, "-c", launcher, "run", "--config", "{config}"]

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kvnode.config.settings import Config
 from kvnode.doctor.certificates import check_certificates
-from kvnode.doctor.subject import look
+from kvnode.doctor.target import look
 
 TOKEN = f"kvt_{'a' * 12}_{'b' * 64}"
 

@@ -16,7 +16,7 @@ from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
 from kvnode import __version__
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, Level
-from kvnode.doctor.subject import Subject
+from kvnode.doctor.target import Subject
 from kvnode.runtime.recovery import IDENTITY_RECORD, Identity
 from kvnode.storage import data_format
 from kvnode.storage.disk import RealDisk

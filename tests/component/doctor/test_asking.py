@@ -13,8 +13,8 @@ from kvnode import __version__
 from kvnode.api.listener import Port
 from kvnode.api.bootstrap_server import WaitingRoom
 from kvnode.config.settings import Security
-from kvnode.doctor import asking
-from kvnode.doctor.asking import Answer, Silence, ask
+from kvnode.doctor import probe
+from kvnode.doctor.probe import Answer, Silence, ask
 from kvnode.security.audit import Audit
 from kvnode.security.guard import Guard
 from tests.support.doctor_subjects import MEMBERS, FakeNode, node_shards, serving
@@ -23,7 +23,7 @@ from tests.support.doctor_subjects import MEMBERS, FakeNode, node_shards, servin
 @pytest.fixture(autouse=True)
 def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a node that a busy machine delays from being reported as silent."""
-    monkeypatch.setattr(asking, "ASK_MAX", 60.0)
+    monkeypatch.setattr(probe, "ASK_MAX", 60.0)
 
 
 @pytest.fixture
@@ -90,8 +90,8 @@ async def test_clock_that_jumps_between_question_and_answer_counts_for_half() ->
     times = iter([100.0, 100.4])
 
     class Frozen(FakeNode):
-        async def Latency(self, request: object, context: object) -> asking.observability_pb2.LatencyResponse:
-            return asking.observability_pb2.LatencyResponse(at_ms=101_199)
+        async def Latency(self, request: object, context: object) -> probe.observability_pb2.LatencyResponse:
+            return probe.observability_pb2.LatencyResponse(at_ms=101_199)
 
     async with serving(Frozen()) as address:
         answer = await ask(address, "kvwire", lambda: next(times))
@@ -112,7 +112,7 @@ async def test_listener_that_says_nothing_is_given_up_in_time(
     listening: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is somebody, and no kvnode; the doctor does not hang."""
-    monkeypatch.setattr(asking, "ASK_MAX", 0.2)
+    monkeypatch.setattr(probe, "ASK_MAX", 0.2)
     answer = await ask(f"127.0.0.1:{listening.getsockname()[1]}", "kvwire")
     assert isinstance(answer, Silence)
     assert answer.reason.startswith("connected, but nothing of kvnode answers within")

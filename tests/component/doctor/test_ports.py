@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvnode import __version__
-from kvnode.doctor.asking import Answer, Silence
+from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.finding import Level
 from kvnode.doctor.ports import (
     bind,
@@ -25,7 +25,7 @@ from kvnode.doctor.ports import (
     metrics_of,
     reachable,
 )
-from kvnode.doctor.subject import Subject
+from kvnode.doctor.target import Subject
 from kvnode.observe.metrics_server import encode, page, plain
 from kvwire.core import addresses
 from tests.support.doctor_subjects import make_subject

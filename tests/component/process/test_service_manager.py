@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.process.service_manager import ServiceManager
+from kvnode.process.sd_notify import ServiceManager
 
 
 class Listener:

@@ -25,8 +25,8 @@ from kvctl.unreachable import look_at
 from kvnode.api.listener import Port
 from kvnode.config.settings import Config, ConfigError
 from kvnode.doctor.certificates import check_certificates
-from kvnode.doctor.subject import look
-from kvnode.process.certificates import Certificates
+from kvnode.doctor.target import look
+from kvnode.process.cert_reloader import Certificates
 from kvnode.security.audit import Audit
 from kvnode.security.caller import CALLER
 from kvnode.security.guard import Guard

@@ -22,7 +22,7 @@ from kvclient.authenticated import authenticated
 from kvclient.credentials import ANY_NODE, PLAIN
 from kvclient.errors import InvalidArgument
 from kvclient.transport import TRANSPORTS, async_channel
-from kvnode.doctor.asking import Silence, ask
+from kvnode.doctor.probe import Silence, ask
 from tests.support.pki import DAY, Issued
 
 AUTHORITY = Issued("authority")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-CUTS = "kvnode.backup.cuts"
+CUTS = "kvnode.backup.participant"
 
 
 def _mutant(name: str, story: str, module: str, old: str, new: str) -> Mutant:
@@ -43,7 +43,7 @@ MUTANTS = (
     _mutant(
         "backup-dated-by-hybrid-clock",
         "A clock that was once ahead dates all later backups.",
-        "kvnode.backup.backups",
+        "kvnode.backup.coordinator",
         "node.map, hlc, node.ports.wall_ms())",
         "node.map, hlc, hlc >> 16)",
     ),

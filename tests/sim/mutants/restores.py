@@ -31,7 +31,7 @@ MUTANTS = (
         "The backup holds the access tokens, and the restored cluster accepts them.",
         ("restore",),
         (
-            Change("kvnode.backup.backups", 'header.access.ClearField("tokens")', "pass"),
+            Change("kvnode.backup.coordinator", 'header.access.ClearField("tokens")', "pass"),
             Change(GENERATION, 'inherited.ClearField("tokens")', "pass"),
         ),
     ),

@@ -14,7 +14,7 @@ import pytest
 from pydantic import ValidationError
 
 from kvclient.transport import TRANSPORTS
-from kvnode.config.layers import _OF_KUBERNETES
+from kvnode.config.sources import _OF_KUBERNETES
 from kvnode.config.settings import Cluster, Config, ConfigError, Node
 from kvnode.process.command import main, split_settings
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.doctor import contents
-from kvnode.doctor.asking import Answer
-from kvnode.doctor.contents import ReadOnlyDisk, check_contents
+from kvnode.doctor import data_dir
+from kvnode.doctor.probe import Answer
+from kvnode.doctor.data_dir import ReadOnlyDisk, check_contents
 from kvnode.doctor.finding import Level
 from kvnode.runtime.recovery import MAP_RECORD, Identity
 from kvnode.shard.state import META
@@ -182,7 +182,7 @@ def test_store_that_is_damaged_is_a_problem(tmp_path: Path) -> None:
 def test_log_that_takes_long_is_read_in_part(tmp_path: Path) -> None:
     """What was read is judged, and that it is not all is said."""
     stopped_node(tmp_path, ENTRIES)
-    times = iter([0.0] + [contents.READ_MAX + 1] * 99)
+    times = iter([0.0] + [data_dir.READ_MAX + 1] * 99)
     found = check_contents(make_subject(tmp_path), False, clock=lambda: next(times))
     assert found[-1].name == "log"
     assert "the rest was not read, for want of time" in found[-1].found

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvnode import __version__
-from kvnode.doctor.asking import Answer, Silence
+from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.finding import Level
 from kvnode.doctor.membership import check_running, judge_newcomer, judge_reachability, judge_way_back, members_of
 from tests.support.cluster_map import founded

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode import __version__
-from kvnode.doctor.asking import Answer, Silence
+from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.finding import Finding, Level
 from kvnode.doctor.peers import judge_clocks, judge_peer, judge_peers
 from tests.support.doctor_subjects import MEMBERS, make_config

@@ -10,7 +10,7 @@ import pytest
 
 from kvnode.doctor.finding import Finding, Level, attempt, ok, problem, size_text, skipped, warning
 from kvnode.doctor.report import as_json, lines, show
-from kvnode.doctor.software import check_software, slow_libraries
+from kvnode.doctor.dependencies import check_software, slow_libraries
 from kvnode.process.command import main
 
 FINDINGS = [

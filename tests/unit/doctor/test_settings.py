@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.config.layers import ConfigError
+from kvnode.config.sources import ConfigError
 from kvnode.doctor.finding import Level
 from kvnode.doctor.settings import check_invalid, check_settings, is_loopback, is_open
 from tests.support.doctor_subjects import MEMBERS, make_config

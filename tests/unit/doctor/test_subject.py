@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.doctor import subject
-from kvnode.doctor.subject import holder, look
+from kvnode.doctor import target
+from kvnode.doctor.target import holder, look
 from kvnode.storage.disk import claim
 from tests.support.doctor_subjects import make_config
 
@@ -52,9 +52,9 @@ def test_user_of_the_service_is_whoever_has_the_directory(tmp_path: Path, monkey
         os.chown(tmp_path, 12345, 12345)
         assert look(make_config(tmp_path), "").uid == 12345
         assert look(make_config(tmp_path), "").user == "user 12345"
-    monkeypatch.setattr(subject, "SERVICE_USER", "no-such-user")
+    monkeypatch.setattr(target, "SERVICE_USER", "no-such-user")
     assert look(make_config(tmp_path / "n1"), "").uid == os.geteuid()
-    monkeypatch.setattr(subject, "SERVICE_USER", "nobody")
+    monkeypatch.setattr(target, "SERVICE_USER", "nobody")
     assert look(make_config(tmp_path / "n1"), "").uid == (65534 if os.geteuid() == 0 else os.geteuid())
     assert look(make_config(tmp_path), "", 7).uid == 7
 

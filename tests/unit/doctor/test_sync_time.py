@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.doctor import sync_time
+from kvnode.doctor import fsync_latency
 from kvnode.doctor.finding import Level
-from kvnode.doctor.sync_time import check_sync_time, check_sync_time_bounded, judge, measure, percentile
+from kvnode.doctor.fsync_latency import check_sync_time, check_sync_time_bounded, judge, measure, percentile
 from tests.support.doctor_subjects import make_subject
 from tests.support.harness import until
 
@@ -78,7 +78,7 @@ def test_probe_where_nobody_may_write_is_skipped(tmp_path: Path, monkeypatch: py
     def refuse(_: str) -> list[float]:
         raise PermissionError(13, "Permission denied")
 
-    monkeypatch.setattr(sync_time, "measure", refuse)
+    monkeypatch.setattr(fsync_latency, "measure", refuse)
     (found,) = check_sync_time(make_subject(tmp_path))
     assert found.level == Level.SKIPPED
     assert f"cannot write a probe file in {tmp_path}: Permission denied" in found.found
@@ -93,8 +93,8 @@ async def test_probe_of_a_disk_that_hangs_is_given_up(tmp_path: Path, monkeypatc
         hangs.wait()
         return [0.001]
 
-    monkeypatch.setattr(sync_time, "measure", hang)
-    monkeypatch.setattr(sync_time, "HANGS", 0.05)
+    monkeypatch.setattr(fsync_latency, "measure", hang)
+    monkeypatch.setattr(fsync_latency, "HANGS", 0.05)
     try:
         (found,) = await check_sync_time_bounded(make_subject(tmp_path))
     finally:

@@ -10,7 +10,7 @@ import pytest
 from kvapi.v1.cuts_pb2 import CutCommit
 from kvapi.v1.replication_pb2 import Command
 from kvnode import limits
-from kvnode.backup.view import View
+from kvnode.backup.shard_snapshot import View
 from kvnode.errors import InvalidRequest, LeaseEnded
 from kvnode.shard.rows import checked
 from kvnode.shard.sequences import sequential_key

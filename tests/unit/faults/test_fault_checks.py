@@ -8,7 +8,7 @@ import pytest
 
 from kvapi.v1 import fault_pb2
 from kvnode.errors import InvalidRequest
-from kvnode.faults.checks import check
+from kvnode.faults.validation import check
 
 Fault, Link, Disk, Clock = fault_pb2.InjectedFault, fault_pb2.LinkFault, fault_pb2.DiskFault, fault_pb2.ClockFault
 

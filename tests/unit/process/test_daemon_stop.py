@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from kvnode.process import daemon
 from kvnode.process.daemon import Process
-from kvnode.process.service_manager import ServiceManager
+from kvnode.process.sd_notify import ServiceManager
 from kvnode.storage.disk import DiskFailed
 
 

@@ -11,7 +11,7 @@ import weakref
 import psutil
 import pytest
 
-from kvnode.process.garbage import INTERVAL_MIN, collect_periodically
+from kvnode.process.gc_timer import INTERVAL_MIN, collect_periodically
 from tests.sim.loop import SimulatedLoop, run
 
 

@@ -8,7 +8,7 @@ from typing import Any
 from structlog.testing import capture_logs
 
 from kvnode.process.daemon import Process
-from kvnode.process.service_manager import ServiceManager
+from kvnode.process.sd_notify import ServiceManager
 from tests.support.cluster_map import founded
 from tests.support.doctor_subjects import alone, make_config
 

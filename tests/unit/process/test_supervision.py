@@ -8,9 +8,9 @@ from itertools import pairwise
 
 import pytest
 
-from kvnode.process import supervision
-from kvnode.process.service_manager import ServiceManager
-from kvnode.process.supervision import Supervision, replaying
+from kvnode.process import watchdog
+from kvnode.process.sd_notify import ServiceManager
+from kvnode.process.watchdog import Supervision, replaying
 from tests.support.virtual_time import in_virtual_time
 
 
@@ -90,7 +90,7 @@ class World:
 @pytest.fixture
 async def world(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[World]:
     """One that is watched closely."""
-    monkeypatch.setattr(supervision, "SIGN_INTERVAL_MIN", 0.001)
+    monkeypatch.setattr(watchdog, "SIGN_INTERVAL_MIN", 0.001)
     world = World()
     yield world
     world.supervision.stop()
@@ -202,7 +202,7 @@ def test_replay_of_large_records_from_a_slow_disk_gets_more_time_before_the_last
             yield number
 
     list(replaying(records(), TimedManager(), lambda: time))
-    assert max(later - earlier for earlier, later in pairwise([*told_at, time])) < supervision.REPLAY_STEP_MAX
+    assert max(later - earlier for earlier, later in pairwise([*told_at, time])) < watchdog.REPLAY_STEP_MAX
 
 
 def test_replay_that_is_quick_says_no_more_than_that_it_has_begun() -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import structlog
 
-from kvnode.process.certificates import Certificates
+from kvnode.process.cert_reloader import Certificates
 from kvnode.security.audit import Audit
 from kvnode.security.guard import Guard
 from tests.support.credentials import config_with, diagnosis

@@ -10,9 +10,9 @@ import pytest
 from kvapi.v1 import cuts_pb2
 from kvapi.v1.backup_pb2 import BeginBackupRequest, KeepBackupRequest, ReadBackupRequest
 from kvclient import AsyncClient, Delete, Increment, Put
-from kvnode.backup.backups import IDLE_MAX
-from kvnode.backup.cuts import CUTS_MAX, EVICTABLE_AFTER, KEPT
-from kvnode.backup.view import SLICE_ROWS
+from kvnode.backup.coordinator import IDLE_MAX
+from kvnode.backup.participant import CUTS_MAX, EVICTABLE_AFTER, KEPT
+from kvnode.backup.shard_snapshot import SLICE_ROWS
 from kvnode.errors import Unavailable
 from kvnode.protocol.raft import leader
 from tests.sim.backups import backup_stub, contents, read_backup

@@ -12,7 +12,7 @@ from kvapi.v1 import access_pb2, kv_pb2, members_pb2
 from kvapi.v1.backup_pb2 import BackupHeader
 from kvclient import AsyncClient, Change, Resync, errors
 from kvnode.backup import restore
-from kvnode.backup.backups import header_of
+from kvnode.backup.coordinator import header_of
 from kvnode.config.settings import Cluster, Config, ConfigError, Security
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.members import generation

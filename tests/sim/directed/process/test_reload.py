@@ -12,7 +12,7 @@ import structlog
 
 from kvnode.config.settings import Config
 from kvnode.process import reload
-from kvnode.process.certificates import Certificates
+from kvnode.process.cert_reloader import Certificates
 from kvnode.security.audit import Audit
 from kvnode.security.guard import Guard
 from kvnode.storage.disk import RealDisk

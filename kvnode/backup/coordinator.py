@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import backup_pb2, cuts_pb2
 from kvnode import __version__, cluster_version, limits
-from kvnode.backup.cuts import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, Cuts
+from kvnode.backup.participant import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, Cuts
 from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
 from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, node_of
 from kvnode.runtime.background import BACKUP_SHARE

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from kvapi.v1 import backup_pb2, cuts_pb2
 from kvnode import limits
-from kvnode.backup.view import View, append_slice, commits_of
+from kvnode.backup.shard_snapshot import View, append_slice, commits_of
 from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.routing.context import RequestContext

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
-from kvnode.process.service_manager import ServiceManager
+from kvnode.process.sd_notify import ServiceManager
 from kvnode.runtime.worker import Worker
 from kvnode.types import Seconds
 

@@ -15,8 +15,8 @@ from concurrent.futures import Future
 
 from kvclient.histogram import rank
 from kvnode.doctor.finding import Finding, attempt, ok, problem, skipped, warning
-from kvnode.doctor.place import existing
-from kvnode.doctor.subject import Subject
+from kvnode.doctor.filesystem import existing
+from kvnode.doctor.target import Subject
 from kvnode.types import Seconds
 
 NAME = "sync latency"

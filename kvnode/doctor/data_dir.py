@@ -11,10 +11,10 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 
-from kvnode.doctor.asking import Answer
+from kvnode.doctor.probe import Answer
 from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warning
 from kvnode.doctor.membership import judge_addresses, judge_newcomer, judge_way_back, members_of
-from kvnode.doctor.subject import Subject, holder
+from kvnode.doctor.target import Subject, holder
 from kvnode.errors import KvnodeError, UnknownFormat
 from kvnode.runtime.recovery import Recovered, replay
 from kvnode.shard.state import META

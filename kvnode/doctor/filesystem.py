@@ -1,6 +1,6 @@
 """The data directory and what it lies on: is it there, the service's, large enough, and on a disk that keeps its word?
 
-Owns judgements about the directory as a whole; what is in it `kvnode.doctor.contents` reads.
+Owns judgements about the directory as a whole; what is in it `kvnode.doctor.data_dir` reads.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from kvnode.config.fields import GIB
 from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warning
-from kvnode.doctor.subject import Subject, as_user
+from kvnode.doctor.target import Subject, as_user
 from kvnode.storage.capacity import capacity_of
 from kvnode.storage.directory import STORE_NAME, obstacle, user_name
 from kvnode.storage.disk import BALLAST_NAME, DiskUsage, RealDisk
