@@ -23,14 +23,14 @@ from kvnode.api.kv_service import KvService
 from kvnode.api.admission import Overload
 from kvnode.backup.coordinator import Backups
 from kvnode.config.settings import Config
-from kvnode.members.addresses import Addresses
-from kvnode.members.following import follow, hold_what_the_map_says, peers_in
-from kvnode.members.holdings import Holdings
-from kvnode.members.identity import known_map, next_life
-from kvnode.members.map_keeper import MapKeeper
-from kvnode.members.moves import Moves
-from kvnode.members.newcomer import founding
-from kvnode.members.split_restore import SplitRestoreDetector
+from kvnode.membership.addresses import Addresses
+from kvnode.membership.reconcile import follow, hold_what_the_map_says, peers_in
+from kvnode.membership.replica_manager import Holdings
+from kvnode.membership.identity import known_map, next_life
+from kvnode.membership.controller import MapKeeper
+from kvnode.membership.replica_mover import Moves
+from kvnode.membership.bootstrap import founding
+from kvnode.membership.split_restore import SplitRestoreDetector
 from kvnode.observe.calls import Calls
 from kvnode.observe.episodes import Episodes
 from kvnode.observe.metrics import Metrics

@@ -14,8 +14,8 @@ from kvapi.v1.members_pb2 import ClusterCommand
 from kvclient.hashing import shard_of
 from kvclient.lease_rules import OWNER_SHIFT
 from kvnode.config.settings import Config, ConfigError
-from kvnode.members import generation
-from kvnode.members.newcomer import found_alone
+from kvnode.membership import generation
+from kvnode.membership.bootstrap import found_alone
 from kvnode.protocol.lease_clock import expiry
 from kvnode.protocol.placement.cluster_map import ClusterMap, take_name
 from kvnode.protocol.raft.configuration import Configuration

@@ -12,7 +12,7 @@ from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.finding import Finding, problem, warning
 from kvnode.doctor.peers import is_member
 from kvnode.doctor.target import Subject
-from kvnode.members.following import never_asked
+from kvnode.membership.reconcile import never_asked
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
 
 MEMBERSHIP = "membership"

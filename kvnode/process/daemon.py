@@ -32,8 +32,8 @@ from kvnode.api.bootstrap_server import WaitingRoom
 from kvnode.config.settings import Config, ConfigError
 from kvnode.errors import KvnodeError, UnusableDirectory
 from kvnode.faults.injector import Injector
-from kvnode.members.following import never_asked, peers_in
-from kvnode.members.newcomer import Newcomer, NoCluster, found_alone
+from kvnode.membership.reconcile import never_asked, peers_in
+from kvnode.membership.bootstrap import Newcomer, NoCluster, found_alone
 from kvnode.node import Node, Ports
 from kvnode.observe.gc_pauses import GcPauses
 from kvnode.observe.logging import configure_logging

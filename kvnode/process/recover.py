@@ -10,8 +10,8 @@ from pathlib import Path
 from kvapi.v1.access_pb2 import AccessRules
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, UnusableDirectory
-from kvnode.members.alone import Survivor, examine, go_on_alone
-from kvnode.members.generation import inherited_rules
+from kvnode.membership.unsafe_recovery import Survivor, examine, go_on_alone
+from kvnode.membership.generation import inherited_rules
 from kvnode.process.exit_codes import FAILED, OK, UNUSABLE_DATA, USAGE, exit_code
 from kvnode.storage.directory import STORE_NAME, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk

@@ -20,7 +20,7 @@ from kvnode.backup.salvage import Remains, Salvage
 from kvnode.config.fields import MIB
 from kvnode.config.settings import Config, ConfigError
 from kvnode.errors import Corrupt, KvnodeError, UnusableDirectory
-from kvnode.members import generation
+from kvnode.membership import generation
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, UNUSABLE_DATA, USAGE, exit_code
 from kvnode.process.recover import LOST_LOCKS, access_advice
 from kvnode.protocol.placement.cluster_map import ClusterMap

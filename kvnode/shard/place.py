@@ -48,7 +48,7 @@ class Place:
 
     def change_map(self, command: members_pb2.ClusterCommand) -> MapChanged:
         """The next map, if it was made from the one that is in force: all changes come one after the other. (0 stands for any:
-        so begins a cluster that goes on from one node, see `kvnode.members.alone`.)"""
+        so begins a cluster that goes on from one node, see `kvnode.membership.unsafe_recovery`.)"""
         known = self.cluster_map.epoch if self.cluster_map is not None else FIRST_EPOCH
         if command.expected_epoch not in (0, known):
             return MapChanged(known)

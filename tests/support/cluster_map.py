@@ -1,4 +1,4 @@
-"""The first map of a cluster that tests found by hand, as `kvnode.members.newcomer` would."""
+"""The first map of a cluster that tests found by hand, as `kvnode.membership.bootstrap` would."""
 
 from __future__ import annotations
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from .mutant import Change, Mutant
 
 LOG, FLUSHER, RECOVERY = "kvnode.storage.log", "kvnode.runtime.flusher", "kvnode.runtime.recovery"
-HOLDINGS = "kvnode.members.holdings"
+HOLDINGS = "kvnode.membership.replica_manager"
 
 MUTANTS = (
     Mutant(

@@ -141,7 +141,7 @@ MUTANTS = (
         ("lost-disk", "founding"),
         (
             Change(
-                "kvnode.members.newcomer",
+                "kvnode.membership.bootstrap",
                 "        if member_with(latest, self._uid) is None:\n",
                 "        if member_with(latest, self._uid) is None and member_of(latest, self._name) is None:\n",
             ),

@@ -6,9 +6,9 @@ from __future__ import annotations
 from .mutant import Change, Mutant
 
 LEADER, CANDIDATE = "kvnode.protocol.raft.leader", "kvnode.protocol.raft.candidate"
-CONFIGURATION, MOVES = "kvnode.protocol.raft.configuration", "kvnode.members.moves"
-HOLDINGS, NEWCOMER, ENVELOPE = "kvnode.members.holdings", "kvnode.members.newcomer", "kvnode.runtime.envelope"
-KEEPER = "kvnode.members.map_keeper"
+CONFIGURATION, MOVES = "kvnode.protocol.raft.configuration", "kvnode.membership.replica_mover"
+HOLDINGS, NEWCOMER, ENVELOPE = "kvnode.membership.replica_manager", "kvnode.membership.bootstrap", "kvnode.runtime.envelope"
+KEEPER = "kvnode.membership.controller"
 
 MUTANTS = (
     # ---- changes of a shard's replicas ------------------------------------------------------------------------------

@@ -11,8 +11,8 @@ from kvnode import cluster_version
 from kvnode.config.settings import Cluster, Config, Security
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import UnusableDirectory, WrongCluster
-from kvnode.members.identity import known_map, next_life
-from kvnode.members.newcomer import NoCluster
+from kvnode.membership.identity import known_map, next_life
+from kvnode.membership.bootstrap import NoCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap, successor
 from kvnode.runtime.lives import KEPT
 from kvnode.runtime.recovery import IDENTITY_RECORD, Identity, Recovered, replay

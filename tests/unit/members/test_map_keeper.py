@@ -10,8 +10,8 @@ import pytest
 
 from kvapi.v1 import members_pb2
 from kvnode import cluster_version
-from kvnode.members import map_keeper
-from kvnode.members.map_keeper import MapKeeper
+from kvnode.membership import controller
+from kvnode.membership.controller import MapKeeper
 from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, successor
 from tests.support.virtual_time import in_virtual_time
 
@@ -52,7 +52,7 @@ def keeper_of_n3(peers: Peers, followed: list[int]) -> MapKeeper:
 @in_virtual_time
 async def test_removed_member_asks_again_whoever_refuses_it_later(monkeypatch: pytest.MonkeyPatch) -> None:
     """n1 knows already that n3 is no member, refuses it, and dies; n2 does not know it yet when it is asked first."""
-    monkeypatch.setattr(map_keeper, "TELL_PAUSE", 0.0)
+    monkeypatch.setattr(controller, "TELL_PAUSE", 0.0)
     peers, followed = Peers(), list[int]()
     keeper = keeper_of_n3(peers, followed)
     keeper.refusing = lambda: ["n1"]

@@ -14,7 +14,7 @@ from kvnode import cluster_version
 from kvnode.config.settings import Cluster, Config, Security
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import KvnodeError, Unavailable, WrongCluster
-from kvnode.members.newcomer import Newcomer
+from kvnode.membership.bootstrap import Newcomer
 from kvnode.protocol.placement.cluster_map import ClusterMap, successor
 from kvnode.runtime.transport import PeerUnreachable
 from tests.sim.loop import SimulatedLoop, run

@@ -15,7 +15,7 @@ from kvnode.backup import restore
 from kvnode.backup.coordinator import header_of
 from kvnode.config.settings import Cluster, Config, ConfigError, Security
 from kvnode.config.settings import Node as NodeConfig
-from kvnode.members import generation
+from kvnode.membership import generation
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of
 from kvnode.security.audit import Audit
 from kvnode.security.guard import Guard

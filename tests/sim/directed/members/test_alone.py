@@ -10,7 +10,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2, members_pb2
 from kvnode.errors import UnusableDirectory
-from kvnode.members.alone import Survivor, examine, go_on_alone
+from kvnode.membership.unsafe_recovery import Survivor, examine, go_on_alone
 from kvnode.node import Node
 from kvnode.protocol.placement.cluster_map import successor, why_not_map
 from kvnode.routing.context import RequestContext

@@ -9,7 +9,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient
 from kvnode.errors import NoLeader
-from kvnode.members.holdings import NOTHING
+from kvnode.membership.replica_manager import NOTHING
 from kvnode.routing import range_router
 from kvnode.routing.context import RequestContext
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from kvnode.config.settings import Config
 from kvnode.errors import UnusableDirectory
-from kvnode.members.newcomer import NoCluster
+from kvnode.membership.bootstrap import NoCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
 from kvnode.runtime.lives import KEPT
 from kvnode.runtime.recovery import IDENTITY_RECORD, MAP_RECORD, Identity, Recovered

@@ -14,8 +14,8 @@ import structlog
 
 from kvapi.v1 import members_pb2, message_pb2
 from kvnode.errors import OldCopy, Unavailable
-from kvnode.members.following import peers_in
-from kvnode.members.split_restore import awaited_members
+from kvnode.membership.reconcile import peers_in
+from kvnode.membership.split_restore import awaited_members
 from kvnode.protocol.failure_detection.reachability import Link
 from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.types import NodeName, Seconds

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from kvapi.v1 import members_pb2, replication_pb2
 from kvnode import cluster_version
 from kvnode.errors import UnusableDirectory
-from kvnode.members import generation
+from kvnode.membership import generation
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, successor
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.role import ENTRY_COMMAND
