@@ -31,10 +31,10 @@ from kvnode.membership.controller import MapKeeper
 from kvnode.membership.replica_mover import Moves
 from kvnode.membership.bootstrap import founding
 from kvnode.membership.split_restore import SplitRestoreDetector
-from kvnode.observe.calls import Calls
-from kvnode.observe.episodes import Episodes
-from kvnode.observe.metrics import Metrics
-from kvnode.observe.observer import Observer
+from kvnode.observability.rpc import Calls
+from kvnode.observability.background_spans import Episodes
+from kvnode.observability.metrics.registry import Metrics
+from kvnode.observability.telemetry import Observer
 from kvnode.protocol.clock import HybridLogicalClock
 from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
 from kvnode.protocol.gossip import Gossip, GossipSettings

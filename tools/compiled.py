@@ -49,7 +49,7 @@ SERVER = (
     "kvnode/backup/shard_snapshot.py",
     "kvnode/security/guard.py",
     *(
-        f"kvnode/observe/{name}.py"
+        f"kvnode/observability/{name}.py"
         for name in ("calls", "log_times", "outcomes", "recorder", "request_log", "stages", "token_bucket")
     ),
     *(

@@ -17,7 +17,7 @@ from kvnode.api.diagnostics import Observation
 from kvnode.api.transaction_admin import TransactionAdmin
 from kvnode.grpc_status import abort
 from kvnode.errors import InvalidRequest, KvnodeError, NoLeader, NotLeader
-from kvnode.observe.calls import headers_of
+from kvnode.observability.rpc import headers_of
 from kvnode.protocol.raft import leader
 from kvnode.codec.responses import ROLES
 from kvnode.routing.shard_map import KEY_HASH

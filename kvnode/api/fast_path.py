@@ -27,7 +27,7 @@ from kvnode.api.responders import Batch, Caller, Part
 from kvnode.api.kv_service import KvService
 from kvnode.errors import KvnodeError, NoLeader
 from kvnode.invariant import InvariantViolated
-from kvnode.observe.stages import OPERATIONS, READ_INDEX, REPLY, Timeline
+from kvnode.observability.stages import OPERATIONS, READ_INDEX, REPLY, Timeline
 from kvnode.codec.kv import EVENTUAL, STRONG
 from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.protocol.two_phase_commit.locks import Locks

@@ -20,8 +20,8 @@ from kvnode.api.watch_handler import serve_watches
 from kvnode.grpc_status import abort, to_operation_error
 from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, Overloaded
 from kvnode.invariant import InvariantViolated
-from kvnode.observe.calls import Calls, Headers, headers_of
-from kvnode.observe.stages import OPERATIONS, REPLY, Timeline
+from kvnode.observability.rpc import Calls, Headers, headers_of
+from kvnode.observability.stages import OPERATIONS, REPLY, Timeline
 from kvnode.routing.context import HOPS_MAX, UNACCOUNTED, Parking, RequestContext, time_to_serve
 from kvnode.routing.lease_router import LeaseRouter
 from kvnode.routing.router import Router

@@ -14,7 +14,7 @@ from kvnode.api.kv_service import KvService, ReadBudget
 from kvnode.api.admission import Admitted
 from kvnode.grpc_status import finish, to_operation_error
 from kvnode.errors import KvnodeError, Overloaded
-from kvnode.observe.stages import REPLY, Timeline
+from kvnode.observability.stages import REPLY, Timeline
 from kvnode.routing.context import RequestContext
 from kvnode.types import Seconds
 

@@ -21,7 +21,7 @@ from kvclient.addresses import redact_message
 from kvnode import __version__
 from kvnode.config.sources import CREDENTIALS_DIRECTORY
 from kvnode.config.settings import PRESETS, Config, ConfigError
-from kvnode.observe.systemd_journal import is_journal, priority
+from kvnode.observability.systemd_journal import is_journal, priority
 from kvnode.process.exit_codes import UNUSABLE_CONFIG
 
 _SETTING = re.compile(r"--([A-Za-z_][A-Za-z0-9_-]*\.[A-Za-z0-9_.-]+)(?:=(.*))?", re.DOTALL)

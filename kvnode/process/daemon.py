@@ -35,12 +35,12 @@ from kvnode.faults.injector import Injector
 from kvnode.membership.reconcile import never_asked, peers_in
 from kvnode.membership.bootstrap import Newcomer, NoCluster, found_alone
 from kvnode.node import Node, Ports
-from kvnode.observe.gc_pauses import GcPauses
-from kvnode.observe.logging import configure_logging
-from kvnode.observe.loop_lag import LoopLag
-from kvnode.observe.metrics_server import MetricsServer
-from kvnode.observe.observer import Observer
-from kvnode.observe.tracing import Tracing
+from kvnode.observability.gc_pauses import GcPauses
+from kvnode.observability.logging import configure_logging
+from kvnode.observability.loop_lag import LoopLag
+from kvnode.observability.metrics.server import MetricsServer
+from kvnode.observability.telemetry import Observer
+from kvnode.observability.tracing import Tracing
 from kvnode.process import reload
 from kvnode.process.cert_reloader import Certificates
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, exit_code

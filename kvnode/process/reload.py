@@ -13,7 +13,7 @@ from pydantic import ValidationError
 
 from kvnode.config.settings import Config
 from kvnode.node import Node
-from kvnode.observe.logging import set_level
+from kvnode.observability.logging import set_level
 from kvnode.process.cert_reloader import Certificates
 from kvnode.storage.disk import RealDisk
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from kvnode.observe.stages import UNTIMED, Timeline
+from kvnode.observability.stages import UNTIMED, Timeline
 from kvnode.types import Seconds
 
 HOPS_MAX: Final = 2

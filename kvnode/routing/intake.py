@@ -14,7 +14,7 @@ from kvnode.errors import (
     Overloaded,
     Unavailable,
 )
-from kvnode.observe.stages import LOG_QUEUE, Timeline
+from kvnode.observability.stages import LOG_QUEUE, Timeline
 from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap

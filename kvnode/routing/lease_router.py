@@ -13,7 +13,7 @@ from kvapi.v1 import kv_pb2, replication_pb2
 from kvclient.lease_rules import shard_of_lease
 from kvnode import limits
 from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
-from kvnode.observe.stages import COLLECT, LOG_QUEUE, REPLY
+from kvnode.observability.stages import COLLECT, LOG_QUEUE, REPLY
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
 from kvnode.routing.timekeeper import Timekeeper

@@ -20,7 +20,7 @@ from kvnode.errors import (
     Overloaded,
     Unavailable,
 )
-from kvnode.observe.stages import ACKS, READ_INDEX, REPLY, SESSION_WAIT
+from kvnode.observability.stages import ACKS, READ_INDEX, REPLY, SESSION_WAIT
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session

@@ -17,7 +17,7 @@ from contextlib import contextmanager
 
 from kvnode import limits
 from kvnode.errors import DeadlineExpired, NoLeader, Overloaded
-from kvnode.observe.stages import ADMISSION, LOCK_WAIT, REPLY
+from kvnode.observability.stages import ADMISSION, LOCK_WAIT, REPLY
 from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks, LockTable, wounded_by
 from kvnode.routing.context import RequestContext

@@ -17,7 +17,7 @@ from kvapi.v1 import kv_pb2
 from kvclient.hashing import shards_of_prefix
 from kvnode import limits
 from kvnode.errors import Unavailable
-from kvnode.observe.stages import COLLECT, REPLY
+from kvnode.observability.stages import COLLECT, REPLY
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing.context import RequestContext
 from kvnode.routing.local import SCAN_ROWS_PER_TURN

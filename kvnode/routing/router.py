@@ -24,8 +24,8 @@ from kvnode.errors import (
     SessionLost,
     Unavailable,
 )
-from kvnode.observe.part import Part
-from kvnode.observe.stages import ADMISSION, FORWARD, LEADER_WAIT, REPLY
+from kvnode.observability.child_span import Part
+from kvnode.observability.stages import ADMISSION, FORWARD, LEADER_WAIT, REPLY
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import Conflict, NoLeader, Overloaded
-from kvnode.observe.stages import ADMISSION, LOCK_WAIT
+from kvnode.observability.stages import ADMISSION, LOCK_WAIT
 from kvnode.routing.context import RequestContext
 from kvnode.routing.pace import best_pace
 from kvnode.runtime.tokens import deliver

@@ -14,7 +14,7 @@ from librt.strings import BytesWriter
 from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.codec import protobuf
-from kvnode.observe.log_times import LogTimes
+from kvnode.observability.wal_timings import LogTimes
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.transport import Transport

@@ -11,7 +11,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from typing import TypeVar
 
-from kvnode.observe.stages import Clock
+from kvnode.observability.stages import Clock
 from kvnode.storage.store import YIELD_S
 from kvnode.types import Seconds
 

@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 import structlog
 
 from kvnode.invariant import InvariantViolated
-from kvnode.observe.log_times import LogTimes, LogWrite
+from kvnode.observability.wal_timings import LogTimes, LogWrite
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Ready
 from kvnode.runtime.log_batch import LogBatch

@@ -15,8 +15,8 @@ from kvapi.v1 import election_pb2, failure_detection_pb2, gossip_pb2, members_pb
 from kvnode import limits
 from kvnode.errors import NotLeader, StaleShardMap, Unavailable
 from kvnode.invariant import InvariantViolated, invariant
-from kvnode.observe.log_times import LogTimes
-from kvnode.observe.tracing import context_of, span_context_of
+from kvnode.observability.wal_timings import LogTimes
+from kvnode.observability.tracing import context_of, span_context_of
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.envelope import Envelopes

@@ -27,8 +27,8 @@ from kvclient.watch_stream import AsyncWatchStream
 from kvnode import limits
 from kvnode.grpc_status import from_rpc_error
 from kvnode.errors import Unauthenticated
-from kvnode.observe.calls import ACCESS_EPOCH, HOPS
-from kvnode.observe.tracing import inject
+from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
+from kvnode.observability.tracing import inject
 from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.runtime.rpcs import DATA, FORWARDED_RPCS, PEER_RPCS
 from kvnode.runtime.tasks import BackgroundTasks

@@ -12,7 +12,7 @@ from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode.codec import protobuf
 from kvnode.errors import InvalidRequest
 from kvnode.invariant import InvariantViolated
-from kvnode.observe.log_times import LogTimes
+from kvnode.observability.wal_timings import LogTimes
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.envelope import Envelopes
 from kvnode.runtime.heartbeats import Heartbeats

@@ -11,7 +11,7 @@ import structlog
 from kvapi.v1 import election_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import KvnodeError
-from kvnode.observe.log_times import LogTimes
+from kvnode.observability.wal_timings import LogTimes
 from kvnode.protocol.raft import leader
 from kvnode.runtime.appends import APPEND_TIMEOUT, RETRY_PAUSE, Appends
 from kvnode.runtime.driver import Driver

@@ -19,7 +19,7 @@ from kvclient.credentials import TOKEN_FORM
 from kvclient.expiry import Expiry, most_urgent
 from kvnode.config.settings import Security
 from kvnode.errors import PermissionDenied, Unauthenticated, Unavailable
-from kvnode.observe.calls import ACCESS_EPOCH, HOPS
+from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, node_of
 from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import FIRST_USE, Audit

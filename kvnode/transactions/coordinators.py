@@ -15,8 +15,8 @@ from typing import Any
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.errors import Conflict, DeadlineExpired, KvnodeError, Overloaded, Unavailable
-from kvnode.observe.part import Part
-from kvnode.observe.stages import COLLECT, DECIDE, PREPARE, REPLY, RETRY_PAUSE
+from kvnode.observability.child_span import Part
+from kvnode.observability.stages import COLLECT, DECIDE, PREPARE, REPLY, RETRY_PAUSE
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt, Outcome
 from kvnode.protocol.two_phase_commit.messages import Ask, NotAsked
 from kvnode.protocol.two_phase_commit.participant import State

@@ -19,9 +19,9 @@ from kvapi.v1.two_phase_commit_pb2 import (
     TransactionStatusRequest,
 )
 from kvnode.errors import Conflict, InvalidRequest, NotLeader, StaleShardMap
-from kvnode.observe.recorder import Recorder
-from kvnode.observe.stages import UNTIMED, Timeline
-from kvnode.observe.timed import timed
+from kvnode.observability.recorder import Recorder
+from kvnode.observability.stages import UNTIMED, Timeline
+from kvnode.observability.timed import timed
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import PREPARED, txn_of
 from kvnode.routing.context import RequestContext, time_to_serve

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 from kvnode.errors import DeadlineExpired, KvnodeError, NotLeader, StaleShardMap
-from kvnode.observe.tracing import current, traceparent_of
+from kvnode.observability.tracing import current, traceparent_of
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotAsked
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.transport import PeerUnreachable, Transport

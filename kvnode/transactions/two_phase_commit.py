@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections.abc import Callable
 
-from kvnode.observe.recorder import Recorder
+from kvnode.observability.recorder import Recorder
 from kvnode.routing.router import Router
 from kvnode.runtime.transport import Transport
 from kvnode.transactions.coordinators import Coordinators

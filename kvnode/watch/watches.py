@@ -19,8 +19,8 @@ from kvclient.hashing import shards_of_prefix
 from kvclient.histogram import Histogram
 from kvnode import limits
 from kvnode.errors import KvnodeError, Unavailable
-from kvnode.observe.outcomes import outcome_of
-from kvnode.observe.recorder import Recorder
+from kvnode.observability.outcomes import outcome_of
+from kvnode.observability.recorder import Recorder
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import Router
 from kvnode.runtime.tasks import BackgroundTasks

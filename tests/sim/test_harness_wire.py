@@ -16,7 +16,7 @@ from kvclient._status import never_connected
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.grpc_status import abort, from_rpc_error
 from kvnode.errors import Conflict
-from kvnode.observe.calls import HOPS
+from kvnode.observability.rpc import HOPS
 
 from .loop import Group, SimulatedLoop, run
 from .network import LinkQuality, Network

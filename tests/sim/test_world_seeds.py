@@ -11,7 +11,7 @@ import pytest
 import kvnode.runtime.driver
 from kvclient import AsyncClient
 from kvnode.config.settings import Log
-from kvnode.observe.logging import configure_logging
+from kvnode.observability.logging import configure_logging
 from tests.sim.run import command, hash_elsewhere
 from tests.sim.simulation import Result, simulate
 from tests.sim.wire import FAST_PATH

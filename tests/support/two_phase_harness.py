@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvnode.observe.observer import Observer
+from kvnode.observability.telemetry import Observer
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing.context import RequestContext
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit

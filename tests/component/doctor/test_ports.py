@@ -26,7 +26,7 @@ from kvnode.doctor.ports import (
     reachable,
 )
 from kvnode.doctor.target import Subject
-from kvnode.observe.metrics_server import encode, page, plain
+from kvnode.observability.metrics.server import encode, page, plain
 from kvwire.core import addresses
 from tests.support.doctor_subjects import make_subject
 

@@ -14,7 +14,7 @@ from kvclient.histogram import Histogram
 from kvctl.commands import stats
 from kvctl.commands.stats import ROWS
 from kvctl.metrics_text import NodeMetrics
-from kvnode.observe.metric_families import FAMILIES
+from kvnode.observability.metrics.definitions import FAMILIES
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
-from kvnode.observe import metric_families as families
-from kvnode.observe import metrics_server
-from kvnode.observe.metric_readers import Reading
-from kvnode.observe.metrics_server import SCRAPES_MAX, MetricsServer, parse
+from kvnode.observability.metrics import definitions as families
+from kvnode.observability.metrics import server
+from kvnode.observability.metrics.collectors import Reading
+from kvnode.observability.metrics.server import SCRAPES_MAX, MetricsServer, parse
 
 METRICS = b"GET /metrics HTTP/1.1\r\nHost: h\r\n\r\n"
 
@@ -22,7 +22,7 @@ METRICS = b"GET /metrics HTTP/1.1\r\nHost: h\r\n\r\n"
 @pytest.fixture(autouse=True)
 def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a scrape that a busy machine delays from being answered with 503."""
-    monkeypatch.setattr(metrics_server, "LOOP_WAIT_MAX", 60.0)
+    monkeypatch.setattr(server, "LOOP_WAIT_MAX", 60.0)
 
 
 class Loop:
@@ -168,14 +168,14 @@ async def test_request_of_another_kind_is_answered_without_reading_the_node(requ
 
 async def test_event_loop_that_does_not_answer_is_503(monkeypatch: pytest.MonkeyPatch) -> None:
     """The scrape says so after a while; what the loop answers later goes nowhere, and the next scrape is served again."""
-    monkeypatch.setattr(metrics_server, "LOOP_WAIT_MAX", 0.01)
+    monkeypatch.setattr(server, "LOOP_WAIT_MAX", 0.01)
     async with served(answers=False) as one:
         status, _, body = split(await one.ask())
         assert status == 503
         assert b"event loop has not answered" in body
         one.loop.run()
         assert one.values.reads == 0
-        monkeypatch.setattr(metrics_server, "LOOP_WAIT_MAX", 10.0)
+        monkeypatch.setattr(server, "LOOP_WAIT_MAX", 10.0)
         one.loop.answers = True
         assert split(await one.ask())[0] == 200
 
@@ -209,7 +209,7 @@ async def test_scrapes_beyond_a_few_at_once_are_503() -> None:
 
 async def test_connections_beyond_the_bound_are_closed_and_others_served(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whoever opens many and says nothing keeps no memory beyond the bound; when they go, there is room again."""
-    monkeypatch.setattr(metrics_server, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 2)
     async with served() as one:
         host, _, port = one.address.rpartition(":")
         idle = [await asyncio.open_connection(host, int(port)) for _ in range(2)]
@@ -228,7 +228,7 @@ async def test_connections_beyond_the_bound_are_closed_and_others_served(monkeyp
 @pytest.mark.parametrize("sent", [b"", b"GET /met", b"x" * 100_000])
 async def test_request_that_never_ends_is_closed_in_time(sent: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Too slow, or too long: closed without an answer."""
-    monkeypatch.setattr(metrics_server, "CONNECTION_TIME_MAX", 0.05)
+    monkeypatch.setattr(server, "CONNECTION_TIME_MAX", 0.05)
     async with served() as one:
         assert await one.ask(sent) == b""
         assert one.values.reads == 0

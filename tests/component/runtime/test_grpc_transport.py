@@ -20,7 +20,7 @@ from kvclient.errors import KvError, Unavailable
 from kvclient.transport import TRANSPORTS
 from kvnode.grpc_status import abort
 from kvnode.errors import NotLeader
-from kvnode.observe.calls import HOPS
+from kvnode.observability.rpc import HOPS
 from kvnode.runtime.background import Background
 from kvnode.runtime.grpc_transport import GrpcTransport
 from kvnode.runtime.transport import PeerUnreachable

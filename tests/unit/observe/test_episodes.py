@@ -11,9 +11,9 @@ import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2, replication_pb2
 from kvnode.config.settings import Tracing as Settings
-from kvnode.observe.episodes import Episodes
-from kvnode.observe.observer import Observer
-from kvnode.observe.tracing import Tracing
+from kvnode.observability.background_spans import Episodes
+from kvnode.observability.telemetry import Observer
+from kvnode.observability.tracing import Tracing
 from kvnode.protocol.eventual.verdict import Superseded
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.raft.leadership import Leadership

@@ -19,8 +19,8 @@ from opentelemetry import trace
 from opentelemetry.context import attach, detach
 
 from kvnode.config.settings import Log
-from kvnode.observe.logging import configure_logging, get_logger, set_level
-from kvnode.observe.tracing import context_of, span_context_of
+from kvnode.observability.logging import configure_logging, get_logger, set_level
+from kvnode.observability.tracing import context_of, span_context_of
 
 TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 

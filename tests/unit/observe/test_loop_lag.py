@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from kvnode.observe import loop_lag
-from kvnode.observe.gc_pauses import GcPauses
-from kvnode.observe.loop_lag import INTERVAL, RECENT, LoopLag
+from kvnode.observability import loop_lag
+from kvnode.observability.gc_pauses import GcPauses
+from kvnode.observability.loop_lag import INTERVAL, RECENT, LoopLag
 
 
 class Timer:

@@ -11,13 +11,13 @@ from opentelemetry.context import Context, attach, detach
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.config.settings import Tracing as Settings
-from kvnode.observe.calls import Calls, Headers, headers_of
-from kvnode.observe.observer import Observer
-from kvnode.observe.part import Part
-from kvnode.observe.recorder import SPANS_AFTER_S, SPANS_AT_ONCE, WINDOW
-from kvnode.observe.spans import Spans
-from kvnode.observe.stages import FORWARD, LOG_QUEUE, REPLY, Timeline
-from kvnode.observe.tracing import SAMPLED, Tracing, current, root
+from kvnode.observability.rpc import Calls, Headers, headers_of
+from kvnode.observability.telemetry import Observer
+from kvnode.observability.child_span import Part
+from kvnode.observability.recorder import SPANS_AFTER_S, SPANS_AT_ONCE, WINDOW
+from kvnode.observability.spans import Spans
+from kvnode.observability.stages import FORWARD, LOG_QUEUE, REPLY, Timeline
+from kvnode.observability.tracing import SAMPLED, Tracing, current, root
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 TRACE, PARENT = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"

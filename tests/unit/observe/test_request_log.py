@@ -6,9 +6,9 @@ from structlog.testing import capture_logs
 
 from kvapi.v1 import kv_pb2
 from kvnode.config.settings import Tracing as Settings
-from kvnode.observe.observer import Observer
-from kvnode.observe.stages import QUORUM
-from kvnode.observe.tracing import Tracing
+from kvnode.observability.telemetry import Observer
+from kvnode.observability.stages import QUORUM
+from kvnode.observability.tracing import Tracing
 
 
 class World:

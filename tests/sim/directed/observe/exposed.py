@@ -14,10 +14,10 @@ from kvapi.v1 import kv_pb2
 from kvclient.expiry import Expiry
 from kvclient.histogram import Histogram
 from kvnode.node import Node
-from kvnode.observe.gc_pauses import GcPauses
-from kvnode.observe.loop_lag import LoopLag
-from kvnode.observe.metric_readers import Reading
-from kvnode.observe.metrics import Metrics, as_text
+from kvnode.observability.gc_pauses import GcPauses
+from kvnode.observability.loop_lag import LoopLag
+from kvnode.observability.metrics.collectors import Reading
+from kvnode.observability.metrics.registry import Metrics, as_text
 from kvnode.security.audit import Audit
 from kvnode.security.guard import Guard
 

@@ -7,8 +7,8 @@ import math
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.observe.metric_families import DURATION_BOUNDS_US, FAMILIES, UNITS
-from kvnode.observe.metrics import Metrics
+from kvnode.observability.metrics.definitions import DURATION_BOUNDS_US, FAMILIES, UNITS
+from kvnode.observability.metrics.registry import Metrics
 from kvnode.routing.context import RequestContext
 from tests.sim.directed.observe.exposed import EVENTUAL, Recorded, exposed, histogram, metrics_of, parsed, value
 from tests.support.in_memory_cluster import EPOCH_MS, SHARDS, InMemoryCluster, on_in_memory_cluster

@@ -9,7 +9,7 @@ import pytest
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, backup_pb2, kv_pb2, kv_pb2_grpc, members_pb2
 from kvclient import AsyncClient
-from kvnode.observe.calls import ACCESS_EPOCH, HOPS
+from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
 from kvnode.protocol.placement.cluster_map import successor
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing.context import RequestContext

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from opentelemetry.context import attach, detach
 
-from kvnode.observe.logging import get_logger
-from kvnode.observe.spans import CONSISTENCIES
-from kvnode.observe.stages import Clock, Timeline
-from kvnode.observe.tracing import NOT_SAMPLED, child_of, context_of, root
+from kvnode.observability.logging import get_logger
+from kvnode.observability.spans import CONSISTENCIES
+from kvnode.observability.stages import Clock, Timeline
+from kvnode.observability.tracing import NOT_SAMPLED, child_of, context_of, root
 from kvnode.types import Seconds
 
 logger = get_logger("requests")

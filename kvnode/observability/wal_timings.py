@@ -12,7 +12,7 @@ from typing import Final
 
 from kvapi.v1 import replication_pb2
 from kvclient.histogram import Histogram
-from kvnode.observe.stages import Clock
+from kvnode.observability.stages import Clock
 from kvnode.types import Index, NodeName, Shard
 
 MOMENTS_KEPT: Final = 256

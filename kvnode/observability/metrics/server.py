@@ -20,8 +20,8 @@ from prometheus_client import make_wsgi_app
 
 from kvclient.addresses import as_target
 from kvnode.limits import METRICS_CONNECTIONS_MAX as CONNECTIONS_MAX
-from kvnode.observe.metric_readers import Reading
-from kvnode.observe.metrics import Exposition, Metrics
+from kvnode.observability.metrics.collectors import Reading
+from kvnode.observability.metrics.registry import Exposition, Metrics
 from kvnode.process.startup_errors import cannot_listen
 from kvnode.types import Seconds
 from kvwire.core import addresses

@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING, Any
 from opentelemetry.trace import Link
 
 from kvapi.v1 import cluster_pb2, kv_pb2, replication_pb2
-from kvnode.observe.observer import Observer
-from kvnode.observe.tracing import span_context_of
+from kvnode.observability.telemetry import Observer
+from kvnode.observability.tracing import span_context_of
 from kvnode.types import Index, NodeName, Seconds, Shard
 
 if TYPE_CHECKING:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any, TypeVar
 
-from kvnode.observe.outcomes import outcome_of
-from kvnode.observe.recorder import Recorder
-from kvnode.observe.tracing import current
+from kvnode.observability.outcomes import outcome_of
+from kvnode.observability.recorder import Recorder
+from kvnode.observability.tracing import current
 from kvnode.types import Seconds
 
 T = TypeVar("T")

@@ -17,9 +17,9 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.exposition import choose_encoder
 
 from kvclient.histogram import Histogram
-from kvnode.observe import metric_families as families
-from kvnode.observe.metric_families import FAMILIES, Family
-from kvnode.observe.metric_readers import LogTimes, Reading, Recorder, Sources, read_all
+from kvnode.observability.metrics import definitions as families
+from kvnode.observability.metrics.definitions import FAMILIES, Family
+from kvnode.observability.metrics.collectors import LogTimes, Reading, Recorder, Sources, read_all
 
 if TYPE_CHECKING:
     from kvnode.node import Node

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from kvapi.v1 import kv_pb2, message_pb2
 from kvclient.histogram import Histogram, merged
 from kvnode import __version__, limits
-from kvnode.observe import metric_families as families
-from kvnode.observe.gc_pauses import GcPauses
-from kvnode.observe.loop_lag import LoopLag
-from kvnode.observe.metric_families import Family
+from kvnode.observability.metrics import definitions as families
+from kvnode.observability.gc_pauses import GcPauses
+from kvnode.observability.loop_lag import LoopLag
+from kvnode.observability.metrics.definitions import Family
 from kvnode.protocol.clock import physical_ms
 
 if TYPE_CHECKING:

@@ -16,10 +16,10 @@ from opentelemetry.context import attach
 
 import kvwire
 from kvnode.errors import KvnodeError
-from kvnode.observe.outcomes import outcome_of, status_name
-from kvnode.observe.recorder import Recorder
-from kvnode.observe.stages import Timeline, server_timing
-from kvnode.observe.tracing import TRACEPARENT, TRACESTATE, Tracing, child_of, context_of, span_context_of
+from kvnode.observability.outcomes import outcome_of, status_name
+from kvnode.observability.recorder import Recorder
+from kvnode.observability.stages import Timeline, server_timing
+from kvnode.observability.tracing import TRACEPARENT, TRACESTATE, Tracing, child_of, context_of, span_context_of
 
 TIMING: Final = "x-kvnode-timing"
 HOPS: Final = "kvnode-hops"

@@ -11,8 +11,8 @@ from types import TracebackType
 
 from opentelemetry.context import Context, attach, detach
 
-from kvnode.observe.stages import Attributes, Timeline
-from kvnode.observe.tracing import child_of, context_of
+from kvnode.observability.stages import Attributes, Timeline
+from kvnode.observability.tracing import child_of, context_of
 
 
 class Part:

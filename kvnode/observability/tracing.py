@@ -28,7 +28,7 @@ from kvclient.otlp_json import JsonLinesExporter, as_line
 from kvnode import __version__
 from kvnode.config.fields import headers
 from kvnode.config.settings import Tracing as TracingSettings
-from kvnode.observe.token_bucket import TokenBucket
+from kvnode.observability.token_bucket import TokenBucket
 from kvnode.process.startup_errors import cannot_write_spans
 from kvnode.types import Seconds
 

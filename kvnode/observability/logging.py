@@ -28,7 +28,7 @@ from opentelemetry import trace
 from structlog.typing import EventDict, FilteringBoundLogger, WrappedLogger
 
 from kvnode.config.settings import Log
-from kvnode.observe.systemd_journal import is_journal, priority
+from kvnode.observability.systemd_journal import is_journal, priority
 
 __all__ = ["FilteringBoundLogger", "configure_logging", "get_logger", "set_level"]
 

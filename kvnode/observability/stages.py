@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from opentelemetry.context import attach, detach
 from opentelemetry.trace import SpanContext, TraceFlags
 
-from kvnode.observe.tracing import child_of, context_of, current, traceparent_of
+from kvnode.observability.tracing import child_of, context_of, current, traceparent_of
 
 if TYPE_CHECKING:
-    from kvnode.observe.log_times import LogTimes, LogWrite
+    from kvnode.observability.wal_timings import LogTimes, LogWrite
     from kvnode.types import Index, Shard
 
 ADMISSION: Final = "admission"

@@ -1,0 +1,1 @@
+"""Defines, collects and serves the node's Prometheus metrics."""
