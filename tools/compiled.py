@@ -58,8 +58,8 @@ SERVER = (
             "clock",
             "lease_clock",
             "ready",
-            "eventual/holder",
-            "eventual/verdict",
+            "eventual/pending",
+            "eventual/conflict",
             "eventual/watermarks",
             "eventual/write",
         )

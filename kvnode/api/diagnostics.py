@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 from kvapi.v1 import cluster_pb2, observability_pb2
 from kvnode.errors import InvalidRequest
-from kvnode.protocol.raft import leadership
+from kvnode.protocol.raft import leader_history
 
 if TYPE_CHECKING:
     from kvnode.node import Node
@@ -33,7 +33,7 @@ class Observation:
         for (operation, consistency, outcome), count in node.observer.recorder.outcomes.items():
             response.outcomes.add(operation=operation, consistency=consistency, outcome=outcome, count=count)
         for shard, replica in node.replicas.items():
-            if waits := leadership.without_leader(replica.raft):
+            if waits := leader_history.without_leader(replica.raft):
                 previous, since = waits
                 response.without_leader.add(shard=shard, since_ms=int((now - since) * 1000), previous=previous)
         return response

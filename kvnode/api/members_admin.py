@@ -9,7 +9,7 @@ from kvapi.v1 import cluster_pb2, members_pb2, message_pb2
 from kvnode import cluster_version
 from kvnode.errors import NoLeader, OutcomeUnknown
 from kvnode.protocol.placement.cluster_map import held_by
-from kvnode.protocol.placement.moves import next_moves
+from kvnode.protocol.placement.rebalancer import next_moves
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotAsked
 from kvnode.security.caller import CALLER
 from kvnode.types import Seconds

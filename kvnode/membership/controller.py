@@ -23,7 +23,7 @@ from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement import changes
 from kvnode.protocol.placement.changes import Newcomer, View
 from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, member_of, member_with, node_of, successor
-from kvnode.protocol.placement.moves import next_moves
+from kvnode.protocol.placement.rebalancer import next_moves
 from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.messages import NotAsked
 from kvnode.routing.context import RequestContext

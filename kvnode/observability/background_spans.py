@@ -17,7 +17,7 @@ from kvnode.observability.tracing import span_context_of
 from kvnode.types import Index, NodeName, Seconds, Shard
 
 if TYPE_CHECKING:
-    from kvnode.protocol.raft.leadership import Leadership
+    from kvnode.protocol.raft.leader_history import Leadership
     from kvnode.runtime.driver import Driver
     from kvnode.runtime.membership import Membership
     from kvnode.runtime.snapshots import Snapshots

@@ -6,7 +6,7 @@ import heapq
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from kvnode.protocol.eventual.verdict import Current, Stamp, verdict
+from kvnode.protocol.eventual.conflict import Current, Stamp, verdict
 from kvnode.shard.numbers import changed
 from kvnode.shard.replica import Replica
 from kvnode.shard.version import Version

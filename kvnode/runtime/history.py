@@ -12,7 +12,7 @@ from contextlib import suppress
 from kvapi.v1 import cluster_pb2
 from kvnode.errors import DamagedRow
 from kvnode.protocol.failure_detection.actions import Transition
-from kvnode.protocol.raft.leadership import Leadership
+from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import NODE_ROWS, Rows
 from kvnode.runtime.journal import Journal, Kind

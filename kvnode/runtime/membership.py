@@ -15,7 +15,7 @@ from kvnode.errors import KvnodeError
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.gossip import Gossip
-from kvnode.protocol.raft.leadership import Leadership
+from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.envelope import Envelopes
 from kvnode.runtime.history import History

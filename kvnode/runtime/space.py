@@ -15,7 +15,7 @@ import structlog
 from kvapi.v1.failure_detection_pb2 import SpaceReport
 from kvapi.v1.replication_pb2 import LogEntry
 from kvnode.errors import DamagedRow, NoSpace, Overloaded, Unavailable
-from kvnode.protocol.eventual.holder import UNLIMITED
+from kvnode.protocol.eventual.pending import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
 from kvnode.shard.growth import Growth, adds_data

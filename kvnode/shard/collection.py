@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvapi.v1 import replication_pb2
-from kvnode.protocol.eventual.holder import Holder
+from kvnode.protocol.eventual.pending import Holder
 from kvnode.protocol.raft.core import Raft
 from kvnode.shard.state_machine import StateMachine
 from kvnode.types import NodeName, Origin

@@ -14,7 +14,7 @@ from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import DamagedRow, KvnodeError, NoLeader, OutcomeUnknown
 from kvnode.invariant import invariant
-from kvnode.protocol.eventual.holder import UNLIMITED, Holder
+from kvnode.protocol.eventual.pending import UNLIMITED, Holder
 from kvnode.protocol.eventual.watermarks import EVERYTHING
 from kvnode.protocol.eventual.write import NO_TTL, Sequencing, Ttl, Write
 from kvnode.protocol.lease_clock import LeaseClock

@@ -7,7 +7,7 @@ under way. Which writes come next is the holder's to say, what they do is the st
 from __future__ import annotations
 
 from kvnode import limits
-from kvnode.protocol.eventual.holder import UNLIMITED, Holder
+from kvnode.protocol.eventual.pending import UNLIMITED, Holder
 from kvnode.protocol.eventual.write import Write
 from kvnode.shard.room import Room
 from kvnode.shard.state_machine import StateMachine

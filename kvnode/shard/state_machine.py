@@ -15,7 +15,7 @@ from kvnode import limits
 from kvnode.codec import kv
 from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, LeaseEnded, NotANumber, Overloaded, SessionExpired
 from kvnode.invariant import invariant
-from kvnode.protocol.eventual.verdict import NOT_A_NUMBER, Stamp, Superseded, verdict
+from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, verdict
 from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing, write_of
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of

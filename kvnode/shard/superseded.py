@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from kvnode.protocol.eventual.verdict import Superseded
+from kvnode.protocol.eventual.conflict import Superseded
 from kvnode.protocol.eventual.write import Write
 from kvnode.types import Hlc, Index, Origin
 

@@ -7,7 +7,7 @@ from typing import Final
 from librt.strings import BytesWriter, read_i64_be, write_i64_be
 
 from kvnode.errors import Corrupt
-from kvnode.protocol.eventual.verdict import Current, Stamp
+from kvnode.protocol.eventual.conflict import Current, Stamp
 from kvnode.types import Hlc, Index, NodeName, Value
 from kvnode.codec.protobuf import signed, unsigned
 

@@ -24,7 +24,7 @@ from kvnode.protocol.placement.cluster_map import (
     successor,
     take_name,
 )
-from kvnode.protocol.placement.dealing import copies
+from kvnode.protocol.placement.allocator import copies
 from kvnode.protocol.raft.quorum import majority
 from kvnode.types import NodeName
 

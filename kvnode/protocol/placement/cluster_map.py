@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from kvapi.v1 import cluster_pb2, members_pb2
-from kvnode.protocol.placement.dealing import deal
+from kvnode.protocol.placement.allocator import deal
 from kvnode.types import NodeName, Shard
 
 ClusterMap = members_pb2.ClusterMap

@@ -18,7 +18,7 @@ from typing import Final
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, replication_pb2
 from kvnode.invariant import InvariantViolated, invariant
-from kvnode.protocol.raft import candidate, follower, leader, leadership
+from kvnode.protocol.raft import candidate, follower, leader, leader_history
 from kvnode.protocol.raft.configuration import Configuration, Configurations
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.progress import Mode, Progress
@@ -93,7 +93,7 @@ class Raft:
         self.leader_node_failed = False
         self.term_without_lease: Term | None = None
         """The latest whose leader has said that it takes none."""
-        self.last_leader = leadership.LastLeader(now)
+        self.last_leader = leader_history.LastLeader(now)
         self.holds_commit = False
         """As leader it commits nothing for a moment: a backup is cut."""
         self.disk_stalled = self.disk_full = self.leaving = False
@@ -116,7 +116,7 @@ class Raft:
         self.out_answers: list[Answer] = []
         self.out_reads: list[leader.ReadReady] = []
         self.out_snapshot_to: list[NodeName] = []
-        self.out_leaderships: list[leadership.Leadership] = []
+        self.out_leaderships: list[leader_history.Leadership] = []
         self.append_wanted: dict[NodeName, None] = {}
         self.round_wanted = False
         self._durable_term = self.term
@@ -180,12 +180,12 @@ class Raft:
         if term > self.term:
             self.term, self.vote = term, ""
         if leader_name != self.leader:
-            leadership.on_leader_forgotten(self)
+            leader_history.on_leader_forgotten(self)
             self.leader_node_failed = False
         self.role, self.leader = Role.FOLLOWER, leader_name
         self.votes.clear()
         if was_leader:
-            leadership.on_deposed(self, leader.quorum_heard_at(self, now))
+            leader_history.on_deposed(self, leader.quorum_heard_at(self, now))
             leader.on_deposed(self)
         self.reset_election_deadline(now)
 
@@ -277,7 +277,7 @@ class Raft:
         if node == self.leader and self.role is Role.FOLLOWER:
             self.leader_node_failed = True
             follower.campaign_early(self, node, max(now, self.loyal_until(is_released=self.is_released)))
-        leadership.on_node_failed(self, node)
+        leader_history.on_node_failed(self, node)
 
     def on_request_vote(self, request: election_pb2.RequestVoteRequest, token: object, now: Seconds) -> None:
         """Another replica asks for a vote, or for the promise of one."""
@@ -373,7 +373,7 @@ class Raft:
             raise InvariantViolated(f"shard {self.shard}: {sender} and {self.leader} both lead in term {term}")
         if term > self.term or self.role is not Role.FOLLOWER or self.leader != sender:
             self.become_follower(term, sender, now)
-            leadership.on_followed(self, now)
+            leader_history.on_followed(self, now)
         else:
             self.leader_node_failed = False
             self.reset_election_deadline(now)

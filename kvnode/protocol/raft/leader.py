@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvapi.v1 import election_pb2, replication_pb2
 from kvnode.invariant import invariant
-from kvnode.protocol.raft import leadership
+from kvnode.protocol.raft import leader_history
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
 from kvnode.codec.raft import shard_append
 from kvnode.protocol.raft.progress import Mode, Progress
@@ -264,7 +264,7 @@ def maybe_commit(r: Raft, now: Seconds) -> None:
     held = reached(r, r.log.stable, lambda progress: progress.match)
     if held > r.commit and r.log.term(held) == r.term:
         if not has_committed_in_term(r):
-            leadership.on_serving(r, now)
+            leader_history.on_serving(r, now)
         r.commit = held
         _maybe_tell_watched(r)
         if r.commit_news_at is None:

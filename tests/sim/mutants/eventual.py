@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-HOLDER, MACHINE, VERDICT = "kvnode.protocol.eventual.holder", "kvnode.shard.state_machine", "kvnode.protocol.eventual.verdict"
+HOLDER, MACHINE, VERDICT = "kvnode.protocol.eventual.pending", "kvnode.shard.state_machine", "kvnode.protocol.eventual.conflict"
 
 MUTANTS = (
     Mutant(
@@ -205,7 +205,7 @@ MUTANTS = (
         "increments-share-a-revision",
         "One log entry applies several eventual increments of a key.",
         ("counters", "hot"),
-        (Change("kvnode.protocol.eventual.holder", "or write.key in keys:", "or (write.key in keys and not write.adds):"),),
+        (Change("kvnode.protocol.eventual.pending", "or write.key in keys:", "or (write.key in keys and not write.adds):"),),
     ),
     Mutant(
         "released-writes-share-a-revision",

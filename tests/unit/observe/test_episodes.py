@@ -14,9 +14,9 @@ from kvnode.config.settings import Tracing as Settings
 from kvnode.observability.background_spans import Episodes
 from kvnode.observability.telemetry import Observer
 from kvnode.observability.tracing import Tracing
-from kvnode.protocol.eventual.verdict import Superseded
+from kvnode.protocol.eventual.conflict import Superseded
 from kvnode.protocol.eventual.write import write_of
-from kvnode.protocol.raft.leadership import Leadership
+from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.shard.superseded import Settled
 
 TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"

@@ -8,7 +8,7 @@ from kvapi.v1 import cluster_pb2
 from kvapi.v1.cluster_pb2 import LEADERSHIP_CAUSE_NODE_FAILED
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING
 from kvnode.protocol.failure_detection.actions import Transition
-from kvnode.protocol.raft.leadership import Leadership
+from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.flusher import NODE_ROWS
 from kvnode.runtime.history import ALIVE_INTERVAL, History
 from kvnode.runtime.recovery import ALIVE_RECORD, Recovered, replay

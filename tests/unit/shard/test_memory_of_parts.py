@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvapi.v1 import gossip_pb2, replication_pb2
-from kvnode.protocol.eventual.holder import Holder
+from kvnode.protocol.eventual.pending import Holder
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.gossip.gossip import Gossip
 from kvnode.protocol.gossip.settings import GossipSettings

@@ -6,7 +6,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import NotANumber
-from kvnode.protocol.eventual.verdict import NOT_A_NUMBER
+from kvnode.protocol.eventual.conflict import NOT_A_NUMBER
 from kvnode.shard.numbers import NUMBER_MAX, NUMBER_MIN, parse
 from tests.support.state_machine import Compare, Machine, Operation, delete, eventual, part, put, txn
 

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvapi.v1 import replication_pb2
-from kvnode.protocol.eventual.holder import Holder
+from kvnode.protocol.eventual.pending import Holder
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write, write_of
 from kvnode.types import Origin

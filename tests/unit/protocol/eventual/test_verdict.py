@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.protocol.eventual.verdict import HORIZON, LATER_WRITE, STRONG_WRITE, Current, Stamp, Superseded, verdict
+from kvnode.protocol.eventual.conflict import HORIZON, LATER_WRITE, STRONG_WRITE, Current, Stamp, Superseded, verdict
 
 
 def current(hlc: int = 50, node: str = "", revision: int = 10, strong: int = 10) -> Current:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvnode.protocol.placement.dealing import choose, copies, deal
+from kvnode.protocol.placement.allocator import choose, copies, deal
 
 NODES = st.dictionaries(
     st.from_regex(r"[a-z][0-9]?", fullmatch=True), st.sampled_from(["", "x", "y", "z"]), min_size=1, max_size=7

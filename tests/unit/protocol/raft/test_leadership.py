@@ -12,7 +12,7 @@ from kvapi.v1.cluster_pb2 import (
     LEADERSHIP_CAUSE_TRANSFER,
     LEADERSHIP_CAUSE_UNSPECIFIED,
 )
-from kvnode.protocol.raft.leadership import Leadership, without_leader
+from kvnode.protocol.raft.leader_history import Leadership, without_leader
 from kvnode.protocol.raft.role import Role
 from tests.unit.protocol.raft.driven import DrivenRaft, led, take
 
