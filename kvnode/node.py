@@ -40,11 +40,11 @@ from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureD
 from kvnode.protocol.gossip import Gossip, GossipSettings
 from kvnode.protocol.placement.cluster_map import ClusterMap, receivers, replicas_of
 from kvnode.protocol.raft import leader
-from kvnode.routing.lease_router import LeaseRouter
-from kvnode.routing.local import LocalShards
+from kvnode.leases.router import LeaseRouter
+from kvnode.routing.local_replicas import LocalShards
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
-from kvnode.routing.timekeeper import Timekeeper
+from kvnode.leases.lessor import Timekeeper
 from kvnode.runtime.background import FLUSH_SHARE, SNAPSHOT_SHARE, Background
 from kvnode.runtime.closing import close
 from kvnode.runtime.collector import collect
@@ -72,7 +72,7 @@ from kvnode.storage.log import Log
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.snapshot import remove_leftovers
 from kvnode.storage.store import Store
-from kvnode.transactions.shard_leaders import ShardLeaders
+from kvnode.routing.leader_client import ShardLeaders
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import Hlc, NodeName, Origin, Seconds
 from kvnode.watch.watches import Watches

@@ -23,7 +23,7 @@ from kvnode.invariant import InvariantViolated
 from kvnode.observability.rpc import Calls, Headers, headers_of
 from kvnode.observability.stages import OPERATIONS, REPLY, Timeline
 from kvnode.routing.context import HOPS_MAX, UNACCOUNTED, Parking, RequestContext, time_to_serve
-from kvnode.routing.lease_router import LeaseRouter
+from kvnode.leases.router import LeaseRouter
 from kvnode.routing.router import Router
 from kvnode.security.caller import CALLER
 from kvnode.transactions.router import TransactionRouter

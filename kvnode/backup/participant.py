@@ -13,7 +13,7 @@ from kvnode.backup.shard_snapshot import View, append_slice, commits_of
 from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.routing.context import RequestContext
-from kvnode.routing.local import LocalShards
+from kvnode.routing.local_replicas import LocalShards
 from kvnode.runtime.background import Background
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.waiting import wait_for_outcome

@@ -14,7 +14,7 @@ from kvnode.codec.kv import EVENTUAL, STRONG
 from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.raft.role import Role
 from kvnode.routing import session
-from kvnode.routing.seen import look
+from kvnode.shard.read import look
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.replica import Replica

@@ -27,7 +27,7 @@ from kvnode.protocol.placement.rebalancer import next_moves
 from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.messages import NotAsked
 from kvnode.routing.context import RequestContext
-from kvnode.routing.local import LocalShards
+from kvnode.routing.local_replicas import LocalShards
 from kvnode.runtime.envelope import Envelopes
 from kvnode.runtime.recovery import MAP_RECORD
 from kvnode.runtime.tasks import BackgroundTasks
@@ -36,7 +36,7 @@ from kvnode.security import rules
 from kvnode.shard.place import MapChanged
 from kvnode.shard.replica import Replica
 from kvnode.storage.records import NodeRecord
-from kvnode.transactions.shard_leaders import ShardLeaders
+from kvnode.routing.leader_client import ShardLeaders
 from kvnode.types import NodeName, Seconds
 
 logger = structlog.get_logger(__name__)

@@ -20,9 +20,9 @@ from kvnode.errors import Unavailable
 from kvnode.observability.stages import COLLECT, REPLY
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing.context import RequestContext
-from kvnode.routing.local import SCAN_ROWS_PER_TURN
+from kvnode.routing.local_replicas import SCAN_ROWS_PER_TURN
 from kvnode.routing.ranges import key_value, range_bounds
-from kvnode.routing.seen import scan
+from kvnode.shard.read import scan
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, Shard
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvapi.v1 import kv_pb2
-from kvnode.routing.seen import Seen
+from kvnode.shard.read import Seen
 from kvnode.shard.evaluate import prefix_interval
 
 

@@ -30,7 +30,7 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
-from kvnode.routing.local import LocalShards
+from kvnode.routing.local_replicas import LocalShards
 from kvnode.routing.range_router import RangeRouter
 from kvnode.codec.responses import write_result
 from kvnode.routing.shard_map import ShardMap

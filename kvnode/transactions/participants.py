@@ -25,7 +25,7 @@ from kvnode.observability.timed import timed
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import PREPARED, txn_of
 from kvnode.routing.context import RequestContext, time_to_serve
-from kvnode.routing.local import LocalShards
+from kvnode.routing.local_replicas import LocalShards
 from kvnode.shard.evaluate import Reading, locks_of
 from kvnode.shard.replica import Replica
 from kvnode.shard.transaction_requests import STEPS

@@ -24,7 +24,7 @@ from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.replica import Replica
 from kvnode.shard.transaction_table import End
 from kvnode.transactions.coordinators import Coordinators
-from kvnode.transactions.shard_leaders import ShardLeaders
+from kvnode.routing.leader_client import ShardLeaders
 from kvnode.types import Seconds, Shard, Txn
 
 logger = structlog.get_logger(__name__)

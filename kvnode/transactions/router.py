@@ -12,7 +12,7 @@ from kvnode.routing.router import STRONG, Router
 from kvnode.shard.evaluate import Reading, locks_of
 from kvnode.shard.replica import Replica
 from kvnode.transactions.coordinators import Coordinators
-from kvnode.transactions.parts import Parts, split
+from kvnode.transactions.split import Parts, split
 from kvnode.types import Index
 
 READS_MAX = 4

@@ -13,7 +13,7 @@ from kvnode.transactions.coordinators import Coordinators
 from kvnode.transactions.participants import Participants
 from kvnode.transactions.pushes import Pushes
 from kvnode.transactions.router import TransactionRouter
-from kvnode.transactions.shard_leaders import ShardLeaders
+from kvnode.routing.leader_client import ShardLeaders
 from kvnode.types import Hlc, Seconds
 
 

@@ -14,7 +14,7 @@ from typing import Final
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap
-from kvnode.routing.local import LocalShards
+from kvnode.routing.local_replicas import LocalShards
 from kvnode.codec.responses import ROLES
 from kvnode.shard.events import ORDINAL_BITS, WHOLE, Event, Position, behind, complete
 from kvnode.shard.state_machine import source_of

@@ -1,6 +1,6 @@
 """Shards without a runtime: state machines behind logs of one replica each, and a network that does what the test says.
 
-Does for `shard/transaction_requests` what `transactions/participants` and `routing/lock_waits` do, without their waiting; who
+Does for `shard/transaction_requests` what `transactions/participants` and `concurrency/lock_wait_queue` do, without their waiting; who
 asks is in `pure_askers.py`. What a shard applies is committed: replication has scripts of its own.
 
 Every shard has a twin that applies the same entries and never restarts: both must say the same for ever.

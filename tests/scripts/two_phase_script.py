@@ -10,7 +10,7 @@ from kvnode.protocol.two_phase_commit.locks import wounded_by
 from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.outcomes import Applied
 from kvnode.shard.transaction_table import TransactionTable
-from kvnode.transactions.parts import split
+from kvnode.transactions.split import split
 from kvnode.types import Txn
 from tests.scripts.pure_askers import ForgetCommand, PureAttempt
 from tests.scripts.pure_shards import Command, Message, PureShard, PureShards

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvnode import limits
 from kvnode.errors import KvnodeError
-from kvnode.routing.timekeeper import Tick
+from kvnode.leases.lessor import Tick
 from kvnode.transactions import pushes
 from kvnode.types import NodeName, Seconds, Shard
 

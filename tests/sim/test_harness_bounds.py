@@ -13,8 +13,8 @@ from kvnode import limits
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
-from kvnode.routing import local
-from kvnode.routing.lock_waits import LockWaits
+from kvnode.routing import local_replicas
+from kvnode.concurrency.lock_wait_queue import LockWaits
 from kvnode.shard.proposals import Proposals
 from kvnode.shard.replica import Replica
 from kvnode.transactions.pushes import Pushes
@@ -226,7 +226,7 @@ def test_node_that_keeps_no_deadline_is_found_in_runs(monkeypatch: pytest.Monkey
     async def wait(future: Any, until: float, late: object) -> Any:
         return await future
 
-    monkeypatch.setattr(local, "wait_for_outcome", wait)
+    monkeypatch.setattr(local_replicas, "wait_for_outcome", wait)
     broken = simulate(LATE_SEED, "partitions").violations
     assert any(violation.rule == "requests are answered by their deadline" for violation in broken)
 

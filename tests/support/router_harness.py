@@ -11,7 +11,7 @@ from kvapi.v1 import election_pb2, failure_detection_pb2, replication_pb2
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.log import RaftLog
-from kvnode.routing.local import LocalShards
+from kvnode.routing.local_replicas import LocalShards
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver

@@ -10,7 +10,7 @@ COORDINATORS, REQUESTS, PUSHES = (
     "kvnode.shard.transaction_requests",
     "kvnode.transactions.pushes",
 )
-LOCKS, PROTOCOL = "kvnode.routing.lock_waits", "kvnode.protocol.two_phase_commit"
+LOCKS, PROTOCOL = "kvnode.concurrency.lock_wait_queue", "kvnode.protocol.two_phase_commit"
 
 MUTANTS = (
     Mutant(
@@ -47,7 +47,7 @@ MUTANTS = (
         ("transactions", "mixed", "partitions"),
         (
             Change(
-                "kvnode.transactions.shard_leaders",
+                "kvnode.routing.leader_client",
                 "                raise (InDoubt if in_doubt else NotAsked)(",
                 "                raise NotAsked(",
             ),

@@ -196,7 +196,7 @@ MUTANTS = (
         ("calm", "partitions", "mixed"),
         (
             Change(
-                "kvnode.routing.local",
+                "kvnode.routing.local_replicas",
                 "            replica.waits.for_applied(index, future)\n",
                 "            future.set_result(index)\n",
             ),

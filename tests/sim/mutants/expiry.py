@@ -15,7 +15,7 @@ MUTANTS = (
     _mutant(
         "ttl-anew-with-leader",
         "etcd #13294: each leader counts the time from its beginning.",
-        "kvnode.routing.timekeeper",
+        "kvnode.leases.lessor",
         "start(raft.term, expiry.age_ms,",
         "start(raft.term, 0,",
     ),
@@ -53,7 +53,7 @@ MUTANTS = (
     _mutant(
         "put-without-age",
         "A key's time counts from the last entry that had an age.",
-        "kvnode.routing.intake",
+        "kvnode.routing.proposer",
         "command.age_ms = age_ms",
         "pass",
     ),

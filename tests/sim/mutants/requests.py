@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-SESSIONS, MACHINE, LOCAL = "kvnode.shard.client_sessions", "kvnode.shard.state_machine", "kvnode.routing.local"
+SESSIONS, MACHINE, LOCAL = "kvnode.shard.client_sessions", "kvnode.shard.state_machine", "kvnode.routing.local_replicas"
 
 MUTANTS = (
     Mutant(

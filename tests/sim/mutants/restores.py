@@ -39,7 +39,7 @@ MUTANTS = (
         "lost-sessions-checked-by-shard",
         "A session token of the lost cluster is recognized only where it names a shard that the node holds.",
         ("restore", "import"),
-        (Change("kvnode.routing.local", "if session.is_of_other_generation(decoded, self.map):", "if False:"),),
+        (Change("kvnode.routing.local_replicas", "if session.is_of_other_generation(decoded, self.map):", "if False:"),),
     ),
     Mutant(
         "verify-ignores-the-trailer",

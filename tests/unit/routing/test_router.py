@@ -19,7 +19,7 @@ from kvnode.errors import DeadlineExpired, InvalidRequest, NoLeader, NotLeader, 
 from kvnode.protocol.raft import leader
 from kvnode.routing import range_router
 from kvnode.routing.context import RequestContext
-from kvnode.routing.seen import Seen
+from kvnode.shard.read import Seen
 from kvnode.runtime.transport import PeerUnreachable
 from kvnode.shard.replica import Replica
 from kvnode.types import Origin

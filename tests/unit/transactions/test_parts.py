@@ -10,7 +10,7 @@ from kvapi.v1 import kv_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.evaluate import Reading
-from kvnode.transactions.parts import Parts, Place, joined, split
+from kvnode.transactions.split import Parts, Place, joined, split
 from tests.support.state_machine import Compare, Machine, delete, get, part, put, ranged
 
 SHARDS = 4

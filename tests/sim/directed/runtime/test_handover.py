@@ -12,7 +12,7 @@ from kvnode.errors import OutcomeUnknown, Unavailable
 from kvnode.node import Node
 from kvnode.protocol.raft import leader
 from kvnode.routing.context import RequestContext
-from kvnode.routing.local import FATE_WAIT_MAX
+from kvnode.routing.local_replicas import FATE_WAIT_MAX
 from kvnode.runtime.handover import CATCH_UP_WAIT_MAX, LEAVE_MAX
 from tests.support.in_memory_cluster import SHARDS, InMemoryCluster, on_in_memory_cluster
 

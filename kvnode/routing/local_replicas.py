@@ -25,11 +25,11 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
-from kvnode.routing.intake import Intake
-from kvnode.routing.lock_waits import LockWaits
+from kvnode.routing.proposer import Intake
+from kvnode.concurrency.lock_wait_queue import LockWaits
 from kvnode.codec.responses import Responses
 from kvnode.routing.shard_map import ShardMap
-from kvnode.routing.turns import Turns
+from kvnode.concurrency.contention_queue import Turns
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.tokens import deliver
 from kvnode.runtime.transport import PeerUnreachable, Transport

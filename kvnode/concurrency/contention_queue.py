@@ -19,7 +19,7 @@ from kvnode import limits
 from kvnode.errors import Conflict, NoLeader, Overloaded
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT
 from kvnode.routing.context import RequestContext
-from kvnode.routing.pace import best_pace
+from kvnode.concurrency.wait_estimate import best_pace
 from kvnode.runtime.tokens import deliver
 from kvnode.runtime.waiting import wait_for_news
 from kvnode.shard.replica import Replica

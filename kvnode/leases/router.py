@@ -16,7 +16,7 @@ from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.observability.stages import COLLECT, LOG_QUEUE, REPLY
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
-from kvnode.routing.timekeeper import Timekeeper
+from kvnode.leases.lessor import Timekeeper
 from kvnode.runtime.waiting import wait_for_outcome
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard

@@ -21,7 +21,7 @@ from kvnode.observability.stages import ADMISSION, LOCK_WAIT, REPLY
 from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks, LockTable, wounded_by
 from kvnode.routing.context import RequestContext
-from kvnode.routing.pace import best_pace
+from kvnode.concurrency.wait_estimate import best_pace
 from kvnode.runtime.tokens import deliver
 from kvnode.runtime.waiting import wait_for_news
 from kvnode.shard.replica import Replica

@@ -1,0 +1,1 @@
+"""Grants, renews, revokes and expires leases."""
