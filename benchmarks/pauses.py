@@ -24,7 +24,7 @@ from measure import cluster, kvctl, machine, summary, verdict
 
 import kvclient
 from kvctl.playground.cluster import Playground
-from kvnode.runtime.background import Background
+from kvnode.runtime.pacer import Background
 from kvnode.storage.store import LmdbStore
 
 CALLERS = 16

@@ -143,7 +143,7 @@ class Corrupt(KvnodeError):
 
 
 class DamagedRow(Corrupt):
-    """One stored row is not what was written. The shard's other rows are served until it is repaired (`runtime.repairs`)."""
+    """One stored row is not what was written. The shard's other rows are served until it is repaired (`peer.scrubber`)."""
 
 
 class Unavailable(KvnodeError):

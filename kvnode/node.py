@@ -45,26 +45,26 @@ from kvnode.routing.local_replicas import LocalShards
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.leases.lessor import Timekeeper
-from kvnode.runtime.background import FLUSH_SHARE, SNAPSHOT_SHARE, Background
-from kvnode.runtime.closing import close
-from kvnode.runtime.collector import collect
+from kvnode.runtime.pacer import FLUSH_SHARE, SNAPSHOT_SHARE, Background
+from kvnode.runtime.shutdown import close
+from kvnode.runtime.shard_gc import collect
 from kvnode.runtime.compaction import COMPACTION_SHARE, Compaction
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.endpoint import Endpoint
-from kvnode.runtime.envelope import Envelopes
+from kvnode.peer.handler import Endpoint
+from kvnode.peer.header import Envelopes
 from kvnode.runtime.flusher import Flusher
-from kvnode.runtime.handover import Handover
-from kvnode.runtime.heartbeats import Heartbeats
-from kvnode.runtime.history import History
-from kvnode.runtime.lives import Lives
-from kvnode.runtime.membership import Membership
-from kvnode.runtime.outbox import PeerOutbox
-from kvnode.runtime.peers import PeerLink
-from kvnode.runtime.recovery import PEERS_RECORD, Recovered, clock_record, replay
-from kvnode.runtime.repairs import Repairs
-from kvnode.runtime.snapshots import Snapshots
+from kvnode.peer.leadership_transfer import Handover
+from kvnode.peer.heartbeats import Heartbeats
+from kvnode.runtime.event_log import History
+from kvnode.peer.incarnations import Lives
+from kvnode.peer.liveness import Membership
+from kvnode.peer.outbox import PeerOutbox
+from kvnode.peer.client import PeerLink
+from kvnode.runtime.wal_replay import PEERS_RECORD, Recovered, clock_record, replay
+from kvnode.peer.scrubber import Repairs
+from kvnode.peer.snapshots import Snapshots
 from kvnode.runtime.space import Space
-from kvnode.runtime.transport import CheckedTransport, Transport
+from kvnode.peer.transport import CheckedTransport, Transport
 from kvnode.runtime.worker import Worker
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk, OutOfSpace
@@ -430,7 +430,7 @@ class Node:
     # ---- stopping ---------------------------------------------------------------------------------------------------
 
     async def hand_over(self) -> None:
-        """Leaves the cluster, as `runtime.handover` says: gives its leaderships away, within `LEAVE_MAX`."""
+        """Leaves the cluster, as `peer.leadership_transfer` says: gives its leaderships away, within `LEAVE_MAX`."""
         await self.handover.leave(self._on_goodbye)
         self.local.stop_serving()
         self.watches.end_streams()

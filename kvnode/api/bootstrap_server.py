@@ -15,7 +15,7 @@ from kvnode.api.server import KV_SERVICE, LEADER_SERVICE
 from kvnode.api.standard import Health
 from kvnode.grpc_status import abort
 from kvnode.errors import KvnodeError, NotAMember, Unavailable
-from kvnode.runtime.rpcs import PEER_RPCS
+from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.types import Seconds
 
 INTRODUCE = PEER_RPCS[members_pb2.IntroduceRequest]

@@ -21,7 +21,7 @@ from kvnode.observability.rpc import headers_of
 from kvnode.protocol.raft import leader
 from kvnode.codec.responses import ROLES
 from kvnode.routing.shard_map import KEY_HASH
-from kvnode.runtime.waiting import wait_for_news
+from kvnode.runtime.timeouts import wait_for_news
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id
 from kvnode.shard.waits import Waits

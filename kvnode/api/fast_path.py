@@ -301,7 +301,7 @@ def _unexpected(error: Exception) -> KvnodeError:
 
 
 class _Request:
-    """A request under way, as a token (`runtime.tokens.Token`)."""
+    """A request under way, as a token (`runtime.waiters.Token`)."""
 
     def __init__(self, way: ShortWay, caller: Caller, request: kv.Request, replica: Replica, timeline: Timeline) -> None:
         self.way, self.caller, self.request, self.replica = way, caller, request, replica

@@ -13,9 +13,9 @@ from kvnode import limits
 from kvnode.api.peer_streams import PeerStreams
 from kvnode.grpc_status import abort
 from kvnode.errors import KvnodeError
-from kvnode.runtime.endpoint import Endpoint
-from kvnode.runtime.rpcs import HEARTBEAT, PEER_RPCS
-from kvnode.runtime.transport import PeerEndpoint
+from kvnode.peer.handler import Endpoint
+from kvnode.peer.rpcs import HEARTBEAT, PEER_RPCS
+from kvnode.peer.transport import PeerEndpoint
 
 
 class PeerService:

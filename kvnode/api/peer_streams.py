@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 import kvwire
 from kvnode.grpc_status import finish
 from kvnode.errors import InvalidRequest, KvnodeError
-from kvnode.runtime.inbound import Inbound
+from kvnode.peer.fast_handler import Inbound
 
 
 class PeerStreams:

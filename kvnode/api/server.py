@@ -30,7 +30,7 @@ from kvnode.api.peer_service import PeerService
 from kvnode.api.listener import Port
 from kvnode.api.fast_path import ShortWay
 from kvnode.api.standard import Health, Reflection
-from kvnode.runtime.rpcs import PEER_RPCS
+from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.types import Seconds
 
 if TYPE_CHECKING:

@@ -14,9 +14,9 @@ from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.routing.context import RequestContext
 from kvnode.routing.local_replicas import LocalShards
-from kvnode.runtime.background import Background
+from kvnode.runtime.pacer import Background
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.runtime.waiting import wait_for_outcome
+from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.replica import Replica
 from kvnode.storage.table import Table
 from kvnode.types import NodeName, Seconds, Shard, Term

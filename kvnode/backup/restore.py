@@ -19,7 +19,7 @@ from kvnode.membership.bootstrap import found_alone
 from kvnode.protocol.lease_clock import expiry
 from kvnode.protocol.placement.cluster_map import ClusterMap, take_name
 from kvnode.protocol.raft.configuration import Configuration
-from kvnode.runtime.recovery import IDENTITY_RECORD, MAP_RECORD, Identity, clock_record
+from kvnode.runtime.wal_replay import IDENTITY_RECORD, MAP_RECORD, Identity, clock_record
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.leases import lease_id
 from kvnode.shard.state import DATA, HISTORY, State

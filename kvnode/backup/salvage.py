@@ -21,7 +21,7 @@ from kvnode.protocol.clock import BOUND_AHEAD_MS
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.runtime.recovery import Identity, Recovered
+from kvnode.runtime.wal_replay import Identity, Recovered
 from kvnode.shard.evaluate import written_keys
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.state import DATA, META

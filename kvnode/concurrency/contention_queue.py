@@ -20,8 +20,8 @@ from kvnode.errors import Conflict, NoLeader, Overloaded
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT
 from kvnode.routing.context import RequestContext
 from kvnode.concurrency.wait_estimate import best_pace
-from kvnode.runtime.tokens import deliver
-from kvnode.runtime.waiting import wait_for_news
+from kvnode.runtime.waiters import deliver
+from kvnode.runtime.timeouts import wait_for_news
 from kvnode.shard.replica import Replica
 from kvnode.shard.waits import Waits
 from kvnode.types import Seconds, Shard

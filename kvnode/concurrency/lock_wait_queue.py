@@ -22,8 +22,8 @@ from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks, LockTable, wounded_by
 from kvnode.routing.context import RequestContext
 from kvnode.concurrency.wait_estimate import best_pace
-from kvnode.runtime.tokens import deliver
-from kvnode.runtime.waiting import wait_for_news
+from kvnode.runtime.waiters import deliver
+from kvnode.runtime.timeouts import wait_for_news
 from kvnode.shard.replica import Replica
 from kvnode.shard.waits import Waits
 from kvnode.types import Hlc, Index, Seconds, Shard, Txn

@@ -16,7 +16,7 @@ from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warn
 from kvnode.doctor.membership import judge_addresses, judge_newcomer, judge_way_back, members_of
 from kvnode.doctor.target import Subject, holder
 from kvnode.errors import KvnodeError, UnknownFormat
-from kvnode.runtime.recovery import Recovered, replay
+from kvnode.runtime.wal_replay import Recovered, replay
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage import data_format

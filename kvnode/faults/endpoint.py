@@ -13,7 +13,7 @@ from typing import Any
 from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode.errors import Unavailable
 from kvnode.faults.links import GIVEN_UP_AFTER, IN, ORDERED, Lanes, Links
-from kvnode.runtime.transport import PeerEndpoint
+from kvnode.peer.transport import PeerEndpoint
 
 
 class FaultyEndpoint:

@@ -24,7 +24,7 @@ from kvnode.faults.endpoint import FaultyEndpoint
 from kvnode.faults.links import Links
 from kvnode.faults.transport import FaultyTransport
 from kvnode.node import Ports
-from kvnode.runtime.transport import PeerEndpoint
+from kvnode.peer.transport import PeerEndpoint
 from kvnode.types import NodeName, Seconds
 
 logger = structlog.get_logger(__name__)

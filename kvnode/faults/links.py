@@ -11,17 +11,17 @@ import random
 from collections.abc import Hashable, Mapping
 
 from kvapi.v1 import failure_detection_pb2, fault_pb2, replication_pb2
-from kvnode.runtime.tokens import deliver
-from kvnode.runtime.waiting import Timer
+from kvnode.runtime.waiters import deliver
+from kvnode.runtime.timeouts import Timer
 from kvnode.types import NodeName, Seconds
 
 Direction = fault_pb2.LinkDirection
 IN, OUT = fault_pb2.LINK_DIRECTION_IN, fault_pb2.LINK_DIRECTION_OUT
 BOTH_WAYS = (fault_pb2.LINK_DIRECTION_UNSPECIFIED, fault_pb2.LINK_DIRECTION_BOTH)
 ORDERED = (failure_detection_pb2.HeartbeatRequest, replication_pb2.AppendRequest)
-"""Requests that arrive in the order of the calls, unless lost (`runtime.transport`)."""
+"""Requests that arrive in the order of the calls, unless lost (`peer.transport`)."""
 GIVEN_UP_AFTER: Seconds = 15.0
-"""A connection on which nothing comes through is given up after so long (gRPC's keepalive, `runtime.grpc_transport`)."""
+"""A connection on which nothing comes through is given up after so long (gRPC's keepalive, `peer.grpc_transport`)."""
 
 
 class Links:

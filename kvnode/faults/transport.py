@@ -14,7 +14,7 @@ from kvapi.v1 import replication_pb2
 from kvclient.feeds import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
 from kvnode.faults.links import GIVEN_UP_AFTER, IN, ORDERED, OUT, Lanes, Links
-from kvnode.runtime.transport import PeerUnreachable, PostsByCall, Transport
+from kvnode.peer.transport import PeerUnreachable, PostsByCall, Transport
 from kvnode.types import NodeName, Seconds
 
 

@@ -13,7 +13,7 @@ from contextlib import suppress
 from kvapi.v1 import replication_pb2
 from kvnode.errors import DamagedRow, KvnodeError, NoLeader
 from kvnode.routing.local_replicas import LocalShards
-from kvnode.runtime.tokens import deliver
+from kvnode.runtime.waiters import deliver
 from kvnode.shard.outcomes import Expired
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard

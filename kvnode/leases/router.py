@@ -17,7 +17,7 @@ from kvnode.observability.stages import COLLECT, LOG_QUEUE, REPLY
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
 from kvnode.leases.lessor import Timekeeper
-from kvnode.runtime.waiting import wait_for_outcome
+from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard
 

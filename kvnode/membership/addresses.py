@@ -120,7 +120,7 @@ class Addresses:
 
         Args:
             peer: The member.
-            mark: The random mark of the new start; see `runtime.lives`.
+            mark: The random mark of the new start; see `peer.incarnations`.
             advertised: The "host:port" of the new start.
 
         Raises:

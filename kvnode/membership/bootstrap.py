@@ -19,7 +19,7 @@ from kvnode import cluster_version
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, WrongCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, member_of, member_with
-from kvnode.runtime.transport import PeerUnreachable, Transport
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.types import NodeName, Seconds
 
 logger = structlog.get_logger(__name__)

@@ -28,10 +28,10 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.messages import NotAsked
 from kvnode.routing.context import RequestContext
 from kvnode.routing.local_replicas import LocalShards
-from kvnode.runtime.envelope import Envelopes
-from kvnode.runtime.recovery import MAP_RECORD
+from kvnode.peer.header import Envelopes
+from kvnode.runtime.wal_replay import MAP_RECORD
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.runtime.transport import PeerUnreachable, Transport
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.security import rules
 from kvnode.shard.place import MapChanged
 from kvnode.shard.replica import Replica

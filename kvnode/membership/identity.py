@@ -8,8 +8,8 @@ from kvnode.config.settings import Config
 from kvnode.errors import UnusableDirectory
 from kvnode.membership.bootstrap import NoCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
-from kvnode.runtime.lives import KEPT
-from kvnode.runtime.recovery import IDENTITY_RECORD, MAP_RECORD, Identity, Recovered
+from kvnode.peer.incarnations import KEPT
+from kvnode.runtime.wal_replay import IDENTITY_RECORD, MAP_RECORD, Identity, Recovered
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk
 from kvnode.storage.log import Log
@@ -43,7 +43,7 @@ def known_map(
 
 
 def next_life(config: Config, recovered: Recovered, cluster_map: ClusterMap, log: Log, mark: int) -> Identity:
-    """Which member this is, and the next of its lives, durably; `mark`: 63 random bits, see `runtime.lives`."""
+    """Which member this is, and the next of its lives, durably; `mark`: 63 random bits, see `peer.incarnations`."""
     known = recovered.identity
     assert known is not None
     if not known.node:

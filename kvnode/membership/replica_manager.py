@@ -27,9 +27,9 @@ from kvnode.protocol.raft.core import RaftSettings
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
-from kvnode.runtime.recovery import FORMER_RECORD, Recovered, ShardRecovery, encode_floors
+from kvnode.runtime.wal_replay import FORMER_RECORD, Recovered, ShardRecovery, encode_floors
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.runtime.transport import PeerUnreachable, Transport
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.runtime.worker import Worker
 from kvnode.shard.held_rows import LOCAL
 from kvnode.shard.replica import Replica

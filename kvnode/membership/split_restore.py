@@ -17,9 +17,9 @@ import structlog
 from kvapi.v1 import members_pb2
 from kvnode.errors import KvnodeError
 from kvnode.protocol.placement.cluster_map import ClusterMap
-from kvnode.runtime.envelope import OTHER_HISTORY
+from kvnode.peer.header import OTHER_HISTORY
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.runtime.transport import PeerUnreachable, Transport
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.types import NodeName, Seconds
 
 logger = structlog.get_logger(__name__)

@@ -17,7 +17,7 @@ from kvnode.membership import generation
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, successor
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.role import ENTRY_COMMAND
-from kvnode.runtime.recovery import MAP_RECORD, Recovered, replay
+from kvnode.runtime.wal_replay import MAP_RECORD, Recovered, replay
 from kvnode.shard.place import CLUSTER_MAP
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine

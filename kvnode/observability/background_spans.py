@@ -19,8 +19,8 @@ from kvnode.types import Index, NodeName, Seconds, Shard
 if TYPE_CHECKING:
     from kvnode.protocol.raft.leader_history import Leadership
     from kvnode.runtime.driver import Driver
-    from kvnode.runtime.membership import Membership
-    from kvnode.runtime.snapshots import Snapshots
+    from kvnode.peer.liveness import Membership
+    from kvnode.peer.snapshots import Snapshots
     from kvnode.shard.superseded import Settled
 
 _CAUSES = {

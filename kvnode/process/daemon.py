@@ -50,7 +50,7 @@ from kvnode.process.status_line import status_line
 from kvnode.process.watchdog import Supervision, replaying
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
 from kvnode.process.startup_errors import cannot_start
-from kvnode.runtime.grpc_transport import GrpcTransport
+from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import ThreadWorker
 from kvnode.security.audit import Audit
@@ -64,7 +64,7 @@ logger = structlog.get_logger(__name__)
 
 STOP_MAX: Seconds = 4.5
 """From the signal to the last step of the stop; what is not done then is left to the next start. The phases and their bounds:
-leaving the cluster 2 s (`runtime.handover`), calls in flight 1 s and their connections 0.5 s, log and flush what is left."""
+leaving the cluster 2 s (`peer.leadership_transfer`), calls in flight 1 s and their connections 0.5 s, log and flush what is left."""
 STOP_GRACE: Seconds = 1.0
 """How long calls in flight may take once the server stops."""
 RESERVE: Seconds = 0.1

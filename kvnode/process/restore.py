@@ -24,7 +24,7 @@ from kvnode.membership import generation
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, UNUSABLE_DATA, USAGE, exit_code
 from kvnode.process.recover import LOST_LOCKS, access_advice
 from kvnode.protocol.placement.cluster_map import ClusterMap
-from kvnode.runtime.recovery import MAP_RECORD, replay
+from kvnode.runtime.wal_replay import MAP_RECORD, replay
 from kvnode.storage import data_format
 from kvnode.storage.directory import STORE_NAME, own_files, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, ReadOnlyDisk, RealDisk, claim

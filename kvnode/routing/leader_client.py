@@ -15,7 +15,7 @@ from kvnode.errors import DeadlineExpired, KvnodeError, NotLeader, StaleShardMap
 from kvnode.observability.tracing import current, traceparent_of
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotAsked
 from kvnode.routing.shard_map import ShardMap
-from kvnode.runtime.transport import PeerUnreachable, Transport
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.types import NodeName, Seconds, Shard
 
 PAUSE_MIN: Seconds = 0.01

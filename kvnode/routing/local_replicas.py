@@ -31,9 +31,9 @@ from kvnode.codec.responses import Responses
 from kvnode.routing.shard_map import ShardMap
 from kvnode.concurrency.contention_queue import Turns
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.tokens import deliver
-from kvnode.runtime.transport import PeerUnreachable, Transport
-from kvnode.runtime.waiting import Timer, wait_for_news, wait_for_outcome
+from kvnode.runtime.waiters import deliver
+from kvnode.peer.transport import PeerUnreachable, Transport
+from kvnode.runtime.timeouts import Timer, wait_for_news, wait_for_outcome
 from kvnode.shard.outcomes import Applied
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id

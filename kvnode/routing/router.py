@@ -34,8 +34,8 @@ from kvnode.routing.local_replicas import LocalShards
 from kvnode.routing.range_router import RangeRouter
 from kvnode.codec.responses import write_result
 from kvnode.routing.shard_map import ShardMap
-from kvnode.runtime.transport import PeerUnreachable, Transport
-from kvnode.runtime.waiting import wait_for_news
+from kvnode.peer.transport import PeerUnreachable, Transport
+from kvnode.runtime.timeouts import wait_for_news
 from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.evaluate import keeps_ttl
 from kvnode.shard.numbers import number_of

@@ -14,7 +14,7 @@ import structlog
 
 from kvapi.v1 import cluster_pb2
 from kvnode.errors import NoSpace, Unavailable
-from kvnode.runtime.background import Background
+from kvnode.runtime.pacer import Background
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.space import Space, mib

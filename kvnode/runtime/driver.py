@@ -22,9 +22,9 @@ from kvnode.invariant import InvariantViolated
 from kvnode.observability.wal_timings import LogTimes, LogWrite
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Ready
-from kvnode.runtime.log_batch import LogBatch
-from kvnode.runtime.recovery import SNAPSHOT_MARK
-from kvnode.runtime.tokens import deliver
+from kvnode.runtime.wal_batch import LogBatch
+from kvnode.runtime.wal_replay import SNAPSHOT_MARK
+from kvnode.runtime.waiters import deliver
 from kvnode.runtime.worker import Worker
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import OutOfSpace
@@ -39,7 +39,7 @@ TIMER_RESOLUTION: Final[Seconds] = 0.001
 
 
 class Outbox(Protocol):
-    """Where requests to peers go; `runtime.peers` is the real one."""
+    """Where requests to peers go; `peer.client` is the real one."""
 
     def send(self, shard: Shard, to: NodeName, message: object) -> None: ...
     def want_append(self, shard: Shard, to: NodeName) -> None: ...

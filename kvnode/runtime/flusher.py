@@ -14,7 +14,7 @@ from typing import Protocol
 import structlog
 
 from kvclient.histogram import Histogram
-from kvnode.runtime.background import Background
+from kvnode.runtime.pacer import Background
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.space import Space
 from kvnode.runtime.worker import Worker
@@ -46,7 +46,7 @@ Rows = list[Change]
 
 
 class NodeState(Protocol):
-    """What the node itself has to be flushed; `runtime.history` is the real one."""
+    """What the node itself has to be flushed; `runtime.event_log` is the real one."""
 
     def rows(self) -> Rows: ...
     def on_flushed(self) -> None: ...

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from kvnode.observability.recorder import Recorder
 from kvnode.routing.router import Router
-from kvnode.runtime.transport import Transport
+from kvnode.peer.transport import Transport
 from kvnode.transactions.coordinators import Coordinators
 from kvnode.transactions.participants import Participants
 from kvnode.transactions.pushes import Pushes

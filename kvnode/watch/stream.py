@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 from kvapi.v1 import kv_pb2
 from kvnode.grpc_status import to_operation_error
 from kvnode.errors import KvnodeError, StaleShardMap
-from kvnode.runtime.tokens import deliver
+from kvnode.runtime.waiters import deliver
 from kvnode.types import Shard
 from kvnode.watch.cursor import microseconds
 from kvnode.watch.page import RESPONSE_US, VISIT_US, Budget, Page, Reader

@@ -24,7 +24,7 @@ from kvnode.observability.recorder import Recorder
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import Router
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.runtime.transport import Transport
+from kvnode.peer.transport import Transport
 from kvnode.shard.events import complete
 from kvnode.types import Index, NodeName, Seconds, Shard
 from kvnode.watch.audience import Audience

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.errors import Corrupt
-from kvnode.runtime.history import LEADERSHIPS, NODE_EVENTS
-from kvnode.runtime.journal import Journal, Kind
-from kvnode.runtime.recovery import Identity, replay
+from kvnode.runtime.event_log import LEADERSHIPS, NODE_EVENTS
+from kvnode.runtime.durable_ring import Journal, Kind
+from kvnode.runtime.wal_replay import Identity, replay
 from kvnode.shard.rows import checked
 from kvnode.shard.state import DATA, META, Position
 from kvnode.shard.state_machine import StateMachine

@@ -16,7 +16,7 @@ from kvclient.hashing import shard_of
 from kvnode.errors import KvnodeError
 from kvnode.node import Node
 from kvnode.routing.context import RequestContext
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 from tests.sim.loop import SimulatedLoop, run
 from tests.sim.trace import Trace
 from tests.sim.world import World, log_to

@@ -19,7 +19,7 @@ from kvapi.v1 import failure_detection_pb2, failure_detection_pb2_grpc
 from kvclient._backend.channels import OPTIONS
 from kvclient.transport import TRANSPORTS, async_channel
 from kvctl.playground.cluster import free_base_port
-from kvnode.runtime.grpc_transport import CHANNEL_OPTIONS
+from kvnode.peer.grpc_transport import CHANNEL_OPTIONS
 
 NAME = "moving.kvnode.test"
 

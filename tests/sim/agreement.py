@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from kvapi.v1 import kv_pb2
 from kvclient.hashing import shard_of
 from kvnode.errors import KvnodeError
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 from kvnode.types import Shard
 
 if TYPE_CHECKING:

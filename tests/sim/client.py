@@ -16,7 +16,7 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, OutcomeUnknown, SessionExpired, Unavailable
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 
 from .world import World
 

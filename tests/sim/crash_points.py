@@ -23,7 +23,7 @@ from kvnode.config.settings import Cluster, Config, Election, FailureDetection, 
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import KvnodeError
 from kvnode.routing.shard_map import make_shard_map
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 from kvnode.types import Shard, Txn
 from tests.support.loggers import forget_configured_loggers
 

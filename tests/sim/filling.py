@@ -8,7 +8,7 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvnode.errors import KvnodeError, NoSpace
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 
 from .agreement import demand_progress, disagreement
 from .faults import Faults

@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 
 from kvnode.errors import KvnodeError
 from kvnode.protocol.placement.cluster_map import ClusterMap
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 from kvnode.types import NodeName, Shard
 
 from .agreement import demand_progress, disagreement, write_to

@@ -27,7 +27,7 @@ from kvapi.v1.replication_pb2 import InstallSnapshotRequest, InstallSnapshotResp
 from kvclient.feeds import OnEnd, OnResponse
 from kvclient.watch_stream import AsyncWatchStream
 from kvnode.errors import KvnodeError
-from kvnode.runtime.transport import PeerUnreachable, PostsByCall
+from kvnode.peer.transport import PeerUnreachable, PostsByCall
 
 from .loop import SimulatedLoop
 from .places import ANSWERED, ARRIVED, HEARD, SENT, PowerCut, name_of_message
@@ -568,7 +568,7 @@ class Network:
 
 
 class Endpoint(PostsByCall):
-    """A node's way to the others: implements `kvnode.runtime.transport.Transport`."""
+    """A node's way to the others: implements `kvnode.peer.transport.Transport`."""
 
     def __init__(self, network: Network, name: str, life: int) -> None:
         super().__init__()

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvapi.v1 import kv_pb2
 from kvnode.errors import KvnodeError
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 
 from .history import EventualState, EventualWrite, Violation
 

@@ -16,14 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import replication_pb2
 from kvnode.protocol.raft.role import Role
-from kvnode.runtime.recovery import (
-    ALIVE_RECORD,
-    CLOCK_RECORD,
-    FORMER_RECORD,
-    MAP_RECORD,
-    PEERS_RECORD,
-    SNAPSHOT_MARK,
-)
+from kvnode.runtime.wal_replay import ALIVE_RECORD, CLOCK_RECORD, FORMER_RECORD, MAP_RECORD, PEERS_RECORD, SNAPSHOT_MARK
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
 
 if TYPE_CHECKING:

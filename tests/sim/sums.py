@@ -14,7 +14,7 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvnode.errors import KvnodeError
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 
 from .client import Client
 from .world import World

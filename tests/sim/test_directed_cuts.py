@@ -15,7 +15,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from kvclient.hashing import shard_of
 from kvnode.errors import KvnodeError
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 from tests.sim.cluster import DefaultWorld
 from tests.sim.loop import SimulatedLoop, run
 from tests.sim.trace import Trace

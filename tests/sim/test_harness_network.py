@@ -13,7 +13,7 @@ from kvapi.v1.election_pb2 import TimeoutNowRequest, TimeoutNowResponse
 from kvapi.v1.failure_detection_pb2 import HeartbeatRequest, HeartbeatResponse
 from kvapi.v1.replication_pb2 import InstallSnapshotRequest, InstallSnapshotResponse
 from kvnode.errors import OutcomeUnknown
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 
 from .loop import Group, SimulatedLoop, run
 from .network import Endpoint, LinkQuality, Network

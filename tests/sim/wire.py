@@ -28,8 +28,8 @@ import grpc.aio
 from kvapi.v1.kv_pb2 import WatchResponse
 from kvnode.grpc_status import DETAILS_KEY, to_status
 from kvnode.errors import Overloaded
-from kvnode.runtime.rpcs import FORWARDED_RPCS
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.rpcs import FORWARDED_RPCS
+from kvnode.peer.transport import PeerUnreachable
 
 from .network import Endpoint, Network
 from .places import ANSWERED, ARRIVED

@@ -19,7 +19,7 @@ from kvclient.hashing import shard_of
 from kvnode.limits import CLOCK_SKEW_MS_MAX
 from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.raft.role import Role
-from kvnode.runtime.recovery import SNAPSHOT_MARK
+from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.shard.superseded import operation_id
 from kvnode.shard.version import Version, decode_version
 from kvnode.storage.records import EntryRecord

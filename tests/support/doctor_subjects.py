@@ -17,7 +17,7 @@ from kvnode import __version__
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, Level
 from kvnode.doctor.target import Subject
-from kvnode.runtime.recovery import IDENTITY_RECORD, Identity
+from kvnode.runtime.wal_replay import IDENTITY_RECORD, Identity
 from kvnode.storage import data_format
 from kvnode.storage.disk import RealDisk
 from kvnode.storage.log import Log

@@ -18,7 +18,7 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply
-from kvnode.runtime.recovery import SNAPSHOT_MARK, replay
+from kvnode.runtime.wal_replay import SNAPSHOT_MARK, replay
 from kvnode.shard.held_rows import LOCAL
 from kvnode.shard.replica import Replica
 from kvnode.shard.state import META

@@ -17,7 +17,7 @@ from kvnode.api.validation import txn, kv
 from kvnode.errors import PermissionDenied, Unavailable
 from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.routing.ranges import range_bounds
-from kvnode.runtime.rpcs import PEER_RPCS
+from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.security.audit import CHANGE, WRITE
 from kvnode.security.caller import Caller
 

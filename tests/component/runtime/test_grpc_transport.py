@@ -21,9 +21,9 @@ from kvclient.transport import TRANSPORTS
 from kvnode.grpc_status import abort
 from kvnode.errors import NotLeader
 from kvnode.observability.rpc import HOPS
-from kvnode.runtime.background import Background
-from kvnode.runtime.grpc_transport import GrpcTransport
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.runtime.pacer import Background
+from kvnode.peer.grpc_transport import GrpcTransport
+from kvnode.peer.transport import PeerUnreachable
 
 SERVERS: dict[str, Any] = {"kvwire": kvwire.server, "grpcio": grpc.aio.server}
 PAIRS = list(itertools.product(TRANSPORTS, SERVERS))

@@ -15,7 +15,7 @@ MUTANTS = (
         "rules-only-from-the-leader",
         "Only the leader of shard 0 spreads the access rules, so one cut link keeps a revoked token valid.",
         ("access",),
-        (Change("kvnode.runtime.envelope", "envelope.map_epoch = self.map.epoch", "pass"),),
+        (Change("kvnode.peer.header", "envelope.map_epoch = self.map.epoch", "pass"),),
     ),
     Mutant(
         "fast-calls-not-authorized-again",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-LOG, FLUSHER, RECOVERY = "kvnode.storage.log", "kvnode.runtime.flusher", "kvnode.runtime.recovery"
+LOG, FLUSHER, RECOVERY = "kvnode.storage.log", "kvnode.runtime.flusher", "kvnode.runtime.wal_replay"
 HOLDINGS = "kvnode.membership.replica_manager"
 
 MUTANTS = (
@@ -210,7 +210,7 @@ MUTANTS = (
         ("disks", "mixed"),
         (
             Change(
-                "kvnode.runtime.log_batch",
+                "kvnode.runtime.wal_batch",
                 "(now if is_vote or answer.message.shard not in waiting else later).answers.append(answer)",
                 "now.answers.append(answer)",
             ),

@@ -146,7 +146,7 @@ MUTANTS = (
                 "        if member_with(latest, self._uid) is None and member_of(latest, self._name) is None:\n",
             ),
             Change(
-                "kvnode.runtime.envelope",
+                "kvnode.peer.header",
                 "            known != envelope.from_uid\n            or not known\n",
                 "            not known\n",
             ),

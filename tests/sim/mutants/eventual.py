@@ -95,7 +95,7 @@ MUTANTS = (
         ("calm", "mixed", "partitions"),
         (
             Change(
-                "kvnode.runtime.peers",
+                "kvnode.peer.client",
                 "            self.on_held(held.shard)\n        return advanced\n",
                 "            if self._replicas[held.shard].raft.leader == self.peer:\n"
                 "                holder.on_sequenced(Origin(held.node, held.incarnation), held.held)\n"

@@ -7,7 +7,7 @@ from .mutant import Change, Mutant
 
 LEADER, CANDIDATE = "kvnode.protocol.raft.leader", "kvnode.protocol.raft.candidate"
 CONFIGURATION, MOVES = "kvnode.protocol.raft.configuration", "kvnode.membership.replica_mover"
-HOLDINGS, NEWCOMER, ENVELOPE = "kvnode.membership.replica_manager", "kvnode.membership.bootstrap", "kvnode.runtime.envelope"
+HOLDINGS, NEWCOMER, ENVELOPE = "kvnode.membership.replica_manager", "kvnode.membership.bootstrap", "kvnode.peer.header"
 KEEPER = "kvnode.membership.controller"
 
 MUTANTS = (
@@ -211,7 +211,7 @@ MUTANTS = (
         ("founding",),
         (
             Change(
-                "kvnode.runtime.lives",
+                "kvnode.peer.incarnations",
                 "        if known is not None and (incarnation <= known.incarnation or (marks and known.mark not in marks)):\n",
                 "        if False:\n",
             ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from .mutant import Change, Mutant
 
 CORE, FOLLOWER, LEADER = "kvnode.protocol.raft.core", "kvnode.protocol.raft.follower", "kvnode.protocol.raft.leader"
-LOG, SNAPSHOTS, REPLICA = "kvnode.protocol.raft.log", "kvnode.runtime.snapshots", "kvnode.shard.replica"
+LOG, SNAPSHOTS, REPLICA = "kvnode.protocol.raft.log", "kvnode.peer.snapshots", "kvnode.shard.replica"
 
 MUTANTS = (
     Mutant(

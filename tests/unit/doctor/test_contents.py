@@ -13,7 +13,7 @@ from kvnode.doctor import data_dir
 from kvnode.doctor.probe import Answer
 from kvnode.doctor.data_dir import ReadOnlyDisk, check_contents
 from kvnode.doctor.finding import Level
-from kvnode.runtime.recovery import MAP_RECORD, Identity
+from kvnode.runtime.wal_replay import MAP_RECORD, Identity
 from kvnode.shard.state import META
 from kvnode.storage.disk import Disk, claim
 from kvnode.storage.records import EntryRecord, NodeRecord

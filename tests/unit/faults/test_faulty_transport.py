@@ -12,7 +12,7 @@ from kvapi.v1 import election_pb2, failure_detection_pb2, fault_pb2, kv_pb2, rep
 from kvnode.errors import Conflict
 from kvnode.faults.links import GIVEN_UP_AFTER, Lanes, Links
 from kvnode.faults.transport import FaultyTransport
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 from tests.sim.loop import SimulatedLoop, run
 
 OUT, IN, BOTH = fault_pb2.LINK_DIRECTION_OUT, fault_pb2.LINK_DIRECTION_IN, fault_pb2.LINK_DIRECTION_BOTH

@@ -14,8 +14,8 @@ from kvnode.errors import UnusableDirectory, WrongCluster
 from kvnode.membership.identity import known_map, next_life
 from kvnode.membership.bootstrap import NoCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap, successor
-from kvnode.runtime.lives import KEPT
-from kvnode.runtime.recovery import IDENTITY_RECORD, Identity, Recovered, replay
+from kvnode.peer.incarnations import KEPT
+from kvnode.runtime.wal_replay import IDENTITY_RECORD, Identity, Recovered, replay
 from kvnode.storage.log import Log
 from kvnode.storage.records import NodeRecord
 from tests.sim.disk import SimulatedDisk

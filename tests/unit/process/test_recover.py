@@ -12,7 +12,7 @@ from kvnode.process import recover as command
 from kvnode.process.exit_codes import FAILED, OK, UNUSABLE_DATA, USAGE
 from kvnode.process.recover import recover
 from kvnode.protocol.raft.role import ENTRY_COMMAND
-from kvnode.runtime.recovery import MAP_RECORD
+from kvnode.runtime.wal_replay import MAP_RECORD
 from kvnode.storage.records import EntryRecord, NodeRecord
 from tests.support.cluster_map import founded
 from tests.support.doctor_subjects import make_config, stopped_node

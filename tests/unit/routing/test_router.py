@@ -20,7 +20,7 @@ from kvnode.protocol.raft import leader
 from kvnode.routing import range_router
 from kvnode.routing.context import RequestContext
 from kvnode.shard.read import Seen
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 from kvnode.shard.replica import Replica
 from kvnode.types import Origin
 from tests.support.router_harness import RouterHarness

@@ -11,8 +11,8 @@ from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, message_p
 from kvnode import cluster_version
 from kvnode.errors import InvalidRequest, OldCopy, Unavailable, WrongCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, successor
-from kvnode.runtime.envelope import Envelopes
-from kvnode.runtime.lives import Life, Lives
+from kvnode.peer.header import Envelopes
+from kvnode.peer.incarnations import Life, Lives
 
 HISTORY = 7
 MAP = found({name: Founder(f"{name}:1", f"uid-{name}") for name in "abc"}, 4, 3, HISTORY, cluster_version.NEWEST)

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from kvnode.runtime.background import Background
+from kvnode.runtime.pacer import Background
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
 from kvnode.storage.disk import OutOfSpace
 

@@ -16,9 +16,9 @@ from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STAT
 from kvnode.errors import KvnodeError, NotAMember, OldCopy, WrongCluster
 from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
 from kvnode.protocol.raft.configuration import Configuration
-from kvnode.runtime import heartbeats
-from kvnode.runtime.heartbeats import LIVES, STAMP_BITS, Heartbeats
-from kvnode.runtime.transport import PeerUnreachable, PostsByCall
+from kvnode.peer import heartbeats
+from kvnode.peer.heartbeats import LIVES, STAMP_BITS, Heartbeats
+from kvnode.peer.transport import PeerUnreachable, PostsByCall
 from tests.sim.loop import SimulatedLoop, run
 
 MARKS = (11, 12)

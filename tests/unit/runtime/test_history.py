@@ -10,8 +10,8 @@ from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STAT
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.flusher import NODE_ROWS
-from kvnode.runtime.history import ALIVE_INTERVAL, History
-from kvnode.runtime.recovery import ALIVE_RECORD, Recovered, replay
+from kvnode.runtime.event_log import ALIVE_INTERVAL, History
+from kvnode.runtime.wal_replay import ALIVE_RECORD, Recovered, replay
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import NodeRecord
 from kvnode.types import Origin

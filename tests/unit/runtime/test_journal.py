@@ -13,8 +13,8 @@ from kvapi.v1 import cluster_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt
 from kvnode.runtime.flusher import NODE_ROWS
-from kvnode.runtime.journal import NUMBER, Journal, Kind
-from kvnode.runtime.recovery import NODE_EVENT_RECORD, replay
+from kvnode.runtime.durable_ring import NUMBER, Journal, Kind
+from kvnode.runtime.wal_replay import NODE_EVENT_RECORD, replay
 from kvnode.storage.log import Log
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import NodeRecord
@@ -155,7 +155,7 @@ STEPS = st.lists(
 @given(steps=st.lists(STEPS, max_size=40))
 @settings(max_examples=60, deadline=None)
 def test_journal_after_any_schedule_has_the_latest_events_in_order(steps: list[str]) -> None:
-    """The four invariants of `kvnode.runtime.journal`, against a plain list; a flush may be cut short by a restart."""
+    """The four invariants of `kvnode.runtime.durable_ring`, against a plain list; a flush may be cut short by a restart."""
     harness, appended = JournalHarness(), 0
     for step in steps:
         if step == "append":

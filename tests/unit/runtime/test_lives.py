@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.errors import Corrupt, OldCopy, Unavailable
-from kvnode.runtime.lives import KEPT, Life, Lives, decode_lives
+from kvnode.peer.incarnations import KEPT, Life, Lives, decode_lives
 
 UID = "n3-disk1"
 MARKS = itertools.count(1)

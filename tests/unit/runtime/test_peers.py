@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import election_pb2
-from kvnode.runtime.peers import PeerLink
+from kvnode.peer.client import PeerLink
 from tests.support.virtual_time import in_virtual_time
 
 

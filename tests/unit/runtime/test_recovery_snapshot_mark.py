@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvapi.v1 import replication_pb2
-from kvnode.runtime.recovery import SNAPSHOT_MARK, ShardRecovery
+from kvnode.runtime.wal_replay import SNAPSHOT_MARK, ShardRecovery
 from kvnode.types import Entry
 
 

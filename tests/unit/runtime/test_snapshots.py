@@ -11,10 +11,10 @@ import pytest
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits
-from kvnode.runtime import snapshots
-from kvnode.runtime.background import Background
-from kvnode.runtime.snapshots import Snapshots
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer import snapshots
+from kvnode.runtime.pacer import Background
+from kvnode.peer.snapshots import Snapshots
+from kvnode.peer.transport import PeerUnreachable
 from tests.support.virtual_time import in_virtual_time
 
 Request = replication_pb2.InstallSnapshotRequest

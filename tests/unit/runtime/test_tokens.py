@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from kvnode.errors import NoLeader
-from kvnode.runtime.tokens import Collector, deliver
+from kvnode.runtime.waiters import Collector, deliver
 
 
 async def test_outcome_delivered_is_a_result_or_an_error() -> None:

@@ -22,7 +22,7 @@ from kvnode.errors import (
 )
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotAsked
 from kvnode.routing.shard_map import ShardMap
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 from kvnode.routing.leader_client import ATTEMPT_MAX, ShardLeaders
 from tests.sim.loop import run
 

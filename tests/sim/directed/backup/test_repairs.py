@@ -9,7 +9,7 @@ import pytest
 from kvapi.v1.kv_pb2 import IncrementRequest
 from kvclient import AsyncClient, Increment, errors
 from kvnode.errors import DamagedRow
-from kvnode.runtime.repairs import FIRST_SCRUB_AFTER
+from kvnode.peer.scrubber import FIRST_SCRUB_AFTER
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 

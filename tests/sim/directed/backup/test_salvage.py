@@ -11,7 +11,7 @@ from kvclient import AsyncClient, Put
 from kvclient.hashing import shard_of
 from kvnode.backup.salvage import Remains, Salvage
 from kvnode.errors import UnusableDirectory
-from kvnode.runtime.recovery import replay
+from kvnode.runtime.wal_replay import replay
 from kvnode.storage.log import Log
 from tests.sim.backups import contents
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster

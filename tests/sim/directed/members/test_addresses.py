@@ -13,7 +13,7 @@ from kvclient import AsyncClient
 from kvctl.commands.health import judge
 from kvnode.api.cluster_service import ClusterService
 from kvnode.errors import InvalidRequest, OldCopy, Unavailable
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.operators import unsettled
 

@@ -14,7 +14,7 @@ from kvapi.v1.members_pb2 import ClusterMap
 from kvclient import AsyncClient
 from kvnode.protocol.placement.cluster_map import receivers
 from kvnode.protocol.raft import leader
-from kvnode.runtime.background import COUNTED_MAX, IDLE_AFTER, Background
+from kvnode.runtime.pacer import COUNTED_MAX, IDLE_AFTER, Background
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.store import YIELD_S
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster

@@ -13,7 +13,7 @@ from kvnode.node import Node
 from kvnode.protocol.raft import leader
 from kvnode.routing.context import RequestContext
 from kvnode.routing.local_replicas import FATE_WAIT_MAX
-from kvnode.runtime.handover import CATCH_UP_WAIT_MAX, LEAVE_MAX
+from kvnode.peer.leadership_transfer import CATCH_UP_WAIT_MAX, LEAVE_MAX
 from tests.support.in_memory_cluster import SHARDS, InMemoryCluster, on_in_memory_cluster
 
 ACTIVE, RECOVERING = message_pb2.NODE_STATE_ACTIVE, message_pb2.NODE_STATE_RECOVERING

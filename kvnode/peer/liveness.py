@@ -17,10 +17,10 @@ from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.gossip import Gossip
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.envelope import Envelopes
-from kvnode.runtime.history import History
+from kvnode.peer.header import Envelopes
+from kvnode.runtime.event_log import History
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.runtime.transport import PeerUnreachable, Transport
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard
 

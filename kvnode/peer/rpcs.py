@@ -1,6 +1,6 @@
 """The RPCs between nodes, in one table that is read from their services' descriptors.
 
-Who serves, calls, seals or forwards a request looks here. A new RPC needs its proto, a handler (`runtime.endpoint`) and a check
+Who serves, calls, seals or forwards a request looks here. A new RPC needs its proto, a handler (`peer.handler`) and a check
 (`api.validation.peer`), and nothing else.
 """
 

@@ -19,12 +19,12 @@ from kvnode.observability.wal_timings import LogTimes
 from kvnode.observability.tracing import context_of, span_context_of
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.envelope import Envelopes
-from kvnode.runtime.heartbeats import Heartbeats
-from kvnode.runtime.inbound import Inbound
-from kvnode.runtime.membership import Membership
-from kvnode.runtime.snapshots import Snapshots
-from kvnode.runtime.tokens import Collector, deliver
+from kvnode.peer.header import Envelopes
+from kvnode.peer.heartbeats import Heartbeats
+from kvnode.peer.fast_handler import Inbound
+from kvnode.peer.liveness import Membership
+from kvnode.peer.snapshots import Snapshots
+from kvnode.runtime.waiters import Collector, deliver
 from kvnode.shard.replica import Replica
 from kvnode.types import Shard
 

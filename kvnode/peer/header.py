@@ -12,8 +12,8 @@ from kvnode import cluster_version
 from kvnode.codec import protobuf
 from kvnode.errors import InvalidRequest, Unavailable, WrongCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap
-from kvnode.runtime.lives import Lives
-from kvnode.runtime.rpcs import PEER_RPCS
+from kvnode.peer.incarnations import Lives
+from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.types import Hlc, NodeName
 
 UID_SIZE_MAX: Final = 128

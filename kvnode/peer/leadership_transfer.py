@@ -22,8 +22,8 @@ from kvapi.v1 import message_pb2
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.heartbeats import Heartbeats
-from kvnode.runtime.waiting import wait_for_news
+from kvnode.peer.heartbeats import Heartbeats
+from kvnode.runtime.timeouts import wait_for_news
 from kvnode.shard.replica import Replica
 from kvnode.shard.waits import Waits
 from kvnode.types import NodeName, Seconds, Shard

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from kvnode.runtime.heartbeats import Heartbeats
-from kvnode.runtime.peers import PeerLink
-from kvnode.runtime.snapshots import Snapshots
+from kvnode.peer.heartbeats import Heartbeats
+from kvnode.peer.client import PeerLink
+from kvnode.peer.snapshots import Snapshots
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import NodeName, Shard
 

@@ -22,12 +22,12 @@ from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt, DamagedRow, KvnodeError
 from kvnode.protocol.raft import leader
-from kvnode.runtime.background import Background
+from kvnode.runtime.pacer import Background
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
 from kvnode.runtime.space import Space
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.runtime.transport import PeerUnreachable, Transport
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.runtime.worker import Worker
 from kvnode.shard.held_rows import LOCAL
 from kvnode.shard.replica import Replica

@@ -20,9 +20,9 @@ from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.envelope import Envelopes
-from kvnode.runtime.transport import PeerUnreachable, Transport
-from kvnode.runtime.waiting import wait_for_event
+from kvnode.peer.header import Envelopes
+from kvnode.peer.transport import PeerUnreachable, Transport
+from kvnode.runtime.timeouts import wait_for_event
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard
 
@@ -56,7 +56,7 @@ class Heartbeats:
         on_news: Callable[[], None],
         marks: Sequence[int],
     ) -> None:
-        """`marks` of this node's latest starts: see `runtime.lives`."""
+        """`marks` of this node's latest starts: see `peer.incarnations`."""
         self._driver, self._replicas, self._envelopes, self._transport = driver, replicas, envelopes, transport
         self._detector, self._interval = detector, interval
         self._progress, self._own_state, self._on_news = progress, own_state, on_news
@@ -117,7 +117,7 @@ class Heartbeats:
 
     def is_introduced_to(self, voters: Configuration) -> bool:
         """Whether this start of the node is known to a majority of them, itself included: before that it must promise nothing,
-        for it may have forgotten an older promise (`runtime.lives`)."""
+        for it may have forgotten an older promise (`peer.incarnations`)."""
         # (Once is enough: a peer that has forgotten it, since it crashed just then, is told again.)
         return voters.has_won(dict.fromkeys((*self._known, self._envelopes.me), True))
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from kvnode.runtime.recovery import clock_record
+from kvnode.runtime.wal_replay import clock_record
 from kvnode.storage.disk import OutOfSpace
 from kvnode.types import Seconds
 

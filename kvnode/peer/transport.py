@@ -15,7 +15,7 @@ from kvapi.v1 import cuts_pb2, replication_pb2, two_phase_commit_pb2
 from kvclient.errors import Unavailable
 from kvclient.feeds import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
-from kvnode.runtime.envelope import Envelopes
+from kvnode.peer.header import Envelopes
 from kvnode.types import NodeName, Seconds
 
 READ_RESPONSES = (replication_pb2.ReadIndexResponse, two_phase_commit_pb2.CollectResponse, cuts_pb2.ReadCutResponse)
@@ -168,7 +168,7 @@ class CheckedTransport:
 
 
 class PeerEndpoint(Protocol):
-    """Who answers peers; `runtime.endpoint` is the real one, which has a quicker way for some of them (`Inbound.take`)."""
+    """Who answers peers; `peer.handler` is the real one, which has a quicker way for some of them (`Inbound.take`)."""
 
     async def handle(self, request: Any) -> Any: ...
     async def install_snapshot(

@@ -17,7 +17,7 @@ from kvnode.codec import protobuf
 from kvnode.observability.wal_timings import LogTimes
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.transport import Transport
+from kvnode.peer.transport import Transport
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard
 

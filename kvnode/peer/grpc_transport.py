@@ -30,9 +30,9 @@ from kvnode.errors import Unauthenticated
 from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
 from kvnode.observability.tracing import inject
 from kvnode.protocol.placement.cluster_map import node_of
-from kvnode.runtime.rpcs import DATA, FORWARDED_RPCS, PEER_RPCS
+from kvnode.peer.rpcs import DATA, FORWARDED_RPCS, PEER_RPCS
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.runtime.transport import Answered, PeerUnreachable
+from kvnode.peer.transport import Answered, PeerUnreachable
 from kvnode.types import NodeName, Seconds
 
 CALLS_END_WITHIN: Seconds = 10.0

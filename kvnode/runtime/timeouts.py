@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from kvnode.runtime.tokens import deliver
+from kvnode.runtime.waiters import deliver
 from kvnode.shard.waits import Waits
 from kvnode.types import Seconds
 

@@ -15,7 +15,7 @@ import structlog
 from kvapi.v1 import replication_pb2
 from kvnode.errors import Corrupt, KvnodeError, NotLeader
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.runtime.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard
 

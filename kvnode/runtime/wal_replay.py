@@ -20,17 +20,17 @@ from kvnode.errors import RESTORE, Corrupt, WrongCluster
 from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
 from kvnode.protocol.raft.log import RaftLog
-from kvnode.runtime.lives import Life, decode_lives
+from kvnode.peer.incarnations import Life, decode_lives
 from kvnode.shard.rows import readable
 from kvnode.storage.records import NODE_KINDS_KEPT, EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
 from kvnode.types import Entry, HardState, Hlc, Index, Shard, Term
 
 IDENTITY_RECORD, CLOCK_RECORD, PEERS_RECORD, ALIVE_RECORD, MAP_RECORD, FORMER_RECORD = 1, 2, 3, 4, 5, 6
-"""Kinds of node records of which the latest counts. PEERS: which starts of the others were met (`runtime.lives`). ALIVE: that
+"""Kinds of node records of which the latest counts. PEERS: which starts of the others were met (`peer.incarnations`). ALIVE: that
 the node runs, and when, in Unix milliseconds. MAP: the cluster's. FORMER: where the logs of shards ended that this node gave
 away."""
 NODE_EVENT_RECORD, LEADERSHIP_RECORD = 17, 18
-"""Kinds of which all count: `runtime.journal`'s."""
+"""Kinds of which all count: `runtime.durable_ring`'s."""
 SNAPSHOT_MARK = int(replication_pb2.ENTRY_KIND_UNSPECIFIED)
 """Kind of the log record that a snapshot's installation leaves: an entry's place, (index, term), without the entry."""
 
@@ -50,7 +50,7 @@ class Identity(NamedTuple):
     incarnation: int
     shards: int
     marks: tuple[int, ...] = ()
-    """Of its latest starts, see `runtime.lives`."""
+    """Of its latest starts, see `peer.incarnations`."""
 
     def expect(self, cluster_id: str, node: str, shards: int, where: str) -> None:
         """Raises `WrongCluster` where the configuration speaks of somebody else than the data directory `where`."""

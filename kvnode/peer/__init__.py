@@ -1,0 +1,1 @@
+"""Sends and receives the messages that nodes exchange."""
