@@ -68,14 +68,14 @@ from kvnode.peer.transport import CheckedTransport, Transport
 from kvnode.runtime.worker import Worker
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk, OutOfSpace
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.snapshot import remove_leftovers
 from kvnode.storage.store import Store
 from kvnode.routing.leader_client import ShardLeaders
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import Hlc, NodeName, Origin, Seconds
-from kvnode.watch.watches import Watches
+from kvnode.watch.manager import Watches
 
 logger = structlog.get_logger(__name__)
 

@@ -47,7 +47,7 @@ SERVER = (
         for name in ("callers", "check_expiry", "check_peer", "convert", "judge", "overload", "peer_streams", "short_way")
     ),
     "kvnode/backup/shard_snapshot.py",
-    "kvnode/security/guard.py",
+    "kvnode/security/authenticator.py",
     *(
         f"kvnode/observability/{name}.py"
         for name in ("calls", "log_times", "outcomes", "recorder", "request_log", "stages", "token_bucket")

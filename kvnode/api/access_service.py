@@ -9,8 +9,8 @@ from kvapi.v1 import access_pb2, access_pb2_grpc, members_pb2
 from kvnode import cluster_version
 from kvnode.api.members_admin import ask_for_change
 from kvnode.grpc_status import answer
-from kvnode.security.caller import CALLER
-from kvnode.security.rules import ADMIN_ROLE, ADMIN_USER
+from kvnode.security.principal import CALLER
+from kvnode.security.rbac import ADMIN_ROLE, ADMIN_USER
 
 if TYPE_CHECKING:
     from kvnode.node import Node

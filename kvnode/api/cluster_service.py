@@ -24,7 +24,7 @@ from kvnode.routing.shard_map import KEY_HASH
 from kvnode.runtime.timeouts import wait_for_news
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id
-from kvnode.shard.waits import Waits
+from kvnode.shard.waiters import Waits
 from kvnode.types import NodeName, Seconds
 
 if TYPE_CHECKING:

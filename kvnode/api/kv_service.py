@@ -25,10 +25,10 @@ from kvnode.observability.stages import OPERATIONS, REPLY, Timeline
 from kvnode.routing.context import HOPS_MAX, UNACCOUNTED, Parking, RequestContext, time_to_serve
 from kvnode.leases.router import LeaseRouter
 from kvnode.routing.router import Router
-from kvnode.security.caller import CALLER
+from kvnode.security.principal import CALLER
 from kvnode.transactions.router import TransactionRouter
 from kvnode.types import Seconds
-from kvnode.watch.watches import Watches
+from kvnode.watch.manager import Watches
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 _HOPS = {str(count): count for count in range(1, HOPS_MAX + 1)}

@@ -16,7 +16,7 @@ from kvnode import limits
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.api.auth.interceptor import Door
 from kvnode.process.startup_errors import cannot_listen
-from kvnode.security.guard import Guard
+from kvnode.security.authenticator import Guard
 from kvnode.types import Seconds
 
 EVICTED_AFTER: Seconds = 2.0

@@ -11,7 +11,7 @@ from kvnode.errors import NoLeader, OutcomeUnknown
 from kvnode.protocol.placement.cluster_map import held_by
 from kvnode.protocol.placement.rebalancer import next_moves
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotAsked
-from kvnode.security.caller import CALLER
+from kvnode.security.principal import CALLER
 from kvnode.types import Seconds
 
 if TYPE_CHECKING:

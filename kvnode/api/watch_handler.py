@@ -11,7 +11,7 @@ from kvnode.api.validation import kv
 from kvnode.grpc_status import abort
 from kvnode.errors import InvalidRequest, KvnodeError, Overloaded
 from kvnode.watch.stream import Stream
-from kvnode.watch.watches import Watches
+from kvnode.watch.manager import Watches
 
 REQUESTS_PER_TURN = 16
 ENDS_UNREAD_MAX = 10_000

@@ -18,7 +18,7 @@ from kvnode.runtime.pacer import Background
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.replica import Replica
-from kvnode.storage.table import Table
+from kvnode.storage.memtable import Table
 from kvnode.types import NodeName, Seconds, Shard, Term
 
 HOLD_MS_DEFAULT, HOLD_MS_MAX = 50, 300

@@ -25,7 +25,7 @@ from kvnode.concurrency.wait_estimate import best_pace
 from kvnode.runtime.waiters import deliver
 from kvnode.runtime.timeouts import wait_for_news
 from kvnode.shard.replica import Replica
-from kvnode.shard.waits import Waits
+from kvnode.shard.waiters import Waits
 from kvnode.types import Hlc, Index, Seconds, Shard, Txn
 
 WOUND_AFTER: Seconds = 0.05

@@ -22,7 +22,7 @@ from kvnode.shard.state_machine import StateMachine
 from kvnode.storage import data_format
 from kvnode.storage.directory import STORE_NAME
 from kvnode.storage.disk import DiskFailed, ReadOnlyDisk, RealDisk
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.records import Record
 from kvnode.storage.store import LmdbStore
 from kvnode.types import Seconds

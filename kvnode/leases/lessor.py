@@ -14,7 +14,7 @@ from kvapi.v1 import replication_pb2
 from kvnode.errors import DamagedRow, KvnodeError, NoLeader
 from kvnode.routing.local_replicas import LocalShards
 from kvnode.runtime.waiters import deliver
-from kvnode.shard.outcomes import Expired
+from kvnode.shard.apply_result import Expired
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard
 

@@ -32,8 +32,8 @@ from kvnode.peer.header import Envelopes
 from kvnode.runtime.wal_replay import MAP_RECORD
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.peer.transport import PeerUnreachable, Transport
-from kvnode.security import rules
-from kvnode.shard.place import MapChanged
+from kvnode.security import rbac
+from kvnode.shard.placement import MapChanged
 from kvnode.shard.replica import Replica
 from kvnode.storage.records import NodeRecord
 from kvnode.routing.leader_client import ShardLeaders
@@ -332,7 +332,7 @@ class MapKeeper:
                     if place.now == request.moved.replicas and not place.HasField("next")
                     else changes.moved(known, request.moved.shard, request.moved.replicas)
                 )
-            rules.check_admin(known.access, request.by)
+            rbac.check_admin(known.access, request.by)
             decision = changes.decide(known, request.wish, View(frozenset(self._heard()), self.waiting(), level.newest()))
             answer.decided = decision.said
             del answer.warnings[:]
@@ -349,9 +349,9 @@ class MapKeeper:
         answer = access_pb2.ChangeAccessResponse()
 
         def make(known: ClusterMap) -> ClusterMap:
-            rules.check_admin(known.access, request.by)
+            rbac.check_admin(known.access, request.by)
             following = successor(known)
-            following.access.CopyFrom(rules.changed(known.access, request.access, self.wall_ms()))
+            following.access.CopyFrom(rbac.changed(known.access, request.access, self.wall_ms()))
             answer.changed = following.access.epoch != known.access.epoch
             return following  # Through the log in any case: a leader that is cut off must not say that it is so already.
 

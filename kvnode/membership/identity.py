@@ -12,7 +12,7 @@ from kvnode.peer.incarnations import KEPT
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, MAP_RECORD, Identity, Recovered
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.records import NodeRecord
 
 

@@ -31,14 +31,14 @@ from kvnode.runtime.wal_replay import FORMER_RECORD, Recovered, ShardRecovery, e
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.runtime.worker import Worker
-from kvnode.shard.held_rows import LOCAL
+from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.store import Store
-from kvnode.storage.table import Table
+from kvnode.storage.memtable import Table
 from kvnode.types import HardState, Hlc, Index, NodeName, Origin, Seconds, Shard, Term
 
 logger = structlog.get_logger(__name__)

@@ -18,13 +18,13 @@ from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, success
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION, Configuration
 from kvnode.protocol.raft.role import ENTRY_COMMAND
 from kvnode.runtime.wal_replay import MAP_RECORD, Recovered, replay
-from kvnode.shard.place import CLUSTER_MAP
+from kvnode.shard.placement import CLUSTER_MAP
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord, Record
 from kvnode.storage.store import Store
-from kvnode.storage.table import Change, Table
+from kvnode.storage.memtable import Change, Table
 from kvnode.types import Entry, Index, NodeName, Shard, Term
 
 

@@ -25,7 +25,7 @@ from kvnode.runtime.driver import Driver
 from kvnode.peer.heartbeats import Heartbeats
 from kvnode.runtime.timeouts import wait_for_news
 from kvnode.shard.replica import Replica
-from kvnode.shard.waits import Waits
+from kvnode.shard.waiters import Waits
 from kvnode.types import NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)

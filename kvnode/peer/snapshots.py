@@ -29,15 +29,15 @@ from kvnode.runtime.space import Space
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.runtime.worker import Worker
-from kvnode.shard.held_rows import LOCAL
+from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
-from kvnode.shard.rows import checked
+from kvnode.shard.row_validation import checked
 from kvnode.shard.state import META, Position
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.disk import Disk, OutOfSpace
 from kvnode.storage.snapshot import Staging, encode_chunks
 from kvnode.storage.store import Store
-from kvnode.storage.table import Table
+from kvnode.storage.memtable import Table
 from kvnode.types import Index, NodeName, Seconds, Shard, Term
 
 logger = structlog.get_logger(__name__)

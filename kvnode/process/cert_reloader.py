@@ -13,7 +13,7 @@ from kvclient.credentials import PLAIN, Credentials
 from kvclient.errors import InvalidArgument
 from kvclient.expiry import Urgency
 from kvnode.config.settings import Config, ConfigError
-from kvnode.security.guard import Guard
+from kvnode.security.authenticator import Guard
 from kvnode.types import Seconds
 
 if TYPE_CHECKING:

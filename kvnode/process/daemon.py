@@ -54,7 +54,7 @@ from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import ThreadWorker
 from kvnode.security.audit import Audit
-from kvnode.security.guard import Guard
+from kvnode.security.authenticator import Guard
 from kvnode.storage.directory import STORE_NAME, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
 from kvnode.storage.store import LmdbStore

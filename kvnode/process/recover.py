@@ -15,7 +15,7 @@ from kvnode.membership.generation import inherited_rules
 from kvnode.process.exit_codes import FAILED, OK, UNUSABLE_DATA, USAGE, exit_code
 from kvnode.storage.directory import STORE_NAME, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.store import LmdbStore
 
 LOST_LOCKS = (

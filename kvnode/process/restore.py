@@ -28,7 +28,7 @@ from kvnode.runtime.wal_replay import MAP_RECORD, replay
 from kvnode.storage import data_format
 from kvnode.storage.directory import STORE_NAME, own_files, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, ReadOnlyDisk, RealDisk, claim
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.store import LmdbStore
 

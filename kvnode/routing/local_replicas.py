@@ -34,11 +34,11 @@ from kvnode.runtime.driver import Driver
 from kvnode.runtime.waiters import deliver
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.runtime.timeouts import Timer, wait_for_news, wait_for_outcome
-from kvnode.shard.outcomes import Applied
+from kvnode.shard.apply_result import Applied
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id
 from kvnode.shard.transaction_table import Locked
-from kvnode.shard.waits import Waits
+from kvnode.shard.waiters import Waits
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
 
 FATE_WAIT_MAX: Seconds = 0.7

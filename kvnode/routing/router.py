@@ -38,10 +38,10 @@ from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.runtime.timeouts import wait_for_news
 from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.evaluate import keeps_ttl
-from kvnode.shard.numbers import number_of
+from kvnode.shard.counters import number_of
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import parse_operation_id
-from kvnode.shard.waits import Waits
+from kvnode.shard.waiters import Waits
 from kvnode.types import Index, NodeName, Origin, Seconds, Shard
 
 STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL

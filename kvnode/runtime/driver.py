@@ -50,7 +50,7 @@ class Outbox(Protocol):
 
 
 class LogWriter(Protocol):
-    """What makes records durable; `storage.log` is the real one."""
+    """What makes records durable; `storage.wal` is the real one."""
 
     sync_s: float
     """How long the last sync took."""

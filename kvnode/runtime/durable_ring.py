@@ -22,7 +22,7 @@ from google.protobuf.message import Message
 
 from kvnode import limits
 from kvnode.runtime.driver import Driver
-from kvnode.shard.rows import readable
+from kvnode.shard.row_validation import readable
 from kvnode.storage.records import NodeRecord
 
 Event = TypeVar("Event", bound=Message)

@@ -20,9 +20,9 @@ from kvnode.runtime.space import Space
 from kvnode.runtime.worker import Worker
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import Disk, OutOfSpace
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.store import Store
-from kvnode.storage.table import Change, Table
+from kvnode.storage.memtable import Change, Table
 from kvnode.types import Index, Seconds, Shard
 
 logger = structlog.get_logger(__name__)

@@ -22,9 +22,9 @@ from kvnode.shard.growth import Growth, adds_data
 from kvnode.shard.replica import Replica
 from kvnode.storage.capacity import capacity_of
 from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.store import Store, StoreUsage
-from kvnode.storage.table import Table
+from kvnode.storage.memtable import Table
 from kvnode.types import NodeName, Seconds, Shard
 
 if TYPE_CHECKING:
@@ -259,7 +259,7 @@ class Space:
             return False  # Collection would supersede acknowledged writes that only wait for room.
         return self.is_full or self._driver.time() > self._stuck_since[peer] + STUCK_TIME
 
-    # ---- entries from other leaders (`shard.room.Room`) --------------------------------------------------------------
+    # ---- entries from other leaders (`shard.space_budget.Room`) --------------------------------------------------------------
 
     def entries_to_take(self, shard: Shard, entries: Sequence[LogEntry], committed: int) -> int:
         """Return how many of a leader's new entries fit. The first `committed` of them are committed already.
@@ -298,7 +298,7 @@ class Space:
         self._on_too_large()
         replica.raft.on_disk_full(True)
 
-    # ---- pending eventual writes (`shard.room.Room`) -----------------------------------------------------------------
+    # ---- pending eventual writes (`shard.space_budget.Room`) -----------------------------------------------------------------
 
     def _step_eventual(self) -> None:
         self._sequencing_bytes = 0

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import TypeVar
 
 from kvnode.runtime.waiters import deliver
-from kvnode.shard.waits import Waits
+from kvnode.shard.waiters import Waits
 from kvnode.types import Seconds
 
 T = TypeVar("T")

@@ -16,7 +16,7 @@ from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.expiry import Expiry
-from kvnode.shard.numbers import added, number_of
+from kvnode.shard.counters import added, number_of
 from kvnode.shard.version import Version
 from kvnode.types import Index
 

@@ -15,7 +15,7 @@ from kvnode import limits
 from kvnode.errors import LeaseEnded
 from kvnode.protocol.lease_clock import expiry
 from kvnode.shard.leases import Leases
-from kvnode.shard.place import Table
+from kvnode.shard.placement import Table
 from kvnode.shard.version import Version
 
 AGE, EXPIRING, LEASED, LEASES = b"a", b"x", b"k", b"q"

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from kvnode.protocol.eventual.conflict import Current, Stamp, verdict
-from kvnode.shard.numbers import changed
+from kvnode.shard.counters import changed
 from kvnode.shard.replica import Replica
 from kvnode.shard.version import Version
 from kvnode.types import Origin

@@ -24,15 +24,15 @@ from kvnode.protocol.raft.core import Raft, RaftSettings
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply
-from kvnode.shard import collection
-from kvnode.shard.freshness import Freshness
-from kvnode.shard.held_rows import HeldRows
-from kvnode.shard.place import Table
+from kvnode.shard import gc
+from kvnode.shard.staleness import Freshness
+from kvnode.shard.pending_rows import HeldRows
+from kvnode.shard.placement import Table
 from kvnode.shard.proposals import Proposals, Waiting
-from kvnode.shard.room import Room
+from kvnode.shard.space_budget import Room
 from kvnode.shard.sequencer import Sequencer
 from kvnode.shard.state_machine import StateMachine
-from kvnode.shard.waits import Waits
+from kvnode.shard.waiters import Waits
 from kvnode.types import Change, Entry, HardState, Hlc, Index, NodeName, Origin, Seconds, Shard, Term
 
 T = TypeVar("T")
@@ -367,7 +367,7 @@ class Replica:
     ) -> None:
         """Leader: proposes to forget what no live replica needs (`collection`)."""
         if self.takes_proposals and leader.has_committed_in_term(self.raft):
-            for command in collection.due(self.raft, self.machine, self.holder, live, count_max, waits_for_pending):
+            for command in gc.due(self.raft, self.machine, self.holder, live, count_max, waits_for_pending):
                 command.hlc = self.clock()
                 leader.propose(self.raft, [command.SerializeToString()], now)
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from kvnode import limits
 from kvnode.protocol.eventual.pending import UNLIMITED, Holder
 from kvnode.protocol.eventual.write import Write
-from kvnode.shard.room import Room
+from kvnode.shard.space_budget import Room
 from kvnode.shard.state_machine import StateMachine
 from kvnode.types import Seconds
 

@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Final
 
 from kvapi.v1 import two_phase_commit_pb2
-from kvnode.shard.place import Table
+from kvnode.shard.placement import Table
 from kvnode.types import Index
 
 OFFSET_ROW: Final = b"o"

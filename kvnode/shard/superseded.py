@@ -44,7 +44,7 @@ def encode_superseded(record: SupersededRecord) -> bytes:
 
 
 def decode_superseded(row: bytes) -> SupersededRecord:
-    """The reverse. Raises what `kvnode.shard.rows.readable` translates."""
+    """The reverse. Raises what `kvnode.shard.row_validation.readable` translates."""
     sequence, reason, by, revision, hlc, incarnation = _SUPERSEDED.unpack_from(row)
     size = row[_SUPERSEDED.size]
     begin = _SUPERSEDED.size + 1

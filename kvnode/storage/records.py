@@ -1,6 +1,6 @@
 """The records of the log, and their bytes.
 
-Owns: the format of one record's body. Never: knows about frames, checksums or files; see `kvnode.storage.log`.
+Owns: the format of one record's body. Never: knows about frames, checksums or files; see `kvnode.storage.wal`.
 
 Formats (little-endian), by the first byte:
     1 entry       shard u16, index u64, term u64, kind u8, data

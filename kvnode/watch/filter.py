@@ -9,7 +9,7 @@ import xxhash
 
 from kvapi.v1 import kv_pb2
 from kvnode.routing.ranges import range_bounds
-from kvnode.shard.events import WHOLE, Event, Source
+from kvnode.shard.event_buffer import WHOLE, Event, Source
 from kvnode.shard.state_machine import EVENTUAL
 from kvnode.shard.version import Version, decode_version, is_tombstone
 from kvnode.types import Shard

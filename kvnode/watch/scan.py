@@ -13,12 +13,12 @@ from collections.abc import Iterator
 from itertools import islice
 
 from kvapi.v1 import kv_pb2
-from kvnode.shard.events import behind
+from kvnode.shard.event_buffer import behind
 from kvnode.shard.state import State
 from kvnode.shard.version import Version
 from kvnode.types import Index
 from kvnode.watch.filter import Filter
-from kvnode.watch.page import ENCODE_US, LOOKS_MAX, VISIT_US, Budget, is_full
+from kvnode.watch.event_batch import ENCODE_US, LOOKS_MAX, VISIT_US, Budget, is_full
 
 
 class Scan:

@@ -16,11 +16,11 @@ from kvnode.grpc_status import to_operation_error
 from kvnode.errors import KvnodeError, StaleShardMap
 from kvnode.runtime.waiters import deliver
 from kvnode.types import Shard
-from kvnode.watch.cursor import microseconds
-from kvnode.watch.page import RESPONSE_US, VISIT_US, Budget, Page, Reader
+from kvnode.watch.watcher import microseconds
+from kvnode.watch.event_batch import RESPONSE_US, VISIT_US, Budget, Page, Reader
 
 if TYPE_CHECKING:
-    from kvnode.watch.watches import Watches
+    from kvnode.watch.manager import Watches
 
 ROUND_SIZE_BYTES_MAX: Final = 256 * 1024
 """What a stream is given at once, and so what is kept for one that never reads."""

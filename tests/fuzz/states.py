@@ -9,7 +9,7 @@ from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memory_store import MemoryStore
-from kvnode.storage.table import Table
+from kvnode.storage.memtable import Table
 from kvnode.types import Entry
 
 Command = replication_pb2.Command

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import KvnodeError
-from kvnode.shard.held_rows import LOCAL
+from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.snapshot import encode_chunks

@@ -19,12 +19,12 @@ from kvnode.errors import KvnodeError
 from kvnode.protocol.two_phase_commit.attempt import Outcome
 from kvnode.protocol.two_phase_commit.locks import Locks, wounded_by
 from kvnode.protocol.two_phase_commit.messages import Ask, txn_of
-from kvnode.shard.outcomes import Applied, Decision
+from kvnode.shard.apply_result import Applied, Decision
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_requests import STEPS
 from kvnode.shard.transaction_table import Locked, TransactionTable
 from kvnode.storage.memory_store import MemoryStore
-from kvnode.storage.table import Table
+from kvnode.storage.memtable import Table
 from kvnode.types import Entry, Hlc, Shard, Txn
 from tests.scripts.pure_askers import Asker, ForgetCommand, PureAttempt, PurePush
 

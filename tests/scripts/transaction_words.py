@@ -13,7 +13,7 @@ from kvnode.errors import KvnodeError
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Outcome
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.shard.outcomes import Applied, Decision
+from kvnode.shard.apply_result import Applied, Decision
 from kvnode.shard.state_machine import WriteResult
 from kvnode.shard.transaction_table import End, Ended, Locked, Vote
 from kvnode.types import Txn

@@ -25,7 +25,7 @@ from kvnode import limits
 from kvnode.errors import KvnodeError, SessionExpired
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Outcome
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.shard.outcomes import Applied, Decision
+from kvnode.shard.apply_result import Applied, Decision
 from kvnode.shard.transaction_table import Locked
 from kvnode.types import Shard, Txn
 from tests.scripts.pure_askers import PureAttempt

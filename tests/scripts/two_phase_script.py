@@ -8,7 +8,7 @@ from kvnode.errors import KvnodeError
 from kvnode.protocol.two_phase_commit.attempt import Outcome
 from kvnode.protocol.two_phase_commit.locks import wounded_by
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.shard.outcomes import Applied
+from kvnode.shard.apply_result import Applied
 from kvnode.shard.transaction_table import TransactionTable
 from kvnode.transactions.split import split
 from kvnode.types import Txn

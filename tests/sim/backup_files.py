@@ -20,7 +20,7 @@ from kvnode.backup import restore
 from kvnode.config.settings import Config
 from kvnode.shard.state import State
 from kvnode.storage.memory_store import MemoryStore
-from kvnode.storage.table import Table
+from kvnode.storage.memtable import Table
 
 from .disk import SimulatedDisk
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from kvclient._async import following
 from kvnode import limits
 from kvnode.shard import client_sessions
-from kvnode.watch import cursor, scan
+from kvnode.watch import watcher, scan
 
 SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
     (limits, "TRANSACTIONS_ENDED_PER_SHARD_MAX", (4, 32)),
@@ -30,7 +30,7 @@ SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
     (limits, "TRANSACTIONS_COORDINATED_MAX", (4, 16)),
     (limits, "WATCH_PAGE_EVENTS_MAX", (1, 1, 3)),
     (following, "CREDIT", (4 * 1024, 32 * 1024)),
-    (cursor, "LOOKS_MAX", (1, 8)),
+    (watcher, "LOOKS_MAX", (1, 8)),
     (scan, "LOOKS_MAX", (2, 8)),
     (limits, "EXPIRE_MAX", (2, 4)),
 )

@@ -24,8 +24,8 @@ from kvnode.node import Node, Ports
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.routing.context import RequestContext, time_to_serve
 from kvnode.security.audit import Audit
-from kvnode.security.guard import Guard
-from kvnode.shard.held_rows import LOCAL
+from kvnode.security.authenticator import Guard
+from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.memory_store import MemoryStore

@@ -20,7 +20,7 @@ from kvnode.doctor.target import Subject
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, Identity
 from kvnode.storage import data_format
 from kvnode.storage.disk import RealDisk
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.store import LmdbStore
 

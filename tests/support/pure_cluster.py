@@ -19,13 +19,13 @@ from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK, replay
-from kvnode.shard.held_rows import LOCAL
+from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
-from kvnode.storage.table import Table
+from kvnode.storage.memtable import Table
 from kvnode.types import Index, NodeName, Origin, Seconds, Term
 
 SHARD = 0

@@ -17,7 +17,7 @@ from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.shard.replica import Replica
 from kvnode.storage.memory_store import MemoryStore
-from kvnode.storage.table import Table
+from kvnode.storage.memtable import Table
 from kvnode.types import HardState, Origin
 
 VOTERS = ("1", "2", "3")

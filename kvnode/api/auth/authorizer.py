@@ -16,8 +16,8 @@ from kvnode.grpc_status import finish
 from kvnode.errors import KvnodeError, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import CHANGE, REFUSED, WRITE
-from kvnode.security.caller import ANYBODY, Caller
-from kvnode.security.guard import Guard
+from kvnode.security.principal import ANYBODY, Caller
+from kvnode.security.authenticator import Guard
 
 Prompt = Callable[..., bool]
 """Takes the call and a message's bytes. That of a stream also takes a parsed request. That of a unary method takes the name of

@@ -27,8 +27,8 @@ from kvnode.api.auth.policy import key_of
 from kvnode.api.watch_handler import RefusedWatch
 from kvnode.grpc_status import abort, to_operation_error
 from kvnode.errors import KvnodeError
-from kvnode.security.caller import ANYBODY, CALLER, Caller
-from kvnode.security.guard import Guard
+from kvnode.security.principal import ANYBODY, CALLER, Caller
+from kvnode.security.authenticator import Guard
 
 AUDITED_SIZE_MAX = 4_096
 """Characters of a request in a line."""

@@ -19,7 +19,7 @@ from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.routing.ranges import range_bounds
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.security.audit import CHANGE, WRITE
-from kvnode.security.caller import Caller
+from kvnode.security.principal import Caller
 
 Rule = Callable[[Caller, Any], None]
 """Raises `PermissionDenied`."""

@@ -24,7 +24,7 @@ from kvnode.protocol.clock import physical_ms
 
 if TYPE_CHECKING:
     from kvnode.node import Node
-    from kvnode.security.guard import Guard
+    from kvnode.security.authenticator import Guard
 
 CONSISTENCIES = {number: name.removeprefix("CONSISTENCY_").lower() for name, number in kv_pb2.Consistency.items()}
 STATES = {number: name.removeprefix("NODE_STATE_") for name, number in message_pb2.NodeState.items() if number}

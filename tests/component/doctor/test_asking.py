@@ -16,7 +16,7 @@ from kvnode.config.settings import Security
 from kvnode.doctor import probe
 from kvnode.doctor.probe import Answer, Silence, ask
 from kvnode.security.audit import Audit
-from kvnode.security.guard import Guard
+from kvnode.security.authenticator import Guard
 from tests.support.doctor_subjects import MEMBERS, FakeNode, node_shards, serving
 
 

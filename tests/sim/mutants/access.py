@@ -29,7 +29,7 @@ MUTANTS = (
         ("access",),
         (
             Change(
-                "kvnode.security.guard", "        self._known.clear()\n        if has_new_rules:", "        if has_new_rules:"
+                "kvnode.security.authenticator", "        self._known.clear()\n        if has_new_rules:", "        if has_new_rules:"
             ),
         ),
     ),
@@ -67,6 +67,6 @@ MUTANTS = (
         "expired-tokens-accepted",
         "The expiry of a token is not checked.",
         ("access",),
-        (Change("kvnode.security.guard", "if now >= caller.expires:", "if False:"),),
+        (Change("kvnode.security.authenticator", "if now >= caller.expires:", "if False:"),),
     ),
 )

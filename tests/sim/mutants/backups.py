@@ -50,7 +50,7 @@ MUTANTS = (
     _mutant(
         "backup-misses-flush",
         "What is being flushed is neither in memory nor in the store.",
-        "kvnode.storage.table",
+        "kvnode.storage.memtable",
         "{**(self._frozen or {}), **self._memory}",
         "{**self._memory}",
     ),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-LOG, FLUSHER, RECOVERY = "kvnode.storage.log", "kvnode.runtime.flusher", "kvnode.runtime.wal_replay"
+LOG, FLUSHER, RECOVERY = "kvnode.storage.wal", "kvnode.runtime.flusher", "kvnode.runtime.wal_replay"
 HOLDINGS = "kvnode.membership.replica_manager"
 
 MUTANTS = (
@@ -222,7 +222,7 @@ MUTANTS = (
         ("disks", "mixed"),
         (
             Change(
-                "kvnode.storage.table",
+                "kvnode.storage.memtable",
                 "        if self._frozen is not None and key in self._frozen:\n",
                 "        if False and self._frozen is not None:\n",
             ),
@@ -234,7 +234,7 @@ MUTANTS = (
         ("disks", "transactions", "mixed"),
         (
             Change(
-                "kvnode.storage.table",
+                "kvnode.storage.memtable",
                 "        if self._frozen is not None:\n            newer = _merge(",
                 "        if False:\n            newer = _merge(",
             ),

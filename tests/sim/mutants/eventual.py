@@ -134,7 +134,7 @@ MUTANTS = (
                 "        return None\n",
             ),
             Change(
-                "kvnode.shard.collection",
+                "kvnode.shard.gc",
                 "        up_to = min([holder.own_floor(machine.applied), machine.waiting.floor(machine.applied), *floors])\n",
                 "        up_to = machine.applied\n",
             ),

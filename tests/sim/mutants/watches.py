@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-AUDIENCE, CURSOR, SCAN = "kvnode.watch.audience", "kvnode.watch.cursor", "kvnode.watch.scan"
+AUDIENCE, CURSOR, SCAN = "kvnode.watch.watcher_group", "kvnode.watch.watcher", "kvnode.watch.scan"
 
 
 def _mutant(name: str, story: str, module: str, old: str, new: str) -> Mutant:
@@ -36,7 +36,7 @@ MUTANTS = (
     _mutant(
         "event-at-the-floor-lost",
         "etcd #18089: the entry that was forgotten last is taken to be there.",
-        "kvnode.shard.events",
+        "kvnode.shard.event_buffer",
         "            self.floor = place\n",
         "            self.floor = place - 1\n",
     ),

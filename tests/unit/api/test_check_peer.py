@@ -20,7 +20,7 @@ from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import make_shard_map
 from kvnode.shard.replica import Replica
 from kvnode.storage.memory_store import MemoryStore
-from kvnode.storage.table import Table
+from kvnode.storage.memtable import Table
 from kvnode.types import HardState, Origin
 from tests.support.raft_messages import append, follower
 

@@ -16,7 +16,7 @@ from kvnode.membership.bootstrap import NoCluster
 from kvnode.protocol.placement.cluster_map import ClusterMap, successor
 from kvnode.peer.incarnations import KEPT
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, Identity, Recovered, replay
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.records import NodeRecord
 from tests.sim.disk import SimulatedDisk
 from tests.support.cluster_map import founded

@@ -15,7 +15,7 @@ from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply, Send
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
-from kvnode.shard.events import Events
+from kvnode.shard.event_buffer import Events
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord
 from kvnode.types import Entry, HardState, Origin

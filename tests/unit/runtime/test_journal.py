@@ -15,7 +15,7 @@ from kvnode.errors import Corrupt
 from kvnode.runtime.flusher import NODE_ROWS
 from kvnode.runtime.durable_ring import NUMBER, Journal, Kind
 from kvnode.runtime.wal_replay import NODE_EVENT_RECORD, replay
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import NodeRecord
 from tests.sim.disk import SimulatedDisk

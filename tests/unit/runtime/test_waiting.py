@@ -9,7 +9,7 @@ import pytest
 from kvnode.errors import DeadlineExpired, KvnodeError
 from kvnode.runtime.waiters import deliver
 from kvnode.runtime.timeouts import wait_for_news, wait_for_outcome
-from kvnode.shard.waits import Waits
+from kvnode.shard.waiters import Waits
 from tests.sim.loop import run
 
 

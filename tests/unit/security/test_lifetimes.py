@@ -12,7 +12,7 @@ import structlog
 
 from kvnode.process.cert_reloader import Certificates
 from kvnode.security.audit import Audit
-from kvnode.security.guard import Guard
+from kvnode.security.authenticator import Guard
 from tests.support.credentials import config_with, diagnosis
 from tests.support.pki import DAY, Issued
 

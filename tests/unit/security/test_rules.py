@@ -22,9 +22,9 @@ from kvnode.api.auth.policy import OPERATIONS
 from kvnode.config.settings import Security
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.routing.ranges import range_bounds
-from kvnode.security import audit, rules
-from kvnode.security.caller import ANYBODY, Caller, Rights
-from kvnode.security.guard import Guard
+from kvnode.security import audit, rbac
+from kvnode.security.principal import ANYBODY, Caller, Rights
+from kvnode.security.authenticator import Guard
 from tests.support.hypothesis_profile import fuzz
 
 ID = "a" * 12
@@ -35,7 +35,7 @@ HERE = "ipv6:%5B::1%5D:5000"
 
 def changed(known: access_pb2.AccessRules, **change: Any) -> access_pb2.AccessRules:
     """By one change."""
-    return rules.changed(known, access_pb2.ChangeAccessRequest(**change), 0)
+    return rbac.changed(known, access_pb2.ChangeAccessRequest(**change), 0)
 
 
 def with_token(lasts_s: float = 60, role: str = "shop") -> access_pb2.AccessRules:
@@ -92,10 +92,10 @@ def test_user_who_may_write_less_loses_his_leases() -> None:
 def test_wish_of_an_admin_who_is_none_any_more_is_refused_by_the_leader() -> None:
     """The node that has let it in may not have heard."""
     known, by = with_token(role="admin"), access_pb2.AccessToken(user="alice", id=ID)
-    rules.check_admin(known, by)
+    rbac.check_admin(known, by)
     for change in ({"revoke_token": ID}, {"delete_user": "alice"}, {"set_user": {"name": "alice", "roles": ["shop"]}}):
         with pytest.raises(PermissionDenied):
-            rules.check_admin(changed(known, **change), by)
+            rbac.check_admin(changed(known, **change), by)
 
 
 async def test_token_without_tls_counts_on_loopback_and_only_while_it_lasts() -> None:

@@ -16,7 +16,7 @@ from kvnode.protocol.eventual.pending import Holder
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.gossip.gossip import Gossip
 from kvnode.protocol.gossip.settings import GossipSettings
-from kvnode.shard.waiting_writes import WaitingWrites
+from kvnode.shard.blocked_writes import WaitingWrites
 from kvnode.types import Origin
 
 MESSAGES, SIZE_BYTES = 100, 1 << 20

@@ -7,7 +7,7 @@ import pytest
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import NotANumber
 from kvnode.protocol.eventual.conflict import NOT_A_NUMBER
-from kvnode.shard.numbers import NUMBER_MAX, NUMBER_MIN, parse
+from kvnode.shard.counters import NUMBER_MAX, NUMBER_MIN, parse
 from tests.support.state_machine import Compare, Machine, Operation, delete, eventual, part, put, txn
 
 GREATER, LESS = kv_pb2.COMPARE_OPERATOR_GREATER, kv_pb2.COMPARE_OPERATOR_LESS

@@ -12,7 +12,7 @@ from kvnode.errors import InvalidRequest, Overloaded
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.shard.outcomes import Decision
+from kvnode.shard.apply_result import Decision
 from kvnode.shard.transaction_table import End, Ended, Locked, Vote
 from tests.support.state_machine import NOW, Compare, Machine, delete, get, part, put, ranged, txn
 

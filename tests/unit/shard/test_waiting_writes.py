@@ -8,7 +8,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.shard.waiting_writes import WaitingWrites
+from kvnode.shard.blocked_writes import WaitingWrites
 from kvnode.types import Origin
 from tests.support.state_machine import NOW, Machine, delete, eventual, get, part, put, ranged, txn
 

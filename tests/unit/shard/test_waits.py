@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.errors import Unavailable
-from kvnode.shard.waits import Waits
+from kvnode.shard.waiters import Waits
 
 
 def tokens(replies: list[object]) -> list[object]:

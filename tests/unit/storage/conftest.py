@@ -11,7 +11,7 @@ from typing import NoReturn
 import pytest
 
 from kvnode.storage.disk import Disk, RealDisk
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.records import Record
 from tests.sim.disk import SimulatedDisk
 

@@ -8,7 +8,7 @@ import pytest
 
 from kvnode.errors import Corrupt
 from kvnode.storage.disk import DiskFailed, OutOfSpace
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
 from tests.sim.disk import SimulatedDisk
 from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine

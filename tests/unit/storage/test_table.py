@@ -9,7 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from kvnode.invariant import InvariantViolated
 from kvnode.storage.memory_store import MemoryStore
-from kvnode.storage.table import ROW_OVERHEAD_BYTES, Table
+from kvnode.storage.memtable import ROW_OVERHEAD_BYTES, Table
 
 
 def table_over(**rows: bytes) -> tuple[Table, MemoryStore]:

@@ -18,7 +18,7 @@ from kvnode.config.settings import Node as NodeConfig
 from kvnode.membership import generation
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of
 from kvnode.security.audit import Audit
-from kvnode.security.guard import Guard
+from kvnode.security.authenticator import Guard
 from kvnode.shard.sequences import sequential_key
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.machine import EPOCH_MS

@@ -12,7 +12,7 @@ from kvclient.hashing import shard_of
 from kvnode.backup.salvage import Remains, Salvage
 from kvnode.errors import UnusableDirectory
 from kvnode.runtime.wal_replay import replay
-from kvnode.storage.log import Log
+from kvnode.storage.wal import Log
 from tests.sim.backups import contents
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.invariants import spread

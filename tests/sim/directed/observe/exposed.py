@@ -19,7 +19,7 @@ from kvnode.observability.loop_lag import LoopLag
 from kvnode.observability.metrics.collectors import Reading
 from kvnode.observability.metrics.registry import Metrics, as_text
 from kvnode.security.audit import Audit
-from kvnode.security.guard import Guard
+from kvnode.security.authenticator import Guard
 
 STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
 

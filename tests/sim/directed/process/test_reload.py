@@ -14,7 +14,7 @@ from kvnode.config.settings import Config
 from kvnode.process import reload
 from kvnode.process.cert_reloader import Certificates
 from kvnode.security.audit import Audit
-from kvnode.security.guard import Guard
+from kvnode.security.authenticator import Guard
 from kvnode.storage.disk import RealDisk
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvclient import AsyncClient, Put, Range
-from kvnode.shard import rows, sequences
+from kvnode.shard import row_validation, sequences
 from kvnode.shard.sequences import sequential_key
 from kvnode.shard.state import Position
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -52,7 +52,7 @@ def test_numbers_stay_above_imported_ones_that_are_gone() -> None:
     machine.delete(sequential_key(PREFIX, 500))
     machine.delete(first)
     machine.collect(machine.applied)
-    assert list(rows.checked(machine.rows(), Position(machine.applied, 1)))
+    assert list(row_validation.checked(machine.rows(), Position(machine.applied, 1)))
     machine = machine.reloaded()
     assert put_sequentially(machine) < first == sequential_key(PREFIX, 501)
     machine.put(sequential_key(PREFIX, 900))

@@ -13,7 +13,7 @@ from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, Put
 from kvnode import limits
 from kvnode.protocol.raft.leader import COMMIT_NEWS_DELAY
-from kvnode.watch import page
+from kvnode.watch import event_batch
 from kvnode.watch.filter import Filter
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
@@ -46,7 +46,7 @@ async def test_event_for_many_is_encoded_once_and_sent_in_turns(
     await kv.put("hot", "v")
     assert {(await call.read()).events[0].item.value for call in calls} == {b"v"}
     assert (len(encoded), len(asked)) == (1, 3)
-    assert 0 < sent[1] <= page.TURN_US / page.RESPONSE_US < sent[-1]
+    assert 0 < sent[1] <= event_batch.TURN_US / event_batch.RESPONSE_US < sent[-1]
 
 
 @on_simulated_cluster(nodes=1)

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.shard.events import Event
+from kvnode.shard.event_buffer import Event
 
 TURN_US: Final = 4_000
 """What all watches of a node get of one turn of the event loop, so that heartbeats and writes pass. Work is counted, not timed:

@@ -25,12 +25,12 @@ from kvnode.routing.context import RequestContext
 from kvnode.routing.router import Router
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.peer.transport import Transport
-from kvnode.shard.events import complete
+from kvnode.shard.event_buffer import complete
 from kvnode.types import Index, NodeName, Seconds, Shard
-from kvnode.watch.audience import Audience
-from kvnode.watch.cursor import Cursor, not_here
-from kvnode.watch.page import Budget, Page, Reader
-from kvnode.watch.relay import Relay
+from kvnode.watch.watcher_group import Audience
+from kvnode.watch.watcher import Cursor, not_here
+from kvnode.watch.event_batch import Budget, Page, Reader
+from kvnode.watch.proxy import Relay
 from kvnode.watch.start import open_cursor
 from kvnode.watch.stream import Stream, Subscription
 

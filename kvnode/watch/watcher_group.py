@@ -14,14 +14,14 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
 from kvnode import limits
-from kvnode.shard.events import Position, behind, complete
+from kvnode.shard.event_buffer import Position, behind, complete
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, Origin, Seconds
 from kvnode.watch.filter import Filter
-from kvnode.watch.page import Page
+from kvnode.watch.event_batch import Page
 
 if TYPE_CHECKING:
-    from kvnode.watch.cursor import Cursor
+    from kvnode.watch.watcher import Cursor
 
 EVENTS_TRIED_MAX: Final = 4
 """With more near it at once a group is woken in any case: it looks through them in its own turn, which has a budget."""

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from kvnode.errors import KvnodeError
 from kvnode.shard.client_sessions import WriteResult
-from kvnode.shard.place import MapChanged
+from kvnode.shard.placement import MapChanged
 from kvnode.shard.transaction_table import End, Ended, Locked, Vote
 from kvnode.types import Origin
 

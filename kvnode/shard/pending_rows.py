@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvnode.protocol.eventual.write import Write, decode_write
-from kvnode.shard.rows import readable
+from kvnode.shard.row_validation import readable
 from kvnode.types import Origin
 
 LOCAL: Final = b"l"

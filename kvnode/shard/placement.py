@@ -13,7 +13,7 @@ FIRST_EPOCH: Final = 1
 
 
 class Table(Protocol):
-    """The ordered rows of one shard; `kvnode.storage.table` is the real one."""
+    """The ordered rows of one shard; `kvnode.storage.memtable` is the real one."""
 
     def get(self, key: bytes) -> bytes | None: ...
     def put(self, key: bytes, value: bytes) -> None: ...

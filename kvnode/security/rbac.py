@@ -10,7 +10,7 @@ from kvapi.v1.access_pb2 import AccessRole, AccessRules, AccessToken, AccessUser
 from kvclient.lease_rules import OWNER_MAX
 from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied
-from kvnode.security.caller import ALL, Rights
+from kvnode.security.principal import ALL, Rights
 
 ADMIN = "admin"
 """A user and a role that exist from the founding on: nothing to race for, and nothing to lose."""

@@ -23,8 +23,8 @@ from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, node_of
 from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import FIRST_USE, Audit
-from kvnode.security.caller import ALL, ANYBODY, Caller, Rights
-from kvnode.security.rules import ADMIN, rights_of, user_of
+from kvnode.security.principal import ALL, ANYBODY, Caller, Rights
+from kvnode.security.rbac import ADMIN, rights_of, user_of
 
 if TYPE_CHECKING:
     from kvnode.security.tls import Tls

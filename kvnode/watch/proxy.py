@@ -14,7 +14,7 @@ from kvclient.feeds import Feeds
 from kvnode.grpc_status import rebuilt
 from kvnode.errors import KvnodeError
 from kvnode.types import Shard
-from kvnode.watch.page import ENCODE_US, Budget, Page
+from kvnode.watch.event_batch import ENCODE_US, Budget, Page
 
 CREDIT = 64 * 1024
 MARK = kv_pb2.WATCH_STATE_MARK
