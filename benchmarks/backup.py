@@ -24,8 +24,8 @@ from systems import SETTLED_S, Etcd, etcd_program
 
 import kvclient
 from kvapi.v1 import backup_pb2, backup_pb2_grpc, cluster_pb2, cluster_pb2_grpc, kv_pb2
-from kvclient.backup_file import encoded
-from kvclient.transport import async_channel
+from kvcommon.backup_format import encoded
+from kvcommon.transport import async_channel
 from kvctl.playground.cluster import Playground, free_base_port
 
 CUTS = 200

@@ -25,7 +25,7 @@ from watch import field
 
 import kvclient
 from kvapi.v1 import cluster_pb2_grpc, observability_pb2
-from kvclient.transport import async_channel
+from kvcommon.transport import async_channel
 from kvctl.playground.cluster import free_base_port
 
 Locker = Callable[[int], AbstractAsyncContextManager[Any]]

@@ -32,8 +32,8 @@ from systems import KEYS, SETTLED_S
 import kvclient
 from kvapi.v1 import kv_pb2
 from kvclient._backend.channels import OPTIONS
-from kvclient.credentials import PLAIN, Credentials
-from kvclient.transport import async_channel
+from kvcommon.credentials import PLAIN, Credentials
+from kvcommon.transport import async_channel
 from kvctl.authority import Authority
 from kvctl.playground.cluster import Playground, free_base_port
 

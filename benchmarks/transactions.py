@@ -21,7 +21,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from measure import cluster, machine
 
 import kvclient
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvctl.hdr import Histogram
 
 SHARDS = 8

@@ -23,7 +23,7 @@ from measure import machine
 from systems import KEYS, PUT_STRONG, Etcd, Kvnode, System, etcd_program
 
 from kvapi.v1 import kv_pb2
-from kvclient.transport import async_channel
+from kvcommon.transport import async_channel
 
 WATCHES_PER_STREAM = 100
 ROUNDS = 3

@@ -28,8 +28,8 @@ OPT_LEVEL = "KVNODE_OPT_LEVEL"
 """Environment variable: the C compiler's -O, 2 by default."""
 
 CLIENT = (
-    "kvclient/hashing.py",
-    "kvclient/histogram.py",
+    "kvcommon/hashing.py",
+    "kvcommon/histogram.py",
     *(
         f"kvwire/core/{name}.py"
         for name in (

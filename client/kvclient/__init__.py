@@ -36,7 +36,7 @@ from kvclient._sync.transaction import Transaction
 from kvclient._sync.txn import Txn
 from kvclient._sync.watch import Watch
 from kvclient.changes import Cause, Change, ChangeKind, Delay, Resync
-from kvclient.credentials import Credentials
+from kvcommon.credentials import Credentials
 from kvclient.errors import CompareFailed, Conflict, KvError, LeaseEnded, LockLost, LockTimeout, OutcomeUnknown
 from kvclient.expressions import Compare, Delete, Get, Increment, Key, Operation, Put, Range
 from kvclient.types import (

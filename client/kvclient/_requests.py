@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard
 
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient.errors import InvalidArgument
-from kvclient.hashing import anchor_key
+from kvcommon.hashing import anchor_key
 from kvclient.types import Bytes, Consistency, ConsistencyLike, consistency_of
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from kvclient._health import Health
 from kvclient._requests import Call
 from kvclient._status import CONNECT_FAILED, CONNECTION_LOST
 from kvclient.errors import KvError
-from kvclient.hashing import KEY_HASH, shard_of
+from kvcommon.hashing import KEY_HASH, shard_of
 
 UNHEALTHY_REASONS = frozenset((CONNECT_FAILED, CONNECTION_LOST, "UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED", "CORRUPT"))
 """Failures that say something about the node, not about the operation."""

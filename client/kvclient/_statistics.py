@@ -16,7 +16,7 @@ from collections import deque
 
 from kvclient._requests import Call
 from kvclient._status import outcome_of
-from kvclient.histogram import Histogram
+from kvcommon.histogram import Histogram
 from kvclient.types import Consistency, OperationStatistics, Statistics
 
 NOTED_MAX = 256

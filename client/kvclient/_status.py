@@ -24,9 +24,9 @@ from google.rpc import error_details_pb2, status_pb2
 from kvapi.v1 import kv_pb2
 from kvclient import errors
 from kvclient.authenticated import credentials_of
-from kvclient.credentials import PLAIN, Credentials
+from kvcommon.credentials import PLAIN, Credentials
 from kvclient.errors import TLS_ADVICE, KvError, OutcomeUnknown
-from kvclient.tls_errors import explain_tls_failure
+from kvcommon.tls_errors import explain_tls_failure
 
 DOMAIN = "kvnode"
 DETAILS_KEY = "grpc-status-details-bin"

@@ -15,10 +15,10 @@ from typing import Any
 
 import grpc
 
-from kvclient.addresses import is_loopback
-from kvclient.credentials import PLAIN, Credentials
+from kvcommon.addresses import is_loopback
+from kvcommon.credentials import PLAIN, Credentials
 from kvclient.errors import InvalidArgument
-from kvclient.x509 import chain_with_root
+from kvcommon.x509 import chain_with_root
 
 LOOK_INTERVAL_S = 1.0
 """Between two looks at the files, while calls are made."""

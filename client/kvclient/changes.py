@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
 from kvclient._requests import key_bytes
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvclient.types import Bytes, KeyValue, SupersededReason, key_value_from, superseded_reason_from
 
 

@@ -13,7 +13,7 @@ from typing import Any, Literal, NamedTuple
 
 from kvapi.v1 import kv_pb2
 from kvclient.errors import InternalError, InvalidArgument, NotJson
-from kvclient.histogram import Histogram, merged
+from kvcommon.histogram import Histogram, merged
 
 
 class _Named(enum.IntEnum):

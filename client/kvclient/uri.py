@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
 from kvclient._requests import invalid, quoted, timeout_seconds
-from kvclient.addresses import WrongAddress, host_and_port, meant, redact_address
-from kvclient.credentials import DIRECTORY_VARIABLE, PLAIN, TOKEN_FORM, TOKEN_VARIABLE, Credentials
-from kvclient.transport import TRANSPORT_DEFAULT, TRANSPORTS
+from kvcommon.addresses import WrongAddress, host_and_port, meant, redact_address
+from kvcommon.credentials import DIRECTORY_VARIABLE, PLAIN, TOKEN_FORM, TOKEN_VARIABLE, Credentials
+from kvcommon.transport import TRANSPORT_DEFAULT, TRANSPORTS
 
 SCHEME = "kv://"
 TIMEOUT_S_DEFAULT = 5.0

@@ -23,10 +23,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvclient.certificates import URI, Certificate, read_certificates
-from kvclient.chains import expiries, trust_path
-from kvclient.credentials import AUTHORITIES, CERTIFICATE, KEY, TRUST_DOMAIN, TRUST_DOMAIN_FORM, TRUST_DOMAIN_URI, node_dns_name
-from kvclient.expiry import DAY_S, Expiry
+from kvcommon.certificates import URI, Certificate, read_certificates
+from kvcommon.cert_chain import expiries, trust_path
+from kvcommon.credentials import AUTHORITIES, CERTIFICATE, KEY, TRUST_DOMAIN, TRUST_DOMAIN_FORM, TRUST_DOMAIN_URI, node_dns_name
+from kvcommon.credential_expiry import DAY_S, Expiry
 from kvctl.failures import usage
 from kvctl.files import sync
 from kvctl.interrupts import uninterrupted

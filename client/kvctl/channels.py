@@ -9,9 +9,9 @@ from typing import Any, Self
 import grpc
 
 from kvclient.authenticated import authenticated
-from kvclient.credentials import Credentials
+from kvcommon.credentials import Credentials
 from kvclient.errors import InvalidArgument
-from kvclient.transport import blocking_channel
+from kvcommon.transport import blocking_channel
 from kvctl.failures import Failure, from_rpc_error, usage
 
 OPTIONS: list[tuple[str, Any]] = [

@@ -159,7 +159,7 @@ class Call:
 
 def parse_endpoints(text: str, source: str) -> list[str]:
     """ "host:port,host:port", also with kv:// in front. Raises a usage failure."""
-    from kvclient.addresses import WrongAddress, host_and_port, reject_password
+    from kvcommon.addresses import WrongAddress, host_and_port, reject_password
 
     endpoints = [part.strip() for part in text.removeprefix("kv://").split(",") if part.strip()]
     try:

@@ -13,7 +13,7 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import backup_pb2, backup_pb2_grpc
-from kvclient.backup_file import is_well_formed
+from kvcommon.backup_format import is_well_formed
 from kvctl.channels import Channels
 from kvctl.command import Call
 from kvctl.failures import ExitCode, Failure

@@ -163,7 +163,7 @@ class Failure(Exception):
 
     def __post_init__(self) -> None:
         if self.reason in ("USAGE", "PLAYGROUND"):  # These errors quote arguments, which may be URLs.
-            from kvclient.addresses import redact_message
+            from kvcommon.addresses import redact_message
 
             self.message = redact_message(self.message)
             self.hint = redact_message(self.hint)
@@ -238,7 +238,7 @@ def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -
 
     from kvclient.authenticated import credentials_of
     from kvclient.errors import TLS_ADVICE
-    from kvclient.tls_errors import explain_tls_failure
+    from kvcommon.tls_errors import explain_tls_failure
 
     call: Any = error  # grpcio raises objects that are both the error and its call
     reason = REASONS_BY_STATUS.get(call.code().name, "INTERNAL")

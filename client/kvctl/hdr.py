@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from hdrh.histogram import HdrHistogram
 
-from kvclient.histogram import rank
+from kvcommon.histogram import rank
 
 
 class Histogram(HdrHistogram):  # type: ignore[misc]

@@ -21,7 +21,7 @@ def config_of(
     `members` maps names to addresses and includes this node. `home` is an absolute directory for the node's credentials and
     data; without it they are where the systemd unit expects them.
     """
-    from kvclient.addresses import is_loopback
+    from kvcommon.addresses import is_loopback
 
     credentials = home / name if home else f"/etc/kvnode/{name}"
     data_dir = home / "data" / name if home else f"/var/lib/kvnode/{name}"

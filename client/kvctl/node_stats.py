@@ -10,7 +10,7 @@ from collections.abc import Collection
 from typing import Self
 
 from kvapi.v1 import observability_pb2
-from kvclient.histogram import merged
+from kvcommon.histogram import merged
 from kvctl.metrics_text import NodeMetrics
 from kvctl.traces.latency import CONSISTENCIES, NodeLatency
 

@@ -12,8 +12,8 @@ import ssl
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from kvclient.credentials import Credentials, node_dns_name
-from kvclient.tls_errors import CLOSED_AFTER_HANDSHAKE, NO_TLS, TlsProblem, explain_tls_failure
+from kvcommon.credentials import Credentials, node_dns_name
+from kvcommon.tls_errors import CLOSED_AFTER_HANDSHAKE, NO_TLS, TlsProblem, explain_tls_failure
 from kvctl.failures import ExitCode, Failure
 
 NOT_THERE = ("CONNECT_FAILED", "CONNECTION_LOST", "UNAVAILABLE", "DEADLINE_EXCEEDED")
@@ -88,7 +88,7 @@ def look_at(endpoint: str) -> str | TlsProblem:
 def _look_with_credentials(endpoint: str, own: Credentials) -> str | TlsProblem | None:
     """Do the same over TLS. Return None if the server does not speak TLS. Raises OSError without a connection."""
     import kvwire
-    from kvclient.transport import channel_credentials
+    from kvcommon.transport import channel_credentials
 
     loaded = channel_credentials(kvwire, own)
     with _connect(endpoint) as connection:

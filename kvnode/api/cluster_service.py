@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
-from kvclient.expiry import Urgency
+from kvcommon.credential_expiry import Urgency
 from kvnode import __version__
 from kvnode.api.members_admin import MembersAdmin
 from kvnode.api.diagnostics import Observation

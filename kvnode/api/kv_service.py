@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 
 import kvwire
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
-from kvclient.lease_rules import shard_of_lease
+from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
 from kvnode.api.validation import lease, txn as validation_txn, kv
 from kvnode.api.admission import Admitted, Overload

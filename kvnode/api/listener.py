@@ -1,6 +1,6 @@
 """A node's port: which transport serves it is chosen here and nowhere else, and with which TLS.
 
-(Which one carries this node's calls to its peers is chosen in `kvclient.transport`, as for the SDK.)
+(Which one carries this node's calls to its peers is chosen in `kvcommon.transport`, as for the SDK.)
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 import kvwire
-from kvclient.addresses import as_target
+from kvcommon.addresses import as_target
 from kvnode import limits
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.api.auth.interceptor import Door

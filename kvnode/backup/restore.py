@@ -11,8 +11,8 @@ from collections.abc import Iterable
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
 from kvapi.v1.members_pb2 import ClusterCommand
-from kvclient.hashing import shard_of
-from kvclient.lease_rules import OWNER_SHIFT
+from kvcommon.hashing import shard_of
+from kvcommon.lease_ids import OWNER_SHIFT
 from kvnode.config.settings import Config, ConfigError
 from kvnode.membership import generation
 from kvnode.membership.bootstrap import found_alone

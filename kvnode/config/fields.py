@@ -11,7 +11,7 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BeforeValidator, Field, SecretStr
 
-from kvclient.addresses import host_and_port, redact_address
+from kvcommon.addresses import host_and_port, redact_address
 from kvnode.limits import NODE_NAME
 
 KIB, MIB, GIB = 1024, 1024**2, 1024**3

@@ -25,7 +25,7 @@ from pydantic import (
     model_validator,
 )
 
-from kvclient.addresses import host_and_port
+from kvcommon.addresses import host_and_port
 from kvnode.config.validation import contradictions
 from kvnode.config.fields import (
     GIB,

@@ -18,8 +18,8 @@ from typing import Any
 from pydantic import BaseModel, SecretStr, ValidationError
 from pydantic_core import ErrorDetails
 
-from kvclient.addresses import redact_address, redact_message
-from kvclient.credentials import FILES
+from kvcommon.addresses import redact_address, redact_message
+from kvcommon.credentials import FILES
 
 ENVIRONMENT_PREFIX = "KVNODE_"
 ENVIRONMENT_DELIMITER = "__"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from kvclient.addresses import is_loopback
+from kvcommon.addresses import is_loopback
 from kvnode.storage.capacity import SIZE_BYTES_MIN, directory_bytes_min
 
 if TYPE_CHECKING:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 import time
 
-from kvclient.credentials import AUTHORITIES, CERTIFICATE, KEY, PLAIN, Credentials
+from kvcommon.credentials import AUTHORITIES, CERTIFICATE, KEY, PLAIN, Credentials
 from kvclient.errors import InvalidArgument
-from kvclient.expiry import Urgency
-from kvclient.x509 import GRPCIO_ISSUER_KEY_TYPES, GRPCIO_KEY_TYPES, describe_certificates, issuer_key_types
+from kvcommon.credential_expiry import Urgency
+from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, GRPCIO_KEY_TYPES, describe_certificates, issuer_key_types
 from kvnode.config.settings import Config, ConfigError, Security
 from kvnode.doctor.finding import Finding, ok, problem, warning
 from kvnode.doctor.target import Subject, as_user

@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 
-from kvclient.histogram import rank
+from kvcommon.histogram import rank
 from kvnode.doctor.finding import Finding, attempt, ok, problem, skipped, warning
 from kvnode.doctor.filesystem import existing
 from kvnode.doctor.target import Subject

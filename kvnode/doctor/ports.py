@@ -15,7 +15,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 
-from kvclient.addresses import as_target
+from kvcommon.addresses import as_target
 from kvnode.config.settings import Config
 from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.finding import Finding, ok, problem, warning

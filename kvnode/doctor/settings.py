@@ -9,7 +9,7 @@ import ipaddress
 import os
 from collections.abc import Iterator
 
-from kvclient.addresses import is_loopback
+from kvcommon.addresses import is_loopback
 from kvnode.config.sources import ConfigError
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, ok, problem, warning

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, M
 from typing import Any
 
 from kvapi.v1 import replication_pb2
-from kvclient.feeds import OnEnd, OnResponse, WatchStream
+from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
 from kvnode.faults.links import GIVEN_UP_AFTER, IN, ORDERED, OUT, Lanes, Links
 from kvnode.peer.transport import PeerUnreachable, PostsByCall, Transport

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvclient.lease_rules import shard_of_lease
+from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
 from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.observability.stages import COLLECT, LOG_QUEUE, REPLY

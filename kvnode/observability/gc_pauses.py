@@ -10,7 +10,7 @@ import gc
 import time
 from collections.abc import Mapping
 
-from kvclient.histogram import Histogram
+from kvcommon.histogram import Histogram
 
 OLDEST_GENERATION = 2
 

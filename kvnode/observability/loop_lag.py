@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from kvclient.histogram import Histogram
+from kvcommon.histogram import Histogram
 from kvnode.types import Seconds
 
 INTERVAL: Seconds = 0.1

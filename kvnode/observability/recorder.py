@@ -13,7 +13,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from opentelemetry.trace import SpanContext, TraceFlags
 
-from kvclient.histogram import Histogram
+from kvcommon.histogram import Histogram
 from kvnode.config.settings import Tracing as TracingSettings
 from kvnode.observability.wal_timings import LogTimes, LogWrite
 from kvnode.observability.slow_log import RequestLog

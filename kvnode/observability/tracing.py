@@ -24,7 +24,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter
 from opentelemetry.trace import NonRecordingSpan, SpanContext, TraceFlags, TraceState
 from opentelemetry.util.types import AttributeValue
 
-from kvclient.otlp_json import JsonLinesExporter, as_line
+from kvcommon.otlp_json import JsonLinesExporter, as_line
 from kvnode import __version__
 from kvnode.config.fields import headers
 from kvnode.config.settings import Tracing as TracingSettings

@@ -11,7 +11,7 @@ from collections.abc import Collection
 from typing import Final
 
 from kvapi.v1 import replication_pb2
-from kvclient.histogram import Histogram
+from kvcommon.histogram import Histogram
 from kvnode.observability.stages import Clock
 from kvnode.types import Index, NodeName, Shard
 

@@ -19,11 +19,11 @@ import grpc
 
 import kvwire
 from kvapi.v1 import members_pb2, replication_pb2
-from kvclient.credentials import PLAIN, Credentials
+from kvcommon.credentials import PLAIN, Credentials
 from kvclient.errors import Unavailable
-from kvclient.feeds import OnEnd, OnResponse, WatchStream
-from kvclient.transport import async_channel
-from kvclient.watch_stream import AsyncWatchStream
+from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
+from kvcommon.transport import async_channel
+from kvcommon.watch_stream import AsyncWatchStream
 from kvnode import limits
 from kvnode.grpc_status import from_rpc_error
 from kvnode.errors import Unauthenticated

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from kvapi.v1 import cuts_pb2, replication_pb2, two_phase_commit_pb2
 from kvclient.errors import Unavailable
-from kvclient.feeds import OnEnd, OnResponse, WatchStream
+from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
 from kvnode.peer.header import Envelopes
 from kvnode.types import NodeName, Seconds

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NoReturn
 
-from kvclient.addresses import redact_message
+from kvcommon.addresses import redact_message
 from kvnode import __version__
 from kvnode.config.sources import CREDENTIALS_DIRECTORY
 from kvnode.config.settings import PRESETS, Config, ConfigError

@@ -14,7 +14,7 @@ from contextlib import ExitStack, closing, nullcontext
 from pathlib import Path
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
-from kvclient.backup_file import BackupFile, BadBackup, encoded
+from kvcommon.backup_format import BackupFile, BadBackup, encoded
 from kvnode.backup import restore as restoring
 from kvnode.backup.salvage import Remains, Salvage
 from kvnode.config.fields import MIB

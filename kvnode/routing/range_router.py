@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import kv_pb2
-from kvclient.hashing import shards_of_prefix
+from kvcommon.hashing import shards_of_prefix
 from kvnode import limits
 from kvnode.errors import Unavailable
 from kvnode.observability.stages import COLLECT, REPLY

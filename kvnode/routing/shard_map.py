@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final
 
-from kvclient.hashing import KEY_HASH, shard_of
+from kvcommon.hashing import KEY_HASH, shard_of
 from kvnode.cluster_version import NEWEST
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.protocol.placement.allocator import deal

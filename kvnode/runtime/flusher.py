@@ -13,7 +13,7 @@ from typing import Protocol
 
 import structlog
 
-from kvclient.histogram import Histogram
+from kvcommon.histogram import Histogram
 from kvnode.runtime.pacer import Background
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.space import Space

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote
 
 from kvapi.v1.access_pb2 import AccessRules, AccessToken
-from kvclient.addresses import is_loopback
-from kvclient.credentials import TOKEN_FORM
-from kvclient.expiry import Expiry, most_urgent
+from kvcommon.addresses import is_loopback
+from kvcommon.credentials import TOKEN_FORM
+from kvcommon.credential_expiry import Expiry, most_urgent
 from kvnode.config.settings import Security
 from kvnode.errors import PermissionDenied, Unauthenticated, Unavailable
 from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
@@ -137,7 +137,7 @@ class Guard:
         return self._user(known.user, f"token {known.id}", [expiry], known.id)
 
     def _by_certificate(self, pem: bytes) -> Caller:
-        from kvclient.certificates import read_certificates  # (A node without TLS starts without `cryptography`.)
+        from kvcommon.certificates import read_certificates  # (A node without TLS starts without `cryptography`.)
 
         try:
             certificate = read_certificates(pem)[0]

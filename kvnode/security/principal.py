@@ -6,7 +6,7 @@ import math
 from contextvars import ContextVar
 from dataclasses import dataclass
 
-from kvclient.expiry import Expiry
+from kvcommon.credential_expiry import Expiry
 from kvnode.shard.evaluate import prefix_interval
 
 ALL = (b"",)

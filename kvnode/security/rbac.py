@@ -7,7 +7,7 @@ from operator import attrgetter
 from typing import Any
 
 from kvapi.v1.access_pb2 import AccessRole, AccessRules, AccessToken, AccessUser, ChangeAccessRequest, UserNames
-from kvclient.lease_rules import OWNER_MAX
+from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied
 from kvnode.security.principal import ALL, Rights

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterable
 from typing import Final
 
-from kvclient.lease_rules import OWNER_SHIFT, SHARD_BITS
+from kvcommon.lease_ids import OWNER_SHIFT, SHARD_BITS
 from kvnode.protocol.lease_clock import expiry
 from kvnode.types import Hlc, Index, Shard
 

@@ -10,7 +10,7 @@ import struct
 from typing import Final
 
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
-from kvclient.lease_rules import OWNER_MAX
+from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
 from kvnode.codec import kv
 from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, LeaseEnded, NotANumber, Overloaded, SessionExpired

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from kvapi.v1 import kv_pb2, two_phase_commit_pb2
-from kvclient.hashing import anchor_key, shards_of_prefix
+from kvcommon.hashing import anchor_key, shards_of_prefix
 from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.attempt import Attempt, Votes

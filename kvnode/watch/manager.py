@@ -14,9 +14,9 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from kvapi.v1 import kv_pb2
-from kvclient.feeds import Feeds
-from kvclient.hashing import shards_of_prefix
-from kvclient.histogram import Histogram
+from kvcommon.watch_client import Feeds
+from kvcommon.hashing import shards_of_prefix
+from kvcommon.histogram import Histogram
 from kvnode import limits
 from kvnode.errors import KvnodeError, Unavailable
 from kvnode.observability.outcomes import outcome_of

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from kvapi.v1 import kv_pb2
 from kvclient.errors import KvError
-from kvclient.feeds import Feeds
+from kvcommon.watch_client import Feeds
 from kvnode.grpc_status import rebuilt
 from kvnode.errors import KvnodeError
 from kvnode.types import Shard

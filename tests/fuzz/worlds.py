@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from kvapi.v1 import kv_pb2, message_pb2
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvnode.errors import KvnodeError
 from kvnode.node import Node
 from kvnode.routing.context import RequestContext

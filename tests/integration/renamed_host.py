@@ -17,7 +17,7 @@ import grpc.aio
 
 from kvapi.v1 import failure_detection_pb2, failure_detection_pb2_grpc
 from kvclient._backend.channels import OPTIONS
-from kvclient.transport import TRANSPORTS, async_channel
+from kvcommon.transport import TRANSPORTS, async_channel
 from kvctl.playground.cluster import free_base_port
 from kvnode.peer.grpc_transport import CHANNEL_OPTIONS
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import kvclient
 from kvapi.v1 import cluster_pb2
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STATE_INACTIVE
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvctl.admin import Admin
 from kvctl.availability.ask import collect
 from kvctl.availability.merge import availability

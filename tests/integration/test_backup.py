@@ -13,7 +13,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import Increment, errors
-from kvclient.backup_file import BackupFile
+from kvcommon.backup_format import BackupFile
 from kvctl.playground.cluster import Playground
 from tests.sim.backups import contents
 from tests.support import harness

@@ -18,7 +18,7 @@ import pytest
 import kvclient
 from kvclient import errors
 from kvclient._sync import renewals
-from kvclient.transport import TRANSPORTS
+from kvcommon.transport import TRANSPORTS
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.mirrors import assert_every_accessor_raises

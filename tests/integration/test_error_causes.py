@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import kvclient
-from kvclient.credentials import DIRECTORY_VARIABLE
-from kvclient.transport import TRANSPORTS
+from kvcommon.credentials import DIRECTORY_VARIABLE
+from kvcommon.transport import TRANSPORTS
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.cluster import create_cluster

@@ -16,7 +16,7 @@ from typing import Any
 import psutil
 import pytest
 
-from kvclient.backup_file import BackupFile
+from kvcommon.backup_format import BackupFile
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.cluster import start_cluster

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvclient.transport import TRANSPORTS
+from kvcommon.transport import TRANSPORTS
 from tests.support.secured import kvctl, secured
 
 pytestmark = pytest.mark.any_transport

@@ -17,8 +17,8 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
 import kvclient
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
-from kvclient.histogram import Histogram, merged
-from kvclient.otlp_json import JsonLinesExporter
+from kvcommon.histogram import Histogram, merged
+from kvcommon.otlp_json import JsonLinesExporter
 from kvctl.admin import Admin
 from kvctl.availability.ask import Collected, collect
 from kvctl.availability.merge import availability

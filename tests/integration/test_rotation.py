@@ -17,7 +17,7 @@ import kvclient
 from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, members_pb2_grpc
 from kvclient import Credentials, errors
 from kvclient.authenticated import LOOK_INTERVAL_S
-from kvclient.transport import async_channel, blocking_channel
+from kvcommon.transport import async_channel, blocking_channel
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.cluster import start_cluster

@@ -26,8 +26,8 @@ import kvapi.v1
 import kvclient
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient import Credentials, errors
-from kvclient.credentials import PLAIN
-from kvclient.transport import TRANSPORTS, async_channel, blocking_channel
+from kvcommon.credentials import PLAIN
+from kvcommon.transport import TRANSPORTS, async_channel, blocking_channel
 from kvctl.authority import Authority
 from kvctl.playground.cluster import Playground
 from kvnode.api.auth import policy

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvclient.credentials import DIRECTORY_VARIABLE
+from kvcommon.credentials import DIRECTORY_VARIABLE
 from tests.support import harness
 from tests.support.cluster import create_cluster
 from tests.support.pki import DAY, Issued

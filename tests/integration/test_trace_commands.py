@@ -19,7 +19,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 import kvclient
 from kvapi.v1 import message_pb2
 from kvclient import Key, Put
-from kvclient.otlp_json import JsonLinesExporter
+from kvcommon.otlp_json import JsonLinesExporter
 from kvctl.admin import Admin
 from kvctl.faults import FaultClient, disk_fault
 from kvctl.playground.cluster import Playground

@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 
 import kvclient
 from kvapi.v1 import kv_pb2, observability_pb2
-from kvclient.otlp_json import JsonLinesExporter
+from kvcommon.otlp_json import JsonLinesExporter
 from kvctl.playground.cluster import Playground
 from kvctl.traces.node import Node
 from kvctl.traces.read import Reading, decode, read_files

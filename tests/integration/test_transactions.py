@@ -16,7 +16,7 @@ import pytest
 import kvclient
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2, two_phase_commit_pb2
 from kvclient import Delete, Get, Key, Put, Range
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 

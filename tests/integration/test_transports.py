@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient.transport import TRANSPORTS
+from kvcommon.transport import TRANSPORTS
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster

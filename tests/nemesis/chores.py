@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import ClassVar, Self
 
-from kvclient.backup_file import BackupFile
+from kvcommon.backup_format import BackupFile
 from kvctl.authority import Authority
 from tests.sim.backups import contents
 from tests.support import harness

@@ -14,7 +14,7 @@ import grpc
 import kvclient
 from kvapi.v1 import kv_pb2
 from kvclient import OperationState
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from tests.sim.history import Kind, Operation, Outcome, check_revision_order
 
 from .record import History, Op, Recorder

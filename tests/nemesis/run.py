@@ -24,8 +24,8 @@ from typing import Any
 import kvclient
 from kvclient import Credentials
 from kvclient.authenticated import authenticated
-from kvclient.hashing import shard_of
-from kvclient.transport import async_channel
+from kvcommon.hashing import shard_of
+from kvcommon.transport import async_channel
 from kvctl.playground.cluster import Playground
 from tests.sim.history import Outcome
 from tests.support import harness, secured

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Any, ClassVar
 
 from kvapi.v1 import kv_pb2
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from tests.sim.history import Kind, Operation, Outcome, check_revision_order
 from tests.sim.linearizability import check_linearizability
 

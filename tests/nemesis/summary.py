@@ -9,7 +9,7 @@ import itertools
 from collections import Counter
 from collections.abc import Iterable
 
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from tests.sim.history import Outcome
 
 from .record import History, Op

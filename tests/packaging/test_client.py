@@ -95,8 +95,8 @@ def test_client_modules_without_extras_can_all_be_imported(python: Path) -> None
     """No module needs what was not declared; but for the one that extends OpenTelemetry's SDK, and the one that only kvctl
     and nodes use."""
     assert json.loads(_run(python, ALL_MODULES)) == {
-        "kvclient.otlp_json": "opentelemetry.sdk",
-        "kvclient.certificates": "cryptography",
+        "kvcommon.otlp_json": "opentelemetry.sdk",
+        "kvcommon.certificates": "cryptography",
     }
 
 

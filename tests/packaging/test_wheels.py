@@ -98,7 +98,7 @@ def test_imports_of_each_package_are_declared_as_requirements(
     for file in python_files(*packages):
         if file.name == "otlp_json.py":
             continue  # for applications that have OpenTelemetry's SDK, says docs/sdk.md
-        if file == ROOT / "client/kvclient/certificates.py":
+        if file == ROOT / "client/kvcommon/certificates.py":
             continue  # shared by kvctl and the server, which both require `cryptography`; the SDK does not import it
         for module, _ in imports(parse(file)):
             found = _providers(module, providers)

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import kv_pb2
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvnode.errors import KvnodeError
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.types import Shard

@@ -8,8 +8,8 @@ from contextlib import nullcontext
 from typing import NamedTuple
 from unittest.mock import MagicMock, patch
 
-from kvclient.backup_file import BackupFile, encoded
-from kvclient.hashing import shard_of
+from kvcommon.backup_format import BackupFile, encoded
+from kvcommon.hashing import shard_of
 from kvctl import key_lines
 from kvctl.command import Call
 from kvctl.commands import backup as backup_command

@@ -16,7 +16,7 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import backup_pb2, backup_pb2_grpc, kv_pb2
-from kvclient.backup_file import BackupFile, encoded
+from kvcommon.backup_format import BackupFile, encoded
 from kvnode.errors import KvnodeError
 
 from .backup_files import RESTORES, damaged, exported, rows_of, verifies, why_not_exported, why_not_restored

@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvnode.config.settings import Cluster, Config, Election, FailureDetection, Gossip, Storage, Transactions
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import KvnodeError

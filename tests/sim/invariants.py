@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from kvapi.v1 import kv_pb2
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 
 from .history import Outcome
 from .recorded import GREATER, LESS, NOT_EQUAL, RecordedClient, all_with, at_revision, delete, get, put

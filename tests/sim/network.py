@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any
 from google.protobuf.message import Message
 
 from kvapi.v1.replication_pb2 import InstallSnapshotRequest, InstallSnapshotResponse
-from kvclient.feeds import OnEnd, OnResponse
-from kvclient.watch_stream import AsyncWatchStream
+from kvcommon.watch_client import OnEnd, OnResponse
+from kvcommon.watch_stream import AsyncWatchStream
 from kvnode.errors import KvnodeError
 from kvnode.peer.transport import PeerUnreachable, PostsByCall
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import kv_pb2
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvnode.errors import CompareFailed, KvnodeError
 
 from .client import Client

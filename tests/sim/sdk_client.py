@@ -22,7 +22,7 @@ from kvclient import AsyncClient, AsyncSession, Compare, Consistency, Delete, Ge
 from kvclient import types as sdk
 from kvclient._backend import async_ as backend
 from kvclient.authenticated import authenticated
-from kvclient.credentials import Credentials
+from kvcommon.credentials import Credentials
 from kvnode.errors import CompareFailed, KvnodeError
 
 from .client import Client

@@ -16,7 +16,7 @@ import grpc
 
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient import Change, KvError, Resync
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvctl import key_lines
 from kvctl.commands import exchange
 from kvnode.errors import KvnodeError

@@ -13,7 +13,7 @@ import os
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvnode.errors import KvnodeError
 from kvnode.peer.transport import PeerUnreachable
 from tests.sim.cluster import DefaultWorld

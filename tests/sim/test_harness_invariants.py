@@ -7,7 +7,7 @@ import random
 import pytest
 
 from kvapi.v1 import kv_pb2
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 
 from .history import AppliedWrite, EventualState, EventualWrite, Outcome, check_eventual_contract
 from .invariants import Bank, Counters, Invariant, OnCall, Ring, Rows, State, Transfer, Versions, spread

@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 
 from .history import Outcome, Violation, check_acknowledged_applied
 from .invariants import Bank, Counters, Invariant, OnCall, Registers, Ring, Rows, Versions

@@ -15,7 +15,7 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncMirror, AsyncWatch, Change, Delete, KvError, Put, Resync
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.types import Shard
 

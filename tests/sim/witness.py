@@ -15,7 +15,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import election_pb2, kv_pb2, replication_pb2
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvnode.limits import CLOCK_SKEW_MS_MAX
 from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.raft.role import Role

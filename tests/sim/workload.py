@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvnode.errors import CompareFailed, KvnodeError
 
 from .client import Client

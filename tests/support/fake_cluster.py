@@ -21,7 +21,7 @@ import grpc
 import grpc.aio
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2, kv_pb2_grpc, message_pb2
-from kvclient.hashing import KEY_HASH, anchor_key, shard_of
+from kvcommon.hashing import KEY_HASH, anchor_key, shard_of
 from tests.support.fake_refusals import CONFLICT, NO_LEADER, NO_SPACE, OUTCOME_UNKNOWN, OVERLOADED, Refusal
 from tests.support.fake_transactions import ClientSessions, added, transact
 

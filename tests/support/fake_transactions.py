@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import grpc
 
 from kvapi.v1 import kv_pb2
-from kvclient.hashing import anchor_key, shard_of
+from kvcommon.hashing import anchor_key, shard_of
 from tests.support.fake_refusals import Refusal
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 import kvclient
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from tests.support import harness
 
 VALUE = b"value"

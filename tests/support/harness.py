@@ -24,8 +24,8 @@ from google.rpc import error_details_pb2, status_pb2
 
 import kvclient
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2_grpc, members_pb2, message_pb2
-from kvclient.hashing import shard_of
-from kvclient.transport import TRANSPORT_DEFAULT, async_channel
+from kvcommon.hashing import shard_of
+from kvcommon.transport import TRANSPORT_DEFAULT, async_channel
 from kvctl.admin import Admin
 from kvctl.playground.cluster import Playground
 from kvctl.probe import ClusterProbe

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvclient.histogram import Histogram
+from kvcommon.histogram import Histogram
 from kvctl.availability.model import (
     Availability,
     Election,

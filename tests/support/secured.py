@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from kvclient.credentials import DIRECTORY_VARIABLE
+from kvcommon.credentials import DIRECTORY_VARIABLE
 from kvctl.authority import Authority
 from kvctl.playground.cluster import Playground
 from tests.support.cluster import create_cluster

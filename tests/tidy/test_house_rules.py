@@ -132,7 +132,7 @@ def test_channels_to_nodes_are_opened_in_one_place() -> None:
     found = [
         f"{place(file, node)} calls {ast.unparse(node)}"
         for file in python_files(*PRODUCT)
-        if file.relative_to(ROOT).as_posix() != "client/kvclient/transport.py"
+        if file.relative_to(ROOT).as_posix() != "client/kvcommon/transport.py"
         for node in ast.walk(parse(file))
         if isinstance(node, ast.Attribute) and node.attr in ("insecure_channel", "secure_channel")
     ]

@@ -14,7 +14,7 @@ import pytest_asyncio
 
 import kvwire
 from kvclient._backend import channels
-from kvclient.transport import TRANSPORTS, async_channel
+from kvcommon.transport import TRANSPORTS, async_channel
 from kvnode.peer import grpc_transport
 from kvwire.client.happy_eyeballs import first_success
 from kvwire.core.addresses import Address, resolve

@@ -26,7 +26,7 @@ from kvclient._requests import BATCH, GET, Call, topology_call
 from kvclient._status import error_from, failure_of_operation, failure_of_rpc_error, unknown
 from kvclient._tracing import Departure, Place
 from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvError, NotSentInTime
-from kvclient.lease_rules import boot_time
+from kvcommon.lease_ids import boot_time
 from kvclient.uri import ClusterUri
 
 

@@ -19,7 +19,7 @@ from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import process_lock
 from kvclient._requests import invalid
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvclient.types import Bytes, KeyValue, key_value_from
 
 if TYPE_CHECKING:

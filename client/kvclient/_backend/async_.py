@@ -22,11 +22,11 @@ import grpc.aio
 from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
 from kvclient._tracing import Metadata
 from kvclient.authenticated import authenticated
-from kvclient.credentials import Credentials
+from kvcommon.credentials import Credentials
 from kvclient.errors import InvalidArgument
-from kvclient.transport import async_channel
+from kvcommon.transport import async_channel
 from kvclient.types import Bytes
-from kvclient.watch_stream import AsyncWatchStream
+from kvcommon.watch_stream import AsyncWatchStream
 
 Channel = grpc.aio.Channel
 WatchStream = AsyncWatchStream

@@ -21,11 +21,11 @@ import grpc
 from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
 from kvclient._tracing import Metadata
 from kvclient.authenticated import authenticated
-from kvclient.credentials import Credentials
+from kvcommon.credentials import Credentials
 from kvclient.errors import InvalidArgument
-from kvclient.transport import blocking_channel
+from kvcommon.transport import blocking_channel
 from kvclient.types import Bytes
-from kvclient.watch_stream import BlockingWatchStream
+from kvcommon.watch_stream import BlockingWatchStream
 
 Channel = grpc.Channel
 WatchStream = BlockingWatchStream

@@ -12,8 +12,8 @@ from kvclient._lease_requests import grant_call
 from kvclient._requests import key_bytes
 from kvclient._sync.renewals import LeaseState, Part
 from kvclient.errors import DeadlineExceeded, LeaseEnded
-from kvclient.hashing import shard_of
-from kvclient.lease_rules import boot_time
+from kvcommon.hashing import shard_of
+from kvcommon.lease_ids import boot_time
 from kvclient.types import Bytes
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ from kvclient._backend.channels import process_lock
 from kvclient._requests import invalid
 from kvclient._sync.following import Follower
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvclient.types import Bytes, KeyValue, key_value_from
 
 if TYPE_CHECKING:

@@ -28,7 +28,7 @@ from kvclient._lease_requests import RENEW_LEASES_MAX, renew_call, revoke_call
 from kvclient._requests import Call
 from kvclient._sync.pool import ConnectionPool
 from kvclient.errors import ClientClosed, InvalidArgument, KvError, PermissionDenied, Unauthenticated, Unsupported
-from kvclient.lease_rules import boot_time, holds_until, shard_of_lease
+from kvcommon.lease_ids import boot_time, holds_until, shard_of_lease
 from kvclient.uri import ClusterUri
 
 logger = logging.getLogger("kvclient")

@@ -13,7 +13,7 @@ from collections import Counter, deque
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvclient.histogram import rank
+from kvcommon.histogram import rank
 from kvctl.bench.hdr_log import HdrLog
 from kvctl.bench.latency import Latency, Summary
 from kvctl.bench.plan import KINDS, Plan

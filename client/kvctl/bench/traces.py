@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor
 from opentelemetry.sdk.trace.sampling import Decision, Sampler, SamplingResult
 from opentelemetry.trace import get_current_span
 
-from kvclient.otlp_json import JsonLinesExporter
+from kvcommon.otlp_json import JsonLinesExporter
 from kvctl.bench.plan import Plan
 
 SPANS_WAITING_MAX = 8_192

@@ -51,7 +51,7 @@ def backup(
 
 
 def _save(call: Call, file: str, rate: float, hold_ms: int) -> Answer:
-    from kvclient.backup_file import encoded
+    from kvcommon.backup_format import encoded
     from kvctl.cut import Cut
 
     if file == "-" and sys.stdout.isatty():
@@ -76,7 +76,7 @@ def _save(call: Call, file: str, rate: float, hold_ms: int) -> Answer:
 
 
 def _verify(call: Call, file: str, max_age: float | None) -> Answer:
-    from kvclient.backup_file import BackupFile, BadBackup
+    from kvcommon.backup_format import BackupFile, BadBackup
 
     try:
         with reading(file) as source, pace("Reading", "key", call.as_json) as done:

@@ -62,7 +62,7 @@ def _open(place: Path) -> Authority:
 
 
 def _listed(authority: Authority, names: list[str] | None, *notes: str) -> Answer:
-    from kvclient.expiry import DAY_S, most_urgent
+    from kvcommon.credential_expiry import DAY_S, most_urgent
 
     now = time.time()
     rows: list[list[object]] = []
@@ -95,7 +95,7 @@ def new(
     trust_domain: TrustDomain = "",
 ) -> Answer:
     """Write all that a secure cluster needs: an authority, the user admin, and each node's configuration and certificate."""
-    from kvclient.addresses import is_loopback
+    from kvcommon.addresses import is_loopback
     from kvctl.authority import Authority, alternative_names
 
     cluster_id, members = place.resolve().name, dict[str, str]()

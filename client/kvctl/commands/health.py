@@ -172,7 +172,7 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
 
 def _certificate_warning(answer: cluster_pb2.StatusResponse) -> str:
     """Return what a node says about its certificates. A node of an older release reports only the seconds that are left."""
-    from kvclient.expiry import Expiry
+    from kvcommon.credential_expiry import Expiry
 
     if answer.HasField("certificate_warning") or not answer.HasField("certificate_expires_s"):
         return answer.certificate_warning

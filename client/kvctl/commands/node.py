@@ -161,7 +161,7 @@ def add(
     A drained node takes shards again.
     """
     from kvapi.v1 import cluster_pb2
-    from kvclient.credentials import Credentials
+    from kvcommon.credentials import Credentials
 
     name, _, address = node.partition("=")
     if not name:

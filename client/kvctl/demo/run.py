@@ -27,7 +27,7 @@ from rich.markup import escape
 
 import kvclient
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
-from kvclient.transport import TRANSPORT_DEFAULT, async_channel
+from kvcommon.transport import TRANSPORT_DEFAULT, async_channel
 from kvctl.demo.checks import CONVERGENCE_TIMEOUT_S, NODE_TIMEOUT_S, Checks
 from kvctl.demo.load import BUSY_TAG, Load, longest_gap_s
 from kvctl.demo.story import Story, span

@@ -10,7 +10,7 @@ import itertools
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from kvclient.histogram import Histogram, lower_bound
+from kvcommon.histogram import Histogram, lower_bound
 from kvctl.report import palette
 from kvctl.report.markup import NOTHING, Markup, join, number, percent, tag, tip
 from kvctl.report.model import Kind, OverTime

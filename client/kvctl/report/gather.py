@@ -10,7 +10,7 @@ import json
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from kvclient.histogram import Histogram, merged
+from kvcommon.histogram import Histogram, merged
 from kvctl.availability.clients import of_clients
 from kvctl.availability.model import Availability, SuccessRate
 from kvctl.availability.outcomes import success_rates

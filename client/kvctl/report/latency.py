@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from kvclient.histogram import Histogram, summarize
+from kvcommon.histogram import Histogram, summarize
 from kvctl.report import charts, palette
 from kvctl.report.markup import Markup, join, tag
 from kvctl.report.model import Kind, Latency, Report

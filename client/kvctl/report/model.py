@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvclient.histogram import Histogram
+from kvcommon.histogram import Histogram
 from kvctl.availability.model import Availability, SuccessRate
 from kvctl.traces.critical_path import Part
 from kvctl.traces.explain import Explanation

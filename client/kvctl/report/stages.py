@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from kvclient.histogram import Histogram
+from kvcommon.histogram import Histogram
 from kvctl.report import charts, palette
 from kvctl.report.latency import FIGURES, figures, nothing_known
 from kvctl.report.markup import NOTHING, Markup, join, tag

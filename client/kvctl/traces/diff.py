@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from kvclient.histogram import rank
+from kvcommon.histogram import rank
 from kvctl.traces.words import duration_words, signed_words
 
 COUNT_MIN = 8

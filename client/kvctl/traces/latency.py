@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from kvclient.histogram import Histogram, SeriesKey, Summary, merged, series_from_pb, summarize
+from kvcommon.histogram import Histogram, SeriesKey, Summary, merged, series_from_pb, summarize
 from kvctl.failures import Failure
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ import grpc
 from google.protobuf import text_format
 
 from kvapi.v1 import access_pb2, cluster_pb2, kv_pb2, members_pb2
-from kvclient.addresses import redact_message
-from kvclient.credentials import TOKEN_FORM
+from kvcommon.addresses import redact_message
+from kvcommon.credentials import TOKEN_FORM
 from kvnode import limits
 from kvnode.api.validation import kv
 from kvnode.api.auth import policy

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
-from kvclient.lease_rules import OWNER_SHIFT
+from kvcommon.lease_ids import OWNER_SHIFT
 from kvnode import limits
 from kvnode.api.validation import txn, kv
 from kvnode.errors import PermissionDenied, Unavailable

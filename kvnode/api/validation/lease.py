@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvapi.v1 import kv_pb2, two_phase_commit_pb2
-from kvclient.hashing import hashed_part
-from kvclient.lease_rules import shard_of_lease
+from kvcommon.hashing import hashed_part
+from kvcommon.lease_ids import shard_of_lease
 from kvnode import cluster_version, limits
 from kvnode.api.validation import kv
 from kvnode.api.validation.txn import inside

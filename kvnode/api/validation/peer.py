@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, replication_pb2, two_phase_commit_pb2
-from kvclient.addresses import WrongAddress, host_and_port
+from kvcommon.addresses import WrongAddress, host_and_port
 from kvnode import limits
 from kvnode.api.validation import lease, txn, kv
 from kvnode.errors import InvalidRequest, StaleShardMap

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from kvapi.v1 import kv_pb2, message_pb2
-from kvclient.histogram import Histogram, merged
+from kvcommon.histogram import Histogram, merged
 from kvnode import __version__, limits
 from kvnode.observability.metrics import definitions as families
 from kvnode.observability.gc_pauses import GcPauses

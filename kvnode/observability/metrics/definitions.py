@@ -14,7 +14,7 @@ DURATION_BOUNDS_US = (
     *(100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000),
     *(1_000_000, 2_500_000, 5_000_000, 10_000_000),
 )
-"""Upper bounds of a duration's buckets, microseconds. They count whole buckets of `kvclient.histogram`: a value within 1/32 of
+"""Upper bounds of a duration's buckets, microseconds. They count whole buckets of `kvcommon.histogram`: a value within 1/32 of
 a bound may count above it."""
 COUNT_BOUNDS = tuple(1 << power for power in range(13))
 """Of the sizes of batches."""

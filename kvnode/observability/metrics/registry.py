@@ -16,7 +16,7 @@ from prometheus_client import CollectorRegistry, GCCollector, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.exposition import choose_encoder
 
-from kvclient.histogram import Histogram
+from kvcommon.histogram import Histogram
 from kvnode.observability.metrics import definitions as families
 from kvnode.observability.metrics.definitions import FAMILIES, Family
 from kvnode.observability.metrics.collectors import LogTimes, Reading, Recorder, Sources, read_all

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import structlog
 from prometheus_client import make_wsgi_app
 
-from kvclient.addresses import as_target
+from kvcommon.addresses import as_target
 from kvnode.limits import METRICS_CONNECTIONS_MAX as CONNECTIONS_MAX
 from kvnode.observability.metrics.collectors import Reading
 from kvnode.observability.metrics.registry import Exposition, Metrics

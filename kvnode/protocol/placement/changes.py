@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from kvapi.v1 import cluster_pb2, members_pb2
-from kvclient.addresses import WrongAddress, host_and_port
+from kvcommon.addresses import WrongAddress, host_and_port
 from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest
 from kvnode.protocol.placement.cluster_map import (

@@ -9,7 +9,7 @@ import pytest_asyncio
 
 import kvclient
 from kvclient._backend import async_ as backend
-from kvclient.transport import TRANSPORTS, async_channel
+from kvcommon.transport import TRANSPORTS, async_channel
 from kvclient.uri import parse_uri
 from tests.support.fake_cluster import FakeCluster, Unadventurous
 

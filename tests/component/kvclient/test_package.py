@@ -31,7 +31,7 @@ def test_imports_only_what_the_thin_wheel_depends_on() -> None:
             elif isinstance(node, ast.ImportFrom):
                 assert node.level == 0
                 roots.add((node.module or "").partition(".")[0])
-        assert "kvclient.certificates" not in path.read_text(encoding="utf-8"), path
+        assert "kvcommon.certificates" not in path.read_text(encoding="utf-8"), path
         if path.name == "certificates.py":  # For kvctl and nodes, which have it.
             roots.remove("cryptography")
         assert roots - set(sys.stdlib_module_names) <= ALLOWED, path

@@ -13,8 +13,8 @@ import pytest
 import kvclient
 from kvclient import errors
 from kvclient._backend import sync
-from kvclient.credentials import PLAIN
-from kvclient.transport import TRANSPORTS
+from kvcommon.credentials import PLAIN
+from kvcommon.transport import TRANSPORTS
 from tests.support.fake_cluster import FakeCluster, Fault
 
 NAMES = {"kvwire": "kvwire", "grpcio": "grpc-c"}

@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from kvclient import Delete, Get, Key, Put, Range, errors
-from kvclient.hashing import anchor_key
+from kvcommon.hashing import anchor_key
 from tests.support.fake_cluster import CONFLICT, NO_LEADER, FakeCluster, Fault, parse_token
 
 

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 import kvclient
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvctl.demo.transfers import SUCCESS, TELLERS, TOTAL, Transfer, Transfers
 from tests.support.fake_cluster import OUTCOME_UNKNOWN, FakeCluster, Fault, Refusal
 from tests.support.fake_network import run_on_fake_network

@@ -10,7 +10,7 @@ import pytest
 
 from kvapi.v1.kv_pb2 import CONSISTENCY_STRONG
 from kvapi.v1.observability_pb2 import LatencyResponse
-from kvclient.histogram import Histogram
+from kvcommon.histogram import Histogram
 from kvctl.commands import stats
 from kvctl.commands.stats import ROWS
 from kvctl.metrics_text import NodeMetrics

@@ -17,7 +17,7 @@ from kvapi.v1 import failure_detection_pb2 as fd
 from kvapi.v1 import failure_detection_pb2_grpc as fd_grpc
 from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, replication_pb2, replication_pb2_grpc
 from kvclient.errors import KvError, Unavailable
-from kvclient.transport import TRANSPORTS
+from kvcommon.transport import TRANSPORTS
 from kvnode.grpc_status import abort
 from kvnode.errors import NotLeader
 from kvnode.observability.rpc import HOPS

@@ -17,9 +17,9 @@ import structlog
 import kvwire
 from kvapi.v1 import access_pb2
 from kvclient import Credentials
-from kvclient.credentials import ANY_NODE
-from kvclient.tls_errors import explain_tls_failure
-from kvclient.transport import TRANSPORTS, async_channel
+from kvcommon.credentials import ANY_NODE
+from kvcommon.tls_errors import explain_tls_failure
+from kvcommon.transport import TRANSPORTS, async_channel
 from kvctl.authority import Authority
 from kvctl.unreachable import look_at
 from kvnode.api.listener import Port

@@ -17,9 +17,10 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 
 import kvclient
 import kvwire
-from kvclient import Credentials, authenticated, x509
+from kvclient import Credentials, authenticated
+from kvcommon import x509
 from kvclient.errors import InvalidArgument
-from kvclient.transport import async_channel
+from kvcommon.transport import async_channel
 from kvnode.config.settings import Config, ConfigError
 from kvnode.security.tls import Tls
 from tests.support.credentials import TOKEN, config_with, diagnosis

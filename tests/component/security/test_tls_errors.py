@@ -19,9 +19,9 @@ import kvwire
 from kvclient import Credentials, KvError
 from kvclient._status import CONNECT_FAILED, error_from, failure_of_rpc_error
 from kvclient.authenticated import authenticated
-from kvclient.credentials import ANY_NODE, PLAIN
+from kvcommon.credentials import ANY_NODE, PLAIN
 from kvclient.errors import InvalidArgument
-from kvclient.transport import TRANSPORTS, async_channel
+from kvcommon.transport import TRANSPORTS, async_channel
 from kvnode.doctor.probe import Silence, ask
 from tests.support.pki import DAY, Issued
 

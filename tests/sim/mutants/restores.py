@@ -45,7 +45,7 @@ MUTANTS = (
         "verify-ignores-the-trailer",
         "A file that lacks a whole chunk verifies, because each remaining record has a correct checksum.",
         ("backup",),
-        (Change("kvclient.backup_file", "if record.trailer != expected:", "if False:"),),
+        (Change("kvcommon.backup_format", "if record.trailer != expected:", "if False:"),),
     ),
     Mutant(
         "export-includes-leased-keys",

@@ -7,7 +7,7 @@ import io
 import pytest
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
-from kvclient.backup_file import BackupFile, BadBackup, encoded
+from kvcommon.backup_format import BackupFile, BadBackup, encoded
 
 HEADER = BackupHeader(cluster_id="orders", cut=[7])
 CHUNKS = [

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from pydantic import ValidationError
 
-from kvclient.transport import TRANSPORTS
+from kvcommon.transport import TRANSPORTS
 from kvnode.config.sources import _OF_KUBERNETES
 from kvnode.config.settings import Cluster, Config, ConfigError, Node
 from kvnode.process.command import main, split_settings

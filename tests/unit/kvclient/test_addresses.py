@@ -7,7 +7,7 @@ import re
 import pytest
 from pydantic import TypeAdapter, ValidationError
 
-from kvclient.addresses import WrongAddress, as_target, host_and_port
+from kvcommon.addresses import WrongAddress, as_target, host_and_port
 from kvclient.errors import InvalidArgument
 from kvclient.uri import parse_uri
 from kvctl.command import parse_endpoints

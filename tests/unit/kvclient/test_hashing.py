@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvapi.v1 import kv_pb2
 from kvclient.expressions import Delete, Get, Key, Operation, Put, Range
-from kvclient.hashing import anchor_key, hashed_part, shard_of
+from kvcommon.hashing import anchor_key, hashed_part, shard_of
 
 KEYS = st.lists(st.sampled_from([b"{", b"}", b"a", b"b", b"\xff", b"user"]), max_size=8).map(b"".join)
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvclient.histogram import VALUE_US_MAX, Histogram, lower_bound, merged, rank, summarize
+from kvcommon.histogram import VALUE_US_MAX, Histogram, lower_bound, merged, rank, summarize
 
 durations = st.lists(st.integers(min_value=0, max_value=VALUE_US_MAX), max_size=200)
 

@@ -16,7 +16,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExportResult
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.trace import Link, SpanKind, Status, StatusCode
 
-from kvclient.otlp_json import JsonLinesExporter, encode
+from kvcommon.otlp_json import JsonLinesExporter, encode
 
 
 def recorded() -> list[ReadableSpan]:

@@ -11,7 +11,7 @@ from kvclient import errors
 from kvclient._requests import get_call, put_call
 from kvclient._routing import Router
 from kvclient._status import CONNECTION_LOST, unknown
-from kvclient.hashing import KEY_HASH
+from kvcommon.hashing import KEY_HASH
 from kvclient.types import Consistency
 from tests.support.fake_cluster import Unadventurous
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvclient.certificates import read_certificates
+from kvcommon.certificates import read_certificates
 from kvctl.authority import Authority
 from kvctl.failures import Failure
 from kvnode.config.settings import Config

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from kvclient.lease_rules import holds_until
+from kvcommon.lease_ids import holds_until
 from kvnode.protocol.lease_clock import STEP_MAX, LeaseClock, expiry
 
 TTL_MS = 2_000

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import failure_detection_pb2, kv_pb2, replication_pb2
-from kvclient.hashing import shard_of, shards_of_prefix
+from kvcommon.hashing import shard_of, shards_of_prefix
 from kvnode.errors import DeadlineExpired, InvalidRequest, NoLeader, NotLeader, OutcomeUnknown, SessionLost, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.routing import range_router

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 
 from kvapi.v1 import access_pb2, kv_pb2
 from kvapi.v1.members_pb2 import ClusterMap
-from kvclient.expiry import DAY_S, Urgency
-from kvclient.lease_rules import OWNER_MAX
+from kvcommon.credential_expiry import DAY_S, Urgency
+from kvcommon.lease_ids import OWNER_MAX
 from kvnode.api.auth.policy import OPERATIONS
 from kvnode.config.settings import Security
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied, Unauthenticated, Unavailable

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvapi.v1 import kv_pb2, observability_pb2
-from kvclient.histogram import Histogram, rank
+from kvcommon.histogram import Histogram, rank
 from kvctl.traces.latency import NodeLatency, Snapshot, latency_of_traces
 from kvctl.traces.store import TraceStore
 from tests.component.kvctl.admin_cluster import AdminCluster

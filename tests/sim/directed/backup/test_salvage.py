@@ -8,7 +8,7 @@ import itertools
 import pytest
 
 from kvclient import AsyncClient, Put
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvnode.backup.salvage import Remains, Salvage
 from kvnode.errors import UnusableDirectory
 from kvnode.runtime.wal_replay import replay

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvclient import AsyncClient, Get, Increment, Key, LeaseEnded, Put, errors
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from kvnode import limits
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 

@@ -11,8 +11,8 @@ from prometheus_client import Metric
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
 from kvapi.v1 import kv_pb2
-from kvclient.expiry import Expiry
-from kvclient.histogram import Histogram
+from kvcommon.credential_expiry import Expiry
+from kvcommon.histogram import Histogram
 from kvnode.node import Node
 from kvnode.observability.gc_pauses import GcPauses
 from kvnode.observability.loop_lag import LoopLag

@@ -8,7 +8,7 @@ from itertools import count, islice
 import pytest
 
 from kvclient import AsyncClient
-from kvclient.hashing import shard_of
+from kvcommon.hashing import shard_of
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, limit
 from tests.sim.directed.space.test_pending_writes import assert_reserve_is_left

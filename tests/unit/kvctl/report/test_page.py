@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvclient.histogram import summarize
+from kvcommon.histogram import summarize
 from kvctl.availability.outcomes import success_rates
 from kvctl.report import gather
 from kvctl.report.model import Happening, Kind, Latency, Member, Report, Slow, Sources

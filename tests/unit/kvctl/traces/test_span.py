@@ -11,7 +11,7 @@ from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor, SpanExporter, SpanExportResult
 from opentelemetry.trace import Link, SpanKind, Status, StatusCode
 
-from kvclient.otlp_json import as_line
+from kvcommon.otlp_json import as_line
 from kvctl.traces.span import NotTraces, Span, decode_line
 
 
@@ -37,7 +37,7 @@ def _decoded(**fields: Any) -> Span:
 
 
 def test_span_that_the_sdk_exports_comes_back_whole() -> None:
-    """Ids, kind, times, attributes, links, status and process survive the way through `kvclient.otlp_json`."""
+    """Ids, kind, times, attributes, links, status and process survive the way through `kvcommon.otlp_json`."""
     collected = _Collected()
     provider = TracerProvider(resource=Resource({"service.name": "kvnode", "service.instance.id": "n1"}))
     provider.add_span_processor(SimpleSpanProcessor(collected))

@@ -9,9 +9,9 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
-from kvclient.chains import cluster_authorities
-from kvclient.credentials import ANY_NODE, AUTHORITIES, CERTIFICATE, DIRECTORY_VARIABLE, Credentials
-from kvclient.x509 import GRPCIO_KEY_TYPES, chain_with_root, describe_certificates
+from kvcommon.cert_chain import cluster_authorities
+from kvcommon.credentials import ANY_NODE, AUTHORITIES, CERTIFICATE, DIRECTORY_VARIABLE, Credentials
+from kvcommon.x509 import GRPCIO_KEY_TYPES, chain_with_root, describe_certificates
 
 
 class TlsProblem(NamedTuple):

@@ -15,11 +15,11 @@ from typing import Any, cast
 import grpc
 import grpc.aio
 
-from kvclient.addresses import as_target
-from kvclient.chains import cluster_authorities, own_authorities
-from kvclient.credentials import PLAIN, Credentials, node_dns_name
+from kvcommon.addresses import as_target
+from kvcommon.cert_chain import cluster_authorities, own_authorities
+from kvcommon.credentials import PLAIN, Credentials, node_dns_name
 from kvclient.errors import InvalidArgument
-from kvclient.x509 import describe_certificates
+from kvcommon.x509 import describe_certificates
 
 TRANSPORTS = ("kvwire", "grpcio")
 TRANSPORT_DEFAULT = "kvwire"

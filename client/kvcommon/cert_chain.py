@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from typing import Protocol, Self, TypeVar
 
-from kvclient.expiry import Expiry
+from kvcommon.credential_expiry import Expiry
 
 
 class Link(Protocol):

@@ -13,9 +13,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from kvclient.addresses import redact_message
+from kvcommon.addresses import redact_message
 from kvclient.errors import InvalidArgument
-from kvclient.x509 import GRPCIO_KEY_TYPES, KEY_TYPES, RSA_BITS_MIN, describe_certificates
+from kvcommon.x509 import GRPCIO_KEY_TYPES, KEY_TYPES, RSA_BITS_MIN, describe_certificates
 
 FILES = AUTHORITIES, CERTIFICATE, KEY, TOKEN = "ca.crt", "tls.crt", "tls.key", "token"
 DIRECTORY_VARIABLE, TOKEN_VARIABLE = "KVCLIENT_CREDENTIALS", "KVCLIENT_TOKEN"

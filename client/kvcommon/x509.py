@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from typing import NamedTuple
 
-from kvclient.chains import trust_path
+from kvcommon.cert_chain import trust_path
 
 GRPCIO_KEY_TYPES = ("RSA", "ECDSA P-256", "ECDSA P-384")
 """The keys with which grpcio completes a handshake, as a client or as a server."""

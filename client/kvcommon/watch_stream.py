@@ -13,7 +13,7 @@ import grpc
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient._status import error_from, failure_of_rpc_error
 from kvclient.errors import KvError, Unavailable
-from kvclient.feeds import OnEnd, OnResponse
+from kvcommon.watch_client import OnEnd, OnResponse
 
 
 class AsyncWatchStream:

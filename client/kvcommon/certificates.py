@@ -12,7 +12,7 @@ from typing import Any
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
-from kvclient.credentials import trust_domains
+from kvcommon.credentials import trust_domains
 from kvwire.core.pem import certificates_der
 
 URI = re.compile(r"kvnode:(node|user):([A-Za-z0-9][A-Za-z0-9_.@-]{0,62})")

@@ -1,0 +1,1 @@
+"""Code that the server, the SDK and kvctl share. This package is not a public API."""
