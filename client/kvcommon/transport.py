@@ -41,7 +41,7 @@ def async_channel(
     transport: str, target: str, options: Sequence[tuple[str, Any]] = (), credentials: Credentials = PLAIN, node: str = ""
 ) -> grpc.aio.Channel:
     """A channel to "host:port"; it connects with its first call. `transport`: one of `TRANSPORTS`. With TLS the other side must
-    show the certificate of `node`, or of any node. Tokens are `kvclient.authenticated`'s affair."""
+    show the certificate of `node`, or of any node. Tokens are `kvclient._auth_channel`'s affair."""
     if transport == "grpcio":
         return cast(grpc.aio.Channel, _open(grpc.aio, grpc, target, options, credentials, node))
     import kvwire  # A command that makes no call does not have to load it.

@@ -8,7 +8,7 @@ from typing import Any, Self
 
 import grpc
 
-from kvclient.authenticated import authenticated
+from kvclient._auth_channel import authenticated
 from kvcommon.credentials import Credentials
 from kvclient.errors import InvalidArgument
 from kvcommon.transport import blocking_channel

@@ -236,7 +236,7 @@ def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -
     """Return the failure that a failed call means. `channel` carried the call to the node at `address`."""
     from google.rpc import error_details_pb2, status_pb2
 
-    from kvclient.authenticated import credentials_of
+    from kvclient._auth_channel import credentials_of
     from kvclient.errors import TLS_ADVICE
     from kvcommon.tls_errors import explain_tls_failure
 

@@ -17,7 +17,7 @@ import pytest
 
 import kvclient
 from kvclient import errors
-from kvclient._sync import renewals
+from kvclient._sync import keepalive
 from kvcommon.transport import TRANSPORTS
 from kvctl.playground.cluster import Playground
 from tests.support import harness
@@ -141,7 +141,7 @@ def test_renewal_that_hangs_in_the_transport_is_replaced(
     node: Playground, transport: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its thread stays blocked, and the lock is renewed on a new connection."""
-    monkeypatch.setattr(renewals, "RENEW_TIMEOUT_S_MAX", 0.5)
+    monkeypatch.setattr(keepalive, "RENEW_TIMEOUT_S_MAX", 0.5)
     unblock = threading.Event()
     with harness.connect_sync(node, transport) as kv, kv.lock("hanging", ttl=6):
         connection = kv._renewals.pool.get(node.endpoints[0])

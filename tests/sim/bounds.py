@@ -9,7 +9,7 @@ import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvclient._async import following
+from kvclient._async import subscription
 from kvnode import limits
 from kvnode.shard import client_sessions
 from kvnode.watch import watcher, scan
@@ -29,7 +29,7 @@ SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
     (limits, "FORWARDS_IN_FLIGHT_MAX", (2, 8)),
     (limits, "TRANSACTIONS_COORDINATED_MAX", (4, 16)),
     (limits, "WATCH_PAGE_EVENTS_MAX", (1, 1, 3)),
-    (following, "CREDIT", (4 * 1024, 32 * 1024)),
+    (subscription, "CREDIT", (4 * 1024, 32 * 1024)),
     (watcher, "LOOKS_MAX", (1, 8)),
     (scan, "LOOKS_MAX", (2, 8)),
     (limits, "EXPIRE_MAX", (2, 4)),

@@ -21,7 +21,7 @@ from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, AsyncSession, Compare, Consistency, Delete, Get, Key, Operation, Put, Range, errors, parse_uri
 from kvclient import types as sdk
 from kvclient._backend import async_ as backend
-from kvclient.authenticated import authenticated
+from kvclient._auth_channel import authenticated
 from kvcommon.credentials import Credentials
 from kvnode.errors import CompareFailed, KvnodeError
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
-from kvclient._async.ticket import Ticket, queue_name, this_process, wait_in_queue
+from kvclient._async.lock_key import Ticket, queue_name, this_process, wait_in_queue
 from kvclient._lease_requests import LEASE_TTL_S
 from kvclient._requests import RANGE_LIMIT_MAX
 from kvclient.expressions import Key, Put

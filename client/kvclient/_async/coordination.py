@@ -8,8 +8,8 @@ from typing import Literal
 from kvclient._async.barrier import Party
 from kvclient._async.lease import AsyncLease
 from kvclient._async.lock import AsyncLock, LockOptions
-from kvclient._async.ticket import line_prefix
-from kvclient._async.watching import Watching
+from kvclient._async.lock_key import line_prefix
+from kvclient._async.watch_api import Watching
 from kvclient._lease_requests import LEASE_TTL_S, Duration, leases_call, revoke_call, seconds
 from kvclient._requests import RANGE_LIMIT_MAX, TIMEOUT_S_MAX, invalid, quoted, value_bytes
 from kvclient.types import Bytes, KeyValue, LeaseStatus

@@ -7,7 +7,7 @@ import time
 from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
-from kvclient._async.renewals import LeaseState, Part
+from kvclient._async.keepalive import LeaseState, Part
 from kvclient._lease_requests import grant_call
 from kvclient._requests import key_bytes
 from kvclient.errors import DeadlineExceeded, LeaseEnded

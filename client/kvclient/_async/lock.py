@@ -18,7 +18,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from kvclient._async.lease import Lost
-from kvclient._async.ticket import Ticket, queue_name, read_queue, this_process, wait_in_queue
+from kvclient._async.lock_key import Ticket, queue_name, read_queue, this_process, wait_in_queue
 from kvclient._backend import async_ as _backend
 from kvclient._lease_requests import Duration, seconds
 from kvclient._requests import TIMEOUT_S_MAX, invalid

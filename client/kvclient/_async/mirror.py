@@ -14,7 +14,7 @@ from copy import copy
 from typing import TYPE_CHECKING, Self
 
 from kvapi.v1 import kv_pb2
-from kvclient._async.following import Follower
+from kvclient._async.subscription import Follower
 from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import process_lock
 from kvclient._requests import invalid

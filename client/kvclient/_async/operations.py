@@ -13,7 +13,7 @@ from typing import Any, ClassVar, TypeVar, overload
 
 from kvclient import _requests as requests
 from kvclient import _retry, types
-from kvclient._async import many
+from kvclient._async import bulk
 from kvclient._async.batch import AsyncBatch
 from kvclient._async.lease import AsyncLease
 from kvclient._async.transaction import AsyncTransaction, Line
@@ -208,7 +208,7 @@ class AsyncOperations:
             content = requests.content(requests.MISSING, value) if json else value
             return expiring(requests.put_call(key, content, level, None, None), ttl, None, keep_ttl)
 
-        return await many.put_many(self, items, encode, timeout)
+        return await bulk.put_many(self, items, encode, timeout)
 
     async def compare_and_set(
         self,
@@ -279,7 +279,7 @@ class AsyncOperations:
                 else "is empty: that is every key there is; if so, add all_keys=True"
             )
             raise invalid("prefix", hint)
-        return await many.delete_prefix(self, prefix, level, timeout)
+        return await bulk.delete_prefix(self, prefix, level, timeout)
 
     async def increment(
         self,
@@ -344,7 +344,7 @@ class AsyncOperations:
             max_staleness=max_staleness,
             timeout=timeout,
         )
-        return many.read_range(read_page, limit, PAGE_ITEMS)
+        return bulk.read_range(read_page, limit, PAGE_ITEMS)
 
     async def range_page(
         self,

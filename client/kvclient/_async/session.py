@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar
 
 from kvapi.v1 import kv_pb2
 from kvclient._async.operations import AsyncOperations
-from kvclient._async.watching import Watching
+from kvclient._async.watch_api import Watching
 from kvclient._backend import async_ as _backend
 from kvclient._requests import OPERATION, RANGE, TXN, TXN_READ_ONLY, Call, token_bytes
 from kvclient._session import SessionToken

@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
 from kvapi.v1 import kv_pb2
-from kvclient._async.following import Follower
+from kvclient._async.subscription import Follower
 from kvclient.changes import Change, Resync, change_from
 from kvclient.errors import ClientClosed
 

@@ -20,7 +20,7 @@ import grpc
 
 from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
 from kvclient._tracing import Metadata
-from kvclient.authenticated import authenticated
+from kvclient._auth_channel import authenticated
 from kvcommon.credentials import Credentials
 from kvclient.errors import InvalidArgument
 from kvcommon.transport import blocking_channel

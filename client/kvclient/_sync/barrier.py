@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from kvclient._lease_requests import LEASE_TTL_S
 from kvclient._requests import RANGE_LIMIT_MAX
-from kvclient._sync.ticket import Ticket, queue_name, this_process, wait_in_queue
+from kvclient._sync.lock_key import Ticket, queue_name, this_process, wait_in_queue
 from kvclient.expressions import Key, Put
 
 if TYPE_CHECKING:

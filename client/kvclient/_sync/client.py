@@ -35,18 +35,18 @@ from kvclient._lease_requests import LEASES
 from kvclient._request_ids import RequestIds
 from kvclient._requests import LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
 from kvclient._routing import Router
-from kvclient._search import Search
+from kvclient._discovery import Search
 from kvclient._statistics import Counters
-from kvclient._sync.admission import Admissions
+from kvclient._sync.limiter import Admissions
 from kvclient._sync.coordination import Coordination
-from kvclient._sync.following import Streams
-from kvclient._sync.group import Group
+from kvclient._sync.subscription import Streams
+from kvclient._sync.batch_executor import Group
 from kvclient._sync.operations import Operations
 from kvclient._sync.pool import ConnectionPool
-from kvclient._sync.renewals import Renewals
+from kvclient._sync.keepalive import Renewals
 from kvclient._sync.session import Session
 from kvclient._tracing import Recording, Tracing
-from kvclient._window import Admission
+from kvclient._concurrency_limit import Admission
 from kvclient.errors import ClientClosed, KvError, SessionExpired, Unavailable, Unsupported
 from kvclient.types import Bytes
 from kvclient.uri import ClusterUri

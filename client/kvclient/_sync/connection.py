@@ -22,7 +22,7 @@ from kvclient import _tracing
 from kvclient._backend import sync as _backend
 from kvclient._backend.channels import ChannelClosed
 from kvclient._health import NodeHealth
-from kvclient._lane import DONE, Lane, Ticket
+from kvclient._batcher import DONE, Lane, Ticket
 from kvclient._requests import BATCH, GET, Call, topology_call
 from kvclient._status import error_from, failure_of_operation, failure_of_rpc_error, unknown
 from kvclient._tracing import Departure, Place

@@ -11,8 +11,8 @@ from kvclient._requests import RANGE_LIMIT_MAX, TIMEOUT_S_MAX, invalid, quoted, 
 from kvclient._sync.barrier import Party
 from kvclient._sync.lease import Lease
 from kvclient._sync.lock import Lock, LockOptions
-from kvclient._sync.ticket import line_prefix
-from kvclient._sync.watching import Watching
+from kvclient._sync.lock_key import line_prefix
+from kvclient._sync.watch_api import Watching
 from kvclient.types import Bytes, KeyValue, LeaseStatus
 
 TTL_S = 15.0

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Self
 
 from kvclient._lease_requests import grant_call
 from kvclient._requests import key_bytes
-from kvclient._sync.renewals import LeaseState, Part
+from kvclient._sync.keepalive import LeaseState, Part
 from kvclient.errors import DeadlineExceeded, LeaseEnded
 from kvcommon.hashing import shard_of
 from kvcommon.lease_ids import boot_time

@@ -22,7 +22,7 @@ from kvclient._backend import sync as _backend
 from kvclient._lease_requests import Duration, seconds
 from kvclient._requests import TIMEOUT_S_MAX, invalid
 from kvclient._sync.lease import Lost
-from kvclient._sync.ticket import Ticket, queue_name, read_queue, this_process, wait_in_queue
+from kvclient._sync.lock_key import Ticket, queue_name, read_queue, this_process, wait_in_queue
 from kvclient.errors import ClientClosed, LockTimeout
 from kvclient.expressions import Compare, Key
 

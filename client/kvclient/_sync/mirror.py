@@ -18,7 +18,7 @@ from kvapi.v1 import kv_pb2
 from kvclient._backend import sync as _backend
 from kvclient._backend.channels import process_lock
 from kvclient._requests import invalid
-from kvclient._sync.following import Follower
+from kvclient._sync.subscription import Follower
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
 from kvcommon.hashing import shard_of
 from kvclient.types import Bytes, KeyValue, key_value_from

@@ -17,7 +17,7 @@ from kvclient import _retry, types
 from kvclient._backend import sync as _backend
 from kvclient._lease_requests import Duration, expiring
 from kvclient._requests import Call, invalid, quoted, read_level
-from kvclient._sync import many
+from kvclient._sync import bulk
 from kvclient._sync.batch import Batch
 from kvclient._sync.lease import Lease
 from kvclient._sync.transaction import Line, Transaction
@@ -209,7 +209,7 @@ class Operations:
             content = requests.content(requests.MISSING, value) if json else value
             return expiring(requests.put_call(key, content, level, None, None), ttl, None, keep_ttl)
 
-        return many.put_many(self, items, encode, timeout)
+        return bulk.put_many(self, items, encode, timeout)
 
     def compare_and_set(
         self,
@@ -280,7 +280,7 @@ class Operations:
                 else "is empty: that is every key there is; if so, add all_keys=True"
             )
             raise invalid("prefix", hint)
-        return many.delete_prefix(self, prefix, level, timeout)
+        return bulk.delete_prefix(self, prefix, level, timeout)
 
     def increment(
         self,
@@ -345,7 +345,7 @@ class Operations:
             max_staleness=max_staleness,
             timeout=timeout,
         )
-        return many.read_range(read_page, limit, PAGE_ITEMS)
+        return bulk.read_range(read_page, limit, PAGE_ITEMS)
 
     def range_page(
         self,

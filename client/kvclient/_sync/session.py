@@ -15,7 +15,7 @@ from kvclient._requests import OPERATION, RANGE, TXN, TXN_READ_ONLY, Call, token
 from kvclient._session import SessionToken
 from kvclient._session_reads import SessionReads
 from kvclient._sync.operations import Operations
-from kvclient._sync.watching import Watching
+from kvclient._sync.watch_api import Watching
 from kvclient.errors import DeadlineExceeded, KvError
 from kvclient.types import Consistency
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from kvapi.v1 import kv_pb2
-from kvclient._sync.following import Follower
+from kvclient._sync.subscription import Follower
 from kvclient.changes import Change, Resync, change_from
 from kvclient.errors import ClientClosed
 

@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from kvclient import errors
-from kvclient._async.many import BATCH_OPERATIONS_MAX
+from kvclient._async.bulk import BATCH_OPERATIONS_MAX
 from tests.support.fake_cluster import NO_SPACE, FakeCluster, running_cluster
 
 COUNT = 2 * BATCH_OPERATIONS_MAX + 5

@@ -11,7 +11,7 @@ import pytest
 import kvclient
 from kvclient import errors
 from kvclient._backend import sync
-from kvclient._window import UNDER_WAY_AT_FIRST, UNDER_WAY_MAX
+from kvclient._concurrency_limit import UNDER_WAY_AT_FIRST, UNDER_WAY_MAX
 from tests.sim.loop import SimulatedLoop
 from tests.support.fake_cluster import OVERLOADED, FakeCluster, Fault, running_cluster
 from tests.support.fake_network import on_fake_network

@@ -18,7 +18,7 @@ import pytest
 import kvwire
 from kvclient import Credentials, KvError
 from kvclient._status import CONNECT_FAILED, error_from, failure_of_rpc_error
-from kvclient.authenticated import authenticated
+from kvclient._auth_channel import authenticated
 from kvcommon.credentials import ANY_NODE, PLAIN
 from kvclient.errors import InvalidArgument
 from kvcommon.transport import TRANSPORTS, async_channel

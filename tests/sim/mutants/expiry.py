@@ -29,7 +29,7 @@ MUTANTS = (
     _mutant(
         "lock-without-own-ticket",
         "etcd #11456: a waiter whose place is gone gets the lock.",
-        "kvclient._async.ticket",
+        "kvclient._async.lock_key",
         "if not found or found[0].key != key:",
         "if False:",
     ),
@@ -74,7 +74,7 @@ MUTANTS = (
     _mutant(
         "holder-waits-to-be-told",
         "curator #727: a holder that has just woken up takes its lock for held.",
-        "kvclient._async.renewals",
+        "kvclient._async.keepalive",
         "self.late_reason if self.is_late else",
         "self.late_reason if False else",
     ),
@@ -95,7 +95,7 @@ MUTANTS = (
     _mutant(
         "holder-keeps-a-waiters-lease",
         "A holder's lease stays provisional, so the holder never notices that it was not renewed in time.",
-        "kvclient._async.renewals",
+        "kvclient._async.keepalive",
         "        lease.is_provisional = False\n",
         "",
     ),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvclient._lane import OPERATIONS_MAX, QUEUED, RECLAIM_S, SENT, SIZE_BYTES_MAX, WITHDRAWN, Lane, Ticket
+from kvclient._batcher import OPERATIONS_MAX, QUEUED, RECLAIM_S, SENT, SIZE_BYTES_MAX, WITHDRAWN, Lane, Ticket
 from kvclient._requests import get_call, put_call
 from kvclient.types import Consistency
 

@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from kvclient import errors
-from kvclient._search import STAGGER_S, Search
+from kvclient._discovery import STAGGER_S, Search
 from kvclient._status import CONNECT_FAILED
 
 

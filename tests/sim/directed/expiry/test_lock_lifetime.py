@@ -11,7 +11,7 @@ import anyio
 import pytest
 
 from kvclient import AsyncClient, LockLost, LockTimeout, errors
-from kvclient._async.ticket import Ticket
+from kvclient._async.lock_key import Ticket
 from kvclient._requests import Call
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 

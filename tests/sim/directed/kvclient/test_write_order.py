@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvclient import AsyncClient, errors
-from kvclient._async import many
+from kvclient._async import bulk
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
@@ -39,7 +39,7 @@ async def test_last_eventual_write_wins_on_a_node_with_a_slower_clock(
     cluster.cut_off("n3")
     cluster.nodes["n3"].clock_offset_ms += 400
     addresses = iter(cluster.config.cluster.members[name] for name in ("n3", "n2"))
-    monkeypatch.setattr(many, "BATCH_OPERATIONS_MAX", 1)
+    monkeypatch.setattr(bulk, "BATCH_OPERATIONS_MAX", 1)
     with monkeypatch.context() as routing:
         routing.setattr(kv, "_node_for", lambda *_: next(addresses))
         if way == "put_many":

@@ -9,7 +9,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, AsyncWatch, Put, Resync, errors
-from kvclient._async import following
+from kvclient._async import subscription
 from kvnode import limits
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
@@ -111,7 +111,7 @@ async def test_watch_that_is_not_read_holds_up_no_other(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It keeps no more than its credit in this process, and misses nothing."""
-    monkeypatch.setattr(following, "CREDIT", 8 * 1024)
+    monkeypatch.setattr(subscription, "CREDIT", 8 * 1024)
     async with kv.watch("k") as slow, kv.watch("k") as quick:
         for number in range(100):
             await kv.put("k", str(number))
@@ -126,7 +126,7 @@ async def test_snapshot_that_is_read_slowly_keeps_its_history_within_bounds(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Invariant 21: twice the usual memory at most, then it begins again."""
-    monkeypatch.setattr(following, "CREDIT", 1)
+    monkeypatch.setattr(subscription, "CREDIT", 1)
     monkeypatch.setattr(limits, "WATCH_PAGE_EVENTS_MAX", 1)
     watches = cluster.node("n1").watches
     watches.history_size_bytes_max = 100_000
