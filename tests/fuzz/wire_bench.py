@@ -19,7 +19,7 @@ import kvwire
 from kvwire.client.connection import ClientConnection
 from kvwire.core import frames, limits
 from kvwire.core.connection import Connection
-from kvwire.core.link import Link
+from kvwire.core.protocol import Link
 from tests.support.wire_cores import FrameReader
 from tests.wire.clock import VirtualClock
 from tests.wire.pairs import SERVICE, Context, service, stream_stream, stream_unary, unary_stream, unary_unary

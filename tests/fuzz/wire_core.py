@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from kvwire.core.connection import Connection
 from kvwire.core.headers import RequestHead
-from kvwire.core.inbox import Inbox
+from kvwire.core.message_queue import Inbox
 from kvwire.server.connection import ServerConnection
 from tests.fuzz.wire_bench import MESSAGE_BYTES_MAX, STREAMS_MAX, check
 from tests.fuzz.wire_corpus import TO_SERVER

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from kvclient._backend import channels
-from kvwire.core.link import LAST_LOOK_SECONDS
+from kvwire.core.protocol import LAST_LOOK_SECONDS
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.clock import VirtualClock, takes

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvwire.core.link import LAST_LOOK_SECONDS
+from kvwire.core.protocol import LAST_LOOK_SECONDS
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.clock import takes

@@ -15,7 +15,7 @@ from kvwire.core import compression, frames, limits
 from kvwire.core.codes import INTERNAL, OK, RESOURCE_EXHAUSTED, UNIMPLEMENTED
 from kvwire.core.frames import DATA, END_HEADERS, END_STREAM, HEADERS
 from kvwire.core.headers import ResponseHead
-from kvwire.core.inbox import Inbox
+from kvwire.core.message_queue import Inbox
 from kvwire.core.stream import PREFIX_SIZE, MessageRefused, framed
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from kvwire.client.subchannel import IDLE, SHUTDOWN, TRANSIENT_FAILURE, Subchann
 from kvwire.core import addresses, compression
 from kvwire.core.codes import UNAVAILABLE
 from kvwire.core.credentials import ChannelCredentials
-from kvwire.core.header_block import encode
+from kvwire.core.hpack import encode
 from kvwire.core.metadata import encode_metadata, encode_timeout
 from kvwire.core.options import Options
 

@@ -16,7 +16,7 @@ from kvwire.core.codes import (
     UNAVAILABLE,
     UNKNOWN,
 )
-from kvwire.core.header_block import HeadersTooLarge
+from kvwire.core.hpack import HeadersTooLarge
 from kvwire.core.headers import HTTP_STATUS_CODES, ResponseHead, is_grpc
 from kvwire.core.stream import MessageRefused, Stream
 

@@ -24,7 +24,7 @@ from kvwire.client.connection import ClientConnection
 from kvwire.client.happy_eyeballs import first_success
 from kvwire.core.addresses import Address, resolve
 from kvwire.core.credentials import ALPN, ChannelCredentials
-from kvwire.core.link import Link
+from kvwire.core.protocol import Link
 from kvwire.core.options import Options
 from kvwire.core.tls import Tls
 

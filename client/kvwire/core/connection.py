@@ -37,9 +37,9 @@ from kvwire.core.frames import (
     ProtocolError,
     read_head,
 )
-from kvwire.core.header_block import BLOCK_WORK, Field, HeaderDecoder, HeadersTooLarge
+from kvwire.core.hpack import BLOCK_WORK, Field, HeaderDecoder, HeadersTooLarge
 from kvwire.core.large_messages import LargeMessages
-from kvwire.core.memory import Memory
+from kvwire.core.memory_quota import Memory
 from kvwire.core.output import Output
 from kvwire.core.rate_limits import RateLimits
 from kvwire.core.scheduler import Scheduler

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 from kvwire.core.codes import INTERNAL, PERMISSION_DENIED, UNAUTHENTICATED, UNAVAILABLE, UNIMPLEMENTED, UNKNOWN
-from kvwire.core.header_block import Field, list_size
+from kvwire.core.hpack import Field, list_size
 from kvwire.core.metadata import Metadatum, decode_message, decode_metadata, decode_timeout
 
 _CONNECTION_SPECIFIC: Final = frozenset((b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"))

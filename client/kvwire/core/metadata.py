@@ -12,7 +12,7 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
-from kvwire.core.header_block import Field, integer
+from kvwire.core.hpack import Field, integer
 
 MetadataPairs = Iterable[tuple[str, str | bytes]]
 

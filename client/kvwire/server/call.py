@@ -26,12 +26,12 @@ from kvwire.core.codes import (
     UNKNOWN,
 )
 from kvwire.core.frames import END_STREAM
-from kvwire.core.header_block import HeadersTooLarge, encode
+from kvwire.core.hpack import HeadersTooLarge, encode
 from kvwire.core.headers import RequestHead
-from kvwire.core.inbox import Inbox
+from kvwire.core.message_queue import Inbox
 from kvwire.core.stream import PREFIX_SIZE, MessageRefused, Stream
 from kvwire.server import handler
-from kvwire.server.admission import LIMIT_EXCEEDED, Refusal, refusal
+from kvwire.server.request_validation import LIMIT_EXCEEDED, Refusal, refusal
 from kvwire.server.responses import RESPONSE, Refused, Shedding, of_server, trailers, whole_answer
 from kvwire.server.servicer_context import ServicerContext
 

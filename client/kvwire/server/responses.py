@@ -8,7 +8,7 @@ from typing import Any, Final
 from kvwire.core import limits
 from kvwire.core.codes import RESOURCE_EXHAUSTED
 from kvwire.core.frames import DATA, END_HEADERS, END_STREAM, HEADERS, head
-from kvwire.core.header_block import encode
+from kvwire.core.hpack import encode
 from kvwire.core.metadata import encode_message, encode_metadata
 from kvwire.core.stream import PREFIX_SIZE, MessageRefused
 

@@ -24,8 +24,8 @@ import grpc.aio
 from kvwire.core import addresses, compression, limits
 from kvwire.core.credentials import ALPN, ServerCredentials, auth_context
 from kvwire.core.headers import RequestHead
-from kvwire.core.link import Link
-from kvwire.core.memory import Memory
+from kvwire.core.protocol import Link
+from kvwire.core.memory_quota import Memory
 from kvwire.core.metadata import Metadatum
 from kvwire.core.options import Options
 from kvwire.server.call import ServerCall

@@ -11,9 +11,9 @@ from hpack.exceptions import HPACKError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvwire.core import header_block, limits
+from kvwire.core import hpack as core_hpack, limits
 from kvwire.core.frames import COMPRESSION_ERROR, ProtocolError
-from kvwire.core.header_block import STATIC, Field, HeaderDecoder, HeadersTooLarge, encode, integer, list_size
+from kvwire.core.hpack import STATIC, Field, HeaderDecoder, HeadersTooLarge, encode, integer, list_size
 from kvwire.core.headers import RequestHead
 from tests.support.hypothesis_profile import fuzz
 from tests.wire import frames as h2
@@ -141,12 +141,12 @@ def bytes_without_size_updates(block: bytes) -> bytes:
     while position < len(block):
         first, start = block[position], position
         if first & 0x80:
-            _, position = header_block._integer(block, position, 7)
+            _, position = core_hpack._integer(block, position, 7)
         elif first & 0xE0 == 0x20:
-            _, position = header_block._integer(block, position, 5)
+            _, position = core_hpack._integer(block, position, 5)
             continue
         else:
-            position = header_block._end_of_literal(block, position, 6 if first & 0x40 else 4)
+            position = core_hpack._end_of_literal(block, position, 6 if first & 0x40 else 4)
         kept += block[start:position]
     return bytes(kept)
 
@@ -230,4 +230,4 @@ def test_integer_of_any_prefix_is_read_back_by_us_and_by_the_library(bits: int, 
     assert hpack.hpack.decode_integer(encoded, bits) == (value, len(encoded))
     assert encoded == bytes(hpack.hpack.encode_integer(value, bits))
     if value < 2**28:
-        assert header_block._integer(encoded, 0, bits) == (value, len(encoded))
+        assert core_hpack._integer(encoded, 0, bits) == (value, len(encoded))
