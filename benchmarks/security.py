@@ -34,7 +34,7 @@ from kvapi.v1 import kv_pb2
 from kvclient._backend.channels import OPTIONS
 from kvcommon.credentials import PLAIN, Credentials
 from kvcommon.transport import async_channel
-from kvctl.authority import Authority
+from kvctl.ca import Authority
 from kvctl.playground.cluster import Playground, free_base_port
 
 CALLERS, BURST_S, STORM, STORM_S = 32, 0.7, 2_000, 300.0

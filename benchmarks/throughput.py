@@ -20,7 +20,7 @@ from multiprocessing import get_context
 from measure import cluster, machine, usage
 
 import kvclient
-from kvctl.hdr import Histogram
+from kvctl.formats.hdr import Histogram
 
 KEYS = 10_000
 WARM_UP_S = 1.0

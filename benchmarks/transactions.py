@@ -22,7 +22,7 @@ from measure import cluster, machine
 
 import kvclient
 from kvcommon.hashing import shard_of
-from kvctl.hdr import Histogram
+from kvctl.formats.hdr import Histogram
 
 SHARDS = 8
 OWN_KEYS = 16

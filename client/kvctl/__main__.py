@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 
-from kvctl.failures import not_installed
+from kvctl.cli.errors import not_installed
 
 
 def main() -> None:

@@ -12,12 +12,12 @@ from typing import Annotated
 
 import typer
 
-from kvctl.command import Call, CredentialsOption, DirOption, EndpointsOption, OutputOption, TimeoutOption, app
-from kvctl.command import report as report_failure
-from kvctl.failures import ExitCode
-from kvctl.interrupts import interruptible
-from kvctl.output import Output
-from kvctl.streams import discard_output, prepare
+from kvctl.cli.options import Call, CredentialsOption, DirOption, EndpointsOption, OutputOption, TimeoutOption, app
+from kvctl.cli.options import report as report_failure
+from kvctl.cli.errors import ExitCode
+from kvctl.cli.interrupts import interruptible
+from kvctl.cli.output import Output
+from kvctl.cli.stdio import discard_output, prepare
 
 COMMANDS = (
     *(

@@ -68,7 +68,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
         return recover(config, options.yes, options.trust_users)
     if options.command == "restore":
-        from kvctl.interrupts import interruptible
+        from kvctl.cli.interrupts import interruptible
         from kvnode.doctor.peers import running_peers
         from kvnode.process.restore import restore
 

@@ -25,7 +25,7 @@ import kvclient
 from kvapi.v1 import kv_pb2
 from kvclient.errors import NoSpace
 from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
-from kvctl.probe import ClusterProbe
+from kvctl.remote.probe import ClusterProbe
 from kvnode.process import exit_codes
 from tests.support import harness
 from tests.support.cluster import start_cluster

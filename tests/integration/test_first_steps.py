@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from kvctl.playground.cluster import free_base_port
-from kvctl.probe import ClusterProbe
+from kvctl.remote.probe import ClusterProbe
 from tests.integration.test_doctor import OF_THE_MACHINE
 from tests.integration.test_pages import run
 from tests.support import harness

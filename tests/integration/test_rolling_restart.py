@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 
-from kvctl.admin import Admin
-from kvctl.availability.ask import collect
+from kvctl.remote.admin import Admin
+from kvctl.availability.fetch import collect
 from kvctl.availability.merge import availability
 from kvctl.playground.cluster import Playground
 from tests.integration.launcher import node_command

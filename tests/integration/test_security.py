@@ -28,7 +28,7 @@ from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient import Credentials, errors
 from kvcommon.credentials import PLAIN
 from kvcommon.transport import TRANSPORTS, async_channel, blocking_channel
-from kvctl.authority import Authority
+from kvctl.ca import Authority
 from kvctl.playground.cluster import Playground
 from kvnode.api.auth import policy
 from tests.sim.access import SESSION, session_ahead

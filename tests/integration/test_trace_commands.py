@@ -20,8 +20,8 @@ import kvclient
 from kvapi.v1 import message_pb2
 from kvclient import Key, Put
 from kvcommon.otlp_json import JsonLinesExporter
-from kvctl.admin import Admin
-from kvctl.faults import FaultClient, disk_fault
+from kvctl.remote.admin import Admin
+from kvctl.remote.faults import FaultClient, disk_fault
 from kvctl.playground.cluster import Playground
 from kvctl.traces.critical_path import critical_path
 from kvctl.traces.read import Reading, read_files

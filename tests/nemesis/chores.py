@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import ClassVar, Self
 
 from kvcommon.backup_format import BackupFile
-from kvctl.authority import Authority
+from kvctl.ca import Authority
 from tests.sim.backups import contents
 from tests.support import harness
 from tests.support.cluster import create_cluster

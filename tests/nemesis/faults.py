@@ -16,10 +16,10 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Self
 
 from kvapi.v1 import fault_pb2
-from kvctl import faults
-from kvctl.failures import Failure
+from kvctl.remote import faults
+from kvctl.cli.errors import Failure
 from kvctl.playground.cluster import Playground, PlaygroundError
-from kvctl.probe import ClusterProbe
+from kvctl.remote.probe import ClusterProbe
 
 from .record import Recorder
 

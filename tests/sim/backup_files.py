@@ -10,12 +10,12 @@ from unittest.mock import MagicMock, patch
 
 from kvcommon.backup_format import BackupFile, encoded
 from kvcommon.hashing import shard_of
-from kvctl import key_lines
-from kvctl.command import Call
+from kvctl.formats import jsonl
+from kvctl.cli.options import Call
 from kvctl.commands import backup as backup_command
-from kvctl.commands import exchange
-from kvctl.failures import Failure
-from kvctl.output import Output
+from kvctl.commands import import_export
+from kvctl.cli.errors import Failure
+from kvctl.cli.output import Output
 from kvnode.backup import restore
 from kvnode.config.settings import Config
 from kvnode.shard.state import State
@@ -106,13 +106,13 @@ def exported(data: bytes) -> bytes:
     cut = MagicMock(shards=range(shards))
     cut.of_shard = lambda shard: [chunk for chunk in chunks if shard_of(chunk.keys[0], shards) == shard]
     lines = io.BytesIO()
-    with patch("kvctl.cut.Cut", return_value=cut), patch.object(exchange, "writing", lambda _: nullcontext(lines)):
-        exchange.export(QUIET)
+    with patch("kvctl.remote.backup_stream.Cut", return_value=cut), patch.object(import_export, "writing", lambda _: nullcontext(lines)):
+        import_export.export(QUIET)
     return lines.getvalue()
 
 
 def why_not_exported(lines: bytes, rows: dict[bytes, Row]) -> str:
     """Return how the lines differ from the rows without leases and locks, in order, or "" if they do not."""
-    found = [key_lines.decoded(line) for line in lines.splitlines()]
+    found = [jsonl.decoded(line) for line in lines.splitlines()]
     due = [(key, row.value, row.ttl_ms / 1000 or None) for key, row in sorted(rows.items()) if not row.has_lease]
     return "" if found == due else f"wrong, missing or out of order: {sorted({*found} ^ {*due}, key=str)[:3]}"[:600]

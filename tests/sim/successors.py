@@ -17,8 +17,8 @@ import grpc
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient import Change, KvError, Resync
 from kvcommon.hashing import shard_of
-from kvctl import key_lines
-from kvctl.commands import exchange
+from kvctl.formats import jsonl
+from kvctl.commands import import_export
 from kvnode.errors import KvnodeError
 from kvnode.shard.sequences import sequential_key
 
@@ -35,8 +35,8 @@ from .world import World
 
 NOTHING_TAKEN_OVER = "no session of a lost cluster is served"
 IMPORTS = "an import writes every line, except those of locks"
-FOREIGN_TICKET = key_lines.Item(b"lock/{mutex}/fffffffffffffff0", b"a ticket in a file that another tool wrote")
-OLD_ITEM = key_lines.Item(sequential_key(QUEUES[0], 1 << 30), b"an item of a cluster that has run for long")
+FOREIGN_TICKET = jsonl.Item(b"lock/{mutex}/fffffffffffffff0", b"a ticket in a file that another tool wrote")
+OLD_ITEM = jsonl.Item(sequential_key(QUEUES[0], 1 << 30), b"an item of a cluster that has run for long")
 
 
 @dataclass
@@ -121,14 +121,14 @@ class Successor:
 
     async def _import(self, client: SdkClient) -> None:
         """Do what `kvctl import` does, with the asynchronous client. After an error, resume as with `--from-line`."""
-        data = exported(self._legacy.backup) + key_lines.encoded(*FOREIGN_TICKET) + key_lines.encoded(*OLD_ITEM)
+        data = exported(self._legacy.backup) + jsonl.encoded(*FOREIGN_TICKET) + jsonl.encoded(*OLD_ITEM)
         from_line = 1
         while True:
-            lines = key_lines.Lines(io.BytesIO(data))
+            lines = jsonl.Lines(io.BytesIO(data))
             lines.skip(from_line - 1)
             items = iter(lines)
             try:
-                while await client.kv.put_many(exchange._next_part(items), timeout=self._rng.choice((0.05, 0.5, 5.0))):
+                while await client.kv.put_many(import_export._next_part(items), timeout=self._rng.choice((0.05, 0.5, 5.0))):
                     lines.settle()
                 break
             except KvError as error:

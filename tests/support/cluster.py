@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvctl.faults import FaultClient
+from kvctl.remote.faults import FaultClient
 from kvctl.playground.cluster import Playground, free_base_port
 from tests.support import harness
 

@@ -46,7 +46,7 @@ def run(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, tmp
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
     monkeypatch.delenv("KVCTL_ENDPOINTS", raising=False)
     # kvctl skips a node that takes its share of the timeout, which must not happen merely because the machine is busy.
-    monkeypatch.setattr("kvctl.command.TIMEOUT_S", 60.0)
+    monkeypatch.setattr("kvctl.cli.options.TIMEOUT_S", 60.0)
 
     def command(*arguments: str) -> Result:
         try:

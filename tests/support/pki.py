@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from kvclient import Credentials
-from kvctl.authority import alternative_names
+from kvctl.ca import alternative_names
 
 DAY = timedelta(days=1)
 KEYS: dict[str, Callable[[], Any]] = {

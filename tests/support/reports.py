@@ -21,7 +21,7 @@ from kvctl.availability.model import (
     figures,
 )
 from kvctl.availability.outcomes import success_rates
-from kvctl.availability.spans import Span
+from kvctl.availability.intervals import Span
 from kvctl.report.model import Interval, Kind, Latency, Member, OverTime, Report, Sources
 
 AT_MS = 1_700_000_000_000

@@ -13,7 +13,7 @@ from typing import Any
 from unittest import mock
 
 from kvcommon.credentials import DIRECTORY_VARIABLE
-from kvctl.authority import Authority
+from kvctl.ca import Authority
 from kvctl.playground.cluster import Playground
 from tests.support.cluster import create_cluster
 

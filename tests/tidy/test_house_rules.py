@@ -93,7 +93,7 @@ def test_commands_of_kvctl_stand_beside_each_other() -> None:
         f"{place(file, node)} imports {name}"
         for file in (*commands, *(file for room in COMPUTING for file in python_files(f"client/kvctl/{room}")))
         for name, node in imports(parse(file))
-        if name.startswith("kvctl.commands") or (file not in commands and name.startswith(("typer", "kvctl.command")))
+        if name.startswith("kvctl.commands") or (file not in commands and name.startswith(("typer", "kvctl.cli.options")))
     ]
     found += [
         f"{place(file, node)} prints"

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from kvctl.availability.model import SuccessRate
 from kvctl.availability.outcomes import success_rates
-from kvctl.availability.spans import Span as Window
+from kvctl.availability.intervals import Span as Window
 from kvctl.traces.span import Span
 
 

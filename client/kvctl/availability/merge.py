@@ -21,7 +21,7 @@ from kvctl.availability.model import (
     figures,
 )
 from kvctl.availability.observers import Word
-from kvctl.availability.spans import Span, clipped, shared_by, united
+from kvctl.availability.intervals import Span, clipped, shared_by, united
 
 STATES = {
     Word.NONE: "UNKNOWN",

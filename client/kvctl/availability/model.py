@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from kvctl.availability.spans import Span, Spans, total_ms
+from kvctl.availability.intervals import Span, Spans, total_ms
 
 
 @dataclass(frozen=True, slots=True)

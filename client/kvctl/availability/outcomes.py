@@ -11,8 +11,8 @@ from typing import Final
 
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvctl.availability.model import Availability, SuccessRate
-from kvctl.text import time_text
-from kvctl.traces.words import listed
+from kvctl.cli.format import time_text
+from kvctl.traces.format import listed
 
 ANSWERS: Final = (
     "OK",

@@ -10,8 +10,8 @@ from enum import IntEnum
 from typing import NamedTuple
 
 from kvctl.availability.model import Availability, NodeAvailability, Outage, ShardAvailability
-from kvctl.availability.spans import Span, Spans
-from kvctl.text import time_text
+from kvctl.availability.intervals import Span, Spans
+from kvctl.cli.format import time_text
 
 
 class Cell(IntEnum):

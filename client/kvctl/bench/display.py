@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING
 
 from kvctl.bench.plan import Plan
 from kvctl.bench.results import Live
-from kvctl.bench.words import rate_text, span_text
-from kvctl.text import count_text
+from kvctl.bench.format import rate_text, span_text
+from kvctl.cli.format import count_text
 
 if TYPE_CHECKING:
     from rich.progress import Progress, TaskID

@@ -10,7 +10,7 @@ from array import array
 from collections import Counter
 from typing import NamedTuple
 
-from kvctl.hdr import Histogram
+from kvctl.formats.hdr import Histogram
 
 NS_MIN = 1_000
 NS_MAX = 24 * 3_600 * 10**9

@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from kvctl.failures import usage
+from kvctl.cli.errors import usage
 
 KINDS = ("read", "write", "delete", "cas", "txn", "range")
 """What an operation can be, in the order of the table."""

@@ -18,7 +18,7 @@ from typing import Any
 from kvctl.bench.plan import Plan
 from kvctl.bench.samples import Failed, Message, Ready
 from kvctl.bench.worker import Go, Stop, work
-from kvctl.failures import ExitCode, Failure, by_reason
+from kvctl.cli.errors import ExitCode, Failure, by_reason
 
 BEGIN_IN_S = 0.05
 """From the order to begin to the beginning: every process has heard of it by then."""

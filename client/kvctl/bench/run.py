@@ -17,10 +17,10 @@ from kvctl.bench.processes import BEGIN_IN_S, Processes
 from kvctl.bench.report import Report
 from kvctl.bench.results import Recorder
 from kvctl.bench.samples import Message, Progress
-from kvctl.bench.words import plan_text
-from kvctl.failures import Failure
-from kvctl.text import count_text
-from kvctl.unreachable import NOT_THERE, nobody_answers
+from kvctl.bench.format import plan_text
+from kvctl.cli.errors import Failure
+from kvctl.cli.format import count_text
+from kvctl.remote.connection_errors import NOT_THERE, nobody_answers
 
 
 def run(plan: Plan, hdr: Path | None) -> Iterator[Report]:

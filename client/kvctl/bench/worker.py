@@ -29,7 +29,7 @@ from kvctl.bench.runner import Runner
 from kvctl.bench.samples import LATENCY_CODE, Failed, Finished, Message, Notes, Progress, Ready, Sample
 from kvctl.bench.schedule import ClosedLoop, OpenLoop, Turns, even, poisson
 from kvctl.bench.workload import Workload
-from kvctl.interrupts import TERMINATION_SIGNALS
+from kvctl.cli.interrupts import TERMINATION_SIGNALS
 
 if TYPE_CHECKING:
     from kvctl.bench.traces import Traces

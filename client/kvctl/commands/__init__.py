@@ -1,1 +1,1 @@
-"""What people type: a file a group. A command asks, computes, and returns what it has to show; `kvctl.command` prints it."""
+"""What people type: a file a group. A command asks, computes, and returns what it has to show; `kvctl.cli.options` prints it."""

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.command import CLUSTER, OPTIONS, Call, app, command
-from kvctl.failures import ExitCode, Failure, usage
-from kvctl.files import output_name, reading, sync, writing
-from kvctl.output import Answer, Note
-from kvctl.pace import Pace, pace
-from kvctl.text import count_text, duration_text, size_text, time_text
+from kvctl.cli.options import CLUSTER, OPTIONS, Call, app, command
+from kvctl.cli.errors import ExitCode, Failure, usage
+from kvctl.cli.files import output_name, reading, sync, writing
+from kvctl.cli.output import Answer, Note
+from kvctl.cli.progress import Pace, pace
+from kvctl.cli.format import count_text, duration_text, size_text, time_text
 
 if TYPE_CHECKING:
     from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
@@ -52,7 +52,7 @@ def backup(
 
 def _save(call: Call, file: str, rate: float, hold_ms: int) -> Answer:
     from kvcommon.backup_format import encoded
-    from kvctl.cut import Cut
+    from kvctl.remote.backup_stream import Cut
 
     if file == "-" and sys.stdout.isatty():
         raise usage("a backup is not for a terminal", "name a FILE, or give a pipe")

@@ -13,20 +13,9 @@ from typing import Annotated
 
 import typer
 
-from kvctl.command import (
-    CLUSTER,
-    TIMEOUT_S,
-    Answers,
-    Call,
-    OperationTimeout,
-    ReadConsistency,
-    Transport,
-    WriteConsistency,
-    app,
-    command,
-)
-from kvctl.failures import usage
-from kvctl.output import Answer, Note
+from kvctl.cli.options import CLUSTER, TIMEOUT_S, Answers, Call, OperationTimeout, ReadConsistency, Transport, WriteConsistency, app, command
+from kvctl.cli.errors import usage
+from kvctl.cli.output import Answer, Note
 
 CALLERS = 64
 """Of a closed loop, where nothing is said."""

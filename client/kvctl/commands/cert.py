@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.command import SECURITY, Call, app, command, parse_endpoints
-from kvctl.failures import check_name, usage
-from kvctl.interrupts import uninterrupted
-from kvctl.joining import config_of
-from kvctl.output import Answer, Note
-from kvctl.table import Table
+from kvctl.cli.options import SECURITY, Call, app, command, parse_endpoints
+from kvctl.cli.errors import check_name, usage
+from kvctl.cli.interrupts import uninterrupted
+from kvctl.node_config import config_of
+from kvctl.cli.output import Answer, Note
+from kvctl.cli.table import Table
 
 if TYPE_CHECKING:
-    from kvctl.authority import Authority
+    from kvctl.ca import Authority
 
 Place = Annotated[Path, typer.Argument(metavar="CLUSTER", help="The directory of its certificates, named as the cluster.")]
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Who it is for.")]
@@ -56,7 +56,7 @@ class Step(StrEnum):
 
 
 def _open(place: Path) -> Authority:
-    from kvctl.authority import Authority
+    from kvctl.ca import Authority
 
     return Authority(place)
 
@@ -96,7 +96,7 @@ def new(
 ) -> Answer:
     """Write all that a secure cluster needs: an authority, the user admin, and each node's configuration and certificate."""
     from kvcommon.addresses import is_loopback
-    from kvctl.authority import Authority, alternative_names
+    from kvctl.ca import Authority, alternative_names
 
     cluster_id, members = place.resolve().name, dict[str, str]()
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", cluster_id):

@@ -7,8 +7,8 @@ from typing import Annotated
 
 import typer
 
-from kvctl.command import PLAYGROUND, Call, Transport, app, command
-from kvctl.output import Answer
+from kvctl.cli.options import PLAYGROUND, Call, Transport, app, command
+from kvctl.cli.output import Answer
 
 
 @command(app, "demo", panel=PLAYGROUND)

@@ -1,6 +1,6 @@
 """`kvctl fault link | partition | disk | clock | list | heal`: game days.
 
-Owns which node is asked for which fault, and how faults look. The calls are `kvctl.faults`, what a fault does is the server's.
+Owns which node is asked for which fault, and how faults look. The calls are `kvctl.remote.faults`, what a fault does is the server's.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.command import CLUSTER, Call, app, command
-from kvctl.completion import complete_node
-from kvctl.failures import NO_ANSWER, Failure, usage
-from kvctl.fault_words import ends_in, fault_text
-from kvctl.output import Answer, Note
-from kvctl.table import Table
-from kvctl.text import as_plain
+from kvctl.cli.options import CLUSTER, Call, app, command
+from kvctl.cli.completion import complete_node
+from kvctl.cli.errors import NO_ANSWER, Failure, usage
+from kvctl.cli.format_faults import ends_in, fault_text
+from kvctl.cli.output import Answer, Note
+from kvctl.cli.table import Table
+from kvctl.cli.format import as_plain
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
     from kvapi.v1 import fault_pb2
-    from kvctl.faults import FaultClient
+    from kvctl.remote.faults import FaultClient
 
 FOR_S_DEFAULT = 60.0
 FOR_S_MAX = 3600.0
@@ -64,7 +64,7 @@ class Nodes:
 
     def ask(self, name: str, call: Callable[[str], Any]) -> Any:
         """What a node answers; None, and it counts as silent, if it does not. Raises any other failure."""
-        from kvctl.admin import MOVES_ON
+        from kvctl.remote.admin import MOVES_ON
 
         try:
             return call(self.address(name))
@@ -108,7 +108,7 @@ class Nodes:
 @contextmanager
 def nodes_of(call: Call) -> Iterator[Nodes]:
     """The nodes of the cluster that the options name."""
-    from kvctl.faults import FaultClient
+    from kvctl.remote.faults import FaultClient
 
     with call.admin() as admin:
         _, known = admin.members()
@@ -145,7 +145,7 @@ def link(
 
     kvctl fault link n1 --loss 0.2 --direction out
     """
-    from kvctl.faults import link_fault
+    from kvctl.remote.faults import link_fault
 
     if cut and loss:
         raise usage("--cut and --loss cannot be combined", "--cut is --loss 1")
@@ -182,7 +182,7 @@ def partition(
 
     kvctl fault partition n1
     """
-    from kvctl.faults import cut
+    from kvctl.remote.faults import cut
 
     with nodes_of(call) as nodes:
         left = _group(one, nodes)
@@ -218,7 +218,7 @@ def disk(
 
     kvctl fault disk n1 --full
     """
-    from kvctl.faults import disk_fault
+    from kvctl.remote.faults import disk_fault
 
     if not (delay or full or fail):
         raise usage("say what is wrong with the disk", "give --delay, --full or --fail")
@@ -239,7 +239,7 @@ def clock(
 
     kvctl fault clock n1 --offset -200 --rate 1.01
     """
-    from kvctl.faults import clock_fault
+    from kvctl.remote.faults import clock_fault
 
     if not offset and (math.isnan(rate) or rate == 1.0):
         raise usage("say what is wrong with the clock", "give --offset or --rate")
@@ -291,7 +291,7 @@ def heal(
 
 def _each(nodes: Nodes, names: list[str], call: Callable[[str], Any]) -> tuple[list[tuple[str, Any]], list[str]]:
     """The faults that the nodes tell of, as rows, and the nodes that serve none. Raises if not one of them does."""
-    from kvctl.faults import DISABLED
+    from kvctl.remote.faults import DISABLED
 
     rows, without = [], []
     last: Failure | None = None

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.command import CLUSTER, Answers, Call, app, command
-from kvctl.failures import ExitCode, Failure, check_name, usage
-from kvctl.output import Answer, Note, Part
-from kvctl.table import Table
-from kvctl.text import duration_text, time_text
+from kvctl.cli.options import CLUSTER, Answers, Call, app, command
+from kvctl.cli.errors import ExitCode, Failure, check_name, usage
+from kvctl.cli.output import Answer, Note, Part
+from kvctl.cli.table import Table
+from kvctl.cli.format import duration_text, time_text
 from kvctl.trace_sources import FilesArgument, Kept, opened
-from kvctl.watching import INTERVAL_S, EveryOption
+from kvctl.cli.refresh import INTERVAL_S, EveryOption
 
 if TYPE_CHECKING:
     from kvctl.traces.latency import Row, Snapshot
@@ -131,7 +131,7 @@ def _title(snapshot: Snapshot) -> str:
 
 
 def _parts(title: str, rows: Sequence[Row]) -> list[Part]:
-    from kvctl.traces.words import duration_words
+    from kvctl.traces.format import duration_words
 
     if not rows:
         return [title, "no requests"]

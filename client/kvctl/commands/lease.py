@@ -7,12 +7,12 @@ from typing import Annotated
 
 import typer
 
-from kvctl.command import KEYS, Call, OperationTimeout, app, command
-from kvctl.failures import ExitCode, Failure
-from kvctl.output import Answer, Note, Part
-from kvctl.store import open_client
-from kvctl.table import Table
-from kvctl.text import duration_text
+from kvctl.cli.options import KEYS, Call, OperationTimeout, app, command
+from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.output import Answer, Note, Part
+from kvctl.remote.store import open_client
+from kvctl.cli.table import Table
+from kvctl.cli.format import duration_text
 
 KEYS_SHOWN = 3
 

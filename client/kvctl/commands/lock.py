@@ -10,10 +10,10 @@ from typing import Annotated
 
 import typer
 
-from kvctl.command import KEYS, Call, OperationTimeout, app, command
-from kvctl.failures import ExitCode, Failure, by_reason
-from kvctl.output import Answer, note
-from kvctl.store import open_client
+from kvctl.cli.options import KEYS, Call, OperationTimeout, app, command
+from kvctl.cli.errors import ExitCode, Failure, by_reason
+from kvctl.cli.output import Answer, note
+from kvctl.remote.store import open_client
 
 GRACE_S = 2.0
 """Between SIGTERM and SIGKILL. The lease is longer by this and a second, so that the command is gone before the next begins."""
@@ -35,7 +35,7 @@ def lock(
     Exit code 75 if the lock was not free in time. If it is lost, the command and its children are ended: exit code 76.
     """
     from kvclient import KvError
-    from kvctl.guarded import exit_like, guarded, inherited
+    from kvctl.locking.supervised_process import exit_like, guarded, inherited
 
     path = shutil.which(words[0])
     if path is None and os.sep in words[0] and os.path.exists(words[0]):

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.command import CLUSTER, Answers, Call, app, command, parse_endpoints
-from kvctl.completion import complete_node
-from kvctl.failures import ExitCode, Failure, usage
-from kvctl.joining import config_of
-from kvctl.output import Answer, Note, spinner
-from kvctl.table import Table
-from kvctl.text import as_plain, enum_name, size_text
+from kvctl.cli.options import CLUSTER, Answers, Call, app, command, parse_endpoints
+from kvctl.cli.completion import complete_node
+from kvctl.cli.errors import ExitCode, Failure, usage
+from kvctl.node_config import config_of
+from kvctl.cli.output import Answer, Note, spinner
+from kvctl.cli.table import Table
+from kvctl.cli.format import as_plain, enum_name, size_text
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
@@ -230,8 +230,8 @@ def compact(
 
     A node needs free disk space for a copy of the bytes in use. Writes do not need this command: they reuse free pages.
     """
-    from kvctl import compaction
-    from kvctl.admin import Member
+    from kvctl.remote import compaction
+    from kvctl.remote.admin import Member
 
     with call.admin() as admin:
         members = [Member(one.name, one.address) for one in admin.members()[1].members]

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.command import PLAYGROUND, Answers, Call, Transport, app, command
-from kvctl.completion import complete_daemon
-from kvctl.failures import ExitCode
-from kvctl.node_status import failure_notes
-from kvctl.output import Answer, Note, note, spinner
+from kvctl.cli.options import PLAYGROUND, Answers, Call, Transport, app, command
+from kvctl.cli.completion import complete_daemon
+from kvctl.cli.errors import ExitCode
+from kvctl.cli.format_status import failure_notes
+from kvctl.cli.output import Answer, Note, note, spinner
 from kvctl.playground.logs import LogFile, in_order
-from kvctl.playground.remembered import directory_of, forget_playground, remember_playground
-from kvctl.table import Table
-from kvctl.text import duration_text
+from kvctl.playground.current import directory_of, forget_playground, remember_playground
+from kvctl.cli.table import Table
+from kvctl.cli.format import duration_text
 
 if TYPE_CHECKING:
     from kvctl.playground.cluster import Node, NodeStatus, Playground
@@ -307,7 +307,7 @@ def status(call: Call) -> Answer:
 
 def _status_json(one: NodeStatus) -> dict[str, Any]:
     """A process and its node's word; `status` has the protos' names, which programs know from earlier versions."""
-    from kvctl.node_status import state_text, status_json
+    from kvctl.cli.format_status import state_text, status_json
 
     if one.answer is None:
         error = {"error": one.failure.message} if one.failure else {}
@@ -318,7 +318,7 @@ def _status_json(one: NodeStatus) -> dict[str, Any]:
 
 def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table:
     """One row a node."""
-    from kvctl.node_status import leads_text, state_text
+    from kvctl.cli.format_status import leads_text, state_text
 
     rows: list[list[object]] = []
     for one in statuses:

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.command import CLUSTER, Call, app, command
-from kvctl.failures import Failure, usage
-from kvctl.files import output_name, writing
-from kvctl.output import Answer, note
-from kvctl.text import size_text
+from kvctl.cli.options import CLUSTER, Call, app, command
+from kvctl.cli.errors import Failure, usage
+from kvctl.cli.files import output_name, writing
+from kvctl.cli.output import Answer, note
+from kvctl.cli.format import size_text
 from kvctl.trace_sources import notes
 
 if TYPE_CHECKING:
@@ -63,7 +63,7 @@ def report(
 
 def _collect(call: Call, files: list[Path], limit: int) -> Report:
     """All that can be known; what is missing is told on standard error, and in the page."""
-    from kvctl.report.ask import Live, ask
+    from kvctl.report.fetch import Live, ask
     from kvctl.report.gather import make
     from kvctl.report.model import Sources
     from kvctl.traces.read import Reading, read_files

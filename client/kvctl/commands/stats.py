@@ -12,17 +12,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.command import CLUSTER, Call, app, command
-from kvctl.completion import complete_node
-from kvctl.failures import ExitCode, Failure, check_name, printable
-from kvctl.output import Answer, as_it_is
-from kvctl.table import Table
-from kvctl.text import duration_text, size_text
+from kvctl.cli.options import CLUSTER, Call, app, command
+from kvctl.cli.completion import complete_node
+from kvctl.cli.errors import ExitCode, Failure, check_name, printable
+from kvctl.cli.output import Answer, as_it_is
+from kvctl.cli.table import Table
+from kvctl.cli.format import duration_text, size_text
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2_grpc
-    from kvctl.admin import Member
-    from kvctl.node_stats import NodeStats
+    from kvctl.remote.admin import Member
+    from kvctl.remote.node_stats import NodeStats
 
 WRITES, READS = frozenset(("put", "delete", "txn")), frozenset(("get", "range"))
 REQUESTS = WRITES | READS
@@ -47,7 +47,7 @@ class Told:
 
     def read(self) -> NodeStats:
         """Raises ValueError for metrics that cannot be read."""
-        from kvctl.node_stats import NodeStats
+        from kvctl.remote.node_stats import NodeStats
 
         return NodeStats(self.stats, self.latency)
 

@@ -10,17 +10,17 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.command import CLUSTER, Answers, Call, app, command
-from kvctl.failures import Failure
-from kvctl.node_status import failure_notes, leads_text, state_text, status_json, used_text
-from kvctl.output import Answer, Part
-from kvctl.table import Table
-from kvctl.text import duration_text, enum_name, size_text
-from kvctl.watching import EveryOption, watched
+from kvctl.cli.options import CLUSTER, Answers, Call, app, command
+from kvctl.cli.errors import Failure
+from kvctl.cli.format_status import failure_notes, leads_text, state_text, status_json, used_text
+from kvctl.cli.output import Answer, Part
+from kvctl.cli.table import Table
+from kvctl.cli.format import duration_text, enum_name, size_text
+from kvctl.cli.refresh import EveryOption, watched
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
-    from kvctl.admin import Member
+    from kvctl.remote.admin import Member
 
     Nodes = Mapping[Member, cluster_pb2.StatusResponse | Failure]
     """What each node says about itself, by its name and address."""

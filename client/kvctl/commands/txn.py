@@ -1,6 +1,6 @@
 """`kvctl txn run | list | show | resolve`: transactions, as applications run them and as operators see them.
 
-Owns how they look. The file's format is `kvctl.txn_file`, what the nodes' answers mean together is `kvctl.txn_report`.
+Owns how they look. The file's format is `kvctl.formats.txn_file`, what the nodes' answers mean together is `kvctl.txn_report`.
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 from typer.core import TyperGroup
 
-from kvctl.command import KEYS, Call, LimitOption, app, command
-from kvctl.completion import complete_shard
-from kvctl.failures import ExitCode, Failure
-from kvctl.items import item_json, items_json, served_json, served_text
-from kvctl.node_status import failure_notes
-from kvctl.output import Answer, Note, Part, note
-from kvctl.store import open_client
-from kvctl.streams import read_input
-from kvctl.table import Table
-from kvctl.text import as_plain, count_text, duration_text, hlc_time
-from kvctl.txn_file import Comparison, Operation, parse_transaction
+from kvctl.cli.options import KEYS, Call, LimitOption, app, command
+from kvctl.cli.completion import complete_shard
+from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.format_kv import item_json, items_json, served_json, served_text
+from kvctl.cli.format_status import failure_notes
+from kvctl.cli.output import Answer, Note, Part, note
+from kvctl.remote.store import open_client
+from kvctl.cli.stdio import read_input
+from kvctl.cli.table import Table
+from kvctl.cli.format import as_plain, count_text, duration_text, hlc_time
+from kvctl.formats.txn_file import Comparison, Operation, parse_transaction
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
     from kvclient import TxnResult
-    from kvctl.admin import Admin
+    from kvctl.remote.admin import Admin
     from kvctl.txn_report import Sighting
 
 COMPARATORS: dict[str, Callable[[Any, Any], Any]] = {

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.command import KEYS, Answers, Call, OperationTimeout, WriteConsistency, app, command
-from kvctl.failures import usage
-from kvctl.items import item_json
-from kvctl.output import Answer, Note, as_it_is, note
-from kvctl.store import open_client
+from kvctl.cli.options import KEYS, Answers, Call, OperationTimeout, WriteConsistency, app, command
+from kvctl.cli.errors import usage
+from kvctl.cli.format_kv import item_json
+from kvctl.cli.output import Answer, Note, as_it_is, note
+from kvctl.remote.store import open_client
 
 if TYPE_CHECKING:
     from kvclient import Change, Resync, Watch

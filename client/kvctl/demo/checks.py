@@ -13,7 +13,7 @@ from typing import TypeVar
 import kvclient
 from kvapi.v1 import cluster_pb2
 from kvctl.playground.cluster import Playground, PlaygroundError
-from kvctl.probe import ClusterProbe
+from kvctl.remote.probe import ClusterProbe
 
 CONVERGENCE_TIMEOUT_S = 15.0
 POLL_INTERVAL_S = 0.02

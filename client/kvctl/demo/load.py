@@ -15,7 +15,7 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
-from kvctl.hdr import Histogram
+from kvctl.formats.hdr import Histogram
 
 if TYPE_CHECKING:
     from kvclient import AsyncClient

@@ -20,7 +20,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from kvctl.failures import NO_ANSWER, Failure
+from kvctl.cli.errors import NO_ANSWER, Failure
 from kvctl.playground import process
 from kvctl.playground.daemons import STOP_TIMEOUT_S, Daemons, check_config, free_base_port
 from kvctl.playground.files import (
@@ -38,7 +38,7 @@ from kvctl.playground.process import ProcessState
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
-    from kvctl.probe import ClusterProbe
+    from kvctl.remote.probe import ClusterProbe
 
 __all__ = ["Node", "NodeStatus", "Playground", "PlaygroundError", "free_base_port"]
 
@@ -239,7 +239,7 @@ class Playground:
         Nodes that were stopped, killed or paused on purpose are left out. Raises PlaygroundError if one has died by itself,
         or the time is up.
         """
-        from kvctl.probe import missing_to_serve
+        from kvctl.remote.probe import missing_to_serve
 
         def check(probe: ClusterProbe) -> list[str]:
             names = [node.name for node in self._living()]
@@ -249,7 +249,7 @@ class Playground:
 
     def wait_caught_up(self, name: str, timeout_s: float = UP_TIMEOUT_S) -> float:
         """Wait until a node has applied, in every shard, what the shard's leader had applied. Returns the seconds."""
-        from kvctl.probe import shards_behind
+        from kvctl.remote.probe import shards_behind
 
         def check(probe: ClusterProbe) -> list[str]:
             others = [node.name for node in self._living() if node.name != name]
@@ -379,7 +379,7 @@ class Playground:
         return [node for node in nodes if node.state == "running"]
 
     def _probe(self) -> ClusterProbe:
-        from kvctl.probe import ClusterProbe  # gRPC is slow to import, and stop and kill do without
+        from kvctl.remote.probe import ClusterProbe  # gRPC is slow to import, and stop and kill do without
 
         return ClusterProbe({name: node.address for name, node in self._files.load().nodes.items()})
 

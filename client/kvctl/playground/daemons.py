@@ -1,6 +1,6 @@
 """The daemons of a playground: starting, signalling and ending their processes.
 
-Owns `cluster.json`'s record of each node's process. Asks the nodes nothing (that is `kvctl.probe`), and so knows only
+Owns `cluster.json`'s record of each node's process. Asks the nodes nothing (that is `kvctl.remote.probe`), and so knows only
 whether a process is there, not whether it serves.
 """
 

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
-from kvctl.failures import printable
-from kvctl.output import Drawing, as_it_is
-from kvctl.streams import painted, wrapped
+from kvctl.cli.errors import printable
+from kvctl.cli.output import Drawing, as_it_is
+from kvctl.cli.stdio import painted, wrapped
 
 STYLES = {"warning": "yellow", "error": "red", "critical": "red"}
 HEAD = ("timestamp", "level", "node", "event")

@@ -13,8 +13,8 @@ from kvctl.report.markup import NOTHING, Markup, join, tag
 from kvctl.report.model import Happening, Report
 from kvctl.report.sections import at, missing, section
 from kvctl.report.tables import table
-from kvctl.report.words import NONE, count, plural, share_text, span_text
-from kvctl.traces.words import duration_words
+from kvctl.report.format import NONE, count, plural, share_text, span_text
+from kvctl.traces.format import duration_words
 
 LISTED_MAX = 100
 """Of outages and of elections, the latest."""

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Iterator
 from kvctl.availability.model import Availability, NodeAvailability, SuccessRate
 from kvctl.report.model import Kind, OverTime, Report
 from kvctl.report.outcomes import of_callers, owed
-from kvctl.report.words import count, moment, plural, share_text, span_text
-from kvctl.traces.words import duration_words, listed, times
+from kvctl.report.format import count, moment, plural, share_text, span_text
+from kvctl.traces.format import duration_words, listed, times
 
 SENTENCES_MAX = 3
 FAILED_NAMED_MAX = 3

@@ -1,7 +1,7 @@
 """From what others found to what the page is made of.
 
 Owns the selection: which requests, which intervals, which rows of a long trace. The figures are those of `kvctl latency`,
-`kvctl trace` and `kvctl availability`. Asks nobody; see `kvctl.report.ask`.
+`kvctl trace` and `kvctl availability`. Asks nobody; see `kvctl.report.fetch`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from kvcommon.histogram import Histogram, merged
 from kvctl.availability.clients import of_clients
 from kvctl.availability.model import Availability, SuccessRate
 from kvctl.availability.outcomes import success_rates
-from kvctl.report.ask import Live
+from kvctl.report.fetch import Live
 from kvctl.report.model import Happening, Interval, Kind, Latency, Member, OverTime, Report, Slow, Sources
 from kvctl.report.scales import time_step_ms
 from kvctl.traces.critical_path import by_part, critical_path

@@ -14,8 +14,8 @@ from kvctl.report.model import Kind, Latency, Report
 from kvctl.report.scales import Log
 from kvctl.report.sections import at, missing, section
 from kvctl.report.tables import table
-from kvctl.report.words import count, plural, tick_duration
-from kvctl.traces.words import duration_words, listed
+from kvctl.report.format import count, plural, tick_duration
+from kvctl.traces.format import duration_words, listed
 
 FIGURES = (("average", "mean"), ("p50", "p50"), ("p95", "p95"), ("p99", "p99"), ("p999", "p99.9"), ("max", "max"))
 """Of a summary, and how they are headed."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import html
 from collections.abc import Iterable, Sequence
 
-from kvctl.failures import printable
+from kvctl.cli.errors import printable
 
 VOID = frozenset({"br", "col", "hr", "link", "meta"})
 """Elements of HTML that have no end."""

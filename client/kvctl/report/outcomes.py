@@ -13,7 +13,7 @@ from kvctl.report.markup import Markup, join, tag
 from kvctl.report.model import Report
 from kvctl.report.sections import missing, section
 from kvctl.report.tables import table
-from kvctl.report.words import count, share_text
+from kvctl.report.format import count, share_text
 
 CARRIER = "batch"
 """Its operations count by themselves."""

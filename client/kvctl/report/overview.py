@@ -13,8 +13,8 @@ from kvctl.report.model import Report
 from kvctl.report.outcomes import of_callers
 from kvctl.report.sections import at, prose
 from kvctl.report.tables import table
-from kvctl.report.words import count, plural, share_text, span_text
-from kvctl.traces.words import duration_words
+from kvctl.report.format import count, plural, share_text, span_text
+from kvctl.traces.format import duration_words
 
 KINDS_MAX = 2
 """Whose latency is among the first figures."""

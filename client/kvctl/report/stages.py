@@ -15,7 +15,7 @@ from kvctl.report.model import Kind, Latency, OverTime, Report
 from kvctl.report.sections import chip, missing, section
 from kvctl.report.tables import table
 from kvctl.report.timeline import events_strip
-from kvctl.report.words import count, plural, share_text
+from kvctl.report.format import count, plural, share_text
 from kvctl.traces.latency import Row as StageRow
 
 KINDS_MAX = 12

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 
 from kvcommon.histogram import rank
-from kvctl.traces.words import duration_words, signed_words
+from kvctl.traces.format import duration_words, signed_words
 
 COUNT_MIN = 8
 """Of requests on either side: with fewer the test's normal approximation says nothing."""

@@ -14,7 +14,7 @@ from kvctl.traces.causes import causes_of
 from kvctl.traces.critical_path import Part, Step, by_part, critical_path
 from kvctl.traces.node import Node
 from kvctl.traces.tree import Trace, served
-from kvctl.traces.words import duration_words, listed, of_words, wait_words
+from kvctl.traces.format import duration_words, listed, of_words, wait_words
 
 SHARES_MAX = 3
 SHARE_MIN = 0.1

@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from kvcommon.histogram import Histogram, SeriesKey, Summary, merged, series_from_pb, summarize
-from kvctl.failures import Failure
+from kvctl.cli.errors import Failure
 
 if TYPE_CHECKING:
     from kvapi.v1 import observability_pb2
-    from kvctl.admin import Admin
+    from kvctl.remote.admin import Admin
     from kvctl.traces.store import TraceStore
 
 CONSISTENCIES = ("", "eventual", "strong", "session", "bounded")

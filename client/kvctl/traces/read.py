@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvctl.failures import usage
+from kvctl.cli.errors import usage
 from kvctl.traces.span import NotTraces, Span, decode_line
 
 if TYPE_CHECKING:
-    from kvctl.admin import Admin
+    from kvctl.remote.admin import Admin
 
 _LOOKS_LIKE_TRACES = b'"resourceSpans"'
 _HEAD_SIZE_BYTES = 4096
@@ -94,7 +94,7 @@ def decode(lines: Iterable[str | bytes], reading: Reading) -> Iterator[Span]:
 def read_live(admin: Admin, reading: Reading) -> Iterator[Span]:
     """What all nodes of the cluster keep in memory. Fills `reading`; raises Failure when no node answers."""
     from kvapi.v1 import observability_pb2
-    from kvctl.failures import Failure
+    from kvctl.cli.errors import Failure
 
     request = observability_pb2.TracesRequest(limit=LIVE_SPANS_MAX)
     answers = admin.every(lambda stub, timeout_s: stub.Traces.future(request, timeout=timeout_s))

@@ -17,7 +17,7 @@ from typing import Any, Self
 
 import duckdb
 
-from kvctl.failures import ExitCode, Failure, usage
+from kvctl.cli.errors import ExitCode, Failure, usage
 from kvctl.traces.critical_path import by_part, critical_path
 from kvctl.traces.diff import Kind, Samples
 from kvctl.traces.explain import Explanation, Typical, explain

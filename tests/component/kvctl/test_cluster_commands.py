@@ -8,10 +8,10 @@ import pytest
 from rich.cells import cell_len
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
-from kvctl import watching
+from kvctl.cli import refresh
 from kvctl.commands.status import nodes_table
-from kvctl.failures import ExitCode, Failure
-from kvctl.table import layout
+from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.table import layout
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 
@@ -99,7 +99,7 @@ def test_status_is_refreshed_and_survives_a_silent_cluster(
             raise KeyboardInterrupt
 
     naps: list[float] = []
-    monkeypatch.setattr(watching.time, "sleep", sleep)
+    monkeypatch.setattr(refresh.time, "sleep", sleep)
     result = run("status", "--watch", "--every", "7", "-o", "json")
     answers = [json.loads(line) for line in result.out.splitlines()]
     assert (result.code, naps) == (130, [7, 7])

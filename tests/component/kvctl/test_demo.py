@@ -11,7 +11,7 @@ from rich.console import Console
 
 import kvclient
 from kvctl.demo.load import EVENTUAL_PUT, STRONG_GET, STRONG_PUT, Latencies, Load, longest_gap_s
-from kvctl.demo.story import Story, ms, span
+from kvctl.demo.narrator import Story, ms, span
 from tests.support.fake_cluster import FakeCluster, Refusal
 from tests.support.fake_network import run_on_fake_network
 

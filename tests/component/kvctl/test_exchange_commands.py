@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from kvapi.v1 import backup_pb2, backup_pb2_grpc
-from kvctl.key_lines import decoded
+from kvctl.formats.jsonl import decoded
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.fake_cluster import NO_LEADER, Fault, Refusal
 from tests.support.kvctl_runner import Run
@@ -149,8 +149,8 @@ def test_import_that_is_interrupted_says_where_to_go_on(
             raise KeyboardInterrupt
         return decoded(line)
 
-    monkeypatch.setattr("kvctl.key_lines.decoded", read)
-    monkeypatch.setattr("kvctl.commands.exchange.PART_KEYS", 2)
+    monkeypatch.setattr("kvctl.formats.jsonl.decoded", read)
+    monkeypatch.setattr("kvctl.commands.import_export.PART_KEYS", 2)
     result = run("import", str(file))
     assert result.code == 130
     assert "everything before line 5 is written; to go on there: --from-line 5" in result.err

@@ -8,9 +8,9 @@ from contextlib import contextmanager
 import pytest
 
 from kvapi.v1 import fault_pb2
-from kvctl.failures import ExitCode, Failure
-from kvctl.fault_words import fault_text
-from kvctl.faults import DISABLED, FaultClient, clock_fault, cut, disk_fault, link_fault
+from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.format_faults import fault_text
+from kvctl.remote.faults import DISABLED, FaultClient, clock_fault, cut, disk_fault, link_fault
 from tests.component.kvctl.admin_cluster import serving
 from tests.component.kvctl.fault_cluster import FaultyCluster
 from tests.support.kvctl_runner import Run

@@ -353,7 +353,7 @@ def test_put_without_a_leader_exits_with_4_and_says_what_to_do(run: Run, cluster
 
 def test_get_where_nobody_listens_exits_with_4(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     """A cluster that is not there is unavailable, and the error names the address."""
-    monkeypatch.setattr("kvctl.command.TIMEOUT_S", 3600.0)  # The command must not wait for its timeout.
+    monkeypatch.setattr("kvctl.cli.options.TIMEOUT_S", 3600.0)  # The command must not wait for its timeout.
     result = run("get", "k", "--endpoints", "127.0.0.1:9,127.0.0.1:11")
     assert result.code == 4
     assert "no node answers at 127.0.0.1:9, 127.0.0.1:11: connection refused" in result.err

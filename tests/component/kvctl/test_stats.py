@@ -13,7 +13,7 @@ from kvapi.v1.observability_pb2 import LatencyResponse
 from kvcommon.histogram import Histogram
 from kvctl.commands import stats
 from kvctl.commands.stats import ROWS
-from kvctl.metrics_text import NodeMetrics
+from kvctl.formats.prometheus import NodeMetrics
 from kvnode.observability.metrics.definitions import FAMILIES
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run

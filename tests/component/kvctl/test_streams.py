@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from kvctl.command import DEFAULT_ENDPOINT, Call
-from kvctl.output import Answer, Output, show
-from kvctl.streams import has_colours
-from kvctl.table import Table
+from kvctl.cli.options import DEFAULT_ENDPOINT, Call
+from kvctl.cli.output import Answer, Output, show
+from kvctl.cli.stdio import has_colours
+from kvctl.cli.table import Table
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run, Screen
 

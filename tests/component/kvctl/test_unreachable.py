@@ -14,8 +14,8 @@ import pytest
 import trustme
 
 import kvwire
-from kvctl import unreachable
-from kvctl.unreachable import look_at, nobody_answers
+from kvctl.remote import connection_errors
+from kvctl.remote.connection_errors import look_at, nobody_answers
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 
@@ -23,7 +23,7 @@ from tests.support.kvctl_runner import Run
 @pytest.fixture(autouse=True)
 def long_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a listener that a busy machine delays from being reported as silent."""
-    monkeypatch.setattr(unreachable, "LOOK_S_MAX", 60.0)
+    monkeypatch.setattr(connection_errors, "LOOK_S_MAX", 60.0)
 
 
 @contextlib.contextmanager
@@ -72,11 +72,11 @@ def says_nothing(connection: socket.socket) -> None:
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
-        (says(b"HTTP/1.1 200 OK\r\n\r\n# TYPE kvnode_node info\nkvnode_node_info 1\n"), unreachable.METRICS),
-        (says(b"HTTP/1.0 404 Not Found\r\n\r\n"), unreachable.HTTP),
-        (says(b"-ERR unknown command\r\n"), unreachable.STRANGER),
-        (shakes_hands, unreachable.TLS),
-        (says_nothing, unreachable.SILENT),
+        (says(b"HTTP/1.1 200 OK\r\n\r\n# TYPE kvnode_node info\nkvnode_node_info 1\n"), connection_errors.METRICS),
+        (says(b"HTTP/1.0 404 Not Found\r\n\r\n"), connection_errors.HTTP),
+        (says(b"-ERR unknown command\r\n"), connection_errors.STRANGER),
+        (shakes_hands, connection_errors.TLS),
+        (says_nothing, connection_errors.SILENT),
     ],
     ids=["metrics", "http", "another protocol", "tls", "silence"],
 )
@@ -84,8 +84,8 @@ def test_address_of_somebody_else_says_who_it_is(
     answer: Callable[[socket.socket], None], said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """None of them is a refused connection."""
-    if said == unreachable.SILENT:
-        monkeypatch.setattr(unreachable, "LOOK_S_MAX", 0.05)
+    if said == connection_errors.SILENT:
+        monkeypatch.setattr(connection_errors, "LOOK_S_MAX", 0.05)
     with listener(answer) as address:
         assert look_at(address) == said
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvctl.authority import Authority
+from kvctl.ca import Authority
 from kvctl.playground.cluster import free_base_port
 from kvnode.process.command import main
 from kvnode.storage.directory import take

@@ -20,8 +20,8 @@ from kvclient import Credentials
 from kvcommon.credentials import ANY_NODE
 from kvcommon.tls_errors import explain_tls_failure
 from kvcommon.transport import TRANSPORTS, async_channel
-from kvctl.authority import Authority
-from kvctl.unreachable import look_at
+from kvctl.ca import Authority
+from kvctl.remote.connection_errors import look_at
 from kvnode.api.listener import Port
 from kvnode.config.settings import Config, ConfigError
 from kvnode.doctor.certificates import check_certificates

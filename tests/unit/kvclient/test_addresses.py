@@ -10,8 +10,8 @@ from pydantic import TypeAdapter, ValidationError
 from kvcommon.addresses import WrongAddress, as_target, host_and_port
 from kvclient.errors import InvalidArgument
 from kvclient.uri import parse_uri
-from kvctl.command import parse_endpoints
-from kvctl.failures import Failure
+from kvctl.cli.options import parse_endpoints
+from kvctl.cli.errors import Failure
 from kvnode.config.fields import Address
 from kvwire.core import addresses
 

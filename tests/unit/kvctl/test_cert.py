@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from kvcommon.certificates import read_certificates
-from kvctl.authority import Authority
-from kvctl.failures import Failure
+from kvctl.ca import Authority
+from kvctl.cli.errors import Failure
 from kvnode.config.settings import Config
 from kvnode.security.tls import Tls
 from tests.support.credentials import diagnosis

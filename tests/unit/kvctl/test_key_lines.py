@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvctl.key_lines import LINE_SIZE_BYTES_MAX, Lines, WrongLine, decoded, encoded
+from kvctl.formats.jsonl import LINE_SIZE_BYTES_MAX, Lines, WrongLine, decoded, encoded
 
 
 @given(st.binary(), st.one_of(st.binary(), st.text().map(str.encode)))

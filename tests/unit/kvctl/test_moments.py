@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 
 import pytest
 
-from kvctl.failures import Failure
-from kvctl.moments import moment_ms
+from kvctl.cli.errors import Failure
+from kvctl.cli.time_args import moment_ms
 from kvctl.trace_sources import filter_of
 
 NOW = datetime(2026, 3, 1, 12, tzinfo=UTC).timestamp()

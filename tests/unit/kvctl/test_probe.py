@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2
-from kvctl.probe import missing_to_serve, shards_behind
+from kvctl.remote.probe import missing_to_serve, shards_behind
 
 
 def view(*leaders: str, replicas: tuple[str, ...] = ("n1", "n2")) -> cluster_pb2.TopologyResponse:

@@ -7,7 +7,7 @@ import re
 import pytest
 from rich.cells import cell_len
 
-from kvctl.table import ELLIPSIS, Table, layout
+from kvctl.cli.table import ELLIPSIS, Table, layout
 
 WHY = "it refuses connections; silent for 206 ms, phi 0.3; confirmed by n1"
 EVENTS = Table(["when", "node", "why", "incarnation"], [["2026-12-18T23:56:37.123Z", "n2", WHY, 12]], right="incarnation")

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvctl.failures import ExitCode, Failure
-from kvctl.output import Encoding
-from kvctl.txn_file import Comparison, Operation, Transaction, parse_transaction
+from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.output import Encoding
+from kvctl.formats.txn_file import Comparison, Operation, Transaction, parse_transaction
 from tests.support.steps import count_steps
 
 EXAMPLE = """

@@ -8,7 +8,7 @@ import pytest
 
 from kvapi.v1 import cluster_pb2
 from kvapi.v1 import two_phase_commit_pb2 as pb
-from kvctl.output import Encoding
+from kvctl.cli.output import Encoding
 from kvctl.txn_report import Sighting, in_order, keys_text, one_per_shard, shards_text, standing, started, state_name
 
 LEADERS = {3: "n1", 5: "n2", 7: "n3"}

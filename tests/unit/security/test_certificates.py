@@ -13,8 +13,8 @@ from cryptography.x509.verification import PolicyBuilder, Store
 
 import kvclient
 from kvclient.errors import InvalidArgument
-from kvctl.authority import Authority
-from kvctl.failures import Failure
+from kvctl.ca import Authority
+from kvctl.cli.errors import Failure
 from kvnode.config.settings import Config, ConfigError
 from tests.support.credentials import TOKEN, diagnosis
 

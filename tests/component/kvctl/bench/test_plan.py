@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvctl.bench.plan import check, parse_duration, parse_mix, parse_sizes, share
-from kvctl.failures import Failure
+from kvctl.cli.errors import Failure
 from tests.support.bench_plans import plan
 from tests.support.kvctl_runner import Run
 

@@ -7,7 +7,7 @@ from multiprocessing import Pipe
 import pytest
 
 from kvctl.bench.processes import _receive
-from kvctl.failures import Failure
+from kvctl.cli.errors import Failure
 
 
 def test_worker_that_closes_its_pipe_is_reported_as_dead() -> None:

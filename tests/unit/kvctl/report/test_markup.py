@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvctl.failures import printable
+from kvctl.cli.errors import printable
 from kvctl.report.markup import Markup, join, number, percent, tag, text, tip
 from tests.support.reports import Seen
 

@@ -10,7 +10,7 @@ import pytest
 from kvctl.report import palette
 from kvctl.report.gather import HAPPENINGS
 from kvctl.traces.latency import STAGES
-from kvctl.traces.words import WAITS
+from kvctl.traces.format import WAITS
 
 # Machado, Oliveira and Fernandes (2009), severity 1.0, on linear RGB.
 VISIONS = {

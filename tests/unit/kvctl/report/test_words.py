@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvctl.report.words import share_text, span_text, tick_duration, tick_time
+from kvctl.report.format import share_text, span_text, tick_duration, tick_time
 from tests.support.reports import AT_MS
 
 

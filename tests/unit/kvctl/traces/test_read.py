@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvctl.failures import Failure
+from kvctl.cli.errors import Failure
 from kvctl.traces.read import Reading, files_of, read_files
 from tests.support.synthetic_traces import Put, as_line, trace_id_of, usual_puts, write
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvctl.failures import Failure
+from kvctl.cli.errors import Failure
 from kvctl.trace_sources import Filter, filter_of, split, where_of
 from kvctl.traces.diff import compare
 from kvctl.traces.read import Reading, decode

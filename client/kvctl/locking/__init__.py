@@ -1,0 +1,1 @@
+"""Runs and supervises the command of `kvctl lock`."""

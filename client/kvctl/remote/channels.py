@@ -1,0 +1,57 @@
+"""Connections to nodes, by address, for as long as a command talks to them."""
+
+from __future__ import annotations
+
+from functools import partial
+from types import TracebackType
+from typing import Any, Self
+
+import grpc
+
+from kvclient._auth_channel import authenticated
+from kvcommon.credentials import Credentials
+from kvclient.errors import InvalidArgument
+from kvcommon.transport import blocking_channel
+from kvctl.cli.errors import Failure, from_rpc_error, usage
+
+OPTIONS: list[tuple[str, Any]] = [
+    ("grpc.initial_reconnect_backoff_ms", 50),
+    ("grpc.min_reconnect_backoff_ms", 1_000),
+    ("grpc.max_reconnect_backoff_ms", 250),
+    ("grpc.max_receive_message_length", 16 * 1024 * 1024),
+    ("grpc.use_local_subchannel_pool", 1),
+]
+"""A node that is just starting refuses connections for a moment: ask again soon. An attempt to connect may take a second."""
+
+
+class Channels:
+    """One connection a node, made when it is wanted, closed at the end of a `with`."""
+
+    def __init__(self) -> None:
+        self._channels: dict[str, grpc.Channel] = {}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close all connections."""
+        for channel in self._channels.values():
+            channel.close()
+        self._channels.clear()
+
+    def failure_of(self, error: grpc.RpcError, address: str) -> Failure:
+        """Return the failure that a failed call to the node at `address` means."""
+        return from_rpc_error(error, address, self._channels.get(address))
+
+    def channel(self, address: str) -> grpc.Channel:
+        """To the node at "host:port"."""
+        if address not in self._channels:
+            try:
+                open_with = partial(blocking_channel, address, OPTIONS)
+                self._channels[address] = authenticated(open_with, address, Credentials.of_environment())
+            except InvalidArgument as error:
+                raise usage(error.message) from None
+        return self._channels[address]
