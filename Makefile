@@ -32,7 +32,7 @@ REPEATED_TESTS := $(addprefix tests/,unit scripts sim/directed component/kvwire 
 WHEEL_PYTHON := PYTHONSAFEPATH=1 PATH="$(CURDIR)/.venv-wheel/bin:$(CURDIR)/$(BIN):$$PATH" .venv-wheel/bin/python
 WHEEL_PYTEST := $(WHEEL_PYTHON) -m pytest -o pythonpath=
 # These tests notice first that a dependency behaves differently.
-DEPENDENCY_TESTS := tests/unit tests/component tests/sim/directed tests/scripts tests/integration/test_serve.py \
+DEPENDENCY_TESTS := tests/unit tests/component tests/sim/directed tests/golden tests/integration/test_serve.py \
 	$(wildcard tests/wire/test_tls_*.py tests/wire/test_interop_*.py)
 # Where `make install` puts things, each below DESTDIR, and the interpreter that installed nodes run with.
 DESTDIR ?=
@@ -92,7 +92,7 @@ demo: setup ## Start three nodes, break things, and show what the cluster does a
 
 quick: setup ## Check types, and run the house rules, the unit tests and the dialogues, except for the slow ones.
 	$(BIN)/mypy
-	$(PYTEST) -q $(PARALLEL) -m "not slow" tests/tidy tests/unit tests/scripts
+	$(PYTEST) -q $(PARALLEL) -m "not slow" tests/lint tests/unit tests/golden
 
 test: ## The first tier, within seven minutes: set up, check, and run the fast tests and a few real clusters.
 	$(MAKE) --no-print-directory --jobs 3 --output-sync=target wheel-venv lint type proto-check test-sources
@@ -146,7 +146,7 @@ proto-check: setup ## Check that client/kvapi is what protos/ generates; lint pr
 	$(BIN)/python tools/proto.py check
 
 tidy: setup ## Check the house rules: banned imports, docstrings, leftovers.
-	$(PYTEST) -q tests/tidy
+	$(PYTEST) -q tests/lint
 
 unit: setup ## Run the unit tests.
 	$(PYTEST) -q tests/unit
@@ -158,7 +158,7 @@ packaging: wheel-venv ## Test the wheels, `make install` and `make uninstall`.
 	$(WHEEL_PYTEST) -q tests/packaging
 
 scripts: setup ## Run the golden dialogues of the protocols.
-	$(PYTEST) -q tests/scripts
+	$(PYTEST) -q tests/golden
 
 fuzz: setup ## Feed arbitrary and damaged bytes to all that reads from outside, EXAMPLES (10) times as often, for a round or SECONDS (60).
 	$(BIN)/python -m tests.fuzz.run --seconds $(or $(SECONDS),60) --factor $(or $(EXAMPLES),10)

@@ -1,7 +1,7 @@
 """Which modules are compiled, and how: mypyc turns them into extension modules, from the same sources that run interpreted.
 
 Owns the list. What stands in it takes the most time of a busy node, has no coroutines, and keeps the rules of
-`tests/tidy/compiled.py`: mypyc gives some valid Python another meaning (docs/adr/0011-compiled-by-mypyc.md).
+`tests/lint/compiled.py`: mypyc gives some valid Python another meaning (docs/adr/0011-compiled-by-mypyc.md).
 
     python tools/compiled.py            compiles both packages in place
     python tools/compiled.py --clean    takes that back

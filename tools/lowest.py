@@ -44,9 +44,9 @@ QUICK = (
     *(f"tests/unit/kvctl/bench/test_{name}.py" for name in ("results", "runner")),  # hdrhistogram
     "tests/component/kvctl/bench/test_worker.py",  # OpenTelemetry's SDK
     *(f"tests/unit/kvctl/traces/test_{name}.py" for name in ("store", "waterfall")),  # duckdb, rich
-    *(f"tests/unit/observe/test_{name}.py" for name in ("logging", "recorder", "tracing")),
+    *(f"tests/unit/observability/test_{name}.py" for name in ("logging", "recorder", "tracing")),
     "tests/sim/directed/observe/test_metrics.py",
-    "tests/component/observe/test_metrics_server.py",
+    "tests/component/observability/test_metrics_server.py",
     "tests/component/runtime/test_grpc_transport.py",
     *(f"tests/unit/storage/test_{name}.py" for name in ("records", "snapshot", "store", "table")),  # google-crc32c, lmdb
 )

@@ -20,7 +20,7 @@ from kvapi.v1 import (
     two_phase_commit_pb2,
 )
 from kvnode import cluster_version
-from tests.fuzz.lies import without_lies
+from tests.fuzz.byzantine_fields import without_lies
 from tests.fuzz.worlds import NODES, Cluster, in_a_cluster
 from tests.support.cluster_map import HISTORY
 from tests.support.hypothesis_profile import fuzz

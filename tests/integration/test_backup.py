@@ -15,7 +15,7 @@ from kvapi.v1 import kv_pb2
 from kvclient import Increment, errors
 from kvcommon.backup_format import BackupFile
 from kvctl.playground.cluster import Playground
-from tests.sim.backups import contents
+from tests.sim.workloads.backups import contents
 from tests.support import harness
 from tests.support.cluster import create_cluster, start_cluster
 from tests.support.restored import everything, in_place_of, kvnode, restore

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from tests.nemesis import check
 from tests.nemesis.faults import IsolateLeader, Kill, Pause, Restart
-from tests.nemesis.judge import WORKLOADS
+from tests.nemesis.checker import WORKLOADS
 from tests.nemesis.run import PROGRESS_OPS, Plan, run
 from tests.nemesis.summary import faults, outcomes, summary
 

@@ -8,7 +8,7 @@ import os
 from kvapi.v1 import kv_pb2
 from kvctl.playground.cluster import Playground
 from tests.integration.test_members import await_rest, kvctl
-from tests.support import gaps, harness
+from tests.support import downtime, harness
 from tests.support.cluster import start_cluster
 
 SIZES = [int(size) for size in os.environ.get("KVNODE_TEST_SIZES", "3,5,1").split(",")]
@@ -50,7 +50,7 @@ async def test_cluster_grows_and_shrinks_under_load_and_nobody_notices() -> None
     """Every operation of the SDK is acknowledged, nothing is lost or done twice, and in the end all replicas agree."""
     with start_cluster(nodes=1, shards=4, nodes_max=max(SIZES)) as cluster:
         async with harness.connect(cluster) as client:
-            async with gaps.Load(client, cluster.shards, CALLERS, pause_s=0.03) as load:
+            async with downtime.Load(client, cluster.shards, CALLERS, pause_s=0.03) as load:
                 await load.progress()
                 for size in SIZES:
                     await asyncio.to_thread(resize, cluster, size)

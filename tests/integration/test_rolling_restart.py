@@ -12,7 +12,7 @@ from kvctl.availability.fetch import collect
 from kvctl.availability.merge import availability
 from kvctl.playground.cluster import Playground
 from tests.integration.launcher import node_command
-from tests.support import gaps, harness
+from tests.support import downtime, harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 
 CALLERS = {"put": 16, "eventual": 2, "batch": 2, "txn": 2, "get": 2, "increment": 1}
@@ -33,10 +33,10 @@ async def test_rolling_restart_under_load_fails_nothing_and_transfers_leadership
         with harness.connect_sync(cluster) as blocking:
             async with harness.connect(cluster) as client, harness.connect(cluster) as lonely:
                 async with (
-                    gaps.Load(client, cluster.shards, CALLERS) as load,
-                    gaps.Load(lonely, cluster.shards, {"put": 1}, name="lonely") as single,
+                    downtime.Load(client, cluster.shards, CALLERS) as load,
+                    downtime.Load(lonely, cluster.shards, {"put": 1}, name="lonely") as single,
                 ):
-                    with gaps.blocking_writer(blocking, load.record, cluster.shards):
+                    with downtime.blocking_writer(blocking, load.record, cluster.shards):
                         await asyncio.gather(load.progress(), single.progress())
                         for name in cluster.names:
                             await asyncio.to_thread(cluster.stop, name, harness.CONVERGENCE_TIMEOUT_S)

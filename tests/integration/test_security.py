@@ -31,7 +31,7 @@ from kvcommon.transport import TRANSPORTS, async_channel, blocking_channel
 from kvctl.ca import Authority
 from kvctl.playground.cluster import Playground
 from kvnode.api.auth import policy
-from tests.sim.access import SESSION, session_ahead
+from tests.sim.workloads.revocation import SESSION, session_ahead
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS
 from tests.support.hypothesis_profile import fuzz

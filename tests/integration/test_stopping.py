@@ -22,7 +22,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvctl.playground.cluster import Playground
 from tests.integration.launcher import node_command
-from tests.support import gaps, harness
+from tests.support import downtime, harness
 from tests.support.cluster import start_cluster
 from tests.wire import frames as h2
 
@@ -100,7 +100,7 @@ async def test_node_stops_under_heavy_load_with_open_streams_and_callers_that_ne
     writers = {"put": 64} if peers == "frozen" else {"put": 64, "eventual": 2}
     with start_cluster(settings={"election.rebalance_after_ms": 500}) as cluster:
         async with victim(cluster) as daemon, harness.connect(cluster, timeout_s=60) as client, AsyncExitStack() as stack:
-            load = await stack.enter_async_context(gaps.Load(client, cluster.shards, writers, pause_s=0.0))
+            load = await stack.enter_async_context(downtime.Load(client, cluster.shards, writers, pause_s=0.0))
             address = cluster.node(VICTIM).address
             stubs = [await stack.enter_async_context(harness.connect_node(address)) for _ in range(WATCHERS)]
             statuses: list[list[int]] = [[] for _ in stubs]

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from .judge import judge
+from .checker import judge
 from .record import History, load
 from .summary import summary
 from .workload import Failure

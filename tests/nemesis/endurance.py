@@ -29,7 +29,7 @@ from tests.support import harness, secured
 from tests.support.cluster import create_cluster
 
 from . import growth
-from .chores import BackupRestore, RotateCertificates
+from .admin_ops import BackupRestore, RotateCertificates
 from .faults import Board, Fault, Kill, Partition, Pause, Restart
 from .growth import MIB, Sample
 from .kinds import faults_for

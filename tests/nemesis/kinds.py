@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from tests.support import harness
 
-from .chores import CHORES, RotateCertificates
+from .admin_ops import CHORES, RotateCertificates
 from .faults import INJECTED_FAULTS, PROCESS_FAULTS, Fault
 from .member_faults import MEMBER_FAULTS, ReplaceDisk
 

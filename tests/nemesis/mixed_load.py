@@ -21,7 +21,7 @@ from kvctl.playground.cluster import Playground
 from tests.support import harness
 
 from .bank import ACCOUNTS, BALANCE, TOTAL
-from .chores import BackupRestore
+from .admin_ops import BackupRestore
 
 KEYS = 500
 PADDING = "x" * 200

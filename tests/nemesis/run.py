@@ -32,9 +32,9 @@ from tests.support import harness, secured
 from tests.support.cluster import create_cluster
 
 from .check import verdict
-from .chores import RotateCertificates
+from .admin_ops import RotateCertificates
 from .faults import INJECTED_FAULTS, Board
-from .judge import WORKLOADS, judge
+from .checker import WORKLOADS, judge
 from .kinds import FAULTS, faults_for
 from .nemesis import execute, heal_all, schedule
 from .record import History, Recorder

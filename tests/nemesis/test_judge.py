@@ -14,7 +14,7 @@ from tests.sim.history import Outcome
 
 from . import check, single_keys
 from .bank import ACCOUNTS, BALANCE, accounts
-from .judge import judge
+from .checker import judge
 from .record import History, Op, Recorder, load
 from .single_keys import Register
 

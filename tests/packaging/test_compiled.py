@@ -47,7 +47,7 @@ def test_compiled_nodes_do_the_same_as_interpreted_ones_in_the_simulator(scenari
     """The traces have the same hash, so every message is the same."""
 
     def run(*packages: Path) -> list[str]:
-        command = [sys.executable, "-P", "-m", "tests.sim.unwitnessed", scenario, seed]
+        command = [sys.executable, "-P", "-m", "tests.sim.trace_hash", scenario, seed]
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, packages))}
         return subprocess.check_output(command, env=environment, text=True).split()
 

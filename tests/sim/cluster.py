@@ -22,7 +22,7 @@ from .loop import SimulatedLoop
 from .machine import SimNode
 from .sdk_client import SdkClient, simulated_sdk
 from .trace import Trace
-from .unwitnessed import unwitnessed
+from .trace_hash import unwitnessed
 from .wire import SimulatedChannel
 from .world import World, log_to
 

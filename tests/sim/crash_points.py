@@ -30,7 +30,7 @@ from tests.support.loggers import forget_configured_loggers
 from .loop import SimulatedLoop, SimulationError, run
 from .machine import SimNode
 from .network import LinkQuality, Network
-from .places import PowerCut
+from .named_crash_points import PowerCut
 from .trace import Trace
 from .world import World, log_to
 

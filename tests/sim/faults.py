@@ -12,8 +12,8 @@ from .directories import Directories
 from .loop import SimulatedWorker
 from .machine import SimNode
 from .network import LinkQuality
-from .operators import Operators
-from .places import COMMON, OF_ACCESS, OF_BACKUPS
+from .workloads.membership import Operators
+from .named_crash_points import COMMON, OF_ACCESS, OF_BACKUPS
 from .world import World
 
 PROCESS = ("kill", "power loss", "die within a sync", "die at a place", "pause", "SIGTERM", "power loss of all")

@@ -35,7 +35,7 @@ from tests.support.cluster_map import founded
 from .disk import SimulatedDisk
 from .durable import DurableNode
 from .loop import Group, SimulatedWorker
-from .places import PowerCut
+from .named_crash_points import PowerCut
 from .rights import watch_call
 from .wire import SimulatedServer
 

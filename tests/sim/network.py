@@ -30,7 +30,7 @@ from kvnode.errors import KvnodeError
 from kvnode.peer.transport import PeerUnreachable, PostsByCall
 
 from .loop import SimulatedLoop
-from .places import ANSWERED, ARRIVED, HEARD, SENT, PowerCut, name_of_message
+from .named_crash_points import ANSWERED, ARRIVED, HEARD, SENT, PowerCut, name_of_message
 from .trace import Trace
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from .serializability import Seen, Transaction, Transactions, Writes
 from .world import World
 
 if TYPE_CHECKING:
-    from .invariants import Invariant
+    from .workloads.txn import Invariant
 
 STRONG, SESSION = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_SESSION
 EQUAL, NOT_EQUAL = kv_pb2.COMPARE_OPERATOR_EQUAL, kv_pb2.COMPARE_OPERATOR_NOT_EQUAL

@@ -24,7 +24,7 @@ from pathlib import Path
 from .faults import SCENARIOS
 from .history import Violation
 from .minimise import minimise
-from .places import PLACES, table
+from .named_crash_points import PLACES, table
 from .simulation import Result, simulate
 from .trace import window
 

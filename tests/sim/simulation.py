@@ -22,13 +22,13 @@ from kvclient import Change, KvError
 from kvnode.protocol.raft import leader
 from tests.support.loggers import forget_configured_loggers
 
-from .access import Revocations, authenticate_sdk_clients
-from .agreement import demand_progress, disagreement
-from .backups import CHAIN, Backups
+from .workloads.revocation import Revocations, authenticate_sdk_clients
+from .convergence import demand_progress, disagreement
+from .workloads.backups import CHAIN, Backups
 from .bounds import small_bounds
 from .faults import Faults
-from .filling import Filling
-from .founding import Founding
+from .workloads.full_store import Filling
+from .workloads.bootstrap import Founding
 from .history import (
     EventualState,
     EventualWrite,
@@ -40,26 +40,26 @@ from .history import (
     check_eventual_contract,
     check_revision_order,
 )
-from .hoarder import Hoarder
-from .holders import Holders
-from .hot import check_hot_key
+from .workloads.disk_filler import Hoarder
+from .workloads.locks import Holders
+from .workloads.hot_key import check_hot_key
 from .linearizability import check_linearizability
 from .loop import SimulatedLoop, SimulationError, run
 from .network import KEEPALIVE_S
-from .operators import unsettled
+from .workloads.membership import unsettled
 from .outcomes import check_fates, check_outcomes
-from .places import unlisted
-from .queues import Queues
-from .releases import Releases
+from .named_crash_points import unlisted
+from .workloads.queues import Queues
+from .workloads.upgrade import Releases
 from .sdk_client import SdkClient, simulated_sdk
-from .sdk_workload import SdkWorkload
+from .workloads.sdk import SdkWorkload
 from .session_guarantees import check_read_your_writes, check_writes_follow_reads
 from .successors import Legacy, Successor
-from .sums import SumWorkload
-from .tenants import Tenants
+from .workloads.counters import SumWorkload
+from .workloads.tenants import Tenants
 from .trace import Trace
 from .transactions import TransactionWorkload
-from .watchers import Watchers
+from .workloads.watches import Watchers
 from .wire import FAST_PATH
 from .workload import WeakRead, Workload, kind_of
 from .world import World, log_to

@@ -22,15 +22,15 @@ from kvctl.commands import import_export
 from kvnode.errors import KvnodeError
 from kvnode.shard.sequences import sequential_key
 
-from .access import Admin
+from .workloads.revocation import Admin
 from .backup_files import RESTORES, exported, restore_into, rows_of
-from .backups import CHAIN
+from .workloads.backups import CHAIN
 from .client import Client
-from .holders import Holders
-from .queues import QUEUES, Queues
+from .workloads.locks import Holders
+from .workloads.queues import QUEUES, Queues
 from .rights import REVOKED_RIGHTS
 from .sdk_client import SdkClient
-from .witness import Written
+from .invariant_checker import Written
 from .world import World
 
 NOTHING_TAKEN_OVER = "no session of a lost cluster is served"

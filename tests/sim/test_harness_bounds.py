@@ -20,7 +20,7 @@ from kvnode.shard.replica import Replica
 from kvnode.transactions.pushes import Pushes
 from kvnode.types import Txn
 
-from .bounds_promises import CLOCK_ERROR, LATE_MAX, BoundsPromises, of_node, of_replica
+from .limit_invariants import CLOCK_ERROR, LATE_MAX, BoundsPromises, of_node, of_replica
 from .history import EventualState, EventualWrite, Kind, Operation, Outcome
 from .lock_age import BLIND_AFTER, SETTLED_AFTER, LockAge
 from .loop import MONOTONIC_DRIFT_MAX

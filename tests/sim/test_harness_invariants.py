@@ -10,7 +10,7 @@ from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shard_of
 
 from .history import AppliedWrite, EventualState, EventualWrite, Outcome, check_eventual_contract
-from .invariants import Bank, Counters, Invariant, OnCall, Ring, Rows, State, Transfer, Versions, spread
+from .workloads.txn import Bank, Counters, Invariant, OnCall, Ring, Rows, State, Transfer, Versions, spread
 from .recorded import GREATER, LESS, NOT_EQUAL, holds
 from .serializability import Seen, Transaction
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from tests.sim.loop import SimulatedLoop, run
-from tests.sim.places import PLACES, Places, PowerCut, name_of_message, unlisted
+from tests.sim.named_crash_points import PLACES, Places, PowerCut, name_of_message, unlisted
 
 
 def _sim(up: bool = True) -> Any:

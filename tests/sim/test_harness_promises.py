@@ -19,9 +19,9 @@ from kvnode.types import Origin
 
 from .durable import DurableNode, DurableShard
 from .history import Violation
-from .promises import Promises
+from .raft_invariants import Promises
 from .recorded import all_with, get, put
-from .transaction_promises import Footprint, TransactionPromises
+from .txn_invariants import Footprint, TransactionPromises
 
 
 class FakeWorld:

@@ -11,7 +11,7 @@ import pytest
 from tests.sim import minimise as minimising
 from tests.sim import run
 from tests.sim.history import Violation
-from tests.sim.places import PLACES, table
+from tests.sim.named_crash_points import PLACES, table
 from tests.sim.simulation import Result
 
 TWICE = next(str(number) for number in range(1000) if run.is_rechecked(str(number), "mixed"))

@@ -10,7 +10,7 @@ import pytest
 
 from tests.sim.history import EventualState, EventualWrite
 from tests.sim.session_guarantees import check_read_your_writes, check_writes_follow_reads
-from tests.sim.witness import Stamped, Witness
+from tests.sim.invariant_checker import Stamped, Witness
 
 FIRST, SECOND = "0.n1.1.1", "0.n2.1.1"
 

@@ -13,18 +13,18 @@ from dataclasses import replace
 import pytest
 
 from tests.sim.faults import SCENARIOS
-from tests.sim.mutants import judge, kept
+from tests.sim.mutants import verdict, seeds as mutants_seeds
 from tests.sim.mutants.catalog import MUTANTS, find
-from tests.sim.mutants.hunt import UNCHANGED, Ask, Hunt, Quarry, process
+from tests.sim.mutants.runner import UNCHANGED, Ask, Hunt, Quarry, process
 from tests.sim.mutants.mutant import Change, Installed, Mutant, path_of
 from tests.support.source_files import PRODUCT, python_files
 
 CANARIES = ("requests-not-remembered", "reads-pass-locks", "log-not-synced")
 INVARIANT_CANARIES = [
-    ("callers-cached-across-changes", kept.Seed("access", "9"), "no answer under revoked rights", " sent a "),
-    ("waiter-trusts-its-wakeup", kept.Seed("expiry", "1"), "no two lock holders", " beside "),
-    ("increments-share-a-revision", kept.Seed("counters", "1"), "one value per revision", " again"),
-    ("verify-ignores-the-trailer", kept.Seed("backup", "3"), "a verified backup restores", " keys differ"),
+    ("callers-cached-across-changes", mutants_seeds.Seed("access", "9"), "no answer under revoked rights", " sent a "),
+    ("waiter-trusts-its-wakeup", mutants_seeds.Seed("expiry", "1"), "no two lock holders", " beside "),
+    ("increments-share-a-revision", mutants_seeds.Seed("counters", "1"), "one value per revision", " again"),
+    ("verify-ignores-the-trailer", mutants_seeds.Seed("backup", "3"), "a verified backup restores", " keys differ"),
 ]
 """A mutant, a seed, the rule that must catch it, and a part of the message, because some rules have several checks."""
 SEEDS_MAX = 6
@@ -82,21 +82,21 @@ def test_mutant_after_the_import_is_an_error() -> None:
         ([], ""),
         ([("one leader a term", "n1 and n2"), ("progress", "none")], "one leader a term"),
         ([("a node does not stop by itself", "n1: InvariantViolated('twice')")], "a node does not stop by itself"),
-        ([(judge.HARNESS, "ValueError")], ""),
+        ([(verdict.HARNESS, "ValueError")], ""),
         ([("a node does not stop by itself", "n1: NameError(\"name 'x' is not defined\")")], ""),
         ([("progress", "none"), ("no error goes unnoticed", "AttributeError: 'NoneType'")], ""),
     ],
 )
-def test_judge_failed_run_is_a_catch_only_if_a_promise_was_broken(violations: list[judge.Found], rule: str) -> None:
+def test_judge_failed_run_is_a_catch_only_if_a_promise_was_broken(violations: list[verdict.Found], rule: str) -> None:
     """Errors of a mutant that is not a program, and of the harness, are no catch, whatever else was seen."""
-    assert judge.caught_by(violations) == rule
+    assert verdict.caught_by(violations) == rule
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", CANARIES)
 def test_hunt_canary_is_caught_and_its_seed_passes_without_it(name: str) -> None:
     """A few bugs that must be found at once, each by a seed that the product as it is passes."""
-    hunt = Hunt([find(name)], kept.load(), seeds=SEEDS_MAX, first=1)
+    hunt = Hunt([find(name)], mutants_seeds.load(), seeds=SEEDS_MAX, first=1)
     asyncio.run(hunt.run(1))
     (quarry,) = hunt.quarries
     assert quarry.caught is not None, f"not caught by {quarry.tried} seeds: {quarry.notes}"
@@ -104,45 +104,45 @@ def test_hunt_canary_is_caught_and_its_seed_passes_without_it(name: str) -> None
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "seed", "rule", "text"), INVARIANT_CANARIES, ids=[one[0] for one in INVARIANT_CANARIES])
-async def test_named_invariant_catches_its_canary(name: str, seed: kept.Seed, rule: str, text: str) -> None:
+async def test_named_invariant_catches_its_canary(name: str, seed: mutants_seeds.Seed, rule: str, text: str) -> None:
     """The check of each named invariant can fail. The kept seeds show that it accepts the unchanged product."""
-    others = [kept.Seed(seed.scenario, f"canary.{number}") for number in range(1, SEEDS_MAX)]
+    others = [mutants_seeds.Seed(seed.scenario, f"canary.{number}") for number in range(1, SEEDS_MAX)]
     rules = []
     async with process(name) as ask:
         for one in (seed, *others):
             violations = await ask(one) or []
-            rules.append(judge.caught_by(violations))
+            rules.append(verdict.caught_by(violations))
             if rules[-1] == rule and text in violations[0][1]:
                 return
     pytest.fail(f"the check of {rule!r} did not catch {name}; the runs were caught by {rules}")
 
 
-def _hunted(runs: dict[str, list[judge.Found] | None], seeds: int = 9) -> Quarry:
+def _hunted(runs: dict[str, list[verdict.Found] | None], seeds: int = 9) -> Quarry:
     """A hunt whose runs have been thought out: by mutant and seed, what they find; the product alone breaks with seed 2."""
 
     @asynccontextmanager
     async def workers(name: str) -> AsyncIterator[Ask]:
-        async def ask(seed: kept.Seed) -> list[judge.Found] | None:
+        async def ask(seed: mutants_seeds.Seed) -> list[verdict.Found] | None:
             return runs.get(seed.number, []) if name != UNCHANGED else [("always", "")] if seed.number == "2" else []
 
         yield ask
 
     mutant = Mutant("thought-out", "", ("calm", "mixed"), ())
-    hunt = Hunt([mutant], {"thought-out": kept.Seed("clocks", "77")}, seeds=seeds, first=1, workers=workers)
+    hunt = Hunt([mutant], {"thought-out": mutants_seeds.Seed("clocks", "77")}, seeds=seeds, first=1, workers=workers)
     asyncio.run(hunt.run(1))
     return hunt.quarries[0]
 
 
 def test_hunt_kept_seed_comes_first_then_all_scenarios_in_turn() -> None:
     """The seed that caught it last is tried first; then numbers and scenarios follow each other."""
-    assert _hunted({"77": [("rule", "")]}).caught == kept.Seed("clocks", "77")
+    assert _hunted({"77": [("rule", "")]}).caught == mutants_seeds.Seed("clocks", "77")
     later = _hunted({"4": [("rule", "")]})
-    assert (later.caught, later.tried, later.rule) == (kept.Seed("mixed", "4"), 5, "rule")
+    assert (later.caught, later.tried, later.rule) == (mutants_seeds.Seed("mixed", "4"), 5, "rule")
 
 
 def test_hunt_seed_that_fails_without_the_mutant_is_no_catch() -> None:
     """Where the product itself fails, or the run is worth nothing, the mutant lives on, and the note says why."""
-    lives = _hunted({"2": [("always", "")], "3": [(judge.HARNESS, "")], "4": None})
+    lives = _hunted({"2": [("always", "")], "3": [(verdict.HARNESS, "")], "4": None})
     assert lives.caught is None
     assert lives.tried == 9
     assert [note.split(":")[0] for note in lives.notes] == ["mixed 2", "calm 3", "mixed 4"]

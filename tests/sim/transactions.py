@@ -14,7 +14,7 @@ from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shard_of
 
 from .history import Outcome, Violation, check_acknowledged_applied
-from .invariants import Bank, Counters, Invariant, OnCall, Registers, Ring, Rows, Versions
+from .workloads.txn import Bank, Counters, Invariant, OnCall, Registers, Ring, Rows, Versions
 from .linearizability import check_linearizability
 from .recorded import RecordedClient, put
 from .serializability import Seen, Transactions, check_serializability, project

@@ -32,7 +32,7 @@ from kvnode.peer.rpcs import FORWARDED_RPCS
 from kvnode.peer.transport import PeerUnreachable
 
 from .network import Endpoint, Network
-from .places import ANSWERED, ARRIVED
+from .named_crash_points import ANSWERED, ARRIVED
 from .streams import Pipe
 
 CONNECT_S_MAX = 1.0

@@ -25,9 +25,9 @@ from .history import Violation
 from .loop import MONOTONIC_DRIFT_MAX, SimulatedLoop, current_group
 from .machine import EPOCH_MS, SimNode
 from .network import Network
-from .places import Places, PowerCut
+from .named_crash_points import Places, PowerCut
 from .trace import VIOLATION, Trace
-from .witness import Witness
+from .invariant_checker import Witness
 
 if TYPE_CHECKING:
     from kvnode.shard.replica import Replica

@@ -10,9 +10,9 @@ import pytest
 
 from tests.packaging import stage
 from tests.systemd.deployment import CERTIFICATES, Deployment, Hosts, print_journal
-from tests.systemd.lab.machine import Machine
-from tests.systemd.lab.network import Network
-from tests.systemd.lab.requirements import why_not
+from tests.systemd.sandbox.machine import Machine
+from tests.systemd.sandbox.network import Network
+from tests.systemd.sandbox.requirements import why_not
 
 
 @pytest.fixture(scope="session")

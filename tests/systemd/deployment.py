@@ -12,8 +12,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple, TypeVar
 
 import kvclient
-from tests.systemd.lab.machine import Machine
-from tests.systemd.lab.network import Network
+from tests.systemd.sandbox.machine import Machine
+from tests.systemd.sandbox.network import Network
 
 Answer = TypeVar("Answer")
 

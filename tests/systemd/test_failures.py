@@ -8,8 +8,8 @@ from collections.abc import Callable
 import pytest
 
 from tests.systemd.deployment import Deployment
-from tests.systemd.lab.journal import CRITICAL, ERROR
-from tests.systemd.lab.machine import Machine
+from tests.systemd.sandbox.journal import CRITICAL, ERROR
+from tests.systemd.sandbox.machine import Machine
 
 NOWHERE = "192.0.2.99:7409"
 """An address of no interface of this machine."""

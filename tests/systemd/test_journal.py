@@ -10,7 +10,7 @@ import pytest
 from kvapi.v1 import kv_pb2
 from tests.support.harness import connect_node
 from tests.systemd.deployment import Deployment
-from tests.systemd.lab.journal import CRITICAL, DEBUG, ERROR, INFO, WARNING
+from tests.systemd.sandbox.journal import CRITICAL, DEBUG, ERROR, INFO, WARNING
 
 PRIORITIES = {"debug": DEBUG, "info": INFO, "warning": WARNING, "error": ERROR, "critical": CRITICAL}
 TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"

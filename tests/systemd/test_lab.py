@@ -11,15 +11,15 @@ import pytest
 
 from tests.support.harness import until
 from tests.support.source_files import ROOT
-from tests.systemd.lab import requirements
-from tests.systemd.lab.machine import Machine, control_groups_of, remove_leftovers
+from tests.systemd.sandbox import requirements
+from tests.systemd.sandbox.machine import Machine, control_groups_of, remove_leftovers
 
 TIMEOUT_S = 10.0
 MAKER = """
 import sys, time
 from pathlib import Path
-from tests.systemd.lab.machine import Machine
-from tests.systemd.lab.network import Network
+from tests.systemd.sandbox.machine import Machine
+from tests.systemd.sandbox.network import Network
 network, machine = Network(), Machine(Path(sys.argv[1]), Path(sys.argv[2]))
 network.attach(machine, 1)
 print(machine.pid, flush=True)

@@ -7,9 +7,9 @@ import re
 import socket
 
 import kvclient
-from tests.support import gaps
+from tests.support import downtime
 from tests.systemd.deployment import Deployment
-from tests.systemd.lab.journal import ERROR, Entry
+from tests.systemd.sandbox.journal import ERROR, Entry
 
 
 def _position(entries: list[Entry], text: str) -> int:
@@ -96,8 +96,8 @@ def test_node_under_load_stops_in_order(host: Deployment) -> None:
     most = max(host.names, key=host.leads)
     since, unit = host.machine.mark(), f"kvnode@{most}"
 
-    async def stop_under_load(client: kvclient.AsyncClient) -> gaps.Record:
-        async with gaps.Load(client, 8, {"put": 16}, pause_s=0.0, name="stop") as load:
+    async def stop_under_load(client: kvclient.AsyncClient) -> downtime.Record:
+        async with downtime.Load(client, 8, {"put": 16}, pause_s=0.0, name="stop") as load:
             await load.progress()
             await asyncio.to_thread(host.stop, most)
         return load.record

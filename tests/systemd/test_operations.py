@@ -15,8 +15,8 @@ import yaml
 from kvnode.process.reload import RELOADABLE
 from tests.support.doc_commands import Block, PageError, anchors, blocks, difference, inline_commands
 from tests.support.source_files import ROOT
-from tests.systemd.lab.machine import Machine
-from tests.systemd.lab.network import Network
+from tests.systemd.sandbox.machine import Machine
+from tests.systemd.sandbox.network import Network
 from tests.systemd.workstation import Host, Workstation
 
 PAGE = ROOT / "docs" / "operations.md"

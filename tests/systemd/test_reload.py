@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.systemd.deployment import Deployment
-from tests.systemd.lab.journal import ERROR
+from tests.systemd.sandbox.journal import ERROR
 
 UNIT = "kvnode@n1"
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import kvclient
-from tests.support import gaps
+from tests.support import downtime
 from tests.systemd.deployment import Deployment
 
 SHARDS = 8
@@ -19,7 +19,7 @@ def test_rolling_restart_of_all_units_under_load_fails_nothing(host: Deployment)
     before = {name: (host.pid(name), host.restarts(name)) for name in host.names}
 
     async def work(client: kvclient.AsyncClient) -> None:
-        async with gaps.Load(client, SHARDS, CALLERS) as load:
+        async with downtime.Load(client, SHARDS, CALLERS) as load:
             await load.progress()
             for name in host.names:
                 await asyncio.to_thread(host.machine.run, "systemctl", "restart", f"kvnode@{name}")

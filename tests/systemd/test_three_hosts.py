@@ -9,7 +9,7 @@ import pytest
 
 import kvclient
 from tests.systemd.deployment import CERTIFICATES, Hosts
-from tests.systemd.lab.network import OWN_ADDRESS
+from tests.systemd.sandbox.network import OWN_ADDRESS
 
 URI = "kv://10.0.0.1:7401,10.0.0.2:7401,10.0.0.3:7401?timeout=30"
 OUTSIDE = "192.0.2.254"

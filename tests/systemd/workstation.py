@@ -18,9 +18,9 @@ import subprocess
 from collections.abc import Mapping
 from pathlib import Path
 
-from tests.systemd.lab.machine import Machine
-from tests.systemd.lab.namespaces import ENVIRONMENT
-from tests.systemd.lab.network import Network
+from tests.systemd.sandbox.machine import Machine
+from tests.systemd.sandbox.namespaces import ENVIRONMENT
+from tests.systemd.sandbox.network import Network
 
 TIMEOUT_S = 90.0
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

@@ -15,7 +15,7 @@ import pytest_asyncio
 
 from tests.wire.clock import VirtualClock
 from tests.wire.pairs import GRPCIO, PAIRS, WIRES, Pair, Rig, names, opened
-from tests.wire.siege import Siege, besieged
+from tests.wire.abuse import Siege, besieged
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

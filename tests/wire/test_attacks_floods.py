@@ -13,7 +13,7 @@ import pytest
 
 from tests.wire import frames as h2
 from tests.wire.pairs import path
-from tests.wire.siege import Siege, raid
+from tests.wire.abuse import Siege, raid
 
 ECHO = h2.block(h2.request_fields(path("Echo")))
 NOWHERE = h2.block(h2.request_fields(path("Nowhere")))

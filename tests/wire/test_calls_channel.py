@@ -24,7 +24,7 @@ from tests.wire.pairs import (
     unary_stream,
     unary_unary,
 )
-from tests.wire.stage import KINDS, Stage, StatusCode, assert_cancelled, result
+from tests.wire.blocking_handlers import KINDS, Stage, StatusCode, assert_cancelled, result
 
 State = grpc.ChannelConnectivity
 QUICK = [

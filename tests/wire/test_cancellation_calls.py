@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from tests.wire.pairs import GRPCIO, Context, Rig, soon
-from tests.wire.stage import KINDS, Stage, StatusCode, assert_cancelled, result
+from tests.wire.blocking_handlers import KINDS, Stage, StatusCode, assert_cancelled, result
 
 
 @pytest.mark.parametrize("kind", KINDS)

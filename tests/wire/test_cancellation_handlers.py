@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from tests.wire.pairs import Context, Rig, path, soon, unary_stream, unary_unary
-from tests.wire.stage import StatusCode, assert_cancelled, assert_unwound
+from tests.wire.blocking_handlers import StatusCode, assert_cancelled, assert_unwound
 
 
 @pytest.mark.parametrize("style", ["generator", "write"])

@@ -24,7 +24,7 @@ from tests.wire.pairs import (
     unary_stream,
     unary_unary,
 )
-from tests.wire.tap import tapped
+from tests.wire.tcp_proxy import tapped
 
 StatusCode = grpc.StatusCode
 MIB = 1024 * 1024

@@ -24,7 +24,7 @@ from tests.wire.pairs import (
     unary_stream,
     unary_unary,
 )
-from tests.wire.tap import Tap, tapped
+from tests.wire.tcp_proxy import Tap, tapped
 
 StatusCode = grpc.StatusCode
 NONE, DEFLATE, GZIP = grpc.Compression.NoCompression, grpc.Compression.Deflate, grpc.Compression.Gzip

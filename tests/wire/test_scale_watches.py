@@ -12,7 +12,7 @@ import pytest
 
 from tests.wire import frames as h2
 from tests.wire import raw
-from tests.wire.board import Board, posted
+from tests.wire.pubsub_service import Board, posted
 from tests.wire.clock import eventually, takes
 from tests.wire.frames import data, message, request, window_update
 from tests.wire.pairs import GRPCIO, Rig, Wire, collect, path, soon

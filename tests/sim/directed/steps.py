@@ -10,9 +10,9 @@ import grpc
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import AsyncClient
 from kvnode.grpc_status import from_rpc_error
-from tests.sim.access import PREFIX, session_ahead
+from tests.sim.workloads.revocation import PREFIX, session_ahead
 from tests.sim.cluster import SimulatedCluster
-from tests.sim.operators import Operators
+from tests.sim.workloads.membership import Operators
 
 
 async def remove(cluster: SimulatedCluster, name: str) -> None:

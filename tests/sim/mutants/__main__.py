@@ -7,9 +7,9 @@ import asyncio
 import sys
 from collections.abc import Sequence
 
-from . import kept
+from . import seeds
 from .catalog import MUTANTS, find
-from .hunt import Hunt, Quarry
+from .runner import Hunt, Quarry
 
 SHARE_MIN = 0.95
 """Of the mutants that must be caught."""
@@ -40,7 +40,7 @@ def main() -> int:
         mutants = [find(name) for name in arguments.only] if arguments.only else MUTANTS
     except KeyError as error:
         parser.error(error.args[0])
-    known = kept.load()
+    known = seeds.load()
     hunt = Hunt(mutants, {} if arguments.fresh else known, seeds=arguments.seeds, first=arguments.first)
     try:
         asyncio.run(hunt.run(arguments.jobs))
@@ -53,8 +53,8 @@ def main() -> int:
     found = {one.mutant.name: one.caught for one in hunt.quarries if one.caught is not None}
     news = {name: seed for name, seed in found.items() if known.get(name) != seed}
     if news:
-        kept.save({name: seed for name, seed in {**known, **news}.items() if name in {m.name for m in MUTANTS}})
-        print(f"{kept.FILE.relative_to(kept.ROOT)}: {len(news)} seeds are new")
+        seeds.save({name: seed for name, seed in {**known, **news}.items() if name in {m.name for m in MUTANTS}})
+        print(f"{seeds.FILE.relative_to(seeds.ROOT)}: {len(news)} seeds are new")
     share = len(found) / len(hunt.quarries)
     print(f"{len(found)} of {len(hunt.quarries)} ({100 * share:.1f} %) caught")
     return share < SHARE_MIN

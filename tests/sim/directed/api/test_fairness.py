@@ -20,7 +20,7 @@ from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
-from tests.sim.access import PREFIX, SESSION, Admin
+from tests.sim.workloads.revocation import PREFIX, SESSION, Admin
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.steps import KEY, advance, future_session, outcome
 

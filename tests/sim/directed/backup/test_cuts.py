@@ -15,9 +15,9 @@ from kvnode.backup.participant import CUTS_MAX, EVICTABLE_AFTER, KEPT
 from kvnode.backup.shard_snapshot import SLICE_ROWS
 from kvnode.errors import Unavailable
 from kvnode.protocol.raft import leader
-from tests.sim.backups import backup_stub, contents, read_backup
+from tests.sim.workloads.backups import backup_stub, contents, read_backup
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.sim.invariants import spread
+from tests.sim.workloads.txn import spread
 
 
 async def lead(cluster: SimulatedCluster, shard: int, name: str) -> None:

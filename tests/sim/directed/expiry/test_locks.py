@@ -1,4 +1,4 @@
-"""Locks, semaphores, elections and barriers: the SDK on whole nodes, in virtual time. More in tests/scripts/lock_*.txt."""
+"""Locks, semaphores, elections and barriers: the SDK on whole nodes, in virtual time. More in tests/golden/lock_*.txt."""
 
 from __future__ import annotations
 

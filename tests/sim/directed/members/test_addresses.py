@@ -15,7 +15,7 @@ from kvnode.api.cluster_service import ClusterService
 from kvnode.errors import InvalidRequest, OldCopy, Unavailable
 from kvnode.peer.transport import PeerUnreachable
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.sim.operators import unsettled
+from tests.sim.workloads.membership import unsettled
 
 OLD = {f"n{number}": f"127.0.0.1:{7400 + number}" for number in range(1, 6)}
 NEW = {f"n{number}": f"127.0.0.2:{7400 + number}" for number in range(1, 6)}

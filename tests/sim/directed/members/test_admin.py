@@ -12,7 +12,7 @@ from kvnode import cluster_version
 from kvnode.api.members_admin import MembersAdmin
 from kvnode.errors import ChangeRefused, NoLeader, OutcomeUnknown
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
-from tests.sim.releases import FINISH, NEXT
+from tests.sim.workloads.upgrade import FINISH, NEXT
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
 
 

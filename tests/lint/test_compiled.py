@@ -1,0 +1,43 @@
+"""Compiled modules mean what they say; see `compiled.py`."""
+
+from __future__ import annotations
+
+import ast
+
+import pytest
+
+from tests.support.source_files import ROOT, parse, place
+from tests.lint.compiled import changed_by_mypyc
+from tools.compiled import PACKAGES
+
+MODULES = [ROOT / package / module for package, modules in PACKAGES.items() for module in modules]
+
+
+def test_compiled_modules_have_no_shape_that_mypyc_changes() -> None:
+    """The simulator runs on both builds, but need not meet the one case in which they differ."""
+    assert len(MODULES) > 60
+    found = [f"{place(file, node)}: {what}" for file in MODULES for what, node in changed_by_mypyc(parse(file))]
+    assert not found, "\n".join(found)
+
+
+@pytest.mark.parametrize(
+    ("source", "findings"),
+    [
+        ("async def f():\n    await g()", 2),
+        ("def f(name, /, **fields): ...", 1),
+        ("def f(name, **fields): ...", 0),
+        ("def f():\n    with lock:\n        yield 1", 1),
+        ("def f():\n    try:\n        yield from g()\n    finally:\n        done()", 1),
+        ("@contextmanager\ndef f():\n    with lock:\n        yield 1", 0),
+        ("def f():\n    with lock:\n        pass\n    yield 1", 0),
+        ("for one in rest:\n    rest = rest[1:]", 1),
+        ("for number in range(count):\n    if number:\n        count = 1", 1),
+        ("for one in rest:\n    rest.append(one)", 0),
+        ("for one in list(rest):\n    rest = []", 0),
+        ("match x:\n    case [first, *others]: ...", 1),
+        ("match x:\n    case [first, second]: ...", 0),
+    ],
+)
+def test_shapes_that_mypyc_changes_are_found_in_an_example(source: str, findings: int) -> None:
+    """Also those that look alike and are harmless."""
+    assert len(list(changed_by_mypyc(ast.parse(source)))) == findings

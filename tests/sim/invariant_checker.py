@@ -1,0 +1,397 @@
+"""The eyes of the checker: what is looked at inside all nodes while they run.
+
+Owns: what was seen of every shard (states by index, what took effect, who led), and the checks that need no more than that.
+Never: changes anything, so that a run that is looked at and one that is not are the same run.
+
+Checked all the time (numbers of docs/guarantees.md): answers leave only behind their records (1); an entry is applied only when
+a majority holds it durably (2); one leader a term; equal state at equal applied index (13); a start finds everything that was
+durable (14). `promises` and `transaction_promises` have what needs a memory of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from kvapi.v1 import election_pb2, kv_pb2, replication_pb2
+from kvcommon.hashing import shard_of
+from kvnode.limits import CLOCK_SKEW_MS_MAX
+from kvnode.protocol.eventual.write import Write
+from kvnode.protocol.raft.role import Role
+from kvnode.runtime.wal_replay import SNAPSHOT_MARK
+from kvnode.shard.superseded import operation_id
+from kvnode.shard.version import Version, decode_version
+from kvnode.storage.records import EntryRecord
+from kvnode.types import Entry, Hlc, Index, NodeName, Origin, Shard, Term
+
+from .limit_invariants import BoundsPromises
+from .durable import shards_left
+from .history import AppliedWrite
+from .leader_invariants import LeaderPromises
+from .lock_age import LockAge
+from .raft_invariants import Promises
+from .quorums import could_commit
+from .staleness import Staleness
+from .txn_invariants import TransactionPromises
+
+if TYPE_CHECKING:
+    from kvnode.node import Node
+    from kvnode.protocol.raft.configuration import Configuration
+    from kvnode.shard.replica import Replica
+
+    from .machine import SimNode
+    from .world import World
+
+
+SKEW: Hlc = CLOCK_SKEW_MS_MAX << 16
+"""A clock that is farther ahead is cut down to this."""
+
+
+class Stamped(NamedTuple):
+    """An eventual write's clock: what it said, and what counts."""
+
+    said: Hlc
+    counted: Hlc
+
+
+class Written(NamedTuple):
+    """A write as a watch must tell it."""
+
+    place: Index
+    ordinal: int
+    kind: str
+    key: bytes
+    value: bytes
+    before: bytes | None
+    is_eventual: bool
+
+
+class Witness:
+    """Of one run."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.hashes: dict[tuple[Shard, Index], tuple[int, NodeName]] = {}
+        self.applied: dict[Shard, dict[Index, list[AppliedWrite]]] = {}
+        self.written: dict[Shard, list[Written]] = {}
+        self.on_written: list[Callable[[Written, int], None]] = []
+        """Listeners, which get each write and its cause when the first replica applies it."""
+        self.on_replica: Callable[[Replica], None] = lambda replica: None
+        self.placed_values: dict[bytes, Index] = {}
+        """The place of every eventual put that took effect, by its (unique) value."""
+        self.places: dict[str, Index] = {}
+        """The place of every eventual write that took effect, by its operation's id."""
+        self.lowered_revisions: dict[str, Index] = {}
+        """The revisions of eventual writes that were replaced within their entry, by operation id."""
+        self.horizons: dict[Shard, dict[Index, None]] = {}
+        self.superseded: dict[str, tuple[Index, int]] = {}
+        self.operation_ids: dict[bytes, str] = {}
+        """Of eventual writes that have their place, by value."""
+        self.stamps: dict[str, Stamped] = {}
+        """The clocks of each eventual write that got its place, whether it took effect or not."""
+        self.revisions: dict[bytes, Index] = {}
+        """The last revision of each key."""
+        self._operation_suffix = ""
+        self._marks: set[tuple[NodeName, Shard, Index]] = set()
+        """The snapshots whose mark a node has logged."""
+        self._token_cut_down: dict[str, None] = {}
+        self.leaders: dict[tuple[Shard, Term], tuple[NodeName, int]] = {}
+        self.leading: dict[Shard, tuple[NodeName, Term]] = {}
+        self.promises, self.transaction_promises = Promises(world), TransactionPromises(world)
+        self.bounds, self.staleness, self.lock_age = BoundsPromises(world), Staleness(world), LockAge(world)
+        self.leader_promises = LeaderPromises(world)
+
+    def on_restored(self, index: Index, values: Mapping[bytes, bytes], lost_revisions: Mapping[bytes, Index]) -> None:
+        """Begin with restored keys, and with logs that continue at `index`. No revision of the lost cluster may return."""
+        self.revisions.update(lost_revisions)
+        self.staleness.first_index = index
+        for key, value in values.items():
+            written = self.written.setdefault(shard_of(key, self._world.config.cluster.shards), [])
+            written.append(Written(index, len(written) + 1, "put", key, value, None, False))
+
+    def operation_id(self, shard: Shard, origin: Origin, sequence: int) -> str:
+        """Return the id of an eventual write as clients see it. After a restore it also names the cluster's generation."""
+        return operation_id(shard, origin, sequence) + self._operation_suffix
+
+    def watch(self, sim: SimNode, node: Node) -> None:
+        """Hangs the checks into a node that was just built."""
+        self._operation_suffix = node.shard_map.operation_suffix
+        write = node.log.write
+
+        def write_and_note(records: Any) -> None:
+            for shard in shards_left(records):
+                self.promises.check_given_up(sim, shard)
+            sim.durable.on_write(records)
+            write(records)
+            self.promises.check_records(sim, records)
+            sim.durable.on_written(records)
+            self._marks.update(
+                (sim.name, one.shard, one.index) for one in records if type(one) is EntryRecord and one.kind == SNAPSHOT_MARK
+            )
+
+        node.log.write = write_and_note  # type: ignore[method-assign]
+        self._world.places.watch_log(sim, node)
+        self.promises.on_start(sim, node)
+        self.bounds.watch_node(sim, node)
+        self.leader_promises.watch_backups(sim, node)
+        for replica in node.replicas.values():
+            for missing in sim.durable.check_start(replica):
+                self._world.violate("a start finds everything durable", f"{sim.name}, shard {replica.shard}: {missing}")
+            self._check_hash(sim, replica)
+            self._watch_replica(sim, node, replica)
+        self._watch_arrivals(sim, node)
+
+    def _watch_arrivals(self, sim: SimNode, node: Node) -> None:
+        """Replicas that come while the node runs."""
+        open_replica = node.holdings.open
+
+        def open_and_watch(shard: Shard, voters: Any, found: Any) -> None:
+            open_replica(shard, voters, found)
+            replica = node.replicas[shard]
+            for forgotten in sim.durable.on_taken(replica):
+                self._world.violate("promises outlive the rows of a shard", f"{sim.name}, shard {shard}: {forgotten}")
+            self._world.counts["replicas taken"] += 1
+            self._watch_replica(sim, node, replica)
+
+        node.holdings.open = open_and_watch  # type: ignore[method-assign]
+
+    def _watch_replica(self, sim: SimNode, node: Node, replica: Replica) -> None:
+        self._watch_writes(replica)
+        self._watch_tokens(node, replica)
+        machine, ready, installed = replica.machine, replica.ready, replica.on_snapshot_installed
+        apply, configure = machine.apply, replica.configure
+
+        def configure_and_tell(configuration: Configuration, now: float) -> None:
+            configure(configuration, now)
+            self.promises.check_configured(sim, replica)
+            self._world.counts["changes of replicas"] += 1
+            self._world.on_configured(sim, replica)
+
+        def apply_and_check(entry: Entry) -> Any:
+            self._check_committed(sim, replica, entry)
+            first_event = len(machine.events.keys)
+            result = apply(entry)
+            self._world.counts["applied"] += 1
+            if self._check_hash(sim, replica):
+                self._check_revisions(replica, first_event)
+            return result
+
+        def ready_and_check(now: float) -> Any:
+            due = ready(now)
+            self._check_role(sim, replica)
+            return due
+
+        def on_snapshot_installed(index: Index, term: Term) -> None:
+            if replica.raft.log.term(index) != term and (sim.name, replica.shard, index) not in self._marks:
+                # A restart would take the log's older entries for the snapshot's past (ADR 5).
+                self._world.violate("a snapshot voids the log that it contradicts", f"{sim.name}, shard {replica.shard}")
+            installed(index, term)
+            self._world.counts["snapshots installed"] += 1
+            self._check_hash(sim, replica)
+
+        machine.apply, replica.configure = apply_and_check, configure_and_tell  # type: ignore[method-assign]
+        replica.ready = ready_and_check  # type: ignore[method-assign]
+        replica.on_snapshot_installed = on_snapshot_installed  # type: ignore[method-assign]
+        self.promises.watch(sim, replica)
+        self.leader_promises.watch_replica(sim, replica)
+        self.transaction_promises.watch(sim, replica)
+        self.bounds.watch(sim, node, replica)
+        self.staleness.watch(replica)
+        self.lock_age.watch(sim, replica)
+        self.on_replica(replica)
+        self._world.places.watch_replica(sim, replica)
+
+    def _watch_tokens(self, node: Node, replica: Replica) -> None:
+        """Notes the eventual writes that came with a session's clock which was too far ahead to be followed."""
+        accept = replica.accept
+
+        def accept_and_note(key: bytes, value: bytes | None, above: Hlc, token: object, now: float, *more: Any) -> None:
+            cut_down = above == node.clock.last + SKEW
+            accept(key, value, above, token, now, *more)
+            if cut_down:
+                write: Any = replica._accepted[-1].result
+                origin = write.origin
+                self._token_cut_down[self.operation_id(replica.shard, origin, write.sequence)] = None
+
+        replica.accept = accept_and_note  # type: ignore[method-assign]
+
+    def was_cut_down(self, operation: str) -> bool:
+        """Whether a clock was too far ahead on an eventual write's way: its session's, or its own."""
+        stamped = self.stamps.get(operation)
+        return operation in self._token_cut_down or (stamped is not None and stamped.counted < stamped.said)
+
+    def _check_committed(self, sim: SimNode, replica: Replica, entry: Entry) -> None:
+        shard = replica.shard
+        if not sim.durable.holds(shard, entry.index, entry.term):
+            self._world.violate("applied only what is durable here", f"{sim.name}, shard {shard}, entry {entry.index}")
+        if (shard, entry.index) in self.hashes:
+            return
+        nodes = self._world.nodes
+        # (A disk may be destroyed while its word is on the way.)
+        holders = [
+            name for name, other in nodes.items() if any(one.holds(shard, entry.index, entry.term) for one in other.all_durable)
+        ]
+        if not could_commit(replica.raft, entry.index, holders):
+            message = f"{sim.name} applies entry {entry.index} of shard {shard}, term {entry.term}; durable only on {holders}"
+            self._world.violate("committed means durable on a majority", message)
+
+    def _check_revisions(self, replica: Replica, first_event: int) -> None:
+        """Check that each write of the last entry shows a higher revision than the key's write before (invariant 30)."""
+        events = replica.machine.events
+        for event in map(events.event, range(first_event, len(events.keys))):
+            if event.lost is None:
+                revision = decode_version(event.row).revision
+                if revision <= self.revisions.get(event.key, 0):
+                    self._world.violate("one value per revision", f"key {event.key!r} has revision {revision} again")
+                self.revisions[event.key] = revision
+                if revision != event.place and event.source.cause == kv_pb2.EVENT_CAUSE_EVENTUAL:
+                    self.lowered_revisions[f"{replica.shard}.{event.source.name}{self._operation_suffix}"] = revision
+
+    def _check_hash(self, sim: SimNode, replica: Replica) -> bool:
+        """True if this is the first replica at its applied index."""
+        machine = replica.machine
+        key = (replica.shard, machine.applied)
+        known = self.hashes.get(key)
+        if known is None:
+            self.hashes[key] = (machine.state_hash, sim.name)
+            self._world.note(sim.name, f"shard {replica.shard} applied {machine.applied} hash {machine.state_hash:016x}")
+            return True
+        if known[0] != machine.state_hash:
+            message = f"shard {replica.shard} at {machine.applied}: {known[1]} has {known[0]:016x}, "
+            self._world.violate("equal state at equal applied index", f"{message}{sim.name} has {machine.state_hash:016x}")
+        return False
+
+    def _watch_writes(self, replica: Replica) -> None:
+        """Notes what takes effect, and what is superseded, when the first replica applies the entry."""
+        machine, shard = replica.machine, replica.shard
+        write, place_eventual, collect = machine._write, machine._eventual, machine._collect
+        placed: list[Write] = []
+        """The eventual write that gets its place now."""
+
+        def is_first() -> bool:
+            return (shard, machine.applied + 1) not in self.hashes
+
+        def note(kind: str, key: bytes, value: bytes | None, old: Version | None, is_eventual: bool) -> None:
+            written, place = self.written.setdefault(shard, []), machine.applied + 1
+            ordinal = written[-1].ordinal + 1 if written and written[-1].place == place else 1
+            written.append(Written(place, ordinal, kind, key, value or b"", old.value if old else None, is_eventual))
+            for listener in self.on_written:
+                listener(written[-1], machine.events.source.cause)
+
+        def write_and_note(
+            revision: Index, key: bytes, value: bytes | None, old: Version | None, hlc: int, strong: Index, *origin: Any
+        ) -> None:
+            write(revision, key, value, old, hlc, strong, *origin)
+            if is_first():
+                note("delete" if value is None else "put", key, value, old, bool(placed))
+            # (`sums` checks what was added, `holders` what expires.)
+            if is_first() and not (placed and placed[0].adds) and not key.startswith(b"ttl/"):
+                applied = AppliedWrite(key, revision, hlc, not placed, forgotten=old is None, place=machine.applied + 1)
+                if placed:
+                    applied = self._note_eventual(shard, revision, placed[0], applied)
+                    self.places[applied.operation_id] = machine.applied + 1
+                self.applied.setdefault(shard, {}).setdefault(machine.applied + 1, []).append(applied)
+
+        def place_and_note(index: Index, now: int, eventual: Write) -> None:
+            placed.append(eventual)
+            place_eventual(index, now, eventual)
+            placed.clear()
+            origin = eventual.origin
+            self.operation_ids[eventual.value] = self.operation_id(shard, origin, eventual.sequence)
+            self.stamps[self.operation_id(shard, origin, eventual.sequence)] = Stamped(
+                eventual.hlc, min(eventual.hlc, now + SKEW)
+            )
+            lost = machine.superseded.get((origin, eventual.sequence))
+            if lost is not None and lost.revision == index and is_first():
+                self.superseded[self.operation_id(shard, origin, eventual.sequence)] = (index, lost.outcome.by)
+                self._world.counts["superseded"] += 1
+                note("superseded", eventual.key, eventual.value, None, True)
+
+        def collect_and_note(horizon: Index) -> None:
+            collect(horizon)
+            self.horizons.setdefault(shard, {})[machine.horizon] = None
+
+        machine._write = write_and_note  # type: ignore[method-assign]
+        machine._eventual = place_and_note  # type: ignore[method-assign]
+        machine._collect = collect_and_note  # type: ignore[method-assign]
+
+    def _note_eventual(self, shard: Shard, revision: Index, write: Write, applied: AppliedWrite) -> AppliedWrite:
+        self._world.counts["eventual applied"] += 1
+        if write.change is not None:
+            self.placed_values[write.value] = revision
+        name = self.operation_id(shard, write.origin, write.sequence)
+        tie = f"{write.origin.node}\0{write.origin.incarnation:020d}"
+        return replace(applied, base=write.base, origin=tie, operation_id=name, place=0)
+
+    def _check_role(self, sim: SimNode, replica: Replica) -> None:
+        raft = replica.raft
+        if raft.role is not Role.LEADER:
+            if self.leading.get(raft.shard, ("", 0))[0] == sim.name:
+                del self.leading[raft.shard]
+            return
+        key, me = (raft.shard, raft.term), (sim.name, sim.life)
+        known = self.leaders.setdefault(key, me)
+        if known != me:
+            self._world.violate("one leader a term", f"shard {raft.shard}, term {raft.term}: {known[0]} and {sim.name}")
+        if self.leading.get(raft.shard) != (sim.name, raft.term):
+            self.leading[raft.shard] = (sim.name, raft.term)
+            self._world.counts["elections"] += 1
+            self._world.note(sim.name, f"leads shard {raft.shard} in term {raft.term}")
+
+    def forget_leader(self, name: NodeName) -> None:
+        """A node died."""
+        for shard in [shard for shard, (leader, _) in self.leading.items() if leader == name]:
+            del self.leading[shard]
+
+    def log_at_arrival(self, sim: SimNode, request: Any) -> tuple[Term, Index]:
+        """A peer's request comes: the end of the log that this disk has, or had, of its shard, where it asks for a vote."""
+        if not isinstance(request, election_pb2.RequestVoteRequest):
+            return 0, 0
+        model = sim.durable.shard(request.shard)
+        return max(model.end, model.floor)
+
+    def check_answer(self, sim: SimNode, request: Any, response: Any, at_arrival: tuple[Term, Index]) -> None:
+        """An answer to a peer leaves: what it promises must be on the disk."""
+        durable = sim.durable
+        if isinstance(response, election_pb2.RequestVoteResponse):
+            model = durable.shard(response.shard)
+            self.promises.check_vote(sim, request, response, at_arrival)
+            if response.granted and not response.pre_vote:
+                vote = request.message.from_node
+                if (model.term, model.vote) != (response.term, vote) and model.term <= response.term:
+                    self._world.violate(
+                        "a vote leaves behind its record", f"{sim.name} -> {vote}: {response}, durable {model.term}"
+                    )
+        elif isinstance(response, replication_pb2.AppendResponse):
+            appends = {append.shard: append for append in request.appends}
+            for result in response.results:
+                if not result.success:
+                    continue
+                self._world.counts["append answers held against the disk"] += 1
+                term = durable.shard(result.shard).term
+                if term < result.term:
+                    self._world.violate("an append's answer leaves behind its term", f"{sim.name}: {result}")
+                # (Who has gone on to a later term may have other entries there by now.)
+                wanted = _last_term(appends.get(result.shard), result.index) if term == result.term else None
+                if result.index and not durable.holds(result.shard, result.index, wanted):
+                    self._world.violate("an append's answer leaves behind its entries", f"{sim.name}: {result}")
+        elif isinstance(response, replication_pb2.ReplicateEventualResponse) and sim.node is not None:
+            for held in response.held:
+                origin = Origin(held.node, held.incarnation)
+                replica = sim.node.replicas.get(held.shard)
+                if replica is None:  # It has given the shard away since.
+                    continue
+                placed = replica.machine.sequenced[origin]
+                known = durable.shard(held.shard).eventual.get(origin, {})
+                if any(sequence not in known for sequence in range(placed + 1, held.held + 1)):
+                    self._world.violate(
+                        "held means durable", f"{sim.name}: {held}, durable {list(known)[-3:]}, placed {placed}"
+                    )
+
+
+def _last_term(append: replication_pb2.ShardAppend | None, index: Index) -> Term | None:
+    """The term of the entry that an append has at the index; None: it does not say."""
+    if append is None or not append.entries or append.previous_index + len(append.entries) != index:
+        return None
+    return append.entries[-1].term

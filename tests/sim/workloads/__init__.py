@@ -1,0 +1,1 @@
+"""Workloads that run against a simulated cluster and check their own results."""

@@ -1,0 +1,51 @@
+"""Many clients at one key, in a cluster that has been through faults and is well again: all succeed, and each gets its share.
+
+Owns: the clients, who ask through the SDK, and the bounds. Never: breaks anything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvclient import AsyncTransaction
+from kvnode.errors import KvnodeError
+
+from tests.sim.sdk_client import SdkClient
+from tests.sim.world import World
+
+CLIENTS, TIME_S, TIMEOUT_S = 5, 2.0, 5.0
+SHARE_MIN = 0.8
+"""Of the luckiest client's transactions, what the unluckiest one has at least."""
+KEY = b"hot"
+
+
+async def check_hot_key(world: World) -> None:
+    """Each client counts, as often as it can: it reads the number, and writes the next one, with a note on another shard."""
+    counts = await asyncio.gather(*(_count(world, f"h{number + 1}") for number in range(CLIENTS)))
+    world.counts["transactions of a hot key"] += sum(counts)
+    if min(counts) < SHARE_MIN * max(counts) - 1:
+        world.violate("each client of a hot key gets its share", f"{counts} transactions in {TIME_S} s")
+    last = SdkClient(world, "hot", world.loop.random("client hot"))
+    found = await last.told(last.kv.get(KEY), TIMEOUT_S, "the sum")
+    if found is None or int(found.value) != sum(counts):
+        world.violate("each transaction counts once", f"{counts} transactions have left {found}")
+    await last.kv.close()
+
+
+async def _count(world: World, name: str) -> int:
+    client = SdkClient(world, name, world.loop.random(f"client {name}"))
+    count, until = 0, world.loop.time() + TIME_S
+
+    async def body(t: AsyncTransaction) -> None:
+        number = int(await t.get(KEY) or 0)
+        t.put(b"note of " + name.encode(), b"%d" % number)
+        t.put(KEY, b"%d" % (number + 1))
+
+    while world.loop.time() < until and not world.violations:
+        try:
+            await client.told(client.kv.run_in_transaction(body, timeout=TIMEOUT_S), TIMEOUT_S, "run_in_transaction")
+            count += 1
+        except KvnodeError as error:
+            world.violate("transactions of a hot key succeed", f"{name}, after {count}: {error}")
+    await client.kv.close()
+    return count

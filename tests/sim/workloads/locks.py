@@ -1,0 +1,218 @@
+"""Locks, leases and keys that expire, under faults, through the SDK (invariants 19 and 20).
+
+Each holder is a process with a clock of its own, which is paused, cut off and killed. Owns what they do, and the checks:
+against the witness's list of writes, against each other, and against a resource that takes fencing tokens.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Awaitable, Callable, Mapping
+
+from kvapi.v1 import kv_pb2
+from kvclient import AsyncLease, AsyncLock, Delete, Key, KvError, Put, errors
+from kvnode.shard.replica import Replica
+from kvnode.types import Term
+
+from tests.sim.loop import Group, current_group
+from tests.sim.sdk_client import SdkClient
+from tests.sim.invariant_checker import Written
+from tests.sim.world import World
+
+TTL_S = 5.0
+LIMITS = {"mutex": 1, "pair": 2}
+NEVER_EARLY = "nothing expires early"
+TWO_HOLDERS = "no two lock holders"
+"""For a semaphore, the rule is that no more holders pass their check than its limit."""
+STEP_MS_MAX = 501
+
+
+class Holders:
+    """Processes that hold things."""
+
+    def __init__(self, world: World, clients: int) -> None:
+        """`clients`: how many live at a time."""
+        self._world, self._clients, self._rng = world, clients, world.loop.random("holders")
+        self._numbers = itertools.count(1)
+        self._groups: list[Group] = []
+        self._inside: dict[AsyncLock, tuple[str, Group]] = {}
+        self._leases: dict[bytes, tuple[AsyncLease | AsyncLock, Group]] = {}
+        self._not_before: dict[bytes, float] = {}
+        """Both by the value that was put: whose lease it has, or the true time until which it must stay."""
+        self._thrown_out: set[bytes] = set()
+        self.fencing_token = 0
+        """The last one of the mutex."""
+        self._fence = 0
+        self._fenced_key = world.namespace + b"fenced"
+        if clients:
+            world.witness.on_written.append(self._on_written)
+            world.witness.on_replica = self._watch_age
+
+    def inherit(self, ttls: Mapping[bytes, float]) -> None:
+        """Take over the keys of a lost cluster. `ttls` has the seconds that were left to each, by its value."""
+        drift = self._world.config.election.clock_drift_max
+        self._not_before.update({value: ttl / (1 + drift) for value, ttl in ttls.items()})
+
+    def start(self) -> None:
+        """Begins."""
+        self._groups = [self._process() for _ in range(self._clients)]
+        if self._groups:
+            self._troubling = self._world.loop.create_task(self._trouble(), name="trouble of holders")
+
+    async def stop(self, within: float) -> None:
+        """All are healed, and all holders die: what they had goes."""
+        if not self._groups:
+            return
+        self._troubling.cancel()
+        for group in self._groups:
+            self._kill(group)
+        world, until = self._world, self._world.loop.now + TTL_S + within
+        while left := [
+            (sim.name, key)
+            for sim in world.live()
+            for replica in sim.node.replicas.values()
+            for key, version in replica.machine.scan(b"", None)
+            if version.expires or version.lease or not replica.machine.expiry.is_idle
+        ]:
+            if world.loop.now > until or world.violations:
+                world.violate("what is not renewed expires", str(left[:5]))
+                return
+            await world.sleep(0.5)
+
+    # ---- processes --------------------------------------------------------------------------------------------------
+
+    def _process(self) -> Group:
+        world, name = self._world, f"h{next(self._numbers)}"
+        group, client = world.loop.group(name, *world.monotonic_clock(name)), SdkClient(world, name, world.loop.random(name))
+        for step in (self._lock, self._lock, self._lease, self._put):
+            group.create_task(self._repeat(client, step), name=f"{name} {step.__name__}")
+        return group
+
+    def _kill(self, group: Group) -> None:
+        group.kill()
+        self._world.network.crash(group.name)
+
+    async def _trouble(self) -> None:
+        world, rng = self._world, self._rng
+        while True:
+            await world.sleep(rng.expovariate(1 / 3.0))
+            at, what, lasts = rng.randrange(self._clients), rng.random(), rng.uniform(1.0, 8.0)
+            group = self._groups[at]
+            if what < 0.2:
+                self._kill(group)
+                self._groups[at] = self._process()
+            elif what < 0.6:
+                group.pause()
+                world.outside(lasts, group.resume)
+            else:
+                for node in world.nodes:
+                    world.network.cut(group.name, node)
+                world.outside(lasts, world.network.heal, group.name)
+
+    async def _repeat(self, client: SdkClient, step: Callable[[SdkClient], Awaitable[None]]) -> None:
+        client.enter()
+        while True:
+            await self._world.sleep(self._world.think_time_factor * client.rng.expovariate(1 / 0.15))
+            try:
+                await step(client)
+            except KvError as error:
+                self._world.counts[f"holders heard {error.reason}"] += 1
+                client.translated(error, step.__name__)
+                if isinstance(error, errors.Compacted):
+                    self._world.violate("a lock's waiter outlasts the history of its watch", repr(error))
+
+    def _value(self, lease: AsyncLease | None = None, ttl: float = 0.0) -> bytes:
+        value, world = b"%sh%d" % (self._world.namespace, next(self._numbers)), self._world
+        if lease is not None:
+            self._leases[value] = lease, current_group()
+        elif ttl:
+            self._not_before[value] = world.loop.now + ttl / (1 + world.config.election.clock_drift_max)
+        return value
+
+    # ---- what they do -----------------------------------------------------------------------------------------------
+
+    async def _lock(self, client: SdkClient) -> None:
+        kv, rng, name, value = client.kv, client.rng, client.rng.choice(list(LIMITS)), self._value()
+        lock = kv.lock(name, ttl=TTL_S, limit=LIMITS[name], value=value, timeout=rng.choice((None, None, 0, 1.0)))
+        self._leases[value] = lock, current_group()
+        is_contended = sum(of == name and not group.killed for of, group in self._inside.values()) >= LIMITS[name]
+        async with lock:
+            self._world.counts["contended locks acquired"] += is_contended
+            self._on_acquired(name, lock)
+            try:
+                await self._world.sleep(rng.choice((0.0, 0.05, 0.3, 0.3, 3.0)))
+                if name == "mutex":
+                    await kv.txn().if_(lock.held()).then(Put(self._fenced_key, str(lock.token))).run()
+                    if rng.random() < 0.3 and len(line := await kv.holders(name, limit=3)) > 1:
+                        await kv.txn().if_(Key(line[0].key).exists()).then(Delete(line[1].key)).run()
+            finally:
+                del self._inside[lock]
+
+    async def _lease(self, client: SdkClient) -> None:
+        kv, rng = client.kv, client.rng
+        async with kv.lease(TTL_S) as lease:
+            keys = [f"ttl/{number}" for number in rng.sample(range(60), 5)]
+            await kv.txn().then(*[Put(key, self._value(lease), lease=await lease.id_for(key)) for key in keys]).run()
+            await lease.lost.wait(rng.choice((0.001, 1.0, 10.0)))
+
+    async def _put(self, client: SdkClient) -> None:
+        kv, rng, ttl = client.kv, client.rng, client.rng.choice((None, 0.1, 0.1, 0.3, 1.0, 3.0))
+        first, second = (f"ttl/{number}" for number in rng.sample(range(20), 2))
+        if rng.random() < 0.6:
+            await kv.put(first, self._value(ttl=ttl), ttl=ttl, consistency=rng.choice(("strong", "eventual")), timeout=1)
+        else:
+            others = [Key(f"ttl/{number}").value != "" for number in range(20)]  # (They are locked meanwhile.)
+            puts = [Put(key, self._value(ttl=ttl), ttl=ttl) for key in (first, second)]
+            await kv.txn().if_(*others).then(*puts).run(timeout=1)
+
+    # ---- the checks -------------------------------------------------------------------------------------------------
+
+    def _on_acquired(self, name: str, lock: AsyncLock) -> None:
+        world = self._world
+        world.counts["locks acquired"] += 1
+        sure = [other.token for other, (of, group) in self._inside.items() if of == name and _is_sure(other, group)]
+        if len(sure) >= LIMITS[name] or lock.held().key in self._thrown_out:
+            world.violate(TWO_HOLDERS, f"{name}: {lock.token} beside {sure}")
+        if name == "mutex":
+            if lock.token <= self.fencing_token:
+                world.violate("fencing tokens grow", f"{lock.token} after {self.fencing_token}")
+            self.fencing_token = lock.token
+        self._inside[lock] = name, current_group()
+
+    def _on_written(self, written: Written, cause: int) -> None:
+        world, before = self._world, written.before or b""
+        if written.key == self._fenced_key:
+            if int(written.value) < self._fence:
+                world.violate("a former holder writes nothing", f"{written} after {self._fence}")
+            self._fence = int(written.value)
+        elif cause == kv_pb2.EVENT_CAUSE_TRANSACTION and written.key.startswith(b"lock/") and written.kind == "delete":
+            self._thrown_out.add(written.key)
+        elif cause in (kv_pb2.EVENT_CAUSE_EXPIRED, kv_pb2.EVENT_CAUSE_REVOKED):
+            world.counts[f"keys {'of leases ' * (before in self._leases)}{kv_pb2.EventCause.Name(cause)[12:].lower()}"] += 1
+            if self._is_early(written.key, before):
+                world.violate(NEVER_EARLY, f"{written}, due at {self._not_before.get(before)}")
+
+    def _is_early(self, key: bytes, value: bytes) -> bool:
+        if value not in self._leases:
+            return self._world.loop.now < self._not_before.get(value, 1e9)
+        holder, group = self._leases[value]
+        # A waiter may have had earlier tickets with the same value. It relies only on the one with which it holds the lock.
+        return _is_sure(holder, group) and (not isinstance(holder, AsyncLock) or holder.held().key == key)
+
+    def _watch_age(self, replica: Replica) -> None:
+        read, last = replica.lease_clock.read, dict[Term, int]()
+
+        def read_and_check(term: Term) -> int:
+            age_ms, applied = read(term), replica.machine.expiry.age_ms
+            if age_ms and replica.is_leader and not applied <= age_ms <= last.get(term, applied) + STEP_MS_MAX:
+                self._world.violate("the age goes on, and does not leap", f"{age_ms} after {last.get(term)}, applied {applied}")
+            if age_ms:
+                last[term] = age_ms
+            return age_ms
+
+        replica.lease_clock.read = read_and_check  # type: ignore[method-assign]
+
+
+def _is_sure(held: AsyncLock | AsyncLease, group: Group) -> bool:
+    """Whether its process would pass `check`, if it ran now."""
+    return not group.killed and group.run(held.owned if isinstance(held, AsyncLock) else lambda: not held.lost)
