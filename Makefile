@@ -22,12 +22,12 @@ PARALLEL = -n $(WORKERS) --dist worksteal
 # Tests that start clusters share them within a file.
 PARALLEL_FILES = -n $(WORKERS) --dist loadfile
 # These tests run on the sources. `make test` leaves out those with the marker `slow`.
-SOURCE_TESTS := $(addprefix tests/,tidy unit component scripts fuzz wire sim nemesis)
+SOURCE_TESTS := $(addprefix tests/,lint unit component golden fuzz wire sim nemesis)
 # These tests run on the compiled wheels. `make test` runs those with the marker `smoke`.
 # The packaging tests come first, because one of their files compiles for minutes and would otherwise finish alone.
 WHEEL_TESTS := $(addprefix tests/,packaging systemd integration)
 # These tests of the sources are repeated on the compiled wheels, because mypyc gives some Python code another meaning.
-REPEATED_TESTS := $(addprefix tests/,unit scripts sim/directed component/kvwire component/storage)
+REPEATED_TESTS := $(addprefix tests/,unit golden sim/directed component/kvwire component/storage)
 # With PYTHONSAFEPATH, `python -m kvnode` does not find the sources in the working directory.
 WHEEL_PYTHON := PYTHONSAFEPATH=1 PATH="$(CURDIR)/.venv-wheel/bin:$(CURDIR)/$(BIN):$$PATH" .venv-wheel/bin/python
 WHEEL_PYTEST := $(WHEEL_PYTHON) -m pytest -o pythonpath=
@@ -53,7 +53,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
-.PHONY: help setup upgrade newest run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check tidy unit unit-lowest packaging scripts fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves bench-wire compiled interpreted wheels install uninstall clean
+.PHONY: help setup upgrade newest run demo quick test test-sources test-slow tools workflows compiled-wheels wheel-venv coverage check fmt lint type proto proto-check house-rules unit unit-lowest packaging golden fuzz properties fuzz-wire sim sim-replay sim-soak nemesis endurance mutants integration systemd-test bench curves bench-wire compiled interpreted wheels install uninstall clean
 
 help: ## Print this list.
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  %-13s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -126,7 +126,7 @@ coverage: setup ## Measure line and branch coverage, including subprocesses, of 
 	$(BIN)/coverage run -m pytest -q $(PARALLEL_FILES) $(or $(TESTS),$(SOURCE_TESTS) tests/integration); \
 		status=$$?; $(BIN)/python tools/coverage_report.py && exit $$status
 
-check: lint type proto-check tidy ## Everything that needs no running code: style, types, protos, house rules.
+check: lint type proto-check house-rules ## Everything that needs no running code: style, types, protos, house rules.
 
 fmt: setup ## Format the code and sort its imports.
 	$(BIN)/ruff check --quiet --fix-only .
@@ -145,7 +145,7 @@ proto: setup ## Regenerate client/kvapi from protos/.
 proto-check: setup ## Check that client/kvapi is what protos/ generates; lint protos/ and look for breaking changes.
 	$(BIN)/python tools/proto.py check
 
-tidy: setup ## Check the house rules: banned imports, docstrings, leftovers.
+house-rules: setup ## Check the house rules: banned imports, docstrings, leftovers.
 	$(PYTEST) -q tests/lint
 
 unit: setup ## Run the unit tests.
@@ -157,7 +157,7 @@ unit-lowest: setup ## Run the unit tests, and a cluster, with the lowest version
 packaging: wheel-venv ## Test the wheels, `make install` and `make uninstall`.
 	$(WHEEL_PYTEST) -q tests/packaging
 
-scripts: setup ## Run the golden dialogues of the protocols.
+golden: setup ## Run the golden dialogues of the protocols.
 	$(PYTEST) -q tests/golden
 
 fuzz: setup ## Feed arbitrary and damaged bytes to all that reads from outside, EXAMPLES (10) times as often, for a round or SECONDS (60).

@@ -23,8 +23,8 @@ from typing import Any
 import uvloop
 
 import kvwire
-from tests.wire.pairs import HOST, path
 from tests.wire.abuse import SETTLED, Cut, Methods, raid
+from tests.wire.pairs import HOST, path
 from tests.wire.test_attacks_floods import CUT_OFF, IN_TURN
 from tests.wire.test_attacks_headers import COSTLY, preface_of
 

@@ -18,61 +18,61 @@ import structlog
 
 from kvapi.v1 import failure_detection_pb2, gossip_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import cluster_version
-from kvnode.api.validation.peer import PeerChecks
-from kvnode.api.kv_service import KvService
 from kvnode.api.admission import Overload
+from kvnode.api.kv_service import KvService
+from kvnode.api.validation.peer import PeerChecks
 from kvnode.backup.coordinator import Backups
 from kvnode.config.settings import Config
+from kvnode.leases.lessor import Timekeeper
+from kvnode.leases.router import LeaseRouter
 from kvnode.membership.addresses import Addresses
+from kvnode.membership.bootstrap import founding
+from kvnode.membership.controller import MapKeeper
+from kvnode.membership.identity import known_map, next_life
 from kvnode.membership.reconcile import follow, hold_what_the_map_says, peers_in
 from kvnode.membership.replica_manager import Holdings
-from kvnode.membership.identity import known_map, next_life
-from kvnode.membership.controller import MapKeeper
 from kvnode.membership.replica_mover import Moves
-from kvnode.membership.bootstrap import founding
 from kvnode.membership.split_restore import SplitRestoreDetector
-from kvnode.observability.rpc import Calls
 from kvnode.observability.background_spans import Episodes
 from kvnode.observability.metrics.registry import Metrics
+from kvnode.observability.rpc import Calls
 from kvnode.observability.telemetry import Observer
+from kvnode.peer.client import PeerLink
+from kvnode.peer.handler import Endpoint
+from kvnode.peer.header import Envelopes
+from kvnode.peer.heartbeats import Heartbeats
+from kvnode.peer.incarnations import Lives
+from kvnode.peer.leadership_transfer import Handover
+from kvnode.peer.liveness import Membership
+from kvnode.peer.outbox import PeerOutbox
+from kvnode.peer.scrubber import Repairs
+from kvnode.peer.snapshots import Snapshots
+from kvnode.peer.transport import CheckedTransport, Transport
 from kvnode.protocol.clock import HybridLogicalClock
 from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
 from kvnode.protocol.gossip import Gossip, GossipSettings
 from kvnode.protocol.placement.cluster_map import ClusterMap, receivers, replicas_of
 from kvnode.protocol.raft import leader
-from kvnode.leases.router import LeaseRouter
+from kvnode.routing.leader_client import ShardLeaders
 from kvnode.routing.local_replicas import LocalShards
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
-from kvnode.leases.lessor import Timekeeper
-from kvnode.runtime.pacer import FLUSH_SHARE, SNAPSHOT_SHARE, Background
-from kvnode.runtime.shutdown import close
-from kvnode.runtime.shard_gc import collect
 from kvnode.runtime.compaction import COMPACTION_SHARE, Compaction
 from kvnode.runtime.driver import Driver
-from kvnode.peer.handler import Endpoint
-from kvnode.peer.header import Envelopes
-from kvnode.runtime.flusher import Flusher
-from kvnode.peer.leadership_transfer import Handover
-from kvnode.peer.heartbeats import Heartbeats
 from kvnode.runtime.event_log import History
-from kvnode.peer.incarnations import Lives
-from kvnode.peer.liveness import Membership
-from kvnode.peer.outbox import PeerOutbox
-from kvnode.peer.client import PeerLink
-from kvnode.runtime.wal_replay import PEERS_RECORD, Recovered, clock_record, replay
-from kvnode.peer.scrubber import Repairs
-from kvnode.peer.snapshots import Snapshots
+from kvnode.runtime.flusher import Flusher
+from kvnode.runtime.pacer import FLUSH_SHARE, SNAPSHOT_SHARE, Background
+from kvnode.runtime.shard_gc import collect
+from kvnode.runtime.shutdown import close
 from kvnode.runtime.space import Space
-from kvnode.peer.transport import CheckedTransport, Transport
+from kvnode.runtime.wal_replay import PEERS_RECORD, Recovered, clock_record, replay
 from kvnode.runtime.worker import Worker
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk, OutOfSpace
-from kvnode.storage.wal import Log
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.snapshot import remove_leftovers
 from kvnode.storage.store import Store
-from kvnode.routing.leader_client import ShardLeaders
+from kvnode.storage.wal import Log
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import Hlc, NodeName, Origin, Seconds
 from kvnode.watch.manager import Watches

@@ -30,63 +30,123 @@ OPT_LEVEL = "KVNODE_OPT_LEVEL"
 CLIENT = (
     "kvcommon/hashing.py",
     "kvcommon/histogram.py",
-    *(
-        f"kvwire/core/{name}.py"
-        for name in (
-            *("codes", "compression", "connection", "frames", "header_block", "headers", "large_messages", "limits", "memory"),
-            *("metadata", "output", "rate_limits", "receive_buffer", "scheduler", "stream"),
-        )
-    ),
-    *(f"kvwire/server/{name}.py" for name in ("admission", "call", "connection", "method", "responses")),
-    *(f"kvwire/client/{name}.py" for name in ("connection", "stream")),
+    "kvwire/client/connection.py",
+    "kvwire/client/stream.py",
+    "kvwire/core/codes.py",
+    "kvwire/core/compression.py",
+    "kvwire/core/connection.py",
+    "kvwire/core/frames.py",
+    "kvwire/core/headers.py",
+    "kvwire/core/hpack.py",
+    "kvwire/core/large_messages.py",
+    "kvwire/core/limits.py",
+    "kvwire/core/memory_quota.py",
+    "kvwire/core/metadata.py",
+    "kvwire/core/output.py",
+    "kvwire/core/rate_limits.py",
+    "kvwire/core/receive_buffer.py",
+    "kvwire/core/scheduler.py",
+    "kvwire/core/stream.py",
+    "kvwire/server/call.py",
+    "kvwire/server/connection.py",
+    "kvwire/server/method.py",
+    "kvwire/server/request_validation.py",
+    "kvwire/server/responses.py",
 )
 SERVER = (
-    *(f"kvnode/{name}.py" for name in ("invariant", "limits", "plain", "types", "wire")),
-    *(
-        f"kvnode/api/{name}.py"
-        for name in ("callers", "check_expiry", "check_peer", "convert", "judge", "overload", "peer_streams", "short_way")
-    ),
+    "kvnode/api/admission.py",
+    "kvnode/api/auth/authorizer.py",
+    "kvnode/api/fast_path.py",
+    "kvnode/api/peer_streams.py",
+    "kvnode/api/responders.py",
+    "kvnode/api/validation/kv.py",
+    "kvnode/api/validation/lease.py",
+    "kvnode/api/validation/peer.py",
     "kvnode/backup/shard_snapshot.py",
+    "kvnode/codec/kv.py",
+    "kvnode/codec/protobuf.py",
+    "kvnode/codec/raft.py",
+    "kvnode/codec/responses.py",
+    "kvnode/invariant.py",
+    "kvnode/limits.py",
+    "kvnode/observability/outcomes.py",
+    "kvnode/observability/recorder.py",
+    "kvnode/observability/rpc.py",
+    "kvnode/observability/slow_log.py",
+    "kvnode/observability/stages.py",
+    "kvnode/observability/token_bucket.py",
+    "kvnode/observability/wal_timings.py",
+    "kvnode/peer/append_pipeline.py",
+    "kvnode/peer/fast_handler.py",
+    "kvnode/peer/header.py",
+    "kvnode/peer/heartbeats.py",
+    "kvnode/peer/incarnations.py",
+    "kvnode/peer/outbox.py",
+    "kvnode/protocol/clock.py",
+    "kvnode/protocol/eventual/conflict.py",
+    "kvnode/protocol/eventual/pending.py",
+    "kvnode/protocol/eventual/watermarks.py",
+    "kvnode/protocol/eventual/write.py",
+    "kvnode/protocol/lease_clock.py",
+    "kvnode/protocol/raft/candidate.py",
+    "kvnode/protocol/raft/configuration.py",
+    "kvnode/protocol/raft/core.py",
+    "kvnode/protocol/raft/follower.py",
+    "kvnode/protocol/raft/leader.py",
+    "kvnode/protocol/raft/leader_history.py",
+    "kvnode/protocol/raft/log.py",
+    "kvnode/protocol/raft/progress.py",
+    "kvnode/protocol/raft/quorum.py",
+    "kvnode/protocol/raft/role.py",
+    "kvnode/protocol/raft/validation.py",
+    "kvnode/protocol/ready.py",
+    "kvnode/protocol/two_phase_commit/lock_queue.py",
+    "kvnode/protocol/two_phase_commit/locks.py",
+    "kvnode/routing/context.py",
+    "kvnode/routing/proposer.py",
+    "kvnode/routing/session.py",
+    "kvnode/routing/shard_map.py",
+    "kvnode/runtime/driver.py",
+    "kvnode/runtime/waiters.py",
+    "kvnode/runtime/wal_batch.py",
     "kvnode/security/authenticator.py",
-    *(
-        f"kvnode/observability/{name}.py"
-        for name in ("calls", "log_times", "outcomes", "recorder", "request_log", "stages", "token_bucket")
-    ),
-    *(
-        f"kvnode/protocol/{name}.py"
-        for name in (
-            "clock",
-            "lease_clock",
-            "ready",
-            "eventual/pending",
-            "eventual/conflict",
-            "eventual/watermarks",
-            "eventual/write",
-        )
-    ),
-    *(f"kvnode/protocol/two_phase_commit/{name}.py" for name in ("lock_queue", "locks")),
-    *(
-        f"kvnode/protocol/raft/{name}.py"
-        for name in (
-            *("candidate", "configuration", "core", "follower", "leader", "leadership", "log", "progress", "quorum", "role"),
-            *("messages", "validation"),
-        )
-    ),
-    *(f"kvnode/routing/{name}.py" for name in ("context", "intake", "responses", "seen", "session", "shard_map")),
-    *(
-        f"kvnode/runtime/{name}.py"
-        for name in ("appends", "driver", "envelope", "heartbeats", "inbound", "lives", "log_batch", "outbox", "tokens")
-    ),
-    *(
-        f"kvnode/shard/{name}.py"
-        for name in (
-            *("client_sessions", "collection", "evaluate", "freshness", "held_rows", "numbers", "outcomes", "place", "replica"),
-            *("events", "expiry", "growth", "leases", "proposals", "rows", "sequencer", "sequences", "state"),
-            *("state_machine", "superseded", "transaction_table", "version", "waiting_writes", "waits"),
-        )
-    ),
-    *(f"kvnode/storage/{name}.py" for name in ("checksums", "frame", "log", "records", "snapshot", "table")),
-    *(f"kvnode/watch/{name}.py" for name in ("audience", "cursor", "filter", "page", "stream")),
+    "kvnode/shard/apply_result.py",
+    "kvnode/shard/blocked_writes.py",
+    "kvnode/shard/client_sessions.py",
+    "kvnode/shard/counters.py",
+    "kvnode/shard/evaluate.py",
+    "kvnode/shard/event_buffer.py",
+    "kvnode/shard/expiry.py",
+    "kvnode/shard/gc.py",
+    "kvnode/shard/growth.py",
+    "kvnode/shard/leases.py",
+    "kvnode/shard/pending_rows.py",
+    "kvnode/shard/placement.py",
+    "kvnode/shard/proposals.py",
+    "kvnode/shard/read.py",
+    "kvnode/shard/replica.py",
+    "kvnode/shard/row_validation.py",
+    "kvnode/shard/sequencer.py",
+    "kvnode/shard/sequences.py",
+    "kvnode/shard/staleness.py",
+    "kvnode/shard/state.py",
+    "kvnode/shard/state_machine.py",
+    "kvnode/shard/superseded.py",
+    "kvnode/shard/transaction_table.py",
+    "kvnode/shard/version.py",
+    "kvnode/shard/waiters.py",
+    "kvnode/storage/checksums.py",
+    "kvnode/storage/frame.py",
+    "kvnode/storage/memtable.py",
+    "kvnode/storage/records.py",
+    "kvnode/storage/snapshot.py",
+    "kvnode/storage/wal.py",
+    "kvnode/types.py",
+    "kvnode/watch/event_batch.py",
+    "kvnode/watch/filter.py",
+    "kvnode/watch/stream.py",
+    "kvnode/watch/watcher.py",
+    "kvnode/watch/watcher_group.py",
 )
 PACKAGES = {"client": CLIENT, ".": SERVER}
 """By the directory of their setup.py, relative to the checkout."""
@@ -129,7 +189,11 @@ def commands(package: str) -> dict[str, Any]:
             super().make_release_tree(base_dir, files)
             inputs = [ROOT / "tools/compiled.py", ROOT / "tools/mypyc.ini"]
             if package == ".":  # mypyc compiles the server against the types of the client.
-                inputs += [file for top in ("kvapi", "kvclient", "kvwire") for file in (ROOT / "client" / top).rglob("*.py*")]
+                inputs += [
+                    file
+                    for top in ("kvapi", "kvclient", "kvcommon", "kvwire")
+                    for file in (ROOT / "client" / top).rglob("*.py*")
+                ]
             for file in inputs:
                 if file.suffix != ".pyc":
                     copy = Path(base_dir, file.relative_to(ROOT))

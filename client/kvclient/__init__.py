@@ -36,7 +36,6 @@ from kvclient._sync.transaction import Transaction
 from kvclient._sync.txn import Txn
 from kvclient._sync.watch import Watch
 from kvclient.changes import Cause, Change, ChangeKind, Delay, Resync
-from kvcommon.credentials import Credentials
 from kvclient.errors import CompareFailed, Conflict, KvError, LeaseEnded, LockLost, LockTimeout, OutcomeUnknown
 from kvclient.expressions import Compare, Delete, Get, Increment, Key, Operation, Put, Range
 from kvclient.types import (
@@ -60,6 +59,7 @@ from kvclient.types import (
     Value,
 )
 from kvclient.uri import parse_uri
+from kvcommon.credentials import Credentials
 
 __all__ = [
     "AsyncBatch",

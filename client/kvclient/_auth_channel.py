@@ -15,9 +15,9 @@ from typing import Any
 
 import grpc
 
+from kvclient.errors import InvalidArgument
 from kvcommon.addresses import is_loopback
 from kvcommon.credentials import PLAIN, Credentials
-from kvclient.errors import InvalidArgument
 from kvcommon.x509 import chain_with_root
 
 LOOK_INTERVAL_S = 1.0

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeGuard
 
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient.errors import InvalidArgument
-from kvcommon.hashing import anchor_key
 from kvclient.types import Bytes, Consistency, ConsistencyLike, consistency_of
+from kvcommon.hashing import anchor_key
 
 if TYPE_CHECKING:
     from kvclient._request_ids import WriteSession

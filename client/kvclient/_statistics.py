@@ -16,8 +16,8 @@ from collections import deque
 
 from kvclient._requests import Call
 from kvclient._status import outcome_of
-from kvcommon.histogram import Histogram
 from kvclient.types import Consistency, OperationStatistics, Statistics
+from kvcommon.histogram import Histogram
 
 NOTED_MAX = 256
 """Notes that wait to be counted, a tenth of a millisecond's work."""

@@ -24,8 +24,8 @@ from google.rpc import error_details_pb2, status_pb2
 from kvapi.v1 import kv_pb2
 from kvclient import errors
 from kvclient._auth_channel import credentials_of
-from kvcommon.credentials import PLAIN, Credentials
 from kvclient.errors import TLS_ADVICE, KvError, OutcomeUnknown
+from kvcommon.credentials import PLAIN, Credentials
 from kvcommon.tls_errors import explain_tls_failure
 
 DOMAIN = "kvnode"

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
 from kvclient._requests import key_bytes
-from kvcommon.hashing import shard_of
 from kvclient.types import Bytes, KeyValue, SupersededReason, key_value_from, superseded_reason_from
+from kvcommon.hashing import shard_of
 
 
 class ChangeKind(StrEnum):

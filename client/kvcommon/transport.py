@@ -15,10 +15,10 @@ from typing import Any, cast
 import grpc
 import grpc.aio
 
+from kvclient.errors import InvalidArgument
 from kvcommon.addresses import as_target
 from kvcommon.cert_chain import cluster_authorities, own_authorities
 from kvcommon.credentials import PLAIN, Credentials, node_dns_name
-from kvclient.errors import InvalidArgument
 from kvcommon.x509 import describe_certificates
 
 TRANSPORTS = ("kvwire", "grpcio")

@@ -12,10 +12,10 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.options import Call, CredentialsOption, DirOption, EndpointsOption, OutputOption, TimeoutOption, app
-from kvctl.cli.options import report as report_failure
 from kvctl.cli.errors import ExitCode
 from kvctl.cli.interrupts import interruptible
+from kvctl.cli.options import Call, CredentialsOption, DirOption, EndpointsOption, OutputOption, TimeoutOption, app
+from kvctl.cli.options import report as report_failure
 from kvctl.cli.output import Output
 from kvctl.cli.stdio import discard_output, prepare
 
@@ -26,9 +26,9 @@ COMMANDS = (
         "lock",
         "lease",
         "txn",
-        "exchange",
+        "import_export",
         "status",
-        "cluster",
+        "inspect",
         "node",
         "backup",
         "stats",

@@ -23,14 +23,14 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed448, ed25519
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvcommon.certificates import URI, Certificate, read_certificates
 from kvcommon.cert_chain import expiries, trust_path
-from kvcommon.credentials import AUTHORITIES, CERTIFICATE, KEY, TRUST_DOMAIN, TRUST_DOMAIN_FORM, TRUST_DOMAIN_URI, node_dns_name
+from kvcommon.certificates import URI, Certificate, read_certificates
 from kvcommon.credential_expiry import DAY_S, Expiry
+from kvcommon.credentials import AUTHORITIES, CERTIFICATE, KEY, TRUST_DOMAIN, TRUST_DOMAIN_FORM, TRUST_DOMAIN_URI, node_dns_name
+from kvctl.atomic_write import replaced
 from kvctl.cli.errors import usage
 from kvctl.cli.files import sync
 from kvctl.cli.interrupts import uninterrupted
-from kvctl.atomic_write import replaced
 from kvwire.core.pem import private_key_pem
 
 OWN = "authority"

@@ -16,10 +16,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.options import Call
 from kvctl.cli.errors import Failure, check_name, usage
-from kvctl.cli.time_args import moment_ms
+from kvctl.cli.options import Call
 from kvctl.cli.output import note, spinner
+from kvctl.cli.time_args import moment_ms
 
 if TYPE_CHECKING:
     from kvctl.traces.read import Reading

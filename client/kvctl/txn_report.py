@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from kvapi.v1 import cluster_pb2
 from kvapi.v1 import two_phase_commit_pb2 as pb
-from kvctl.cli.output import Encoding
 from kvctl.cli.format import enum_name
+from kvctl.cli.output import Encoding
 
 KEYS_SHOWN_MAX = 3
 """Of a transaction, in a table."""

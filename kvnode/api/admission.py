@@ -15,8 +15,8 @@ from typing import Final
 
 import kvwire
 from kvnode import limits
-from kvnode.grpc_status import DETAILS_KEY, to_status
 from kvnode.errors import Overloaded
+from kvnode.grpc_status import DETAILS_KEY, to_status
 from kvnode.routing.context import Parking
 from kvnode.types import NodeName, Seconds
 

@@ -13,8 +13,8 @@ from kvapi.v1 import members_pb2
 from kvnode.api.listener import Port
 from kvnode.api.server import KV_SERVICE, LEADER_SERVICE
 from kvnode.api.standard import Health
-from kvnode.grpc_status import abort
 from kvnode.errors import KvnodeError, NotAMember, Unavailable
+from kvnode.grpc_status import abort
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.types import Seconds
 

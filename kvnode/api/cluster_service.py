@@ -12,14 +12,14 @@ import grpc
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
 from kvcommon.credential_expiry import Urgency
 from kvnode import __version__
-from kvnode.api.members_admin import MembersAdmin
 from kvnode.api.diagnostics import Observation
+from kvnode.api.members_admin import MembersAdmin
 from kvnode.api.transaction_admin import TransactionAdmin
-from kvnode.grpc_status import abort
+from kvnode.codec.responses import ROLES
 from kvnode.errors import InvalidRequest, KvnodeError, NoLeader, NotLeader
+from kvnode.grpc_status import abort
 from kvnode.observability.rpc import headers_of
 from kvnode.protocol.raft import leader
-from kvnode.codec.responses import ROLES
 from kvnode.routing.shard_map import KEY_HASH
 from kvnode.runtime.timeouts import wait_for_news
 from kvnode.shard.replica import Replica

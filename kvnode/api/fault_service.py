@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 from kvapi.v1 import fault_pb2, fault_pb2_grpc
-from kvnode.grpc_status import abort
 from kvnode.errors import KvnodeError
 from kvnode.faults.injector import Injector
+from kvnode.grpc_status import abort
 
 
 class FaultService(fault_pb2_grpc.FaultServicer):

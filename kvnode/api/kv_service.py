@@ -14,16 +14,17 @@ import kvwire
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
-from kvnode.api.validation import lease, txn as validation_txn, kv
 from kvnode.api.admission import Admitted, Overload
+from kvnode.api.validation import kv, lease
+from kvnode.api.validation import txn as validation_txn
 from kvnode.api.watch_handler import serve_watches
-from kvnode.grpc_status import abort, to_operation_error
 from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, Overloaded
+from kvnode.grpc_status import abort, to_operation_error
 from kvnode.invariant import InvariantViolated
+from kvnode.leases.router import LeaseRouter
 from kvnode.observability.rpc import Calls, Headers, headers_of
 from kvnode.observability.stages import OPERATIONS, REPLY, Timeline
 from kvnode.routing.context import HOPS_MAX, UNACCOUNTED, Parking, RequestContext, time_to_serve
-from kvnode.leases.router import LeaseRouter
 from kvnode.routing.router import Router
 from kvnode.security.principal import CALLER
 from kvnode.transactions.router import TransactionRouter

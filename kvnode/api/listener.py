@@ -13,8 +13,8 @@ import grpc
 import kvwire
 from kvcommon.addresses import as_target
 from kvnode import limits
-from kvnode.api.validation.malformed import DecodingServer
 from kvnode.api.auth.interceptor import Door
+from kvnode.api.validation.malformed import DecodingServer
 from kvnode.process.startup_errors import cannot_listen
 from kvnode.security.authenticator import Guard
 from kvnode.types import Seconds

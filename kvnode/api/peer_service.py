@@ -11,8 +11,8 @@ import grpc
 
 from kvnode import limits
 from kvnode.api.peer_streams import PeerStreams
-from kvnode.grpc_status import abort
 from kvnode.errors import KvnodeError
+from kvnode.grpc_status import abort
 from kvnode.peer.handler import Endpoint
 from kvnode.peer.rpcs import HEARTBEAT, PEER_RPCS
 from kvnode.peer.transport import PeerEndpoint

@@ -8,8 +8,8 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 import kvwire
-from kvnode.grpc_status import finish
 from kvnode.errors import InvalidRequest, KvnodeError
+from kvnode.grpc_status import finish
 from kvnode.peer.fast_handler import Inbound
 
 

@@ -9,11 +9,11 @@ from librt.strings import BytesWriter
 
 import kvwire
 from kvapi.v1 import kv_pb2
-from kvnode.codec import protobuf
-from kvnode.api.kv_service import KvService, ReadBudget
 from kvnode.api.admission import Admitted
-from kvnode.grpc_status import finish, to_operation_error
+from kvnode.api.kv_service import KvService, ReadBudget
+from kvnode.codec import protobuf
 from kvnode.errors import KvnodeError, Overloaded
+from kvnode.grpc_status import finish, to_operation_error
 from kvnode.observability.stages import REPLY, Timeline
 from kvnode.routing.context import RequestContext
 from kvnode.types import Seconds

@@ -25,11 +25,11 @@ from kvapi.v1 import (
 from kvnode.api.access_service import AccessService
 from kvnode.api.backup_service import BackupService
 from kvnode.api.cluster_service import ClusterService
-from kvnode.api.validation.malformed import DecodingServer
-from kvnode.api.peer_service import PeerService
-from kvnode.api.listener import Port
 from kvnode.api.fast_path import ShortWay
+from kvnode.api.listener import Port
+from kvnode.api.peer_service import PeerService
 from kvnode.api.standard import Health, Reflection
+from kvnode.api.validation.malformed import DecodingServer
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.types import Seconds
 

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
 from kvnode.api.validation import kv
-from kvnode.grpc_status import abort
 from kvnode.errors import InvalidRequest, KvnodeError, Overloaded
-from kvnode.watch.stream import Stream
+from kvnode.grpc_status import abort
 from kvnode.watch.manager import Watches
+from kvnode.watch.stream import Stream
 
 REQUESTS_PER_TURN = 16
 ENDS_UNREAD_MAX = 10_000

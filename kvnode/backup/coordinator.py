@@ -17,10 +17,10 @@ from kvapi.v1 import backup_pb2, cuts_pb2
 from kvnode import __version__, cluster_version, limits
 from kvnode.backup.participant import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, Cuts
 from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
+from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, node_of
 from kvnode.runtime.pacer import BACKUP_SHARE
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.peer.transport import PeerUnreachable
 from kvnode.types import Hlc, NodeName, Seconds, Shard
 
 if TYPE_CHECKING:

@@ -26,10 +26,10 @@ from kvnode.shard.state import DATA, HISTORY, State
 from kvnode.shard.version import encode_version
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk
-from kvnode.storage.wal import Log
+from kvnode.storage.memtable import Table
 from kvnode.storage.records import HardStateRecord, NodeRecord
 from kvnode.storage.store import Row, Store
-from kvnode.storage.memtable import Table
+from kvnode.storage.wal import Log
 from kvnode.types import Hlc, Index, Shard
 
 COMMIT_SIZE_BYTES = 8 * 1024 * 1024

@@ -27,8 +27,8 @@ from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.state import DATA, META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import End
-from kvnode.storage.store import Store, successor
 from kvnode.storage.memtable import Table
+from kvnode.storage.store import Store, successor
 from kvnode.types import Hlc, Shard, Txn
 
 NAMED_MAX = 20

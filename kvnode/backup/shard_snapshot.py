@@ -12,8 +12,8 @@ from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
 from kvnode.shard.evaluate import Effect, effects_of
 from kvnode.shard.state import DATA, State
 from kvnode.shard.version import Version, decode_version, encode_version
-from kvnode.storage.store import Row, successor
 from kvnode.storage.memtable import Table
+from kvnode.storage.store import Row, successor
 
 SLICE_ROWS, SLICE_SIZE_BYTES = 64, 64 * 1024
 """Read in one turn of the event loop."""

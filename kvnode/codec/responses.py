@@ -9,14 +9,14 @@ from librt.strings import BytesWriter
 
 from kvapi.v1 import kv_pb2
 from kvnode.codec import protobuf
-from kvnode.errors import InvalidRequest
 from kvnode.codec.kv import EVENTUAL, STRONG
+from kvnode.errors import InvalidRequest
 from kvnode.protocol.eventual.write import Write
 from kvnode.protocol.raft.role import Role
 from kvnode.routing import session
-from kvnode.shard.read import look
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.client_sessions import WriteResult
+from kvnode.shard.read import look
 from kvnode.shard.replica import Replica
 from kvnode.shard.sequences import sequential_key
 from kvnode.shard.superseded import operation_id

@@ -16,12 +16,12 @@ from collections.abc import Callable
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
+from kvnode.concurrency.wait_estimate import best_pace
 from kvnode.errors import Conflict, NoLeader, Overloaded
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT
 from kvnode.routing.context import RequestContext
-from kvnode.concurrency.wait_estimate import best_pace
-from kvnode.runtime.waiters import deliver
 from kvnode.runtime.timeouts import wait_for_news
+from kvnode.runtime.waiters import deliver
 from kvnode.shard.replica import Replica
 from kvnode.shard.waiters import Waits
 from kvnode.types import Seconds, Shard

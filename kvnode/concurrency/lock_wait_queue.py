@@ -16,14 +16,14 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 from kvnode import limits
+from kvnode.concurrency.wait_estimate import best_pace
 from kvnode.errors import DeadlineExpired, NoLeader, Overloaded
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT, REPLY
 from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks, LockTable, wounded_by
 from kvnode.routing.context import RequestContext
-from kvnode.concurrency.wait_estimate import best_pace
-from kvnode.runtime.waiters import deliver
 from kvnode.runtime.timeouts import wait_for_news
+from kvnode.runtime.waiters import deliver
 from kvnode.shard.replica import Replica
 from kvnode.shard.waiters import Waits
 from kvnode.types import Hlc, Index, Seconds, Shard, Txn

@@ -26,7 +26,6 @@ from pydantic import (
 )
 
 from kvcommon.addresses import host_and_port
-from kvnode.config.validation import contradictions
 from kvnode.config.fields import (
     GIB,
     KIB,
@@ -41,6 +40,7 @@ from kvnode.config.fields import (
     Size,
 )
 from kvnode.config.sources import ConfigError, Contradictions, Layers, Tree, explain, read_layers
+from kvnode.config.validation import contradictions
 from kvnode.limits import ACKS_MAX, NODES_MAX, SHARDS_MAX
 
 __all__ = ["Cluster", "Config", "ConfigError", "Node"]

@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import time
 
-from kvcommon.credentials import AUTHORITIES, CERTIFICATE, KEY, PLAIN, Credentials
 from kvclient.errors import InvalidArgument
 from kvcommon.credential_expiry import Urgency
+from kvcommon.credentials import AUTHORITIES, CERTIFICATE, KEY, PLAIN, Credentials
 from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, GRPCIO_KEY_TYPES, describe_certificates, issuer_key_types
 from kvnode.config.settings import Config, ConfigError, Security
 from kvnode.doctor.finding import Finding, ok, problem, warning

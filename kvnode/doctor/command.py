@@ -11,23 +11,23 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from kvnode.config.sources import ConfigError
 from kvnode.config.settings import Config
+from kvnode.config.sources import ConfigError
 from kvnode.doctor import report
-from kvnode.doctor.probe import Answer, Silence, ask
 from kvnode.doctor.certificates import check_certificates, credentials_of
 from kvnode.doctor.data_dir import check_contents
+from kvnode.doctor.dependencies import check_software
+from kvnode.doctor.filesystem import check_directory, check_file_system, check_space
 from kvnode.doctor.finding import Finding, Level, attempt, skipped
+from kvnode.doctor.fsync_latency import check_sync_time_bounded
 from kvnode.doctor.kernel_clock import check_kernel_clock
 from kvnode.doctor.membership import check_running, judge_reachability
 from kvnode.doctor.peers import cluster_of, is_member, judge_peers
-from kvnode.doctor.filesystem import check_directory, check_file_system, check_space
 from kvnode.doctor.ports import check_ports, reachable
+from kvnode.doctor.probe import Answer, Silence, ask
 from kvnode.doctor.resources import check_files, check_memory
 from kvnode.doctor.settings import check_invalid, check_readable, check_settings
-from kvnode.doctor.dependencies import check_software
 from kvnode.doctor.target import Subject, look
-from kvnode.doctor.fsync_latency import check_sync_time_bounded
 
 HEALTHY, PROBLEMS, INTERRUPTED = 0, 1, 130
 

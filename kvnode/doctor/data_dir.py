@@ -11,9 +11,9 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 
-from kvnode.doctor.probe import Answer
 from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warning
 from kvnode.doctor.membership import judge_addresses, judge_newcomer, judge_way_back, members_of
+from kvnode.doctor.probe import Answer
 from kvnode.doctor.target import Subject, holder
 from kvnode.errors import KvnodeError, UnknownFormat
 from kvnode.runtime.wal_replay import Recovered, replay
@@ -22,9 +22,9 @@ from kvnode.shard.state_machine import StateMachine
 from kvnode.storage import data_format
 from kvnode.storage.directory import STORE_NAME
 from kvnode.storage.disk import DiskFailed, ReadOnlyDisk, RealDisk
-from kvnode.storage.wal import Log
 from kvnode.storage.records import Record
 from kvnode.storage.store import LmdbStore
+from kvnode.storage.wal import Log
 from kvnode.types import Seconds
 
 FORMAT, IDENTITY, LOG, STORE = "data format", "identity", "log", "store"

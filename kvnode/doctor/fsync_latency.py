@@ -14,8 +14,8 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 
 from kvcommon.histogram import rank
-from kvnode.doctor.finding import Finding, attempt, ok, problem, skipped, warning
 from kvnode.doctor.filesystem import existing
+from kvnode.doctor.finding import Finding, attempt, ok, problem, skipped, warning
 from kvnode.doctor.target import Subject
 from kvnode.types import Seconds
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from kvnode.config.settings import Config
-from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.finding import Finding, problem, warning
 from kvnode.doctor.peers import is_member
+from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.target import Subject
 from kvnode.membership.reconcile import never_asked
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 
 from kvnode import __version__
 from kvnode.config.settings import Config
-from kvnode.doctor.probe import Answer, Silence, ask
 from kvnode.doctor.certificates import credentials_of
 from kvnode.doctor.finding import Finding, ok, problem, skipped, warning
+from kvnode.doctor.probe import Answer, Silence, ask
 
 CLOCKS = "clocks of peers"
 

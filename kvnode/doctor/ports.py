@@ -17,9 +17,9 @@ from pathlib import Path
 
 from kvcommon.addresses import as_target
 from kvnode.config.settings import Config
-from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.finding import Finding, ok, problem, warning
 from kvnode.doctor.peers import is_member
+from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.target import Subject
 from kvnode.types import Seconds
 from kvwire.core import addresses

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 
 from kvnode.config.settings import Config, ConfigError
 from kvnode.doctor.data_dir import check_contents
-from kvnode.doctor.finding import Level
 from kvnode.doctor.filesystem import existing
+from kvnode.doctor.finding import Level
 from kvnode.doctor.ports import bind
 from kvnode.doctor.target import Subject, as_user, look
 from kvnode.process.cert_reloader import load_tls

@@ -18,8 +18,8 @@ from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
 from kvcommon.credentials import PLAIN, Credentials
 from kvcommon.tls_errors import explain_tls_failure
 from kvcommon.transport import async_channel
-from kvnode.grpc_status import from_rpc_error
 from kvnode.errors import NotAMember, PermissionDenied, Unauthenticated
+from kvnode.grpc_status import from_rpc_error
 from kvnode.protocol.placement.cluster_map import REMOVE, node_of
 from kvnode.types import Seconds
 

@@ -10,8 +10,8 @@ import os
 from collections.abc import Iterator
 
 from kvcommon.addresses import is_loopback
-from kvnode.config.sources import ConfigError
 from kvnode.config.settings import Config
+from kvnode.config.sources import ConfigError
 from kvnode.doctor.finding import Finding, ok, problem, warning
 from kvnode.doctor.target import Subject, as_user
 

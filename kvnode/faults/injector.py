@@ -17,12 +17,12 @@ from google.protobuf.json_format import MessageToDict
 from kvapi.v1 import fault_pb2
 from kvnode import limits
 from kvnode.errors import InvalidRequest, Overloaded
-from kvnode.faults.validation import DURATION_MS_DEFAULT, check
 from kvnode.faults.clock import ClockError, FaultyClock
 from kvnode.faults.disk import DiskTrouble, FaultyDisk
 from kvnode.faults.endpoint import FaultyEndpoint
 from kvnode.faults.links import Links
 from kvnode.faults.transport import FaultyTransport
+from kvnode.faults.validation import DURATION_MS_DEFAULT, check
 from kvnode.node import Ports
 from kvnode.peer.transport import PeerEndpoint
 from kvnode.types import NodeName, Seconds

@@ -11,8 +11,8 @@ import random
 from collections.abc import Hashable, Mapping
 
 from kvapi.v1 import failure_detection_pb2, fault_pb2, replication_pb2
-from kvnode.runtime.waiters import deliver
 from kvnode.runtime.timeouts import Timer
+from kvnode.runtime.waiters import deliver
 from kvnode.types import NodeName, Seconds
 
 Direction = fault_pb2.LinkDirection

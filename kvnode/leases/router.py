@@ -13,10 +13,10 @@ from kvapi.v1 import kv_pb2, replication_pb2
 from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
 from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
+from kvnode.leases.lessor import Timekeeper
 from kvnode.observability.stages import COLLECT, LOG_QUEUE, REPLY
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
-from kvnode.leases.lessor import Timekeeper
 from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard

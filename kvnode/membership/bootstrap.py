@@ -18,8 +18,8 @@ from kvapi.v1 import members_pb2, message_pb2
 from kvnode import cluster_version
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, WrongCluster
-from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, member_of, member_with
 from kvnode.peer.transport import PeerUnreachable, Transport
+from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, member_of, member_with
 from kvnode.types import NodeName, Seconds
 
 logger = structlog.get_logger(__name__)
@@ -41,7 +41,9 @@ def founding(config: Config) -> str:
 def found_alone(config: Config, uid: str, history: int) -> ClusterMap:
     """The first map of a cluster of one."""
     founder = Founder(config.node.advertise, uid, config.node.zone)
-    return found({config.node.name: founder}, config.cluster.shards, config.cluster.replication_factor, history, cluster_version.NEWEST)
+    return found(
+        {config.node.name: founder}, config.cluster.shards, config.cluster.replication_factor, history, cluster_version.NEWEST
+    )
 
 
 class NoCluster(Exception):
@@ -177,7 +179,9 @@ class Newcomer:
         for name, answer in others.items():
             founders[name] = Founder(config.cluster.members[name], answer.message.from_uid, answer.zone)
         logger.info("founds the cluster", cluster=config.cluster.id, members=sorted(founders))
-        return found(founders, config.cluster.shards, config.cluster.replication_factor, self._new_history(), cluster_version.NEWEST)
+        return found(
+            founders, config.cluster.shards, config.cluster.replication_factor, self._new_history(), cluster_version.NEWEST
+        )
 
     async def handle(self, request: members_pb2.IntroduceRequest) -> members_pb2.IntroduceResponse:
         """Another node asks: this one is empty. Raises `WrongCluster` for a node of another cluster."""

@@ -19,6 +19,8 @@ import structlog
 from kvapi.v1 import access_pb2, cluster_pb2, failure_detection_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import cluster_version as level
 from kvnode.errors import ChangeRefused, KvnodeError, NoLeader, NotLeader, Unavailable
+from kvnode.peer.header import Envelopes
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement import changes
 from kvnode.protocol.placement.changes import Newcomer, View
@@ -27,16 +29,14 @@ from kvnode.protocol.placement.rebalancer import next_moves
 from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.messages import NotAsked
 from kvnode.routing.context import RequestContext
+from kvnode.routing.leader_client import ShardLeaders
 from kvnode.routing.local_replicas import LocalShards
-from kvnode.peer.header import Envelopes
-from kvnode.runtime.wal_replay import MAP_RECORD
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.peer.transport import PeerUnreachable, Transport
+from kvnode.runtime.wal_replay import MAP_RECORD
 from kvnode.security import rbac
 from kvnode.shard.placement import MapChanged
 from kvnode.shard.replica import Replica
 from kvnode.storage.records import NodeRecord
-from kvnode.routing.leader_client import ShardLeaders
 from kvnode.types import NodeName, Seconds
 
 logger = structlog.get_logger(__name__)

@@ -7,13 +7,13 @@ from collections.abc import Callable
 from kvnode.config.settings import Config
 from kvnode.errors import UnusableDirectory
 from kvnode.membership.bootstrap import NoCluster
-from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
 from kvnode.peer.incarnations import KEPT
+from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, MAP_RECORD, Identity, Recovered
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk
-from kvnode.storage.wal import Log
 from kvnode.storage.records import NodeRecord
+from kvnode.storage.wal import Log
 
 
 def known_map(

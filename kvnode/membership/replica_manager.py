@@ -23,22 +23,22 @@ from kvapi.v1 import replication_pb2
 from kvnode import cluster_version, limits
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, NoLeader
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
-from kvnode.runtime.wal_replay import FORMER_RECORD, Recovered, ShardRecovery, encode_floors
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.peer.transport import PeerUnreachable, Transport
+from kvnode.runtime.wal_replay import FORMER_RECORD, Recovered, ShardRecovery, encode_floors
 from kvnode.runtime.worker import Worker
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.disk import OutOfSpace
+from kvnode.storage.memtable import Table
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.store import Store
-from kvnode.storage.memtable import Table
 from kvnode.types import HardState, Hlc, Index, NodeName, Origin, Seconds, Shard, Term
 
 logger = structlog.get_logger(__name__)

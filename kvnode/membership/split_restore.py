@@ -16,10 +16,10 @@ import structlog
 
 from kvapi.v1 import members_pb2
 from kvnode.errors import KvnodeError
-from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.peer.header import OTHER_HISTORY
-from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.peer.transport import PeerUnreachable, Transport
+from kvnode.protocol.placement.cluster_map import ClusterMap
+from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import NodeName, Seconds
 
 logger = structlog.get_logger(__name__)

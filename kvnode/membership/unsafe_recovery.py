@@ -21,10 +21,10 @@ from kvnode.runtime.wal_replay import MAP_RECORD, Recovered, replay
 from kvnode.shard.placement import CLUSTER_MAP
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
-from kvnode.storage.wal import Log
+from kvnode.storage.memtable import Change, Table
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord, Record
 from kvnode.storage.store import Store
-from kvnode.storage.memtable import Change, Table
+from kvnode.storage.wal import Log
 from kvnode.types import Entry, Index, NodeName, Shard, Term
 
 

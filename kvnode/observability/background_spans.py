@@ -17,10 +17,10 @@ from kvnode.observability.tracing import span_context_of
 from kvnode.types import Index, NodeName, Seconds, Shard
 
 if TYPE_CHECKING:
-    from kvnode.protocol.raft.leader_history import Leadership
-    from kvnode.runtime.driver import Driver
     from kvnode.peer.liveness import Membership
     from kvnode.peer.snapshots import Snapshots
+    from kvnode.protocol.raft.leader_history import Leadership
+    from kvnode.runtime.driver import Driver
     from kvnode.shard.superseded import Settled
 
 _CAUSES = {

@@ -15,12 +15,12 @@ from opentelemetry.trace import SpanContext, TraceFlags
 
 from kvcommon.histogram import Histogram
 from kvnode.config.settings import Tracing as TracingSettings
-from kvnode.observability.wal_timings import LogTimes, LogWrite
 from kvnode.observability.slow_log import RequestLog
 from kvnode.observability.spans import CONSISTENCIES, Spans
 from kvnode.observability.stages import Clock, Timeline
 from kvnode.observability.token_bucket import TokenBucket
 from kvnode.observability.tracing import Tracing
+from kvnode.observability.wal_timings import LogTimes, LogWrite
 from kvnode.types import Seconds
 
 T = TypeVar("T")

@@ -16,9 +16,9 @@ from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags
 
 from kvapi.v1 import kv_pb2
-from kvnode.observability.wal_timings import FollowerAppend, LogTimes, LogWrite
 from kvnode.observability.stages import LOG_WRITE, Stage, Timeline
 from kvnode.observability.tracing import Tracing, child_of, root
+from kvnode.observability.wal_timings import FollowerAppend, LogTimes, LogWrite
 
 LINKS_MAX = 128
 """Of a span: the SDKs' limit. Who is not linked is found by `kvnode.batch.id`."""

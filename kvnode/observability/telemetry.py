@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from kvnode.config.settings import Tracing as TracingSettings
-from kvnode.observability.wal_timings import LogTimes
 from kvnode.observability.recorder import Later, Recorder
 from kvnode.observability.spans import Spans
 from kvnode.observability.stages import Clock
 from kvnode.observability.tracing import Tracing
+from kvnode.observability.wal_timings import LogTimes
 
 
 class Observer:

@@ -15,9 +15,9 @@ from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.codec import protobuf
 from kvnode.observability.wal_timings import LogTimes
+from kvnode.peer.transport import Transport
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
-from kvnode.peer.transport import Transport
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard
 

@@ -12,11 +12,11 @@ from kvapi.v1 import election_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import KvnodeError
 from kvnode.observability.wal_timings import LogTimes
-from kvnode.protocol.raft import leader
 from kvnode.peer.append_pipeline import APPEND_TIMEOUT, RETRY_PAUSE, Appends
+from kvnode.peer.transport import PeerUnreachable, Transport
+from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.runtime.timeouts import Timer
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Origin, Seconds, Shard

@@ -13,9 +13,9 @@ from kvnode.codec import protobuf
 from kvnode.errors import InvalidRequest
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.wal_timings import LogTimes
-from kvnode.runtime.driver import Driver
 from kvnode.peer.header import Envelopes
 from kvnode.peer.heartbeats import Heartbeats
+from kvnode.runtime.driver import Driver
 from kvnode.runtime.waiters import Collector
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard

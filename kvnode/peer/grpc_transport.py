@@ -19,20 +19,20 @@ import grpc
 
 import kvwire
 from kvapi.v1 import members_pb2, replication_pb2
-from kvcommon.credentials import PLAIN, Credentials
 from kvclient.errors import Unavailable
-from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
+from kvcommon.credentials import PLAIN, Credentials
 from kvcommon.transport import async_channel
+from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
 from kvcommon.watch_stream import AsyncWatchStream
 from kvnode import limits
-from kvnode.grpc_status import from_rpc_error
 from kvnode.errors import Unauthenticated
+from kvnode.grpc_status import from_rpc_error
 from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
 from kvnode.observability.tracing import inject
-from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.peer.rpcs import DATA, FORWARDED_RPCS, PEER_RPCS
-from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.peer.transport import Answered, PeerUnreachable
+from kvnode.protocol.placement.cluster_map import node_of
+from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import NodeName, Seconds
 
 CALLS_END_WITHIN: Seconds = 10.0

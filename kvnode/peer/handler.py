@@ -15,15 +15,15 @@ from kvapi.v1 import election_pb2, failure_detection_pb2, gossip_pb2, members_pb
 from kvnode import limits
 from kvnode.errors import NotLeader, StaleShardMap, Unavailable
 from kvnode.invariant import InvariantViolated, invariant
-from kvnode.observability.wal_timings import LogTimes
 from kvnode.observability.tracing import context_of, span_context_of
-from kvnode.protocol.raft.configuration import Configuration
-from kvnode.runtime.driver import Driver
+from kvnode.observability.wal_timings import LogTimes
+from kvnode.peer.fast_handler import Inbound
 from kvnode.peer.header import Envelopes
 from kvnode.peer.heartbeats import Heartbeats
-from kvnode.peer.fast_handler import Inbound
 from kvnode.peer.liveness import Membership
 from kvnode.peer.snapshots import Snapshots
+from kvnode.protocol.raft.configuration import Configuration
+from kvnode.runtime.driver import Driver
 from kvnode.runtime.waiters import Collector, deliver
 from kvnode.shard.replica import Replica
 from kvnode.types import Shard

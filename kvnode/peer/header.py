@@ -11,9 +11,9 @@ from kvapi.v1 import failure_detection_pb2, members_pb2, message_pb2
 from kvnode import cluster_version
 from kvnode.codec import protobuf
 from kvnode.errors import InvalidRequest, Unavailable, WrongCluster
-from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.peer.incarnations import Lives
 from kvnode.peer.rpcs import PEER_RPCS
+from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.types import Hlc, NodeName
 
 UID_SIZE_MAX: Final = 128

@@ -16,12 +16,12 @@ import structlog
 
 from kvapi.v1 import failure_detection_pb2, message_pb2
 from kvnode.errors import NotAMember, OldCopy
+from kvnode.peer.header import Envelopes
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.driver import Driver
-from kvnode.peer.header import Envelopes
-from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.runtime.timeouts import wait_for_event
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard

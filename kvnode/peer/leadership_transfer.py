@@ -19,10 +19,10 @@ from collections.abc import Callable, Collection, Mapping
 import structlog
 
 from kvapi.v1 import message_pb2
+from kvnode.peer.heartbeats import Heartbeats
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
-from kvnode.peer.heartbeats import Heartbeats
 from kvnode.runtime.timeouts import wait_for_news
 from kvnode.shard.replica import Replica
 from kvnode.shard.waiters import Waits

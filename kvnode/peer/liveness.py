@@ -12,15 +12,15 @@ import structlog
 
 from kvapi.v1 import failure_detection_pb2, message_pb2
 from kvnode.errors import KvnodeError
+from kvnode.peer.header import Envelopes
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.gossip import Gossip
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.driver import Driver
-from kvnode.peer.header import Envelopes
 from kvnode.runtime.event_log import History
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard
 

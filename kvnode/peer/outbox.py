@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from kvnode.peer.heartbeats import Heartbeats
 from kvnode.peer.client import PeerLink
+from kvnode.peer.heartbeats import Heartbeats
 from kvnode.peer.snapshots import Snapshots
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import NodeName, Shard

@@ -14,8 +14,8 @@ import structlog
 
 from kvapi.v1 import replication_pb2
 from kvnode.errors import Corrupt, KvnodeError, NotLeader
-from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.peer.transport import PeerUnreachable
+from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard
 

@@ -21,13 +21,13 @@ import structlog
 from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt, DamagedRow, KvnodeError
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.raft import leader
-from kvnode.runtime.pacer import Background
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
+from kvnode.runtime.pacer import Background
 from kvnode.runtime.space import Space
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.runtime.worker import Worker
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.replica import Replica
@@ -35,9 +35,9 @@ from kvnode.shard.row_validation import checked
 from kvnode.shard.state import META, Position
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.disk import Disk, OutOfSpace
+from kvnode.storage.memtable import Table
 from kvnode.storage.snapshot import Staging, encode_chunks
 from kvnode.storage.store import Store
-from kvnode.storage.memtable import Table
 from kvnode.types import Index, NodeName, Seconds, Shard, Term
 
 logger = structlog.get_logger(__name__)

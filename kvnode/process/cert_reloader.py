@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 
 import structlog
 
-from kvcommon.credentials import PLAIN, Credentials
 from kvclient.errors import InvalidArgument
 from kvcommon.credential_expiry import Urgency
+from kvcommon.credentials import PLAIN, Credentials
 from kvnode.config.settings import Config, ConfigError
 from kvnode.security.authenticator import Guard
 from kvnode.types import Seconds

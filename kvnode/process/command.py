@@ -19,8 +19,8 @@ from typing import NoReturn
 
 from kvcommon.addresses import redact_message
 from kvnode import __version__
-from kvnode.config.sources import CREDENTIALS_DIRECTORY
 from kvnode.config.settings import PRESETS, Config, ConfigError
+from kvnode.config.sources import CREDENTIALS_DIRECTORY
 from kvnode.observability.systemd_journal import is_journal, priority
 from kvnode.process.exit_codes import UNUSABLE_CONFIG
 

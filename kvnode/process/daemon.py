@@ -24,16 +24,16 @@ import structlog
 import uvloop
 
 from kvnode import __version__
-from kvnode.api.fault_service import FaultService
-from kvnode.api.peer_service import PeerService
-from kvnode.api.listener import Port
-from kvnode.api.server import KV_SERVICE, LEADER_SERVICE, Server
 from kvnode.api.bootstrap_server import WaitingRoom
+from kvnode.api.fault_service import FaultService
+from kvnode.api.listener import Port
+from kvnode.api.peer_service import PeerService
+from kvnode.api.server import KV_SERVICE, LEADER_SERVICE, Server
 from kvnode.config.settings import Config, ConfigError
 from kvnode.errors import KvnodeError, UnusableDirectory
 from kvnode.faults.injector import Injector
-from kvnode.membership.reconcile import never_asked, peers_in
 from kvnode.membership.bootstrap import Newcomer, NoCluster, found_alone
+from kvnode.membership.reconcile import never_asked, peers_in
 from kvnode.node import Node, Ports
 from kvnode.observability.gc_pauses import GcPauses
 from kvnode.observability.logging import configure_logging
@@ -41,16 +41,16 @@ from kvnode.observability.loop_lag import LoopLag
 from kvnode.observability.metrics.server import MetricsServer
 from kvnode.observability.telemetry import Observer
 from kvnode.observability.tracing import Tracing
+from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.process import reload
 from kvnode.process.cert_reloader import Certificates
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, exit_code
 from kvnode.process.gc_timer import collect_periodically
 from kvnode.process.sd_notify import ServiceManager
+from kvnode.process.startup_errors import cannot_start
 from kvnode.process.status_line import status_line
 from kvnode.process.watchdog import Supervision, replaying
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
-from kvnode.process.startup_errors import cannot_start
-from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import ThreadWorker
 from kvnode.security.audit import Audit

@@ -10,13 +10,13 @@ from pathlib import Path
 from kvapi.v1.access_pb2 import AccessRules
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, UnusableDirectory
-from kvnode.membership.unsafe_recovery import Survivor, examine, go_on_alone
 from kvnode.membership.generation import inherited_rules
+from kvnode.membership.unsafe_recovery import Survivor, examine, go_on_alone
 from kvnode.process.exit_codes import FAILED, OK, UNUSABLE_DATA, USAGE, exit_code
 from kvnode.storage.directory import STORE_NAME, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
-from kvnode.storage.wal import Log
 from kvnode.storage.store import LmdbStore
+from kvnode.storage.wal import Log
 
 LOST_LOCKS = (
     "A lock or lease that was taken in the lost time is unknown here, and its holder may count on it until its TTL ends. To "

@@ -28,9 +28,9 @@ from kvnode.runtime.wal_replay import MAP_RECORD, replay
 from kvnode.storage import data_format
 from kvnode.storage.directory import STORE_NAME, own_files, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, ReadOnlyDisk, RealDisk, claim
-from kvnode.storage.wal import Log
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.store import LmdbStore
+from kvnode.storage.wal import Log
 
 FindPeers = Callable[[Config], list[str]]
 """Returns the other configured nodes that answer as members of a cluster with this id."""

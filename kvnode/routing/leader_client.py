@@ -13,9 +13,9 @@ from typing import Any
 
 from kvnode.errors import DeadlineExpired, KvnodeError, NotLeader, StaleShardMap
 from kvnode.observability.tracing import current, traceparent_of
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.two_phase_commit.messages import InDoubt, NotAsked
 from kvnode.routing.shard_map import ShardMap
-from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.types import NodeName, Seconds, Shard
 
 PAUSE_MIN: Seconds = 0.01

@@ -11,6 +11,9 @@ from contextlib import nullcontext
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode import limits
+from kvnode.codec.responses import Responses
+from kvnode.concurrency.contention_queue import Turns
+from kvnode.concurrency.lock_wait_queue import LockWaits
 from kvnode.errors import (
     DeadlineExpired,
     KvnodeError,
@@ -21,19 +24,16 @@ from kvnode.errors import (
     Unavailable,
 )
 from kvnode.observability.stages import ACKS, READ_INDEX, REPLY, SESSION_WAIT
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
 from kvnode.routing.proposer import Intake
-from kvnode.concurrency.lock_wait_queue import LockWaits
-from kvnode.codec.responses import Responses
 from kvnode.routing.shard_map import ShardMap
-from kvnode.concurrency.contention_queue import Turns
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.waiters import deliver
-from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.runtime.timeouts import Timer, wait_for_news, wait_for_outcome
+from kvnode.runtime.waiters import deliver
 from kvnode.shard.apply_result import Applied
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvapi.v1 import kv_pb2
-from kvnode.shard.read import Seen
 from kvnode.shard.evaluate import prefix_interval
+from kvnode.shard.read import Seen
 
 
 def range_bounds(request: kv_pb2.RangeRequest) -> tuple[bytes, bytes | None]:

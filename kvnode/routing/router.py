@@ -14,6 +14,7 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode import limits
+from kvnode.codec.responses import write_result
 from kvnode.errors import (
     DeadlineExpired,
     InvalidRequest,
@@ -26,19 +27,18 @@ from kvnode.errors import (
 )
 from kvnode.observability.child_span import Part
 from kvnode.observability.stages import ADMISSION, FORWARD, LEADER_WAIT, REPLY
+from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
 from kvnode.routing.local_replicas import LocalShards
 from kvnode.routing.range_router import RangeRouter
-from kvnode.codec.responses import write_result
 from kvnode.routing.shard_map import ShardMap
-from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.runtime.timeouts import wait_for_news
 from kvnode.shard.client_sessions import WriteResult
-from kvnode.shard.evaluate import keeps_ttl
 from kvnode.shard.counters import number_of
+from kvnode.shard.evaluate import keeps_ttl
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.shard.waiters import Waits

@@ -8,8 +8,8 @@ from typing import Final
 
 from kvcommon.hashing import KEY_HASH, shard_of
 from kvnode.cluster_version import NEWEST
-from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.protocol.placement.allocator import deal
+from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.types import NodeName, Shard
 
 __all__ = ["KEY_HASH", "ShardMap", "make_shard_map"]

@@ -14,9 +14,9 @@ import structlog
 
 from kvapi.v1 import cluster_pb2
 from kvnode.errors import NoSpace, Unavailable
-from kvnode.runtime.pacer import Background
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
+from kvnode.runtime.pacer import Background
 from kvnode.runtime.space import Space, mib
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker

@@ -22,9 +22,9 @@ from kvnode.invariant import InvariantViolated
 from kvnode.observability.wal_timings import LogTimes, LogWrite
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Ready
+from kvnode.runtime.waiters import deliver
 from kvnode.runtime.wal_batch import LogBatch
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
-from kvnode.runtime.waiters import deliver
 from kvnode.runtime.worker import Worker
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import OutOfSpace

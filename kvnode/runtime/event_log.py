@@ -14,8 +14,8 @@ from kvnode.errors import DamagedRow
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.flusher import NODE_ROWS, Rows
 from kvnode.runtime.durable_ring import Journal, Kind
+from kvnode.runtime.flusher import NODE_ROWS, Rows
 from kvnode.runtime.wal_replay import ALIVE_RECORD, LEADERSHIP_RECORD, NODE_EVENT_RECORD, Recovered
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.store import Store

@@ -14,15 +14,15 @@ from typing import Protocol
 import structlog
 
 from kvcommon.histogram import Histogram
-from kvnode.runtime.pacer import Background
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.pacer import Background
 from kvnode.runtime.space import Space
 from kvnode.runtime.worker import Worker
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import Disk, OutOfSpace
-from kvnode.storage.wal import Log
-from kvnode.storage.store import Store
 from kvnode.storage.memtable import Change, Table
+from kvnode.storage.store import Store
+from kvnode.storage.wal import Log
 from kvnode.types import Index, Seconds, Shard
 
 logger = structlog.get_logger(__name__)

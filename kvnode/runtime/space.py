@@ -22,9 +22,9 @@ from kvnode.shard.growth import Growth, adds_data
 from kvnode.shard.replica import Replica
 from kvnode.storage.capacity import capacity_of
 from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
-from kvnode.storage.wal import Log
-from kvnode.storage.store import Store, StoreUsage
 from kvnode.storage.memtable import Table
+from kvnode.storage.store import Store, StoreUsage
+from kvnode.storage.wal import Log
 from kvnode.types import NodeName, Seconds, Shard
 
 if TYPE_CHECKING:

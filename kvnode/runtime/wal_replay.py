@@ -17,10 +17,10 @@ from typing import NamedTuple
 
 from kvapi.v1 import members_pb2, replication_pb2
 from kvnode.errors import RESTORE, Corrupt, WrongCluster
+from kvnode.peer.incarnations import Life, decode_lives
 from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
 from kvnode.protocol.raft.log import RaftLog
-from kvnode.peer.incarnations import Life, decode_lives
 from kvnode.shard.row_validation import readable
 from kvnode.storage.records import NODE_KINDS_KEPT, EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
 from kvnode.types import Entry, HardState, Hlc, Index, Shard, Term

@@ -15,8 +15,8 @@ from urllib.parse import unquote
 
 from kvapi.v1.access_pb2 import AccessRules, AccessToken
 from kvcommon.addresses import is_loopback
-from kvcommon.credentials import TOKEN_FORM
 from kvcommon.credential_expiry import Expiry, most_urgent
+from kvcommon.credentials import TOKEN_FORM
 from kvnode.config.settings import Security
 from kvnode.errors import PermissionDenied, Unauthenticated, Unavailable
 from kvnode.observability.rpc import ACCESS_EPOCH, HOPS

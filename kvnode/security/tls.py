@@ -9,11 +9,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 import kvwire
-from kvcommon.certificates import Certificate, read_certificates
-from kvcommon.cert_chain import cluster_authorities, expiries, own_authorities, trust_path
-from kvcommon.credentials import ANY_NODE, AUTHORITIES, CERTIFICATE, TRUST_DOMAIN_URI, Credentials, node_dns_name
 from kvclient.errors import InvalidArgument
+from kvcommon.cert_chain import cluster_authorities, expiries, own_authorities, trust_path
+from kvcommon.certificates import Certificate, read_certificates
 from kvcommon.credential_expiry import Expiry, Urgency, most_urgent
+from kvcommon.credentials import ANY_NODE, AUTHORITIES, CERTIFICATE, TRUST_DOMAIN_URI, Credentials, node_dns_name
 from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, RSA_BITS_MIN, issuer_key_types
 from kvnode.config.settings import Config, ConfigError, Security
 

@@ -15,8 +15,8 @@ from kvapi.v1 import kv_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.shard.expiry import Expiry
 from kvnode.shard.counters import added, number_of
+from kvnode.shard.expiry import Expiry
 from kvnode.shard.version import Version
 from kvnode.types import Index
 

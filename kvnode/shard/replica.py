@@ -25,12 +25,12 @@ from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply
 from kvnode.shard import gc
-from kvnode.shard.staleness import Freshness
 from kvnode.shard.pending_rows import HeldRows
 from kvnode.shard.placement import Table
 from kvnode.shard.proposals import Proposals, Waiting
-from kvnode.shard.space_budget import Room
 from kvnode.shard.sequencer import Sequencer
+from kvnode.shard.space_budget import Room
+from kvnode.shard.staleness import Freshness
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.waiters import Waits
 from kvnode.types import Change, Entry, HardState, Hlc, Index, NodeName, Origin, Seconds, Shard, Term

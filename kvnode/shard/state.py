@@ -38,6 +38,7 @@ from kvnode import limits
 from kvnode.errors import DamagedRow
 from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
 from kvnode.protocol.eventual.write import decode_write
+from kvnode.shard.blocked_writes import WaitingWrites
 from kvnode.shard.client_sessions import ClientSessions
 from kvnode.shard.event_buffer import Events
 from kvnode.shard.expiry import Expiry
@@ -47,7 +48,6 @@ from kvnode.shard.sequences import Sequences, sequential_key
 from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
 from kvnode.shard.transaction_table import TransactionTable
 from kvnode.shard.version import Version, decode_version, encode_version
-from kvnode.shard.blocked_writes import WaitingWrites
 from kvnode.types import Hlc, Index, Origin, Term
 
 DATA: Final = b"d"

@@ -19,13 +19,13 @@ from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, v
 from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing, write_of
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
+from kvnode.shard.apply_result import Applied, Decision, Expired
 from kvnode.shard.client_sessions import ComparedInVain, RequestId, Result, WriteResult
+from kvnode.shard.counters import changed
 from kvnode.shard.evaluate import Operations, Reading, check_puts, effects_of, locks_of
 from kvnode.shard.event_buffer import Source
 from kvnode.shard.expiry import Due
 from kvnode.shard.leases import lease_id
-from kvnode.shard.counters import changed
-from kvnode.shard.apply_result import Applied, Decision, Expired
 from kvnode.shard.state import HISTORY, WAITING, State
 from kvnode.shard.superseded import Settled, SupersededRecord
 from kvnode.shard.transaction_table import End, Ended, Locked, Prepared, Vote

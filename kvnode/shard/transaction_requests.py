@@ -25,8 +25,8 @@ from kvnode.invariant import invariant
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import ABORTED, COMMITTED, FAILED, PREPARED, STATES, txn_of
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.shard.evaluate import locks_of
 from kvnode.shard.apply_result import Decision
+from kvnode.shard.evaluate import locks_of
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_table import Ended, Locked, Vote
 

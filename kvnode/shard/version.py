@@ -6,10 +6,10 @@ from typing import Final
 
 from librt.strings import BytesWriter, read_i64_be, write_i64_be
 
+from kvnode.codec.protobuf import signed, unsigned
 from kvnode.errors import Corrupt
 from kvnode.protocol.eventual.conflict import Current, Stamp
 from kvnode.types import Hlc, Index, NodeName, Value
-from kvnode.codec.protobuf import signed, unsigned
 
 _HEADER_SIZE: Final = 50
 """Flags, six numbers of eight bytes with the highest first, and the size of the origin's name."""

@@ -78,7 +78,11 @@ def check(mark: Mark, where: str) -> None:
         return
     release = f"kvnode {mark.release}" if mark.release else f"a release of kvnode that reads format {mark.version}"
     age = "a newer" if mark.version > cluster_version.newest() else "another"
-    reads = f"{cluster_version.OLDEST}" if cluster_version.newest() == cluster_version.OLDEST else f"{cluster_version.OLDEST} to {cluster_version.newest()}"
+    reads = (
+        f"{cluster_version.OLDEST}"
+        if cluster_version.newest() == cluster_version.OLDEST
+        else f"{cluster_version.OLDEST} to {cluster_version.newest()}"
+    )
     raise UnknownFormat(
         f"{where} has data format {mark.version}, of {age} release; this one, {__version__}, reads format {reads}. "
         f"Nothing was changed. Install {release}. (Do not start a copy from before that: it has forgotten what this node "

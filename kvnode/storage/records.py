@@ -21,9 +21,9 @@ from typing import Final, NamedTuple
 
 from librt.strings import BytesWriter, write_i32_le, write_i64_le
 
+from kvnode.codec.protobuf import signed
 from kvnode.errors import Corrupt
 from kvnode.types import Index, NodeName, Shard, Term, Value
-from kvnode.codec.protobuf import signed
 
 
 class EntryRecord(Value):

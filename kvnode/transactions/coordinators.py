@@ -21,11 +21,11 @@ from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt, Outcome
 from kvnode.protocol.two_phase_commit.messages import Ask, NotAsked
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing.context import RequestContext
+from kvnode.routing.leader_client import ShardLeaders
 from kvnode.routing.local_replicas import LocalShards
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.evaluate import has_lost, locks_of
 from kvnode.transactions.split import Parts, attempt_of, joined
-from kvnode.routing.leader_client import ShardLeaders
 from kvnode.types import Hlc, Seconds, Shard, Txn
 
 COLLECTIONS_MAX = 4

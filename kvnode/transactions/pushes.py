@@ -19,12 +19,12 @@ from kvapi.v1 import replication_pb2
 from kvnode.errors import KvnodeError, Unavailable
 from kvnode.protocol.two_phase_commit.messages import NotAsked
 from kvnode.protocol.two_phase_commit.push import Steps, push, spread
+from kvnode.routing.leader_client import ShardLeaders
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.replica import Replica
 from kvnode.shard.transaction_table import End
 from kvnode.transactions.coordinators import Coordinators
-from kvnode.routing.leader_client import ShardLeaders
 from kvnode.types import Seconds, Shard, Txn
 
 logger = structlog.get_logger(__name__)

@@ -7,13 +7,13 @@ import random
 from collections.abc import Callable
 
 from kvnode.observability.recorder import Recorder
-from kvnode.routing.router import Router
 from kvnode.peer.transport import Transport
+from kvnode.routing.leader_client import ShardLeaders
+from kvnode.routing.router import Router
 from kvnode.transactions.coordinators import Coordinators
 from kvnode.transactions.participants import Participants
 from kvnode.transactions.pushes import Pushes
 from kvnode.transactions.router import TransactionRouter
-from kvnode.routing.leader_client import ShardLeaders
 from kvnode.types import Hlc, Seconds
 
 

@@ -14,25 +14,25 @@ from collections.abc import Callable, Sequence
 import structlog
 
 from kvapi.v1 import kv_pb2
-from kvcommon.watch_client import Feeds
 from kvcommon.hashing import shards_of_prefix
 from kvcommon.histogram import Histogram
+from kvcommon.watch_client import Feeds
 from kvnode import limits
 from kvnode.errors import KvnodeError, Unavailable
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
+from kvnode.peer.transport import Transport
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import Router
 from kvnode.runtime.tasks import BackgroundTasks
-from kvnode.peer.transport import Transport
 from kvnode.shard.event_buffer import complete
 from kvnode.types import Index, NodeName, Seconds, Shard
-from kvnode.watch.watcher_group import Audience
-from kvnode.watch.watcher import Cursor, not_here
 from kvnode.watch.event_batch import Budget, Page, Reader
 from kvnode.watch.proxy import Relay
 from kvnode.watch.start import open_cursor
 from kvnode.watch.stream import Stream, Subscription
+from kvnode.watch.watcher import Cursor, not_here
+from kvnode.watch.watcher_group import Audience
 
 logger = structlog.get_logger(__name__)
 

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from kvapi.v1 import kv_pb2
 from kvclient.errors import KvError
 from kvcommon.watch_client import Feeds
-from kvnode.grpc_status import rebuilt
 from kvnode.errors import KvnodeError
+from kvnode.grpc_status import rebuilt
 from kvnode.types import Shard
 from kvnode.watch.event_batch import ENCODE_US, Budget, Page
 

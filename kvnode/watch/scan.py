@@ -17,8 +17,8 @@ from kvnode.shard.event_buffer import behind
 from kvnode.shard.state import State
 from kvnode.shard.version import Version
 from kvnode.types import Index
-from kvnode.watch.filter import Filter
 from kvnode.watch.event_batch import ENCODE_US, LOOKS_MAX, VISIT_US, Budget, is_full
+from kvnode.watch.filter import Filter
 
 
 class Scan:

@@ -10,9 +10,9 @@ from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import SESSION, STRONG, Router
-from kvnode.watch.watcher_group import Audience
-from kvnode.watch.watcher import Cursor, position_of, staleness_max
 from kvnode.watch.filter import Filter
+from kvnode.watch.watcher import Cursor, position_of, staleness_max
+from kvnode.watch.watcher_group import Audience
 
 
 async def open_cursor(

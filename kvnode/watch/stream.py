@@ -12,12 +12,12 @@ from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
 from kvapi.v1 import kv_pb2
-from kvnode.grpc_status import to_operation_error
 from kvnode.errors import KvnodeError, StaleShardMap
+from kvnode.grpc_status import to_operation_error
 from kvnode.runtime.waiters import deliver
 from kvnode.types import Shard
-from kvnode.watch.watcher import microseconds
 from kvnode.watch.event_batch import RESPONSE_US, VISIT_US, Budget, Page, Reader
+from kvnode.watch.watcher import microseconds
 
 if TYPE_CHECKING:
     from kvnode.watch.manager import Watches

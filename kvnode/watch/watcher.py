@@ -13,17 +13,17 @@ from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
+from kvnode.codec.responses import ROLES
 from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap
 from kvnode.routing.local_replicas import LocalShards
-from kvnode.codec.responses import ROLES
 from kvnode.shard.event_buffer import ORDINAL_BITS, WHOLE, Event, Position, behind, complete
 from kvnode.shard.state_machine import source_of
 from kvnode.shard.version import encode_version
 from kvnode.types import Index, NodeName, Origin, Seconds, Shard
-from kvnode.watch.watcher_group import Audience, Pages
-from kvnode.watch.filter import Filter
 from kvnode.watch.event_batch import ENCODE_US, LOOK_US, LOOKS_MAX, VISIT_US, Budget, Page, is_full
+from kvnode.watch.filter import Filter
 from kvnode.watch.scan import Scan
+from kvnode.watch.watcher_group import Audience, Pages
 
 EVENTS, MARK = kv_pb2.WATCH_STATE_EVENTS, kv_pb2.WATCH_STATE_MARK
 RESET, ROWS, SYNCED = kv_pb2.WATCH_STATE_RESET, kv_pb2.WATCH_STATE_ROWS, kv_pb2.WATCH_STATE_SYNCED

@@ -17,8 +17,8 @@ from kvnode import limits
 from kvnode.shard.event_buffer import Position, behind, complete
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, Origin, Seconds
-from kvnode.watch.filter import Filter
 from kvnode.watch.event_batch import Page
+from kvnode.watch.filter import Filter
 
 if TYPE_CHECKING:
     from kvnode.watch.watcher import Cursor

@@ -16,8 +16,8 @@ from hypothesis import strategies as st
 from kvnode.errors import Corrupt
 from kvnode.storage import frame, records
 from kvnode.storage.disk import SECTOR_SIZE_BYTES
-from kvnode.storage.wal import SPARE_NAME, Log
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
+from kvnode.storage.wal import SPARE_NAME, Log
 from tests.sim.disk import SimulatedDisk
 from tests.support.hypothesis_profile import FACTOR, fuzz
 

@@ -10,15 +10,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.errors import Corrupt
-from kvnode.runtime.event_log import LEADERSHIPS, NODE_EVENTS
 from kvnode.runtime.durable_ring import Journal, Kind
+from kvnode.runtime.event_log import LEADERSHIPS, NODE_EVENTS
 from kvnode.runtime.wal_replay import Identity, replay
 from kvnode.shard.row_validation import checked
 from kvnode.shard.state import DATA, META, Position
 from kvnode.shard.state_machine import StateMachine
+from kvnode.storage.memtable import Table
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord
 from kvnode.storage.snapshot import decode_chunk, encode_chunks
-from kvnode.storage.memtable import Table
 from tests.fuzz.states import SHARD, rows, store_of
 from tests.support.hypothesis_profile import fuzz
 

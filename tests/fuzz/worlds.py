@@ -15,8 +15,8 @@ from kvapi.v1 import kv_pb2, message_pb2
 from kvcommon.hashing import shard_of
 from kvnode.errors import KvnodeError
 from kvnode.node import Node
-from kvnode.routing.context import RequestContext
 from kvnode.peer.transport import PeerUnreachable
+from kvnode.routing.context import RequestContext
 from tests.sim.loop import SimulatedLoop, run
 from tests.sim.trace import Trace
 from tests.sim.world import World, log_to

@@ -28,10 +28,10 @@ from kvnode.protocol.two_phase_commit.messages import txn_of
 from kvnode.shard.apply_result import Applied, Decision
 from kvnode.shard.transaction_table import Locked
 from kvnode.types import Shard, Txn
-from tests.golden.txn_drivers import PureAttempt
 from tests.golden.pure_shards import Command, Message, PureShard, PureShards, comparable
-from tests.golden.txn_notation import name_of, request, said_applied, said_command, said_outcome
 from tests.golden.two_phase_script import describe
+from tests.golden.txn_drivers import PureAttempt
+from tests.golden.txn_notation import name_of, request, said_applied, said_command, said_outcome
 
 DEPOSIT = 100
 IDLE_MS = limits.CLIENT_SESSION_IDLE_MS_MAX + 1

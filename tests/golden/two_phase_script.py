@@ -12,10 +12,20 @@ from kvnode.shard.apply_result import Applied
 from kvnode.shard.transaction_table import TransactionTable
 from kvnode.transactions.split import split
 from kvnode.types import Txn
-from tests.golden.txn_drivers import ForgetCommand, PureAttempt
-from tests.golden.pure_shards import Command, Message, PureShard, PureShards
-from tests.golden.txn_notation import STATES, name_of, request, said_applied, said_command, said_end, said_outcome, said_part, said_wish
 from tests.golden.notation import chosen
+from tests.golden.pure_shards import Command, Message, PureShard, PureShards
+from tests.golden.txn_drivers import ForgetCommand, PureAttempt
+from tests.golden.txn_notation import (
+    STATES,
+    name_of,
+    request,
+    said_applied,
+    said_command,
+    said_end,
+    said_outcome,
+    said_part,
+    said_wish,
+)
 
 
 class ScriptShards(PureShards):

@@ -16,8 +16,8 @@ from kvnode.protocol.two_phase_commit.attempt import Aborted
 from kvnode.protocol.two_phase_commit.messages import Ask, InDoubt, NotAsked
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.protocol.two_phase_commit.push import Steps, push, spread
-from kvnode.transactions.split import attempt_of, split
 from kvnode.routing.leader_client import RETRYABLE
+from kvnode.transactions.split import attempt_of, split
 from kvnode.types import Hlc, Shard, Txn
 
 if TYPE_CHECKING:

@@ -18,11 +18,11 @@ import kvclient
 from kvapi.v1 import cluster_pb2
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STATE_INACTIVE
 from kvcommon.hashing import shard_of
-from kvctl.remote.admin import Admin
 from kvctl.availability.fetch import collect
 from kvctl.availability.merge import availability
 from kvctl.availability.model import Availability, Outage, ShardAvailability
 from kvctl.playground.cluster import Playground
+from kvctl.remote.admin import Admin
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 

@@ -16,8 +16,8 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 from kvapi.v1 import cluster_pb2, fault_pb2, fault_pb2_grpc, kv_pb2
 from kvclient.errors import NoSpace
 from kvctl.cli.errors import Failure
-from kvctl.remote.faults import DISABLED, FaultClient, clock_fault, cut, disk_fault, link_fault
 from kvctl.playground.cluster import Playground
+from kvctl.remote.faults import DISABLED, FaultClient, clock_fault, cut, disk_fault, link_fault
 from tests.support import harness
 from tests.support.cluster import start_cluster
 

@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 
 from tests.nemesis import check
-from tests.nemesis.faults import IsolateLeader, Kill, Pause, Restart
 from tests.nemesis.checker import WORKLOADS
+from tests.nemesis.faults import IsolateLeader, Kill, Pause, Restart
 from tests.nemesis.run import PROGRESS_OPS, Plan, run
 from tests.nemesis.summary import faults, outcomes, summary
 

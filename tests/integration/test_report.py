@@ -19,13 +19,13 @@ import kvclient
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvcommon.histogram import Histogram, merged
 from kvcommon.otlp_json import JsonLinesExporter
-from kvctl.remote.admin import Admin
 from kvctl.availability.fetch import Collected, collect
 from kvctl.availability.merge import availability
 from kvctl.availability.model import Availability
 from kvctl.playground.cluster import Playground
-from kvctl.traces.latency import read_latency
+from kvctl.remote.admin import Admin
 from kvctl.traces.format import duration_words
+from kvctl.traces.latency import read_latency
 from tests.integration import browser
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import asyncio
 
-from kvctl.remote.admin import Admin
 from kvctl.availability.fetch import collect
 from kvctl.availability.merge import availability
 from kvctl.playground.cluster import Playground
+from kvctl.remote.admin import Admin
 from tests.integration.launcher import node_command
 from tests.support import downtime, harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster

@@ -20,9 +20,9 @@ import kvclient
 from kvapi.v1 import message_pb2
 from kvclient import Key, Put
 from kvcommon.otlp_json import JsonLinesExporter
+from kvctl.playground.cluster import Playground
 from kvctl.remote.admin import Admin
 from kvctl.remote.faults import FaultClient, disk_fault
-from kvctl.playground.cluster import Playground
 from kvctl.traces.critical_path import critical_path
 from kvctl.traces.read import Reading, read_files
 from kvctl.traces.store import TraceStore

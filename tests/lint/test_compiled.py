@@ -6,8 +6,8 @@ import ast
 
 import pytest
 
-from tests.support.source_files import ROOT, parse, place
 from tests.lint.compiled import changed_by_mypyc
+from tests.support.source_files import ROOT, parse, place
 from tools.compiled import PACKAGES
 
 MODULES = [ROOT / package / module for package, modules in PACKAGES.items() for module in modules]

@@ -6,8 +6,8 @@ import ast
 
 import pytest
 
-from tests.support.source_files import imports, parse, place, python_files
 from tests.lint.purity import banned_imports, set_iterations
+from tests.support.source_files import imports, parse, place, python_files
 
 PURE = ("kvnode/protocol", "kvnode/shard")
 

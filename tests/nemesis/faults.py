@@ -16,9 +16,9 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Self
 
 from kvapi.v1 import fault_pb2
-from kvctl.remote import faults
 from kvctl.cli.errors import Failure
 from kvctl.playground.cluster import Playground, PlaygroundError
+from kvctl.remote import faults
 from kvctl.remote.probe import ClusterProbe
 
 from .record import Recorder

@@ -20,8 +20,8 @@ from kvclient import Increment, Put
 from kvctl.playground.cluster import Playground
 from tests.support import harness
 
-from .bank import ACCOUNTS, BALANCE, TOTAL
 from .admin_ops import BackupRestore
+from .bank import ACCOUNTS, BALANCE, TOTAL
 
 KEYS = 500
 PADDING = "x" * 200

@@ -31,10 +31,10 @@ from tests.sim.history import Outcome
 from tests.support import harness, secured
 from tests.support.cluster import create_cluster
 
-from .check import verdict
 from .admin_ops import RotateCertificates
-from .faults import INJECTED_FAULTS, Board
+from .check import verdict
 from .checker import WORKLOADS, judge
+from .faults import INJECTED_FAULTS, Board
 from .kinds import FAULTS, faults_for
 from .nemesis import execute, heal_all, schedule
 from .record import History, Recorder

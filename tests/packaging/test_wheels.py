@@ -16,7 +16,10 @@ from tests.packaging.stage import ROOT, built
 from tests.support.source_files import imports, parse, python_files
 from tools import wheels
 
-PACKAGES = {"kvnode": ("kvnode",), "kvnode_client": ("client/kvapi", "client/kvclient", "client/kvctl", "client/kvwire")}
+PACKAGES = {
+    "kvnode": ("kvnode",),
+    "kvnode_client": ("client/kvapi", "client/kvclient", "client/kvcommon", "client/kvctl", "client/kvwire"),
+}
 _SHARED = {
     "google.protobuf": "protobuf",
     "google.rpc": "googleapis-common-protos",
@@ -83,7 +86,7 @@ def test_wheel_of_each_project_leaves_versions_to_those_who_install_it(name: str
 @pytest.mark.parametrize(
     ("packages", "distributions"),
     [
-        (("client/kvapi", "client/kvclient", "client/kvwire"), ("kvnode-client",)),
+        (("client/kvapi", "client/kvclient", "client/kvcommon", "client/kvwire"), ("kvnode-client",)),
         (("client/kvctl",), ("kvnode-client[cli]",)),
         (("kvnode",), ("kvnode", "kvnode-client")),
     ],

@@ -10,12 +10,12 @@ from unittest.mock import MagicMock, patch
 
 from kvcommon.backup_format import BackupFile, encoded
 from kvcommon.hashing import shard_of
-from kvctl.formats import jsonl
+from kvctl.cli.errors import Failure
 from kvctl.cli.options import Call
+from kvctl.cli.output import Output
 from kvctl.commands import backup as backup_command
 from kvctl.commands import import_export
-from kvctl.cli.errors import Failure
-from kvctl.cli.output import Output
+from kvctl.formats import jsonl
 from kvnode.backup import restore
 from kvnode.config.settings import Config
 from kvnode.shard.state import State
@@ -106,7 +106,10 @@ def exported(data: bytes) -> bytes:
     cut = MagicMock(shards=range(shards))
     cut.of_shard = lambda shard: [chunk for chunk in chunks if shard_of(chunk.keys[0], shards) == shard]
     lines = io.BytesIO()
-    with patch("kvctl.remote.backup_stream.Cut", return_value=cut), patch.object(import_export, "writing", lambda _: nullcontext(lines)):
+    with (
+        patch("kvctl.remote.backup_stream.Cut", return_value=cut),
+        patch.object(import_export, "writing", lambda _: nullcontext(lines)),
+    ):
         import_export.export(QUIET)
     return lines.getvalue()
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from kvclient._async import subscription
 from kvnode import limits
 from kvnode.shard import client_sessions
-from kvnode.watch import watcher, scan
+from kvnode.watch import scan, watcher
 
 SMALL: tuple[tuple[object, str, tuple[int, ...]], ...] = (
     (limits, "TRANSACTIONS_ENDED_PER_SHARD_MAX", (4, 32)),

@@ -22,15 +22,15 @@ from kvcommon.hashing import shard_of
 from kvnode.config.settings import Cluster, Config, Election, FailureDetection, Gossip, Storage, Transactions
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import KvnodeError
-from kvnode.routing.shard_map import make_shard_map
 from kvnode.peer.transport import PeerUnreachable
+from kvnode.routing.shard_map import make_shard_map
 from kvnode.types import Shard, Txn
 from tests.support.loggers import forget_configured_loggers
 
 from .loop import SimulatedLoop, SimulationError, run
 from .machine import SimNode
-from .network import LinkQuality, Network
 from .named_crash_points import PowerCut
+from .network import LinkQuality, Network
 from .trace import Trace
 from .world import World, log_to
 

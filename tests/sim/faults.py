@@ -11,9 +11,9 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from .directories import Directories
 from .loop import SimulatedWorker
 from .machine import SimNode
+from .named_crash_points import COMMON, OF_ACCESS, OF_BACKUPS
 from .network import LinkQuality
 from .workloads.membership import Operators
-from .named_crash_points import COMMON, OF_ACCESS, OF_BACKUPS
 from .world import World
 
 PROCESS = ("kill", "power loss", "die within a sync", "die at a place", "pause", "SIGTERM", "power loss of all")

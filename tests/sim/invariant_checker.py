@@ -25,13 +25,13 @@ from kvnode.shard.version import Version, decode_version
 from kvnode.storage.records import EntryRecord
 from kvnode.types import Entry, Hlc, Index, NodeName, Origin, Shard, Term
 
-from .limit_invariants import BoundsPromises
 from .durable import shards_left
 from .history import AppliedWrite
 from .leader_invariants import LeaderPromises
+from .limit_invariants import BoundsPromises
 from .lock_age import LockAge
-from .raft_invariants import Promises
 from .quorums import could_commit
+from .raft_invariants import Promises
 from .staleness import Staleness
 from .txn_invariants import TransactionPromises
 

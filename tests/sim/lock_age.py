@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
-from kvnode.transactions import pushes
 from kvnode.routing import leader_client
+from kvnode.transactions import pushes
 from kvnode.types import NodeName, Seconds, Shard, Term, Txn
 
 from .loop import MONOTONIC_DRIFT_MAX

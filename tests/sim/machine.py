@@ -18,8 +18,8 @@ from kvnode.api.peer_service import PeerService
 from kvnode.api.server import CLOSE_MAX, add_services
 from kvnode.errors import Corrupt, NotAMember, OldCopy, WrongCluster
 from kvnode.invariant import InvariantViolated
-from kvnode.membership.replica_manager import NOTHING
 from kvnode.membership.bootstrap import Newcomer, NoCluster
+from kvnode.membership.replica_manager import NOTHING
 from kvnode.node import Node, Ports
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.routing.context import RequestContext, time_to_serve

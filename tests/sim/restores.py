@@ -11,13 +11,13 @@ from kvclient import AsyncClient
 from kvnode.backup import restore
 from tests.support.loggers import forget_configured_loggers
 
-from .workloads.backups import backup_stub, read_backup
 from .cluster import SimulatedCluster, simulated_cluster
 from .loop import SimulatedLoop
 from .machine import EPOCH_MS
 from .sdk_client import simulated_sdk
 from .trace import Trace
 from .trace_hash import unwitnessed
+from .workloads.backups import backup_stub, read_backup
 from .world import log_to
 
 LATER_MS = 3_600_000

@@ -20,8 +20,8 @@ from typing import Any
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncClient, AsyncSession, Compare, Consistency, Delete, Get, Key, Operation, Put, Range, errors, parse_uri
 from kvclient import types as sdk
-from kvclient._backend import async_ as backend
 from kvclient._auth_channel import authenticated
+from kvclient._backend import async_ as backend
 from kvcommon.credentials import Credentials
 from kvnode.errors import CompareFailed, KvnodeError
 

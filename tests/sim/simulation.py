@@ -22,13 +22,9 @@ from kvclient import Change, KvError
 from kvnode.protocol.raft import leader
 from tests.support.loggers import forget_configured_loggers
 
-from .workloads.revocation import Revocations, authenticate_sdk_clients
-from .convergence import demand_progress, disagreement
-from .workloads.backups import CHAIN, Backups
 from .bounds import small_bounds
+from .convergence import demand_progress, disagreement
 from .faults import Faults
-from .workloads.full_store import Filling
-from .workloads.bootstrap import Founding
 from .history import (
     EventualState,
     EventualWrite,
@@ -40,28 +36,32 @@ from .history import (
     check_eventual_contract,
     check_revision_order,
 )
-from .workloads.disk_filler import Hoarder
-from .workloads.locks import Holders
-from .workloads.hot_key import check_hot_key
 from .linearizability import check_linearizability
 from .loop import SimulatedLoop, SimulationError, run
-from .network import KEEPALIVE_S
-from .workloads.membership import unsettled
-from .outcomes import check_fates, check_outcomes
 from .named_crash_points import unlisted
-from .workloads.queues import Queues
-from .workloads.upgrade import Releases
+from .network import KEEPALIVE_S
+from .outcomes import check_fates, check_outcomes
 from .sdk_client import SdkClient, simulated_sdk
-from .workloads.sdk import SdkWorkload
 from .session_guarantees import check_read_your_writes, check_writes_follow_reads
 from .successors import Legacy, Successor
-from .workloads.counters import SumWorkload
-from .workloads.tenants import Tenants
 from .trace import Trace
 from .transactions import TransactionWorkload
-from .workloads.watches import Watchers
 from .wire import FAST_PATH
 from .workload import WeakRead, Workload, kind_of
+from .workloads.backups import CHAIN, Backups
+from .workloads.bootstrap import Founding
+from .workloads.counters import SumWorkload
+from .workloads.disk_filler import Hoarder
+from .workloads.full_store import Filling
+from .workloads.hot_key import check_hot_key
+from .workloads.locks import Holders
+from .workloads.membership import unsettled
+from .workloads.queues import Queues
+from .workloads.revocation import Revocations, authenticate_sdk_clients
+from .workloads.sdk import SdkWorkload
+from .workloads.tenants import Tenants
+from .workloads.upgrade import Releases
+from .workloads.watches import Watchers
 from .world import World, log_to
 
 STEPS_MAX = 6_000_000

@@ -17,20 +17,20 @@ import grpc
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient import Change, KvError, Resync
 from kvcommon.hashing import shard_of
-from kvctl.formats import jsonl
 from kvctl.commands import import_export
+from kvctl.formats import jsonl
 from kvnode.errors import KvnodeError
 from kvnode.shard.sequences import sequential_key
 
-from .workloads.revocation import Admin
 from .backup_files import RESTORES, exported, restore_into, rows_of
-from .workloads.backups import CHAIN
 from .client import Client
-from .workloads.locks import Holders
-from .workloads.queues import QUEUES, Queues
+from .invariant_checker import Written
 from .rights import REVOKED_RIGHTS
 from .sdk_client import SdkClient
-from .invariant_checker import Written
+from .workloads.backups import CHAIN
+from .workloads.locks import Holders
+from .workloads.queues import QUEUES, Queues
+from .workloads.revocation import Admin
 from .world import World
 
 NOTHING_TAKEN_OVER = "no session of a lost cluster is served"

@@ -10,18 +10,18 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
+from kvnode.concurrency.lock_wait_queue import LockWaits
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
 from kvnode.routing import local_replicas
-from kvnode.concurrency.lock_wait_queue import LockWaits
 from kvnode.shard.proposals import Proposals
 from kvnode.shard.replica import Replica
 from kvnode.transactions.pushes import Pushes
 from kvnode.types import Txn
 
-from .limit_invariants import CLOCK_ERROR, LATE_MAX, BoundsPromises, of_node, of_replica
 from .history import EventualState, EventualWrite, Kind, Operation, Outcome
+from .limit_invariants import CLOCK_ERROR, LATE_MAX, BoundsPromises, of_node, of_replica
 from .lock_age import BLIND_AFTER, SETTLED_AFTER, LockAge
 from .loop import MONOTONIC_DRIFT_MAX
 from .network import LinkQuality

@@ -10,9 +10,9 @@ from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shard_of
 
 from .history import AppliedWrite, EventualState, EventualWrite, Outcome, check_eventual_contract
-from .workloads.txn import Bank, Counters, Invariant, OnCall, Ring, Rows, State, Transfer, Versions, spread
 from .recorded import GREATER, LESS, NOT_EQUAL, holds
 from .serializability import Seen, Transaction
+from .workloads.txn import Bank, Counters, Invariant, OnCall, Ring, Rows, State, Transfer, Versions, spread
 
 
 def state_of(invariant: Invariant, numbers: list[int]) -> dict[bytes, Seen]:

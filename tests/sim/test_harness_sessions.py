@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from tests.sim.history import EventualState, EventualWrite
-from tests.sim.session_guarantees import check_read_your_writes, check_writes_follow_reads
 from tests.sim.invariant_checker import Stamped, Witness
+from tests.sim.session_guarantees import check_read_your_writes, check_writes_follow_reads
 
 FIRST, SECOND = "0.n1.1.1", "0.n2.1.1"
 

@@ -14,8 +14,8 @@ from kvclient._backend.async_ import invoke
 from kvclient._backend.channels import ChannelClosed
 from kvclient._status import never_connected
 from kvnode.api.validation.malformed import DecodingServer
-from kvnode.grpc_status import abort, from_rpc_error
 from kvnode.errors import Conflict
+from kvnode.grpc_status import abort, from_rpc_error
 from kvnode.observability.rpc import HOPS
 
 from .loop import Group, SimulatedLoop, run

@@ -13,10 +13,11 @@ from dataclasses import replace
 import pytest
 
 from tests.sim.faults import SCENARIOS
-from tests.sim.mutants import verdict, seeds as mutants_seeds
+from tests.sim.mutants import seeds as mutants_seeds
+from tests.sim.mutants import verdict
 from tests.sim.mutants.catalog import MUTANTS, find
-from tests.sim.mutants.runner import UNCHANGED, Ask, Hunt, Quarry, process
 from tests.sim.mutants.mutant import Change, Installed, Mutant, path_of
+from tests.sim.mutants.runner import UNCHANGED, Ask, Hunt, Quarry, process
 from tests.support.source_files import PRODUCT, python_files
 
 CANARIES = ("requests-not-remembered", "reads-pass-locks", "log-not-synced")

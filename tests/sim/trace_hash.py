@@ -12,8 +12,8 @@ from unittest.mock import patch
 
 from tests.support.compilation import IS_COMPILED
 
-from .simulation import simulate
 from .invariant_checker import Witness
+from .simulation import simulate
 
 
 def _nothing(*_: object) -> None:

@@ -14,11 +14,11 @@ from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shard_of
 
 from .history import Outcome, Violation, check_acknowledged_applied
-from .workloads.txn import Bank, Counters, Invariant, OnCall, Registers, Ring, Rows, Versions
 from .linearizability import check_linearizability
 from .recorded import RecordedClient, put
 from .serializability import Seen, Transactions, check_serializability, project
 from .workload import Workload
+from .workloads.txn import Bank, Counters, Invariant, OnCall, Registers, Ring, Rows, Versions
 from .world import World
 
 KEYS_READ_AT_ONCE = 100

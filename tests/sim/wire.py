@@ -26,13 +26,13 @@ import grpc
 import grpc.aio
 
 from kvapi.v1.kv_pb2 import WatchResponse
-from kvnode.grpc_status import DETAILS_KEY, to_status
 from kvnode.errors import Overloaded
+from kvnode.grpc_status import DETAILS_KEY, to_status
 from kvnode.peer.rpcs import FORWARDED_RPCS
 from kvnode.peer.transport import PeerUnreachable
 
-from .network import Endpoint, Network
 from .named_crash_points import ANSWERED, ARRIVED
+from .network import Endpoint, Network
 from .streams import Pipe
 
 CONNECT_S_MAX = 1.0

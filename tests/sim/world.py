@@ -22,12 +22,12 @@ from kvnode.types import NodeName
 from tests.support.loggers import forget_configured_loggers
 
 from .history import Violation
+from .invariant_checker import Witness
 from .loop import MONOTONIC_DRIFT_MAX, SimulatedLoop, current_group
 from .machine import EPOCH_MS, SimNode
-from .network import Network
 from .named_crash_points import Places, PowerCut
+from .network import Network
 from .trace import VIOLATION, Trace
-from .invariant_checker import Witness
 
 if TYPE_CHECKING:
     from kvnode.shard.replica import Replica

@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 import kvclient
-from kvctl.remote.faults import FaultClient
 from kvctl.playground.cluster import Playground, free_base_port
+from kvctl.remote.faults import FaultClient
 from tests.support import harness
 
 STABLE_LEADERS = {

@@ -20,9 +20,9 @@ from kvnode.doctor.target import Subject
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, Identity
 from kvnode.storage import data_format
 from kvnode.storage.disk import RealDisk
-from kvnode.storage.wal import Log
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.store import LmdbStore
+from kvnode.storage.wal import Log
 
 MEMBERS = {"n1": "10.0.0.1:7401", "n2": "10.0.0.2:7401", "n3": "10.0.0.3:7401"}
 SEGMENT_SIZE_BYTES = 64 * 1024

@@ -26,8 +26,8 @@ import kvclient
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, kv_pb2_grpc, members_pb2, message_pb2
 from kvcommon.hashing import shard_of
 from kvcommon.transport import TRANSPORT_DEFAULT, async_channel
-from kvctl.remote.admin import Admin
 from kvctl.playground.cluster import Playground
+from kvctl.remote.admin import Admin
 from kvctl.remote.probe import ClusterProbe
 
 Answer = TypeVar("Answer")

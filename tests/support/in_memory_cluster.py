@@ -11,8 +11,8 @@ from kvapi.v1 import kv_pb2
 from kvnode.config.settings import Cluster, Config, Replication
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.node import Node, Ports
-from kvnode.routing.context import RequestContext
 from kvnode.peer.transport import PeerUnreachable, PostsByCall
+from kvnode.routing.context import RequestContext
 from kvnode.storage.memory_store import MemoryStore
 from tests.sim.disk import SimulatedDisk
 from tests.sim.loop import SimulatedLoop, run

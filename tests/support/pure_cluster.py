@@ -24,8 +24,8 @@ from kvnode.shard.replica import Replica
 from kvnode.shard.state import META
 from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memory_store import MemoryStore
-from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
 from kvnode.storage.memtable import Table
+from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
 from kvnode.types import Index, NodeName, Origin, Seconds, Term
 
 SHARD = 0

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvcommon.histogram import Histogram
+from kvctl.availability.intervals import Span
 from kvctl.availability.model import (
     Availability,
     Election,
@@ -21,7 +22,6 @@ from kvctl.availability.model import (
     figures,
 )
 from kvctl.availability.outcomes import success_rates
-from kvctl.availability.intervals import Span
 from kvctl.report.model import Interval, Kind, Latency, Member, OverTime, Report, Sources
 
 AT_MS = 1_700_000_000_000

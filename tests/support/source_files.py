@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-PRODUCT = ("kvnode", "client/kvclient", "client/kvctl", "client/kvwire")
+PRODUCT = ("kvnode", "client/kvclient", "client/kvcommon", "client/kvctl", "client/kvwire")
 _FOREIGN = ("build", "dist", "node_modules", "kvapi", "__pycache__")
 """Directories that hold what tools made."""
 

@@ -13,10 +13,10 @@ from kvwire.client.connection import ClientConnection
 from kvwire.client.stream import ClientStream, Status
 from kvwire.core import frames
 from kvwire.core.connection import Connection
-from kvwire.core.hpack import HeadersTooLarge, encode
 from kvwire.core.headers import RequestHead, ResponseHead
-from kvwire.core.message_queue import Inbox
+from kvwire.core.hpack import HeadersTooLarge, encode
 from kvwire.core.memory_quota import Memory
+from kvwire.core.message_queue import Inbox
 from kvwire.core.stream import MessageRefused, Stream
 from kvwire.server.connection import ServerConnection
 

@@ -8,7 +8,7 @@ import grpc
 import pytest
 from google.rpc import error_details_pb2
 
-from kvnode import grpc_status, errors
+from kvnode import errors, grpc_status
 from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, NotLeader
 
 CLASSES = [

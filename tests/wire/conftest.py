@@ -13,9 +13,9 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
+from tests.wire.abuse import Siege, besieged
 from tests.wire.clock import VirtualClock
 from tests.wire.pairs import GRPCIO, PAIRS, WIRES, Pair, Rig, names, opened
-from tests.wire.abuse import Siege, besieged
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -20,9 +20,9 @@ import kvwire
 from kvwire.core import limits
 from tests.wire import frames as h2
 from tests.wire import raw
+from tests.wire.abuse import allocates_at_most
 from tests.wire.clock import guard_s, takes
 from tests.wire.pairs import FOREVER_S, path, soon
-from tests.wire.abuse import allocates_at_most
 
 MIB = 1024 * 1024
 GROWTH_MIB_MAX = 12

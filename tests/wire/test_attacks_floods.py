@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from tests.wire import frames as h2
-from tests.wire.pairs import path
 from tests.wire.abuse import Siege, raid
+from tests.wire.pairs import path
 
 ECHO = h2.block(h2.request_fields(path("Echo")))
 NOWHERE = h2.block(h2.request_fields(path("Nowhere")))

@@ -14,8 +14,8 @@ import pytest
 
 from tests.wire import frames as h2
 from tests.wire import raw
-from tests.wire.pairs import path
 from tests.wire.abuse import SETTLED, Siege, allocates_at_most
+from tests.wire.pairs import path
 from tests.wire.test_attacks_floods import BODY, streams
 
 ECHO = h2.block(h2.request_fields(path("Echo")))

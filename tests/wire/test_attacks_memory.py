@@ -19,8 +19,8 @@ import pytest
 from kvwire.core import limits
 from tests.wire import frames as h2
 from tests.wire import raw
-from tests.wire.pairs import path
 from tests.wire.abuse import MIB, Siege, allocates_at_most, running
+from tests.wire.pairs import path
 from tests.wire.test_attacks_floods import BODY, WIDE, call, streams
 
 LIMIT_MIB = 1

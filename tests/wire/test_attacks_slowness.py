@@ -16,9 +16,9 @@ import pytest
 from kvwire.core import limits
 from tests.wire import frames as h2
 from tests.wire import raw
+from tests.wire.abuse import Cut, Raider, Siege, allocates_at_most, raid
 from tests.wire.clock import takes
 from tests.wire.pairs import path
-from tests.wire.abuse import Cut, Raider, Siege, allocates_at_most, raid
 
 CHECK_INTERVAL_S = 1.0
 HALF_OPEN = 1_000

@@ -9,6 +9,7 @@ from typing import Any
 import grpc
 import pytest
 
+from tests.wire.blocking_handlers import KINDS, Stage, StatusCode, assert_cancelled, result
 from tests.wire.clock import takes
 from tests.wire.pairs import (
     FOREVER_S,
@@ -24,7 +25,6 @@ from tests.wire.pairs import (
     unary_stream,
     unary_unary,
 )
-from tests.wire.blocking_handlers import KINDS, Stage, StatusCode, assert_cancelled, result
 
 State = grpc.ChannelConnectivity
 QUICK = [

@@ -9,8 +9,8 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.wire.pairs import GRPCIO, Context, Rig, soon
 from tests.wire.blocking_handlers import KINDS, Stage, StatusCode, assert_cancelled, result
+from tests.wire.pairs import GRPCIO, Context, Rig, soon
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -10,8 +10,8 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.wire.pairs import Context, Rig, path, soon, unary_stream, unary_unary
 from tests.wire.blocking_handlers import StatusCode, assert_cancelled, assert_unwound
+from tests.wire.pairs import Context, Rig, path, soon, unary_stream, unary_unary
 
 
 @pytest.mark.parametrize("style", ["generator", "write"])

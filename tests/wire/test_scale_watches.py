@@ -12,10 +12,10 @@ import pytest
 
 from tests.wire import frames as h2
 from tests.wire import raw
-from tests.wire.pubsub_service import Board, posted
 from tests.wire.clock import eventually, takes
 from tests.wire.frames import data, message, request, window_update
 from tests.wire.pairs import GRPCIO, Rig, Wire, collect, path, soon
+from tests.wire.pubsub_service import Board, posted
 from tests.wire.serving import served
 
 WATCHES = 500

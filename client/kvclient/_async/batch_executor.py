@@ -15,8 +15,8 @@ from kvclient import _retry
 from kvclient._async.connection import Connection
 from kvclient._backend import async_ as _backend
 from kvclient._batcher import Ticket
-from kvclient._requests import Call
 from kvclient._concurrency_limit import Admission
+from kvclient._requests import Call
 from kvclient.errors import ClientClosed, KvError
 
 if TYPE_CHECKING:

@@ -28,24 +28,24 @@ from opentelemetry.trace import TracerProvider
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import _requests as requests
 from kvclient import _retry, types
-from kvclient._async.limiter import Admissions
-from kvclient._async.coordination import Coordination
-from kvclient._async.subscription import Streams
 from kvclient._async.batch_executor import Group
+from kvclient._async.coordination import Coordination
+from kvclient._async.keepalive import Renewals
+from kvclient._async.limiter import Admissions
 from kvclient._async.operations import AsyncOperations
 from kvclient._async.pool import ConnectionPool
-from kvclient._async.keepalive import Renewals
 from kvclient._async.session import AsyncSession
+from kvclient._async.subscription import Streams
 from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import process_lock
+from kvclient._concurrency_limit import Admission
+from kvclient._discovery import Search
 from kvclient._lease_requests import LEASES
 from kvclient._request_ids import RequestIds
 from kvclient._requests import LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
 from kvclient._routing import Router
-from kvclient._discovery import Search
 from kvclient._statistics import Counters
 from kvclient._tracing import Recording, Tracing
-from kvclient._concurrency_limit import Admission
 from kvclient.errors import ClientClosed, KvError, SessionExpired, Unavailable, Unsupported
 from kvclient.types import Bytes
 from kvclient.uri import ClusterUri

@@ -20,14 +20,14 @@ from kvapi.v1 import cluster_pb2_grpc, kv_pb2, kv_pb2_grpc
 from kvclient import _tracing
 from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import ChannelClosed
-from kvclient._health import NodeHealth
 from kvclient._batcher import DONE, Lane, Ticket
+from kvclient._health import NodeHealth
 from kvclient._requests import BATCH, GET, Call, topology_call
 from kvclient._status import error_from, failure_of_operation, failure_of_rpc_error, unknown
 from kvclient._tracing import Departure, Place
 from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvError, NotSentInTime
-from kvcommon.lease_ids import boot_time
 from kvclient.uri import ClusterUri
+from kvcommon.lease_ids import boot_time
 
 
 class Connection:

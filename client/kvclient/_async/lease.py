@@ -11,9 +11,9 @@ from kvclient._async.keepalive import LeaseState, Part
 from kvclient._lease_requests import grant_call
 from kvclient._requests import key_bytes
 from kvclient.errors import DeadlineExceeded, LeaseEnded
+from kvclient.types import Bytes
 from kvcommon.hashing import shard_of
 from kvcommon.lease_ids import boot_time
-from kvclient.types import Bytes
 
 if TYPE_CHECKING:
     from kvclient._async.client import AsyncClient

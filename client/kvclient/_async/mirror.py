@@ -19,8 +19,8 @@ from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import process_lock
 from kvclient._requests import invalid
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
-from kvcommon.hashing import shard_of
 from kvclient.types import Bytes, KeyValue, key_value_from
+from kvcommon.hashing import shard_of
 
 if TYPE_CHECKING:
     from kvclient._async.client import AsyncClient

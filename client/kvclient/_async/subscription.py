@@ -20,8 +20,8 @@ from kvclient._backend import async_ as _backend
 from kvclient._requests import invalid
 from kvclient._routing import REFRESH_REASONS, Router
 from kvclient.errors import ClientClosed, Compacted, DeadlineExceeded, KvError
-from kvcommon.watch_client import STEP_S, Feed, Feeds, OnEnd, OnResponse
 from kvcommon.hashing import shard_of, shards_of_prefix
+from kvcommon.watch_client import STEP_S, Feed, Feeds, OnEnd, OnResponse
 
 if TYPE_CHECKING:
     from kvclient._async.client import AsyncClient

@@ -19,13 +19,13 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from kvclient._auth_channel import authenticated
 from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
 from kvclient._tracing import Metadata
-from kvclient._auth_channel import authenticated
-from kvcommon.credentials import Credentials
 from kvclient.errors import InvalidArgument
-from kvcommon.transport import async_channel
 from kvclient.types import Bytes
+from kvcommon.credentials import Credentials
+from kvcommon.transport import async_channel
 from kvcommon.watch_stream import AsyncWatchStream
 
 Channel = grpc.aio.Channel

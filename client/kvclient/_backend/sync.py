@@ -18,13 +18,13 @@ from typing import Any
 
 import grpc
 
+from kvclient._auth_channel import authenticated
 from kvclient._backend.channels import OPTIONS, ChannelClosed, not_iterable, usable_transport
 from kvclient._tracing import Metadata
-from kvclient._auth_channel import authenticated
-from kvcommon.credentials import Credentials
 from kvclient.errors import InvalidArgument
-from kvcommon.transport import blocking_channel
 from kvclient.types import Bytes
+from kvcommon.credentials import Credentials
+from kvcommon.transport import blocking_channel
 from kvcommon.watch_stream import BlockingWatchStream
 
 Channel = grpc.Channel

@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any
 from kvclient import _retry
 from kvclient._backend import sync as _backend
 from kvclient._batcher import Ticket
+from kvclient._concurrency_limit import Admission
 from kvclient._requests import Call
 from kvclient._sync.connection import Connection
-from kvclient._concurrency_limit import Admission
 from kvclient.errors import ClientClosed, KvError
 
 if TYPE_CHECKING:

@@ -31,22 +31,22 @@ from kvclient import _requests as requests
 from kvclient import _retry, types
 from kvclient._backend import sync as _backend
 from kvclient._backend.channels import process_lock
+from kvclient._concurrency_limit import Admission
+from kvclient._discovery import Search
 from kvclient._lease_requests import LEASES
 from kvclient._request_ids import RequestIds
 from kvclient._requests import LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
 from kvclient._routing import Router
-from kvclient._discovery import Search
 from kvclient._statistics import Counters
-from kvclient._sync.limiter import Admissions
-from kvclient._sync.coordination import Coordination
-from kvclient._sync.subscription import Streams
 from kvclient._sync.batch_executor import Group
+from kvclient._sync.coordination import Coordination
+from kvclient._sync.keepalive import Renewals
+from kvclient._sync.limiter import Admissions
 from kvclient._sync.operations import Operations
 from kvclient._sync.pool import ConnectionPool
-from kvclient._sync.keepalive import Renewals
 from kvclient._sync.session import Session
+from kvclient._sync.subscription import Streams
 from kvclient._tracing import Recording, Tracing
-from kvclient._concurrency_limit import Admission
 from kvclient.errors import ClientClosed, KvError, SessionExpired, Unavailable, Unsupported
 from kvclient.types import Bytes
 from kvclient.uri import ClusterUri

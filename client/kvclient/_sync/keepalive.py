@@ -28,8 +28,8 @@ from kvclient._lease_requests import RENEW_LEASES_MAX, renew_call, revoke_call
 from kvclient._requests import Call
 from kvclient._sync.pool import ConnectionPool
 from kvclient.errors import ClientClosed, InvalidArgument, KvError, PermissionDenied, Unauthenticated, Unsupported
-from kvcommon.lease_ids import boot_time, holds_until, shard_of_lease
 from kvclient.uri import ClusterUri
+from kvcommon.lease_ids import boot_time, holds_until, shard_of_lease
 
 logger = logging.getLogger("kvclient")
 

@@ -12,9 +12,9 @@ from kvclient._lease_requests import grant_call
 from kvclient._requests import key_bytes
 from kvclient._sync.keepalive import LeaseState, Part
 from kvclient.errors import DeadlineExceeded, LeaseEnded
+from kvclient.types import Bytes
 from kvcommon.hashing import shard_of
 from kvcommon.lease_ids import boot_time
-from kvclient.types import Bytes
 
 if TYPE_CHECKING:
     from kvclient._sync.client import Client

@@ -20,8 +20,8 @@ from kvclient._backend.channels import process_lock
 from kvclient._requests import invalid
 from kvclient._sync.subscription import Follower
 from kvclient.errors import ClientClosed, DeadlineExceeded, KvError
-from kvcommon.hashing import shard_of
 from kvclient.types import Bytes, KeyValue, key_value_from
+from kvcommon.hashing import shard_of
 
 if TYPE_CHECKING:
     from kvclient._sync.client import Client

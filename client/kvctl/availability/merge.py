@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from kvapi.v1 import cluster_pb2
 from kvctl.availability import nodes, observers, outcomes, shards
+from kvctl.availability.intervals import Span, clipped, shared_by, united
 from kvctl.availability.model import (
     Availability,
     NodeAvailability,
@@ -21,7 +22,6 @@ from kvctl.availability.model import (
     figures,
 )
 from kvctl.availability.observers import Word
-from kvctl.availability.intervals import Span, clipped, shared_by, united
 
 STATES = {
     Word.NONE: "UNKNOWN",

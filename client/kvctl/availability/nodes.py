@@ -17,9 +17,9 @@ from dataclasses import dataclass, replace
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
+from kvctl.availability.intervals import Span, Spans, contains, united
 from kvctl.availability.observers import Observer, Statement, Word
 from kvctl.availability.voting import NOTHING, Panel, Verdict
-from kvctl.availability.intervals import Span, Spans, contains, united
 
 MARGIN_MS = 1000
 """Twice the clock skew that nodes tolerate among each other (`clock.max_clock_skew_ms`)."""

@@ -11,10 +11,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2
+from kvctl.availability.intervals import Span, Spans, shared_by, united, without
 from kvctl.availability.model import Election, Outage
 from kvctl.availability.nodes import MARGIN_MS, NodeHistory
 from kvctl.availability.observers import Word
-from kvctl.availability.intervals import Span, Spans, shared_by, united, without
 
 PREFIX = "LEADERSHIP_CAUSE_"
 UNKNOWN = "UNSPECIFIED"

@@ -9,8 +9,8 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple
 
-from kvctl.availability.model import Availability, NodeAvailability, Outage, ShardAvailability
 from kvctl.availability.intervals import Span, Spans
+from kvctl.availability.model import Availability, NodeAvailability, Outage, ShardAvailability
 from kvctl.cli.format import time_text
 
 

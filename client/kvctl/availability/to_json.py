@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvctl.availability.model import Availability, Election, Figures, Outage, SuccessRate
 from kvctl.availability.intervals import Span, Spans
+from kvctl.availability.model import Availability, Election, Figures, Outage, SuccessRate
 from kvctl.cli.format import time_text
 
 

@@ -11,9 +11,9 @@ import time
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from kvctl.bench.format import rate_text, span_text
 from kvctl.bench.plan import Plan
 from kvctl.bench.results import Live
-from kvctl.bench.format import rate_text, span_text
 from kvctl.cli.format import count_text
 
 if TYPE_CHECKING:

@@ -11,15 +11,26 @@ from dataclasses import asdict
 from functools import partial
 from typing import Any
 
+from kvctl.bench.format import (
+    data_text,
+    given_text,
+    ms_text,
+    percent_text,
+    plan_text,
+    rate_text,
+    round_rate,
+    seconds_text,
+    span_text,
+    sparkline,
+)
 from kvctl.bench.latency import Latency
 from kvctl.bench.plan import Plan
 from kvctl.bench.results import OUTCOME_UNKNOWN, KindResult, Recorder
 from kvctl.bench.samples import CUT_SHORT, microseconds
-from kvctl.bench.format import data_text, given_text, ms_text, percent_text, plan_text, rate_text, round_rate, seconds_text, span_text, sparkline
 from kvctl.cli.errors import CODES_BY_REASON, ExitCode
+from kvctl.cli.format import count_text, time_text
 from kvctl.cli.output import Answer, Drawing, Part
 from kvctl.cli.table import Table
-from kvctl.cli.format import count_text, time_text
 
 KEPT_UP_SHARE = 0.95
 """Of the intended rate, or of what was due; the others had not ended when the time was over."""

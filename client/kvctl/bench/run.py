@@ -11,13 +11,13 @@ from contextlib import closing, nullcontext
 from pathlib import Path
 
 from kvctl.bench.display import Display
+from kvctl.bench.format import plan_text
 from kvctl.bench.hdr_log import HdrLog
 from kvctl.bench.plan import Plan
 from kvctl.bench.processes import BEGIN_IN_S, Processes
 from kvctl.bench.report import Report
 from kvctl.bench.results import Recorder
 from kvctl.bench.samples import Message, Progress
-from kvctl.bench.format import plan_text
 from kvctl.cli.errors import Failure
 from kvctl.cli.format import count_text
 from kvctl.remote.connection_errors import NOT_THERE, nobody_answers

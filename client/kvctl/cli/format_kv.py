@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
-from kvctl.cli.options import Call
 from kvctl.cli.format import duration_text, hlc_time
+from kvctl.cli.options import Call
 
 if TYPE_CHECKING:
     from kvclient import KeyValue, Served

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from kvctl.cli.errors import NO_ANSWER, Failure
-from kvctl.cli.output import Note
 from kvctl.cli.format import as_plain, enum_name, size_text
+from kvctl.cli.output import Note
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2

@@ -22,9 +22,9 @@ import typer
 
 from kvctl.cli.errors import ExitCode, Failure, not_installed, usage
 from kvctl.cli.output import Answer, Encoding, Output, everything, show
-from kvctl.playground.current import last_playground, playground_endpoints
 from kvctl.cli.stdio import STANDARD_OUTPUT, discard_output
 from kvctl.cli.usage_errors import Command, Program
+from kvctl.playground.current import last_playground, playground_endpoints
 
 if TYPE_CHECKING:
     from kvctl.remote.admin import Admin

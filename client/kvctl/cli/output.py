@@ -20,9 +20,9 @@ from enum import Enum, StrEnum
 from typing import Any
 
 from kvctl.cli.errors import ExitCode, printable, usage
+from kvctl.cli.format import size_text
 from kvctl.cli.stdio import as_shown, clear, has_colours, painted, wrapped
 from kvctl.cli.table import ELLIPSIS, HEADER, Table, layout
-from kvctl.cli.format import size_text
 
 LINE_PART_WIDTH_MAX = 60
 """Of a key or a value within a line of text on a terminal, in characters."""

@@ -6,8 +6,8 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
-from kvctl.cli.output import note, spinner
 from kvctl.cli.format import count_text, duration_text
+from kvctl.cli.output import note, spinner
 
 SHOWN_EVERY_S = 0.1
 

@@ -9,8 +9,8 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.options import Answers
 from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.options import Answers
 from kvctl.cli.output import Answer
 
 INTERVAL_S = 2.0

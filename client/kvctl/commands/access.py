@@ -10,11 +10,11 @@ from typing import Annotated, Any
 
 import typer
 
-from kvctl.cli.options import SECURITY, Call, app, command
 from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.format import time_text
+from kvctl.cli.options import SECURITY, Call, app, command
 from kvctl.cli.output import Answer, Note, Part
 from kvctl.cli.table import Table
-from kvctl.cli.format import time_text
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Its name.")]
 

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvctl.availability.timeline import SIGNS, WORDS, Cell, axis, lines
-from kvctl.cli.options import CLUSTER, Call, app, command
 from kvctl.cli.errors import printable, usage
-from kvctl.cli.time_args import moment_ms
+from kvctl.cli.format import duration_text, time_text
+from kvctl.cli.options import CLUSTER, Call, app, command
 from kvctl.cli.output import Answer, Drawing, Note, Part, note
 from kvctl.cli.stdio import painted
 from kvctl.cli.table import Table
-from kvctl.cli.format import duration_text, time_text
+from kvctl.cli.time_args import moment_ms
 
 if TYPE_CHECKING:
     from kvctl.availability.model import Availability, Figures, Outage, ShardAvailability, SuccessRate
@@ -62,10 +62,10 @@ def show(
     outages: OutagesOption = False,
 ) -> Answer:
     """Show how available the cluster was: uptime, failures, MTTF, MTTR, time without leaders, answered requests."""
-    from kvctl.remote.admin import Admin
     from kvctl.availability.fetch import collect
     from kvctl.availability.merge import availability
     from kvctl.availability.to_json import as_json
+    from kvctl.remote.admin import Admin
 
     window = _window(from_, to)
     clients = _clients(traces, window) if traces else ()

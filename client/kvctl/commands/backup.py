@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.options import CLUSTER, OPTIONS, Call, app, command
 from kvctl.cli.errors import ExitCode, Failure, usage
 from kvctl.cli.files import output_name, reading, sync, writing
+from kvctl.cli.format import count_text, duration_text, size_text, time_text
+from kvctl.cli.options import CLUSTER, OPTIONS, Call, app, command
 from kvctl.cli.output import Answer, Note
 from kvctl.cli.progress import Pace, pace
-from kvctl.cli.format import count_text, duration_text, size_text, time_text
 
 if TYPE_CHECKING:
     from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader

@@ -13,8 +13,19 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.options import CLUSTER, TIMEOUT_S, Answers, Call, OperationTimeout, ReadConsistency, Transport, WriteConsistency, app, command
 from kvctl.cli.errors import usage
+from kvctl.cli.options import (
+    CLUSTER,
+    TIMEOUT_S,
+    Answers,
+    Call,
+    OperationTimeout,
+    ReadConsistency,
+    Transport,
+    WriteConsistency,
+    app,
+    command,
+)
 from kvctl.cli.output import Answer, Note
 
 CALLERS = 64

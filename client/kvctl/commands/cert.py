@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.cli.options import SECURITY, Call, app, command, parse_endpoints
 from kvctl.cli.errors import check_name, usage
 from kvctl.cli.interrupts import uninterrupted
-from kvctl.node_config import config_of
+from kvctl.cli.options import SECURITY, Call, app, command, parse_endpoints
 from kvctl.cli.output import Answer, Note
 from kvctl.cli.table import Table
+from kvctl.node_config import config_of
 
 if TYPE_CHECKING:
     from kvctl.ca import Authority

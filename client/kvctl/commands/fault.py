@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.options import CLUSTER, Call, app, command
 from kvctl.cli.completion import complete_node
 from kvctl.cli.errors import NO_ANSWER, Failure, usage
+from kvctl.cli.format import as_plain
 from kvctl.cli.format_faults import ends_in, fault_text
+from kvctl.cli.options import CLUSTER, Call, app, command
 from kvctl.cli.output import Answer, Note
 from kvctl.cli.table import Table
-from kvctl.cli.format import as_plain
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from kvctl.cli.options import CLUSTER, Call, app, command
 from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.format import enum_name, numbers_text
 from kvctl.cli.format_status import used_text
+from kvctl.cli.options import CLUSTER, Call, app, command
 from kvctl.cli.output import Answer, Part, spinner
 from kvctl.cli.table import Table
-from kvctl.cli.format import enum_name, numbers_text
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2

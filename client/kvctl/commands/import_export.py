@@ -13,15 +13,15 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.options import KEYS, Call, OperationTimeout, app, command
-from kvctl.formats.etcd_import import lines_of_etcd
 from kvctl.cli.errors import ExitCode, Failure, usage
 from kvctl.cli.files import output_name, reading, writing
-from kvctl.formats.jsonl import Item, Lines, WrongLine, encoded, is_coordination_key
+from kvctl.cli.format import count_text
+from kvctl.cli.options import KEYS, Call, OperationTimeout, app, command
 from kvctl.cli.output import Answer, Note, note
 from kvctl.cli.progress import pace
+from kvctl.formats.etcd_import import lines_of_etcd
+from kvctl.formats.jsonl import Item, Lines, WrongLine, encoded, is_coordination_key
 from kvctl.remote.store import failure_of, open_client
-from kvctl.cli.format import count_text
 
 WITHOUT_CUT = {"PERMISSION_DENIED": "a role that reads all keys"} | dict.fromkeys(
     ("UNSUPPORTED", "UNIMPLEMENTED"), "an upgrade"

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.cli.options import CLUSTER, Call, LimitOption, app, command
 from kvctl.cli.completion import complete_node, complete_shard
 from kvctl.cli.errors import Failure, check_name, usage
+from kvctl.cli.format import as_plain, duration_text, enum_name, hlc_time, time_text
+from kvctl.cli.options import CLUSTER, Call, LimitOption, app, command
 from kvctl.cli.output import Answer, note
 from kvctl.cli.table import Table
-from kvctl.cli.format import as_plain, duration_text, enum_name, hlc_time, time_text
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2

@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.options import KEYS, Answers, Call, ReadConsistency, WriteConsistency, app, command
-from kvctl.remote.delete_prefix import delete_all, keys_text
+from kvctl.atomic_write import replaced
 from kvctl.cli.errors import ExitCode, Failure, usage
+from kvctl.cli.format import count_text, duration_text, hlc_time, size_text
 from kvctl.cli.format_kv import item_json, items_json, served_json, served_text
+from kvctl.cli.options import KEYS, Answers, Call, ReadConsistency, WriteConsistency, app, command
 from kvctl.cli.output import Answer, Note, Part, as_it_is, note
 from kvctl.cli.progress import pace
-from kvctl.atomic_write import replaced
-from kvctl.remote.store import open_client
 from kvctl.cli.stdio import read_input
 from kvctl.cli.table import Table
-from kvctl.cli.format import count_text, duration_text, hlc_time, size_text
+from kvctl.remote.delete_prefix import delete_all, keys_text
+from kvctl.remote.store import open_client
 
 if TYPE_CHECKING:
     from kvclient import Client, KeyValue, Session

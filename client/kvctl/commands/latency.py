@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.options import CLUSTER, Answers, Call, app, command
 from kvctl.cli.errors import ExitCode, Failure, check_name, usage
-from kvctl.cli.output import Answer, Note, Part
-from kvctl.cli.table import Table
 from kvctl.cli.format import duration_text, time_text
-from kvctl.trace_sources import FilesArgument, Kept, opened
+from kvctl.cli.options import CLUSTER, Answers, Call, app, command
+from kvctl.cli.output import Answer, Note, Part
 from kvctl.cli.refresh import INTERVAL_S, EveryOption
+from kvctl.cli.table import Table
+from kvctl.trace_sources import FilesArgument, Kept, opened
 
 if TYPE_CHECKING:
     from kvctl.traces.latency import Row, Snapshot

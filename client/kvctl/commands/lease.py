@@ -7,12 +7,12 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.options import KEYS, Call, OperationTimeout, app, command
 from kvctl.cli.errors import ExitCode, Failure
-from kvctl.cli.output import Answer, Note, Part
-from kvctl.remote.store import open_client
-from kvctl.cli.table import Table
 from kvctl.cli.format import duration_text
+from kvctl.cli.options import KEYS, Call, OperationTimeout, app, command
+from kvctl.cli.output import Answer, Note, Part
+from kvctl.cli.table import Table
+from kvctl.remote.store import open_client
 
 KEYS_SHOWN = 3
 

@@ -10,8 +10,8 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.options import KEYS, Call, OperationTimeout, app, command
 from kvctl.cli.errors import ExitCode, Failure, by_reason
+from kvctl.cli.options import KEYS, Call, OperationTimeout, app, command
 from kvctl.cli.output import Answer, note
 from kvctl.remote.store import open_client
 

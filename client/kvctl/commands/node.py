@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.cli.options import CLUSTER, Answers, Call, app, command, parse_endpoints
 from kvctl.cli.completion import complete_node
 from kvctl.cli.errors import ExitCode, Failure, usage
-from kvctl.node_config import config_of
+from kvctl.cli.format import as_plain, enum_name, size_text
+from kvctl.cli.options import CLUSTER, Answers, Call, app, command, parse_endpoints
 from kvctl.cli.output import Answer, Note, spinner
 from kvctl.cli.table import Table
-from kvctl.cli.format import as_plain, enum_name, size_text
+from kvctl.node_config import config_of
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2

@@ -13,15 +13,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.options import PLAYGROUND, Answers, Call, Transport, app, command
 from kvctl.cli.completion import complete_daemon
 from kvctl.cli.errors import ExitCode
-from kvctl.cli.format_status import failure_notes
-from kvctl.cli.output import Answer, Note, note, spinner
-from kvctl.playground.logs import LogFile, in_order
-from kvctl.playground.current import directory_of, forget_playground, remember_playground
-from kvctl.cli.table import Table
 from kvctl.cli.format import duration_text
+from kvctl.cli.format_status import failure_notes
+from kvctl.cli.options import PLAYGROUND, Answers, Call, Transport, app, command
+from kvctl.cli.output import Answer, Note, note, spinner
+from kvctl.cli.table import Table
+from kvctl.playground.current import directory_of, forget_playground, remember_playground
+from kvctl.playground.logs import LogFile, in_order
 
 if TYPE_CHECKING:
     from kvctl.playground.cluster import Node, NodeStatus, Playground

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.cli.options import CLUSTER, Call, app, command
 from kvctl.cli.errors import Failure, usage
 from kvctl.cli.files import output_name, writing
-from kvctl.cli.output import Answer, note
 from kvctl.cli.format import size_text
+from kvctl.cli.options import CLUSTER, Call, app, command
+from kvctl.cli.output import Answer, note
 from kvctl.trace_sources import notes
 
 if TYPE_CHECKING:

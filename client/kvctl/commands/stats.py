@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.options import CLUSTER, Call, app, command
 from kvctl.cli.completion import complete_node
 from kvctl.cli.errors import ExitCode, Failure, check_name, printable
+from kvctl.cli.format import duration_text, size_text
+from kvctl.cli.options import CLUSTER, Call, app, command
 from kvctl.cli.output import Answer, as_it_is
 from kvctl.cli.table import Table
-from kvctl.cli.format import duration_text, size_text
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2_grpc

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.cli.options import CLUSTER, Answers, Call, app, command
 from kvctl.cli.errors import Failure
-from kvctl.cli.format_status import failure_notes, leads_text, state_text, status_json, used_text
-from kvctl.cli.output import Answer, Part
-from kvctl.cli.table import Table
 from kvctl.cli.format import duration_text, enum_name, size_text
+from kvctl.cli.format_status import failure_notes, leads_text, state_text, status_json, used_text
+from kvctl.cli.options import CLUSTER, Answers, Call, app, command
+from kvctl.cli.output import Answer, Part
 from kvctl.cli.refresh import EveryOption, watched
+from kvctl.cli.table import Table
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2

@@ -10,9 +10,9 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.options import CLUSTER, Call, app, command
 from kvctl.cli.completion import complete_node
 from kvctl.cli.errors import usage
+from kvctl.cli.options import CLUSTER, Call, app, command
 from kvctl.cli.output import Answer, Note
 from kvctl.cli.table import Table
 from kvctl.trace_sources import FilesArgument, Kept, filter_of, none_found, opened, split

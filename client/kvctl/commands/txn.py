@@ -14,17 +14,17 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 import typer
 from typer.core import TyperGroup
 
-from kvctl.cli.options import KEYS, Call, LimitOption, app, command
 from kvctl.cli.completion import complete_shard
 from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.format import as_plain, count_text, duration_text, hlc_time
 from kvctl.cli.format_kv import item_json, items_json, served_json, served_text
 from kvctl.cli.format_status import failure_notes
+from kvctl.cli.options import KEYS, Call, LimitOption, app, command
 from kvctl.cli.output import Answer, Note, Part, note
-from kvctl.remote.store import open_client
 from kvctl.cli.stdio import read_input
 from kvctl.cli.table import Table
-from kvctl.cli.format import as_plain, count_text, duration_text, hlc_time
 from kvctl.formats.txn_file import Comparison, Operation, parse_transaction
+from kvctl.remote.store import open_client
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2

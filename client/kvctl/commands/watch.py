@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.options import KEYS, Answers, Call, OperationTimeout, WriteConsistency, app, command
 from kvctl.cli.errors import usage
 from kvctl.cli.format_kv import item_json
+from kvctl.cli.options import KEYS, Answers, Call, OperationTimeout, WriteConsistency, app, command
 from kvctl.cli.output import Answer, Note, as_it_is, note
 from kvctl.remote.store import open_client
 

@@ -28,11 +28,11 @@ from rich.markup import escape
 import kvclient
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvcommon.transport import TRANSPORT_DEFAULT, async_channel
+from kvctl.cli.errors import ExitCode, Failure
 from kvctl.demo.checks import CONVERGENCE_TIMEOUT_S, NODE_TIMEOUT_S, Checks
 from kvctl.demo.load import BUSY_TAG, Load, longest_gap_s
 from kvctl.demo.narrator import Story, span
 from kvctl.demo.transfers import SUCCESS, TELLERS, Transfers
-from kvctl.cli.errors import ExitCode, Failure
 from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
 
 NODES = 3

@@ -7,8 +7,8 @@ import json
 from typing import BinaryIO
 
 from kvctl.cli.errors import usage
-from kvctl.cli.output import note
 from kvctl.cli.format import count_text
+from kvctl.cli.output import note
 
 
 def lines_of_etcd(source: BinaryIO) -> BinaryIO:

@@ -16,8 +16,8 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import Any, BinaryIO, NamedTuple, NoReturn
 
-from kvctl.cli.output import Encoding
 from kvctl.cli.format import size_text
+from kvctl.cli.output import Encoding
 
 KEYS = ("key", "key_base64")
 VALUES = ("value", "value_base64", "json")

@@ -13,8 +13,8 @@ import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
 from kvclient.errors import TLS_ADVICE
-from kvctl.remote.channels import Channels
 from kvctl.cli.errors import SILENT, Failure
+from kvctl.remote.channels import Channels
 from kvctl.remote.connection_errors import nobody_answers
 
 Answer = TypeVar("Answer")

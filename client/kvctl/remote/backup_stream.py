@@ -14,9 +14,9 @@ import grpc
 
 from kvapi.v1 import backup_pb2, backup_pb2_grpc
 from kvcommon.backup_format import is_well_formed
-from kvctl.remote.channels import Channels
-from kvctl.cli.options import Call
 from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.options import Call
+from kvctl.remote.channels import Channels
 
 PATIENCE_S = 30.0
 """For each step, unless --timeout says otherwise: an election, or a busy moment, fails no backup."""

@@ -9,8 +9,8 @@ from typing import Any, Self
 import grpc
 
 from kvclient._auth_channel import authenticated
-from kvcommon.credentials import Credentials
 from kvclient.errors import InvalidArgument
+from kvcommon.credentials import Credentials
 from kvcommon.transport import blocking_channel
 from kvctl.cli.errors import Failure, from_rpc_error, usage
 

@@ -13,8 +13,8 @@ from typing import Literal, TypeVar
 import grpc
 
 from kvapi.v1 import fault_pb2, fault_pb2_grpc
-from kvctl.remote.channels import Channels
 from kvctl.cli.errors import ExitCode, Failure
+from kvctl.remote.channels import Channels
 
 Answer = TypeVar("Answer")
 Direction = Literal["both", "out", "in"]

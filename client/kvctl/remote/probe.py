@@ -11,8 +11,8 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
-from kvctl.remote.channels import Channels
 from kvctl.cli.errors import Failure
+from kvctl.remote.channels import Channels
 
 
 class ClusterProbe(Channels):

@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
-from kvctl.cli.options import Call
 from kvctl.cli.errors import Failure, by_reason
+from kvctl.cli.options import Call
 
 if TYPE_CHECKING:
     from kvclient import Client, KvError

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from kvctl.report.format import plural
 from kvctl.report.markup import Markup, tag
 from kvctl.report.model import Report
 from kvctl.report.sections import at, section
-from kvctl.report.format import plural
 
 FILES_NAMED_MAX = 20
 

@@ -9,11 +9,11 @@ from collections.abc import Iterable, Iterator
 
 from kvctl.availability.model import Availability, Election, Figures, Outage
 from kvctl.report import charts, timeline
+from kvctl.report.format import NONE, count, plural, share_text, span_text
 from kvctl.report.markup import NOTHING, Markup, join, tag
 from kvctl.report.model import Happening, Report
 from kvctl.report.sections import at, missing, section
 from kvctl.report.tables import table
-from kvctl.report.format import NONE, count, plural, share_text, span_text
 from kvctl.traces.format import duration_words
 
 LISTED_MAX = 100

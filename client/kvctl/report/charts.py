@@ -12,10 +12,10 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from kvcommon.histogram import Histogram, lower_bound
 from kvctl.report import palette
+from kvctl.report.format import clock, count, plural, tick_duration, tick_time
 from kvctl.report.markup import NOTHING, Markup, join, number, percent, tag, tip
 from kvctl.report.model import Kind, OverTime
 from kvctl.report.scales import Linear, Log, Nines, log_around, ticks, time_step_ms, time_ticks
-from kvctl.report.format import clock, count, plural, tick_duration, tick_time
 from kvctl.traces.format import duration_words
 
 PERCENTILES = (0, 50, 90, 99, 99.9, 99.99, 99.999, 99.9999)

@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from kvapi.v1 import cluster_pb2, message_pb2
-from kvctl.remote.admin import Admin
 from kvctl.availability.fetch import collect
 from kvctl.availability.merge import availability
 from kvctl.availability.model import Availability
 from kvctl.cli.errors import Failure
+from kvctl.remote.admin import Admin
 from kvctl.report.model import Member
 from kvctl.traces.latency import Snapshot, read_latency
 from kvctl.traces.read import Reading, read_live

@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from kvctl.availability.model import Availability, NodeAvailability, SuccessRate
+from kvctl.report.format import count, moment, plural, share_text, span_text
 from kvctl.report.model import Kind, OverTime, Report
 from kvctl.report.outcomes import of_callers, owed
-from kvctl.report.format import count, moment, plural, share_text, span_text
 from kvctl.traces.format import duration_words, listed, times
 
 SENTENCES_MAX = 3

@@ -9,12 +9,12 @@ from collections.abc import Mapping, Sequence
 
 from kvcommon.histogram import Histogram, summarize
 from kvctl.report import charts, palette
+from kvctl.report.format import count, plural, tick_duration
 from kvctl.report.markup import Markup, join, tag
 from kvctl.report.model import Kind, Latency, Report
 from kvctl.report.scales import Log
 from kvctl.report.sections import at, missing, section
 from kvctl.report.tables import table
-from kvctl.report.format import count, plural, tick_duration
 from kvctl.traces.format import duration_words, listed
 
 FIGURES = (("average", "mean"), ("p50", "p50"), ("p95", "p95"), ("p99", "p99"), ("p999", "p99.9"), ("max", "max"))

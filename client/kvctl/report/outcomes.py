@@ -9,11 +9,11 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from kvctl.availability.model import SuccessRate
 from kvctl.availability.outcomes import ANSWERS, NOT_COUNTED, is_owed, lost_text
+from kvctl.report.format import count, share_text
 from kvctl.report.markup import Markup, join, tag
 from kvctl.report.model import Report
 from kvctl.report.sections import missing, section
 from kvctl.report.tables import table
-from kvctl.report.format import count, share_text
 
 CARRIER = "batch"
 """Its operations count by themselves."""

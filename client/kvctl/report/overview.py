@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from kvctl.report.findings import findings
+from kvctl.report.format import count, plural, share_text, span_text
 from kvctl.report.markup import NOTHING, Markup, join, tag
 from kvctl.report.model import Report
 from kvctl.report.outcomes import of_callers
 from kvctl.report.sections import at, prose
 from kvctl.report.tables import table
-from kvctl.report.format import count, plural, share_text, span_text
 from kvctl.traces.format import duration_words
 
 KINDS_MAX = 2

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import re
 
-from kvctl.report.markup import Markup, tag
 from kvctl.report.format import moment
+from kvctl.report.markup import Markup, tag
 
 
 def section(id_: str, title: str, lead: str, *children: str) -> Markup:

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from kvctl.report import charts, palette
+from kvctl.report.format import plural, tick_duration
 from kvctl.report.markup import Markup, join, percent, tag, tip
 from kvctl.report.model import Report, Slow
 from kvctl.report.scales import round_up
 from kvctl.report.sections import at, chip, missing, prose, section
-from kvctl.report.format import plural, tick_duration
-from kvctl.traces.waterfall import Row
 from kvctl.traces.format import duration_words
+from kvctl.traces.waterfall import Row
 
 QUARTERS = (1, 1.2, 1.6, 2, 2.4, 3.2, 4, 6, 8)
 """Lengths, times a power of ten, of which a quarter is a round number."""

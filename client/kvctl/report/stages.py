@@ -9,13 +9,13 @@ from collections.abc import Iterator, Sequence
 
 from kvcommon.histogram import Histogram
 from kvctl.report import charts, palette
+from kvctl.report.format import count, plural, share_text
 from kvctl.report.latency import FIGURES, figures, nothing_known
 from kvctl.report.markup import NOTHING, Markup, join, tag
 from kvctl.report.model import Kind, Latency, OverTime, Report
 from kvctl.report.sections import chip, missing, section
 from kvctl.report.tables import table
 from kvctl.report.timeline import events_strip
-from kvctl.report.format import count, plural, share_text
 from kvctl.traces.latency import Row as StageRow
 
 KINDS_MAX = 12

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from kvctl.availability.model import Availability, Election, NodeAvailability, Outage, ShardAvailability, SystemAvailability
 from kvctl.availability.intervals import Span, without
+from kvctl.availability.model import Availability, Election, NodeAvailability, Outage, ShardAvailability, SystemAvailability
 from kvctl.report import palette
+from kvctl.report.format import clock, moment, plural, span_text
 from kvctl.report.markup import NOTHING, Markup, join, percent, tag, tip
 from kvctl.report.scales import Linear
-from kvctl.report.format import clock, moment, plural, span_text
 
 HEIGHT, STRIP = 22, 10
 NAME_SHARE = 0.1

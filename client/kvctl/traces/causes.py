@@ -10,11 +10,11 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from kvctl.cli.format import size_text
 from kvctl.traces.critical_path import Part, Step
+from kvctl.traces.format import duration_words, listed, times
 from kvctl.traces.node import Node
 from kvctl.traces.related import DISK_STALL, ELECTION, EVENTUAL_APPLY, LOG_BATCH, is_background
 from kvctl.traces.span import Span
 from kvctl.traces.tree import Trace
-from kvctl.traces.format import duration_words, listed, times
 
 RECORDS_MANY = 64
 """In a group commit: so many are worth a word."""

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 
 from kvctl.traces.causes import causes_of
 from kvctl.traces.critical_path import Part, Step, by_part, critical_path
+from kvctl.traces.format import duration_words, listed, of_words, wait_words
 from kvctl.traces.node import Node
 from kvctl.traces.tree import Trace, served
-from kvctl.traces.format import duration_words, listed, of_words, wait_words
 
 SHARES_MAX = 3
 SHARE_MIN = 0.1

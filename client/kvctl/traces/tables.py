@@ -10,18 +10,18 @@ from typing import Any
 
 from rich.console import Console
 
+from kvctl.cli.format import time_text
 from kvctl.cli.output import Drawing, Part
 from kvctl.cli.table import Table
-from kvctl.cli.format import time_text
 from kvctl.traces.critical_path import Step
 from kvctl.traces.diff import Change, Difference, Figures
 from kvctl.traces.explain import Explanation
+from kvctl.traces.format import MS, duration_words, signed_words, wait_words
 from kvctl.traces.node import Node
 from kvctl.traces.request import Request
 from kvctl.traces.span import Span
 from kvctl.traces.tree import Trace
 from kvctl.traces.waterfall import draw, rows
-from kvctl.traces.format import MS, duration_words, signed_words, wait_words
 
 ID_SHOWN = 12
 """Digits of a trace id in a table."""

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING
 
 from kvctl.cli.errors import printable
 from kvctl.traces.critical_path import Step, critical_path
+from kvctl.traces.format import duration_words
 from kvctl.traces.node import Node
 from kvctl.traces.tree import Trace
-from kvctl.traces.format import duration_words
 
 if TYPE_CHECKING:
     from rich.console import RenderableType

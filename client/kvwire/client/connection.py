@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from kvwire.core import frames
 from kvwire.core.connection import Connection
 from kvwire.core.frames import PREFACE
-from kvwire.core.hpack import Field, HeadersTooLarge
 from kvwire.core.headers import ResponseHead
+from kvwire.core.hpack import Field, HeadersTooLarge
 from kvwire.core.memory_quota import Memory
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ from kvwire.core.codes import (
     UNAVAILABLE,
     UNKNOWN,
 )
-from kvwire.core.hpack import HeadersTooLarge
 from kvwire.core.headers import HTTP_STATUS_CODES, ResponseHead, is_grpc
+from kvwire.core.hpack import HeadersTooLarge
 from kvwire.core.stream import MessageRefused, Stream
 
 if TYPE_CHECKING:

@@ -24,8 +24,8 @@ from kvwire.client.connection import ClientConnection
 from kvwire.client.happy_eyeballs import first_success
 from kvwire.core.addresses import Address, resolve
 from kvwire.core.credentials import ALPN, ChannelCredentials
-from kvwire.core.protocol import Link
 from kvwire.core.options import Options
+from kvwire.core.protocol import Link
 from kvwire.core.tls import Tls
 
 logger = logging.getLogger(__name__)

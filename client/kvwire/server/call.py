@@ -26,8 +26,8 @@ from kvwire.core.codes import (
     UNKNOWN,
 )
 from kvwire.core.frames import END_STREAM
-from kvwire.core.hpack import HeadersTooLarge, encode
 from kvwire.core.headers import RequestHead
+from kvwire.core.hpack import HeadersTooLarge, encode
 from kvwire.core.message_queue import Inbox
 from kvwire.core.stream import PREFIX_SIZE, MessageRefused, Stream
 from kvwire.server import handler

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Any, Final
 from kvwire.core import frames, limits
 from kvwire.core.connection import Connection
 from kvwire.core.frames import PREFACE, ProtocolError
-from kvwire.core.hpack import Field, HeadersTooLarge
 from kvwire.core.headers import RequestHead
+from kvwire.core.hpack import Field, HeadersTooLarge
 from kvwire.core.memory_quota import Memory
 from kvwire.core.stream import CONTENT_OF_WRONG_LENGTH
 from kvwire.server.responses import Shedding

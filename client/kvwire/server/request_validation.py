@@ -6,8 +6,8 @@ from typing import Final, NamedTuple
 
 from kvwire.core import compression
 from kvwire.core.codes import DEADLINE_EXCEEDED, INTERNAL, RESOURCE_EXHAUSTED, UNIMPLEMENTED
-from kvwire.core.hpack import encode
 from kvwire.core.headers import RequestHead, is_grpc
+from kvwire.core.hpack import encode
 
 
 class Refusal(NamedTuple):

@@ -24,10 +24,10 @@ import grpc.aio
 from kvwire.core import addresses, compression, limits
 from kvwire.core.credentials import ALPN, ServerCredentials, auth_context
 from kvwire.core.headers import RequestHead
-from kvwire.core.protocol import Link
 from kvwire.core.memory_quota import Memory
 from kvwire.core.metadata import Metadatum
 from kvwire.core.options import Options
+from kvwire.core.protocol import Link
 from kvwire.server.call import ServerCall
 from kvwire.server.connection import ServerConnection
 from kvwire.server.listener import Listener

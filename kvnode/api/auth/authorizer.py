@@ -8,16 +8,16 @@ from typing import Any, Final
 import kvwire
 from kvapi.v1 import kv_pb2, members_pb2
 from kvnode import limits
-from kvnode.codec import kv
 from kvnode.api.auth import policy
-from kvnode.api.validation.malformed import Unreadable
 from kvnode.api.auth.policy import NOBODY, TABLE
-from kvnode.grpc_status import finish
+from kvnode.api.validation.malformed import Unreadable
+from kvnode.codec import kv
 from kvnode.errors import KvnodeError, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
+from kvnode.grpc_status import finish
 from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import CHANGE, REFUSED, WRITE
-from kvnode.security.principal import ANYBODY, Caller
 from kvnode.security.authenticator import Guard
+from kvnode.security.principal import ANYBODY, Caller
 
 Prompt = Callable[..., bool]
 """Takes the call and a message's bytes. That of a stream also takes a parsed request. That of a unary method takes the name of

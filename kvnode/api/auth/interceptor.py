@@ -19,16 +19,16 @@ from kvapi.v1 import access_pb2, cluster_pb2, kv_pb2, members_pb2
 from kvcommon.addresses import redact_message
 from kvcommon.credentials import TOKEN_FORM
 from kvnode import limits
-from kvnode.api.validation import kv
 from kvnode.api.auth import policy
-from kvnode.api.validation.malformed import Behavior, Unreadable
 from kvnode.api.auth.authorizer import Judge, Prompt, gate
 from kvnode.api.auth.policy import key_of
+from kvnode.api.validation import kv
+from kvnode.api.validation.malformed import Behavior, Unreadable
 from kvnode.api.watch_handler import RefusedWatch
-from kvnode.grpc_status import abort, to_operation_error
 from kvnode.errors import KvnodeError
-from kvnode.security.principal import ANYBODY, CALLER, Caller
+from kvnode.grpc_status import abort, to_operation_error
 from kvnode.security.authenticator import Guard
+from kvnode.security.principal import ANYBODY, CALLER, Caller
 
 AUDITED_SIZE_MAX = 4_096
 """Characters of a request in a line."""

@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 from kvapi.v1 import kv_pb2
 from kvcommon.lease_ids import OWNER_SHIFT
 from kvnode import limits
-from kvnode.api.validation import txn, kv
+from kvnode.api.validation import kv, txn
 from kvnode.errors import PermissionDenied, Unavailable
+from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.routing.ranges import range_bounds
-from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.security.audit import CHANGE, WRITE
 from kvnode.security.principal import Caller
 

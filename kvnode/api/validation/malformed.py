@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import grpc
 from google.protobuf.message import DecodeError
 
-from kvnode.grpc_status import abort
 from kvnode.errors import InvalidRequest
+from kvnode.grpc_status import abort
 
 Behavior = Callable[[Any, Any], Any]
 

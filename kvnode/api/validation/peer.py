@@ -13,7 +13,7 @@ from typing import Any, Final
 from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, replication_pb2, two_phase_commit_pb2
 from kvcommon.addresses import WrongAddress, host_and_port
 from kvnode import limits
-from kvnode.api.validation import lease, txn, kv
+from kvnode.api.validation import kv, lease, txn
 from kvnode.errors import InvalidRequest, StaleShardMap
 from kvnode.protocol.placement.cluster_map import why_not_map
 from kvnode.protocol.raft import validation

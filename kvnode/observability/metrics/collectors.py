@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from kvapi.v1 import kv_pb2, message_pb2
 from kvcommon.histogram import Histogram, merged
 from kvnode import __version__, limits
-from kvnode.observability.metrics import definitions as families
 from kvnode.observability.gc_pauses import GcPauses
 from kvnode.observability.loop_lag import LoopLag
+from kvnode.observability.metrics import definitions as families
 from kvnode.observability.metrics.definitions import Family
 from kvnode.protocol.clock import physical_ms
 

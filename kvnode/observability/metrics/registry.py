@@ -18,8 +18,8 @@ from prometheus_client.exposition import choose_encoder
 
 from kvcommon.histogram import Histogram
 from kvnode.observability.metrics import definitions as families
-from kvnode.observability.metrics.definitions import FAMILIES, Family
 from kvnode.observability.metrics.collectors import LogTimes, Reading, Recorder, Sources, read_all
+from kvnode.observability.metrics.definitions import FAMILIES, Family
 
 if TYPE_CHECKING:
     from kvnode.node import Node

@@ -14,6 +14,7 @@ from kvapi.v1 import cluster_pb2, members_pb2
 from kvcommon.addresses import WrongAddress, host_and_port
 from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest
+from kvnode.protocol.placement.allocator import copies
 from kvnode.protocol.placement.cluster_map import (
     REMOVE,
     ClusterMap,
@@ -24,7 +25,6 @@ from kvnode.protocol.placement.cluster_map import (
     successor,
     take_name,
 )
-from kvnode.protocol.placement.allocator import copies
 from kvnode.protocol.raft.quorum import majority
 from kvnode.types import NodeName
 

@@ -10,8 +10,8 @@ from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
 from kvapi.v1 import members_pb2
-from kvnode.protocol.placement.cluster_map import HOLDS, ClusterMap, replicas_of, wanted
 from kvnode.protocol.placement.allocator import choose, copies, weight
+from kvnode.protocol.placement.cluster_map import HOLDS, ClusterMap, replicas_of, wanted
 from kvnode.types import NodeName, Shard
 
 Replicas = members_pb2.Replicas

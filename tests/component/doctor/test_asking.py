@@ -10,8 +10,8 @@ import pytest
 
 from kvapi.v1 import cluster_pb2
 from kvnode import __version__
-from kvnode.api.listener import Port
 from kvnode.api.bootstrap_server import WaitingRoom
+from kvnode.api.listener import Port
 from kvnode.config.settings import Security
 from kvnode.doctor import probe
 from kvnode.doctor.probe import Answer, Silence, ask

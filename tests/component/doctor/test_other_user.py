@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.doctor.finding import Level
 from kvnode.doctor.filesystem import check_directory
+from kvnode.doctor.finding import Level
 from kvnode.doctor.settings import check_readable
 from kvnode.doctor.target import as_user
 from tests.support.doctor_subjects import make_subject

@@ -13,7 +13,6 @@ from pathlib import Path
 import pytest
 
 from kvnode import __version__
-from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.finding import Level
 from kvnode.doctor.ports import (
     bind,
@@ -25,6 +24,7 @@ from kvnode.doctor.ports import (
     metrics_of,
     reachable,
 )
+from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.target import Subject
 from kvnode.observability.metrics.server import encode, page, plain
 from kvwire.core import addresses

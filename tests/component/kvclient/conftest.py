@@ -9,8 +9,8 @@ import pytest_asyncio
 
 import kvclient
 from kvclient._backend import async_ as backend
-from kvcommon.transport import TRANSPORTS, async_channel
 from kvclient.uri import parse_uri
+from kvcommon.transport import TRANSPORTS, async_channel
 from tests.support.fake_cluster import FakeCluster, Unadventurous
 
 

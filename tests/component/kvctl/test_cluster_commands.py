@@ -9,9 +9,9 @@ from rich.cells import cell_len
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvctl.cli import refresh
-from kvctl.commands.status import nodes_table
 from kvctl.cli.errors import ExitCode, Failure
 from kvctl.cli.table import layout
+from kvctl.commands.status import nodes_table
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 

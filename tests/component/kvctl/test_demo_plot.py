@@ -12,8 +12,8 @@ import pytest
 from rich.console import Console
 
 from kvctl.demo import run as demo_module
-from kvctl.demo.run import Demo
 from kvctl.demo.narrator import Story
+from kvctl.demo.run import Demo
 from kvctl.demo.transfers import Transfers
 from kvctl.playground.cluster import Playground
 from tests.component.kvctl.admin_cluster import AdminCluster, serving

@@ -8,8 +8,8 @@ import grpc
 import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
-from kvctl.commands.health import LAG_ENTRIES_MAX, judge, parts_of
 from kvctl.cli.errors import ExitCode, Failure
+from kvctl.commands.health import LAG_ENTRIES_MAX, judge, parts_of
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.fake_cluster import Fault
 from tests.support.fake_refusals import Refusal

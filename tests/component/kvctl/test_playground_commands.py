@@ -16,8 +16,8 @@ from kvctl.app import app
 from kvctl.cli.completion import complete_daemon, complete_node, complete_shard
 from kvctl.playground import daemons
 from kvctl.playground.cluster import Playground, PlaygroundError, free_base_port
-from kvctl.playground.files import PlaygroundFiles
 from kvctl.playground.current import last_playground, remember_playground, state_directory
+from kvctl.playground.files import PlaygroundFiles
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 

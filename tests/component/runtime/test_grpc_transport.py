@@ -18,12 +18,12 @@ from kvapi.v1 import failure_detection_pb2_grpc as fd_grpc
 from kvapi.v1 import kv_pb2, kv_pb2_grpc, members_pb2, replication_pb2, replication_pb2_grpc
 from kvclient.errors import KvError, Unavailable
 from kvcommon.transport import TRANSPORTS
-from kvnode.grpc_status import abort
 from kvnode.errors import NotLeader
+from kvnode.grpc_status import abort
 from kvnode.observability.rpc import HOPS
-from kvnode.runtime.pacer import Background
 from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.peer.transport import PeerUnreachable
+from kvnode.runtime.pacer import Background
 
 SERVERS: dict[str, Any] = {"kvwire": kvwire.server, "grpcio": grpc.aio.server}
 PAIRS = list(itertools.product(TRANSPORTS, SERVERS))

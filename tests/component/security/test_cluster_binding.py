@@ -28,8 +28,8 @@ from kvnode.doctor.certificates import check_certificates
 from kvnode.doctor.target import look
 from kvnode.process.cert_reloader import Certificates
 from kvnode.security.audit import Audit
-from kvnode.security.principal import CALLER
 from kvnode.security.authenticator import Guard
+from kvnode.security.principal import CALLER
 from tests.support.pki import DAY, Issued, bundle
 
 ROOT = Issued("root")

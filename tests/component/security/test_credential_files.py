@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.serialization import BestAvailableEncryption
 import kvclient
 import kvwire
 from kvclient import Credentials, _auth_channel
-from kvcommon import x509
 from kvclient.errors import InvalidArgument
+from kvcommon import x509
 from kvcommon.transport import async_channel
 from kvnode.config.settings import Config, ConfigError
 from kvnode.security.tls import Tls

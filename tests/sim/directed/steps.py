@@ -10,9 +10,9 @@ import grpc
 from kvapi.v1 import cluster_pb2, kv_pb2
 from kvclient import AsyncClient
 from kvnode.grpc_status import from_rpc_error
-from tests.sim.workloads.revocation import PREFIX, session_ahead
 from tests.sim.cluster import SimulatedCluster
 from tests.sim.workloads.membership import Operators
+from tests.sim.workloads.revocation import PREFIX, session_ahead
 
 
 async def remove(cluster: SimulatedCluster, name: str) -> None:

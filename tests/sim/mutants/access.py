@@ -29,7 +29,9 @@ MUTANTS = (
         ("access",),
         (
             Change(
-                "kvnode.security.authenticator", "        self._known.clear()\n        if has_new_rules:", "        if has_new_rules:"
+                "kvnode.security.authenticator",
+                "        self._known.clear()\n        if has_new_rules:",
+                "        if has_new_rules:",
             ),
         ),
     ),
@@ -37,7 +39,13 @@ MUTANTS = (
         "fast-put-needs-only-read",
         "The fast path's own check of a put looks at the prefixes that the user may read.",
         ("access",),
-        (Change("kvnode.api.auth.authorizer", "put.key.startswith(caller.rights.write)", "put.key.startswith(caller.rights.read)"),),
+        (
+            Change(
+                "kvnode.api.auth.authorizer",
+                "put.key.startswith(caller.rights.write)",
+                "put.key.startswith(caller.rights.read)",
+            ),
+        ),
     ),
     Mutant(
         "else-branch-not-authorized",

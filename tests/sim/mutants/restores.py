@@ -51,7 +51,13 @@ MUTANTS = (
         "export-includes-leased-keys",
         "Keys of leases are exported, and would outlive their holders after an import.",
         ("import",),
-        (Change("kvctl.commands.import_export", "if lease or is_coordination_key(item.key):", "if is_coordination_key(item.key):"),),
+        (
+            Change(
+                "kvctl.commands.import_export",
+                "if lease or is_coordination_key(item.key):",
+                "if is_coordination_key(item.key):",
+            ),
+        ),
     ),
     Mutant(
         "sequence-ignores-imported-keys",

@@ -18,8 +18,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field
 
 from . import verdict
-from .seeds import Seed
 from .mutant import ROOT, Mutant
+from .seeds import Seed
 
 SEEDS_A_TURN = 4
 """At most, and fewer in the first turns. A worker's start costs as much as a part of a seed: a few seeds share it."""

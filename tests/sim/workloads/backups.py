@@ -18,7 +18,6 @@ import grpc
 from kvapi.v1 import backup_pb2, backup_pb2_grpc, kv_pb2
 from kvcommon.backup_format import BackupFile, encoded
 from kvnode.errors import KvnodeError
-
 from tests.sim.backup_files import RESTORES, damaged, exported, rows_of, verifies, why_not_exported, why_not_restored
 from tests.sim.client import Client
 from tests.sim.faults import WRONG_DATE_MS

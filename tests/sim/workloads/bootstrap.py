@@ -11,10 +11,9 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 
 from kvnode.errors import KvnodeError
-from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.peer.transport import PeerUnreachable
+from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.types import NodeName, Shard
-
 from tests.sim.convergence import demand_progress, disagreement, write_to
 from tests.sim.faults import Faults
 from tests.sim.history import Violation, check_acknowledged_applied, check_revision_order

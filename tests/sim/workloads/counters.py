@@ -15,7 +15,6 @@ from typing import Any
 from kvapi.v1 import kv_pb2
 from kvnode.errors import KvnodeError
 from kvnode.peer.transport import PeerUnreachable
-
 from tests.sim.client import Client
 from tests.sim.world import World
 

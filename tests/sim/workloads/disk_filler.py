@@ -7,7 +7,6 @@ import itertools
 
 from kvapi.v1 import kv_pb2
 from kvnode.errors import KvnodeError, NoSpace
-
 from tests.sim.client import Client
 from tests.sim.world import KIB, World
 

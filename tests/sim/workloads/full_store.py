@@ -9,7 +9,6 @@ from typing import Any
 from kvapi.v1 import kv_pb2
 from kvnode.errors import KvnodeError, NoSpace
 from kvnode.peer.transport import PeerUnreachable
-
 from tests.sim.convergence import demand_progress, disagreement
 from tests.sim.faults import Faults
 from tests.sim.loop import SimulatedLoop

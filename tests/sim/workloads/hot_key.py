@@ -9,7 +9,6 @@ import asyncio
 
 from kvclient import AsyncTransaction
 from kvnode.errors import KvnodeError
-
 from tests.sim.sdk_client import SdkClient
 from tests.sim.world import World
 

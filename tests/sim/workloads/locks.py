@@ -13,10 +13,9 @@ from kvapi.v1 import kv_pb2
 from kvclient import AsyncLease, AsyncLock, Delete, Key, KvError, Put, errors
 from kvnode.shard.replica import Replica
 from kvnode.types import Term
-
+from tests.sim.invariant_checker import Written
 from tests.sim.loop import Group, current_group
 from tests.sim.sdk_client import SdkClient
-from tests.sim.invariant_checker import Written
 from tests.sim.world import World
 
 TTL_S = 5.0

@@ -15,14 +15,12 @@ from kvnode.invariant import InvariantViolated
 from kvnode.protocol.placement.changes import DRAIN
 from kvnode.protocol.placement.cluster_map import ClusterMap, replicas_of
 from kvnode.protocol.two_phase_commit.messages import NotAsked
-
-from tests.sim.network import LinkQuality
 from tests.sim.named_crash_points import PowerCut
+from tests.sim.network import LinkQuality
 
 if TYPE_CHECKING:
     from kvnode.shard.replica import Replica
     from kvnode.types import NodeName
-
     from tests.sim.machine import SimNode
     from tests.sim.world import World
 

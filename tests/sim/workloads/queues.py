@@ -6,9 +6,8 @@ import contextlib
 import itertools
 
 from kvclient import KvError
-
-from tests.sim.sdk_client import SdkClient
 from tests.sim.invariant_checker import Written
+from tests.sim.sdk_client import SdkClient
 from tests.sim.world import World
 
 QUEUES = (b"queue{a}/", b"queue{b}/")

@@ -17,7 +17,6 @@ import grpc
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, kv_pb2, kv_pb2_grpc
 from kvnode.protocol.placement.cluster_map import member_of
-
 from tests.sim.rights import REVOKED_RIGHTS
 from tests.sim.wire import Pairs, SimulatedChannel
 from tests.sim.world import World

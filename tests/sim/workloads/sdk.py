@@ -14,16 +14,16 @@ from typing import Any
 from kvapi.v1 import kv_pb2
 from kvclient import AsyncTransaction, errors
 from kvnode.errors import KvnodeError
-
 from tests.sim.faults import Faults
 from tests.sim.history import Kind, Operation, Outcome
-from .txn import Bank, Counters, Invariant, Transfer
 from tests.sim.recorded import RecordedClient
 from tests.sim.sdk_client import SdkClient, delete_response, get_response, put_response
 from tests.sim.serializability import Seen, Transaction
 from tests.sim.transactions import TransactionWorkload
 from tests.sim.workload import SESSION_KEYS, TIMEOUTS_S, Session, Workload
 from tests.sim.world import World
+
+from .txn import Bank, Counters, Invariant, Transfer
 
 
 class SdkWorkload:

@@ -13,11 +13,11 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
+from tests.sim.invariant_checker import Written
+from tests.sim.recorded import all_with, get, put
+from tests.sim.world import World
 
 from .revocation import Admin, Token, session_ahead
-from tests.sim.recorded import all_with, get, put
-from tests.sim.invariant_checker import Written
-from tests.sim.world import World
 
 USER = "tenant"
 ALL = b"tenant/"

@@ -14,7 +14,6 @@ from typing import NamedTuple
 
 from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shard_of
-
 from tests.sim.history import Outcome
 from tests.sim.recorded import GREATER, LESS, NOT_EQUAL, RecordedClient, all_with, at_revision, delete, get, put
 from tests.sim.serializability import Seen, Transaction

@@ -13,13 +13,13 @@ from unittest.mock import patch
 from kvapi.v1 import cluster_pb2
 from kvnode import cluster_version
 from kvnode.storage import data_format
-
 from tests.sim.loop import current_group
 
 if TYPE_CHECKING:
     from tests.sim.machine import SimNode
-    from .membership import Operators
     from tests.sim.world import World
+
+    from .membership import Operators
 
 NEXT = cluster_version.NEWEST + 1
 FINISH = cluster_pb2.ChangeMembersRequest(finish_upgrade=cluster_pb2.FinishUpgrade())
@@ -36,7 +36,9 @@ class Releases:
 
     def installed(self) -> AbstractContextManager[object]:
         """Within, each node understands what its machine's release does."""
-        return patch.object(cluster_version, "newest", lambda: self._newest.get(group.name, NEXT) if (group := current_group()) else NEXT)
+        return patch.object(
+            cluster_version, "newest", lambda: self._newest.get(group.name, NEXT) if (group := current_group()) else NEXT
+        )
 
     def start(self) -> None:
         """One person restarts nodes; another wants to end the upgrade, and does not ask the first."""

@@ -18,9 +18,8 @@ from kvclient import AsyncMirror, AsyncWatch, Change, Delete, KvError, Put, Resy
 from kvcommon.hashing import shard_of
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.types import Shard
-
-from tests.sim.sdk_client import SdkClient
 from tests.sim.invariant_checker import Written
+from tests.sim.sdk_client import SdkClient
 from tests.sim.world import World
 
 ONCE = "a watch tells each event once and in order"

@@ -14,8 +14,8 @@ import pytest
 from pydantic import ValidationError
 
 from kvcommon.transport import TRANSPORTS
-from kvnode.config.sources import _OF_KUBERNETES
 from kvnode.config.settings import Cluster, Config, ConfigError, Node
+from kvnode.config.sources import _OF_KUBERNETES
 from kvnode.process.command import main, split_settings
 
 MEMBERS = {"n1": "127.0.0.1:7401", "n2": "127.0.0.1:7402", "n3": "127.0.0.1:7403"}

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from kvnode.doctor import data_dir
-from kvnode.doctor.probe import Answer
 from kvnode.doctor.data_dir import ReadOnlyDisk, check_contents
 from kvnode.doctor.finding import Level
+from kvnode.doctor.probe import Answer
 from kvnode.runtime.wal_replay import MAP_RECORD, Identity
 from kvnode.shard.state import META
 from kvnode.storage.disk import Disk, claim

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from kvnode import __version__
-from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.finding import Level
 from kvnode.doctor.membership import check_running, judge_newcomer, judge_reachability, judge_way_back, members_of
+from kvnode.doctor.probe import Answer, Silence
 from tests.support.cluster_map import founded
 from tests.support.doctor_subjects import MEMBERS, alone, levels, make_config, make_subject
 

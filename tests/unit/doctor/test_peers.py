@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from kvnode import __version__
-from kvnode.doctor.probe import Answer, Silence
 from kvnode.doctor.finding import Finding, Level
 from kvnode.doctor.peers import judge_clocks, judge_peer, judge_peers
+from kvnode.doctor.probe import Answer, Silence
 from tests.support.doctor_subjects import MEMBERS, make_config
 
 GROWN = {"n1": MEMBERS["n1"], "n2": MEMBERS["n2"], "n4": "10.0.0.4:7401"}

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvnode.doctor.finding import Level
 from kvnode.doctor.filesystem import check_directory, check_file_system, check_space, find_mount, judge_mount
+from kvnode.doctor.finding import Level
 from kvnode.storage.store import LmdbStore
 from tests.support.doctor_subjects import SEGMENT_SIZE_BYTES, make_subject, state_of, stopped_node
 

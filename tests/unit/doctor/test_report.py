@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from kvnode.doctor.dependencies import check_software, slow_libraries
 from kvnode.doctor.finding import Finding, Level, attempt, ok, problem, size_text, skipped, warning
 from kvnode.doctor.report import as_json, lines, show
-from kvnode.doctor.dependencies import check_software, slow_libraries
 from kvnode.process.command import main
 
 FINDINGS = [

@@ -7,11 +7,11 @@ import re
 import pytest
 from pydantic import TypeAdapter, ValidationError
 
-from kvcommon.addresses import WrongAddress, as_target, host_and_port
 from kvclient.errors import InvalidArgument
 from kvclient.uri import parse_uri
-from kvctl.cli.options import parse_endpoints
+from kvcommon.addresses import WrongAddress, as_target, host_and_port
 from kvctl.cli.errors import Failure
+from kvctl.cli.options import parse_endpoints
 from kvnode.config.fields import Address
 from kvwire.core import addresses
 

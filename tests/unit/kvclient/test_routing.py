@@ -11,8 +11,8 @@ from kvclient import errors
 from kvclient._requests import get_call, put_call
 from kvclient._routing import Router
 from kvclient._status import CONNECTION_LOST, unknown
-from kvcommon.hashing import KEY_HASH
 from kvclient.types import Consistency
+from kvcommon.hashing import KEY_HASH
 from tests.support.fake_cluster import Unadventurous
 
 STRONG = get_call("k", Consistency.STRONG, None)

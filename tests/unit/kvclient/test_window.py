@@ -10,9 +10,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvapi.v1 import kv_pb2
+from kvclient._concurrency_limit import (
+    ASIDE_MAX,
+    RECLAIM_S,
+    UNDER_WAY_AT_FIRST,
+    UNDER_WAY_MAX,
+    UNDER_WAY_MIN,
+    Admission,
+    Window,
+)
 from kvclient._requests import get_in_turn_call, put_call, txn_call
 from kvclient._retry import attempt_share
-from kvclient._concurrency_limit import ASIDE_MAX, RECLAIM_S, UNDER_WAY_AT_FIRST, UNDER_WAY_MAX, UNDER_WAY_MIN, Admission, Window
 from kvclient.expressions import Put
 from kvclient.types import Consistency
 

@@ -11,10 +11,11 @@ from hpack.exceptions import HPACKError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvwire.core import hpack as core_hpack, limits
+from kvwire.core import hpack as core_hpack
+from kvwire.core import limits
 from kvwire.core.frames import COMPRESSION_ERROR, ProtocolError
-from kvwire.core.hpack import STATIC, Field, HeaderDecoder, HeadersTooLarge, encode, integer, list_size
 from kvwire.core.headers import RequestHead
+from kvwire.core.hpack import STATIC, Field, HeaderDecoder, HeadersTooLarge, encode, integer, list_size
 from tests.support.hypothesis_profile import fuzz
 from tests.wire import frames as h2
 

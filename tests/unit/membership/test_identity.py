@@ -11,13 +11,13 @@ from kvnode import cluster_version
 from kvnode.config.settings import Cluster, Config, Security
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import UnusableDirectory, WrongCluster
-from kvnode.membership.identity import known_map, next_life
 from kvnode.membership.bootstrap import NoCluster
-from kvnode.protocol.placement.cluster_map import ClusterMap, successor
+from kvnode.membership.identity import known_map, next_life
 from kvnode.peer.incarnations import KEPT
+from kvnode.protocol.placement.cluster_map import ClusterMap, successor
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, Identity, Recovered, replay
-from kvnode.storage.wal import Log
 from kvnode.storage.records import NodeRecord
+from kvnode.storage.wal import Log
 from tests.sim.disk import SimulatedDisk
 from tests.support.cluster_map import founded
 

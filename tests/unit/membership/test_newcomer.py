@@ -15,8 +15,8 @@ from kvnode.config.settings import Cluster, Config, Security
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import KvnodeError, Unavailable, WrongCluster
 from kvnode.membership.bootstrap import Newcomer
-from kvnode.protocol.placement.cluster_map import ClusterMap, successor
 from kvnode.peer.transport import PeerUnreachable
+from kvnode.protocol.placement.cluster_map import ClusterMap, successor
 from tests.sim.loop import SimulatedLoop, run
 from tests.support.cluster_map import HISTORY, founded
 

@@ -11,12 +11,12 @@ from opentelemetry.context import Context, attach, detach
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.config.settings import Tracing as Settings
-from kvnode.observability.rpc import Calls, Headers, headers_of
-from kvnode.observability.telemetry import Observer
 from kvnode.observability.child_span import Part
 from kvnode.observability.recorder import SPANS_AFTER_S, SPANS_AT_ONCE, WINDOW
+from kvnode.observability.rpc import Calls, Headers, headers_of
 from kvnode.observability.spans import Spans
 from kvnode.observability.stages import FORWARD, LOG_QUEUE, REPLY, Timeline
+from kvnode.observability.telemetry import Observer
 from kvnode.observability.tracing import SAMPLED, Tracing, current, root
 
 STRONG = kv_pb2.CONSISTENCY_STRONG

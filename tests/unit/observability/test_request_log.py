@@ -6,8 +6,8 @@ from structlog.testing import capture_logs
 
 from kvapi.v1 import kv_pb2
 from kvnode.config.settings import Tracing as Settings
-from kvnode.observability.telemetry import Observer
 from kvnode.observability.stages import QUORUM
+from kvnode.observability.telemetry import Observer
 from kvnode.observability.tracing import Tracing
 
 

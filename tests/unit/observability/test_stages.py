@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import replication_pb2
-from kvnode.observability.wal_timings import MOMENTS_KEPT, LogTimes
 from kvnode.observability.stages import APPLY, LOG_QUEUE, LOG_WRITE, QUORUM, REPLY, UNTIMED, Timeline, server_timing
+from kvnode.observability.wal_timings import MOMENTS_KEPT, LogTimes
 
 SHARD, INDEX = 3, 7
 

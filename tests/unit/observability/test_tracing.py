@@ -18,7 +18,17 @@ from opentelemetry.sdk.trace.export import SpanExporter, SpanExportResult
 from kvnode.config.settings import Log
 from kvnode.config.settings import Tracing as Settings
 from kvnode.observability.logging import configure_logging
-from kvnode.observability.tracing import SPANS_KEPT, Tracing, child_of, context_of, inject, remote_span_context, root, span_context_of, traceparent_of
+from kvnode.observability.tracing import (
+    SPANS_KEPT,
+    Tracing,
+    child_of,
+    context_of,
+    inject,
+    remote_span_context,
+    root,
+    span_context_of,
+    traceparent_of,
+)
 
 TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 PARENT = f"00-{TRACE}-{SPAN}-01"

@@ -8,10 +8,10 @@ import pytest
 
 from kvapi.v1 import replication_pb2, two_phase_commit_pb2
 from kvnode import limits
+from kvnode.concurrency.lock_wait_queue import WOUND_AFTER
 from kvnode.errors import DeadlineExpired, NoLeader, Overloaded, Unavailable
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.concurrency.lock_wait_queue import WOUND_AFTER
 from kvnode.shard.evaluate import locks_of
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import Txn

@@ -16,11 +16,11 @@ import pytest
 from kvapi.v1 import failure_detection_pb2, kv_pb2, replication_pb2
 from kvcommon.hashing import shard_of, shards_of_prefix
 from kvnode.errors import DeadlineExpired, InvalidRequest, NoLeader, NotLeader, OutcomeUnknown, SessionLost, Unavailable
+from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.raft import leader
 from kvnode.routing import range_router
 from kvnode.routing.context import RequestContext
 from kvnode.shard.read import Seen
-from kvnode.peer.transport import PeerUnreachable
 from kvnode.shard.replica import Replica
 from kvnode.types import Origin
 from tests.support.router_harness import RouterHarness

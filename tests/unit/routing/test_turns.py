@@ -8,8 +8,8 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvapi.v1.two_phase_commit_pb2 import PrepareRequest
-from kvnode.errors import Conflict, NoLeader, Overloaded
 from kvnode.concurrency.contention_queue import TURN, WAIT
+from kvnode.errors import Conflict, NoLeader, Overloaded
 from tests.support.state_machine import named, part, put, txn
 from tests.support.two_phase_harness import TwoPhaseHarness, simulated, turns
 

@@ -12,8 +12,8 @@ from structlog.testing import capture_logs
 from kvapi.v1 import failure_detection_pb2, message_pb2, replication_pb2
 from kvnode.errors import InvalidRequest
 from kvnode.observability.wal_timings import LogTimes
-from kvnode.peer.handler import Endpoint
 from kvnode.peer.fast_handler import REFUSAL_LOGGED_EVERY
+from kvnode.peer.handler import Endpoint
 
 
 def _refuse(_: Any) -> None:

@@ -10,9 +10,9 @@ import pytest
 from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import cluster_version
 from kvnode.errors import InvalidRequest, OldCopy, Unavailable, WrongCluster
-from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, successor
 from kvnode.peer.header import Envelopes
 from kvnode.peer.incarnations import Life, Lives
+from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, successor
 
 HISTORY = 7
 MAP = found({name: Founder(f"{name}:1", f"uid-{name}") for name in "abc"}, 4, 3, HISTORY, cluster_version.NEWEST)

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from kvnode.runtime.pacer import Background
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
+from kvnode.runtime.pacer import Background
 from kvnode.storage.disk import OutOfSpace
 
 

@@ -14,11 +14,11 @@ from structlog.testing import capture_logs
 from kvapi.v1 import failure_detection_pb2
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STATE_INACTIVE
 from kvnode.errors import KvnodeError, NotAMember, OldCopy, WrongCluster
-from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
-from kvnode.protocol.raft.configuration import Configuration
 from kvnode.peer import heartbeats
 from kvnode.peer.heartbeats import LIVES, STAMP_BITS, Heartbeats
 from kvnode.peer.transport import PeerUnreachable, PostsByCall
+from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
+from kvnode.protocol.raft.configuration import Configuration
 from tests.sim.loop import SimulatedLoop, run
 
 MARKS = (11, 12)

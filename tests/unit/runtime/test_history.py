@@ -9,8 +9,8 @@ from kvapi.v1.cluster_pb2 import LEADERSHIP_CAUSE_NODE_FAILED
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.raft.leader_history import Leadership
-from kvnode.runtime.flusher import NODE_ROWS
 from kvnode.runtime.event_log import ALIVE_INTERVAL, History
+from kvnode.runtime.flusher import NODE_ROWS
 from kvnode.runtime.wal_replay import ALIVE_RECORD, Recovered, replay
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import NodeRecord

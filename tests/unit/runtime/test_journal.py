@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from kvapi.v1 import cluster_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt
-from kvnode.runtime.flusher import NODE_ROWS
 from kvnode.runtime.durable_ring import NUMBER, Journal, Kind
+from kvnode.runtime.flusher import NODE_ROWS
 from kvnode.runtime.wal_replay import NODE_EVENT_RECORD, replay
-from kvnode.storage.wal import Log
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import NodeRecord
+from kvnode.storage.wal import Log
 from tests.sim.disk import SimulatedDisk
 
 KIND = Kind(cluster_pb2.NodeEvent, NODE_EVENT_RECORD, b"e")

@@ -6,10 +6,24 @@ import pytest
 
 from kvapi.v1 import replication_pb2
 from kvnode.errors import Corrupt, WrongCluster
+from kvnode.peer.incarnations import Life, Lives
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.placement.cluster_map import Founder, found
-from kvnode.peer.incarnations import Life, Lives
-from kvnode.runtime.wal_replay import ALIVE_RECORD, CLOCK_RECORD, FORMER_RECORD, IDENTITY_RECORD, LEADERSHIP_RECORD, MAP_RECORD, NODE_EVENT_RECORD, PEERS_RECORD, SNAPSHOT_MARK, Identity, ShardRecovery, encode_floors, replay
+from kvnode.runtime.wal_replay import (
+    ALIVE_RECORD,
+    CLOCK_RECORD,
+    FORMER_RECORD,
+    IDENTITY_RECORD,
+    LEADERSHIP_RECORD,
+    MAP_RECORD,
+    NODE_EVENT_RECORD,
+    PEERS_RECORD,
+    SNAPSHOT_MARK,
+    Identity,
+    ShardRecovery,
+    encode_floors,
+    replay,
+)
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord
 from kvnode.types import Entry, HardState
 

@@ -12,9 +12,9 @@ import pytest
 from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.peer import snapshots
-from kvnode.runtime.pacer import Background
 from kvnode.peer.snapshots import Snapshots
 from kvnode.peer.transport import PeerUnreachable
+from kvnode.runtime.pacer import Background
 from tests.support.virtual_time import in_virtual_time
 
 Request = replication_pb2.InstallSnapshotRequest

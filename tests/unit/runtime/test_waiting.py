@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from kvnode.errors import DeadlineExpired, KvnodeError
-from kvnode.runtime.waiters import deliver
 from kvnode.runtime.timeouts import wait_for_news, wait_for_outcome
+from kvnode.runtime.waiters import deliver
 from kvnode.shard.waiters import Waits
 from tests.sim.loop import run
 

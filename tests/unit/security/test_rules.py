@@ -23,8 +23,8 @@ from kvnode.config.settings import Security
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.routing.ranges import range_bounds
 from kvnode.security import audit, rbac
-from kvnode.security.principal import ANYBODY, Caller, Rights
 from kvnode.security.authenticator import Guard
+from kvnode.security.principal import ANYBODY, Caller, Rights
 from tests.support.hypothesis_profile import fuzz
 
 ID = "a" * 12

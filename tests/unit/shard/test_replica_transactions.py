@@ -6,8 +6,8 @@ import pytest
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits
-from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.apply_result import Decision
+from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.transaction_table import Vote
 from kvnode.types import Origin
 from tests.support.pure_cluster import PureCluster

@@ -11,8 +11,8 @@ from typing import NoReturn
 import pytest
 
 from kvnode.storage.disk import Disk, RealDisk
-from kvnode.storage.wal import Log
 from kvnode.storage.records import Record
+from kvnode.storage.wal import Log
 from tests.sim.disk import SimulatedDisk
 
 SEGMENT_SIZE_BYTES = 16 * 1024

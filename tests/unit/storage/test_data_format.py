@@ -12,8 +12,8 @@ from kvnode.errors import Corrupt, UnknownFormat
 from kvnode.storage import data_format, frame
 from kvnode.storage.data_format import FORMAT_NAME, VERSION, Mark, read_mark, settle
 from kvnode.storage.disk import Disk
-from kvnode.storage.wal import Log
 from kvnode.storage.records import HardStateRecord
+from kvnode.storage.wal import Log
 from tests.sim.disk import SimulatedDisk
 from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine
 

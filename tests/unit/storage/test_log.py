@@ -8,8 +8,8 @@ import pytest
 
 from kvnode.errors import Corrupt
 from kvnode.storage.disk import DiskFailed, OutOfSpace
-from kvnode.storage.wal import Log
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
+from kvnode.storage.wal import Log
 from tests.sim.disk import SimulatedDisk
 from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine
 

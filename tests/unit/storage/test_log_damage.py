@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from kvnode.errors import Corrupt
 from kvnode.storage.disk import SECTOR_SIZE_BYTES
 from kvnode.storage.frame import BATCH, MAGIC, encode_frame
-from kvnode.storage.wal import Log
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
+from kvnode.storage.wal import Log
 from tests.sim.disk import SimulatedDisk
 from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine
 

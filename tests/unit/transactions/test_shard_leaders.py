@@ -20,10 +20,10 @@ from kvnode.errors import (
     StaleShardMap,
     Unavailable,
 )
-from kvnode.protocol.two_phase_commit.messages import InDoubt, NotAsked
-from kvnode.routing.shard_map import ShardMap
 from kvnode.peer.transport import PeerUnreachable
+from kvnode.protocol.two_phase_commit.messages import InDoubt, NotAsked
 from kvnode.routing.leader_client import ATTEMPT_MAX, ShardLeaders
+from kvnode.routing.shard_map import ShardMap
 from tests.sim.loop import run
 
 NODES = ("1", "2", "3")

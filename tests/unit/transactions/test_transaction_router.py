@@ -12,8 +12,8 @@ from kvnode import limits
 from kvnode.errors import Conflict, InvalidRequest, KvnodeError, NotLeader, Overloaded, StaleShardMap
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing import session
-from kvnode.transactions.pushes import ASK_WITHIN, AT_ONCE_PER_ANCHOR_MAX
 from kvnode.routing.leader_client import ShardLeaders
+from kvnode.transactions.pushes import ASK_WITHIN, AT_ONCE_PER_ANCHOR_MAX
 from kvnode.types import Txn
 from tests.support.state_machine import Compare, get, named, part, put, ranged, request, txn
 from tests.support.two_phase_harness import PUSH_AFTER, TwoPhaseHarness, simulated, turns

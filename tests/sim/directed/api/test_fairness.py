@@ -14,15 +14,15 @@ from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient import AsyncClient
 from kvnode import limits
 from kvnode.api import admission
-from kvnode.grpc_status import from_rpc_error
 from kvnode.errors import KvnodeError, Unavailable
+from kvnode.grpc_status import from_rpc_error
 from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
-from tests.sim.workloads.revocation import PREFIX, SESSION, Admin
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.steps import KEY, advance, future_session, outcome
+from tests.sim.workloads.revocation import PREFIX, SESSION, Admin
 
 PUT = kv_pb2.PutRequest(key=b"other", value=b"v")
 

@@ -15,8 +15,8 @@ from kvnode.backup.participant import CUTS_MAX, EVICTABLE_AFTER, KEPT
 from kvnode.backup.shard_snapshot import SLICE_ROWS
 from kvnode.errors import Unavailable
 from kvnode.protocol.raft import leader
-from tests.sim.workloads.backups import backup_stub, contents, read_backup
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.workloads.backups import backup_stub, contents, read_backup
 from tests.sim.workloads.txn import spread
 
 

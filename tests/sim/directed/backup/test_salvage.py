@@ -13,8 +13,8 @@ from kvnode.backup.salvage import Remains, Salvage
 from kvnode.errors import UnusableDirectory
 from kvnode.runtime.wal_replay import replay
 from kvnode.storage.wal import Log
-from tests.sim.workloads.backups import contents
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.workloads.backups import contents
 from tests.sim.workloads.txn import spread
 
 KEYS = sorted(spread(b"k", 2, 2), key=lambda key: shard_of(key, 2))

@@ -15,9 +15,9 @@ from kvnode.node import Node
 from kvnode.protocol.placement.cluster_map import successor, why_not_map
 from kvnode.routing.context import RequestContext
 from kvnode.runtime.wal_replay import MAP_RECORD
-from kvnode.storage.wal import Log
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import NodeRecord
+from kvnode.storage.wal import Log
 from tests.sim.disk import SimulatedDisk
 from tests.sim.loop import SimulatedLoop, run
 from tests.support.cluster_map import HISTORY

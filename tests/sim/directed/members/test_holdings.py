@@ -16,8 +16,8 @@ from kvclient import AsyncClient, Put
 from kvnode.errors import NoLeader, Unavailable
 from kvnode.routing.context import RequestContext
 from kvnode.shard.state import META
-from tests.sim.workloads.backups import backup_stub, read_backup
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.sim.workloads.backups import backup_stub, read_backup
 from tests.sim.workloads.txn import spread
 
 

@@ -10,10 +10,10 @@ import pytest
 from kvapi.v1 import kv_pb2, message_pb2
 from kvnode.errors import OutcomeUnknown, Unavailable
 from kvnode.node import Node
+from kvnode.peer.leadership_transfer import CATCH_UP_WAIT_MAX, LEAVE_MAX
 from kvnode.protocol.raft import leader
 from kvnode.routing.context import RequestContext
 from kvnode.routing.local_replicas import FATE_WAIT_MAX
-from kvnode.peer.leadership_transfer import CATCH_UP_WAIT_MAX, LEAVE_MAX
 from tests.support.in_memory_cluster import SHARDS, InMemoryCluster, on_in_memory_cluster
 
 ACTIVE, RECOVERING = message_pb2.NODE_STATE_ACTIVE, message_pb2.NODE_STATE_RECOVERING

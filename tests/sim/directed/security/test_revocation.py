@@ -13,10 +13,10 @@ from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
 from kvnode.protocol.placement.cluster_map import successor
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing.context import RequestContext
-from tests.sim.workloads.revocation import PREFIX, SESSION, Admin, Token
-from tests.sim.workloads.backups import backup_stub
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.steps import KEY, advance, future_session, outcome
+from tests.sim.workloads.backups import backup_stub
+from tests.sim.workloads.revocation import PREFIX, SESSION, Admin, Token
 
 ENDINGS = {"token": "UNAUTHENTICATED", "user": "UNAUTHENTICATED", "role": "PERMISSION_DENIED", "expiry": "UNAUTHENTICATED"}
 

@@ -14,8 +14,8 @@ from kvapi.v1 import kv_pb2
 from kvapi.v1.replication_pb2 import InstallSnapshotRequest
 from kvclient import AsyncClient, AsyncTransaction
 from kvclient.errors import NoSpace
-from kvnode.runtime.wal_replay import ALIVE_RECORD
 from kvnode.peer.snapshots import ABANDONED_AFTER
+from kvnode.runtime.wal_replay import ALIVE_RECORD
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.records import NodeRecord
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster

@@ -12,12 +12,12 @@ import pytest
 from hdrh.histogram import HdrHistogram
 from hdrh.log import HistogramLogReader
 
+from kvctl.bench.format import ms_text, rate_text, round_rate, seconds_text, span_text, sparkline
 from kvctl.bench.hdr_log import HdrLog
 from kvctl.bench.latency import NS_MAX, NS_MIN, Latency
 from kvctl.bench.report import Report
 from kvctl.bench.results import Recorder
 from kvctl.bench.samples import LATENCY_CODE, Finished, KindSample, Sample
-from kvctl.bench.format import ms_text, rate_text, round_rate, seconds_text, span_text, sparkline
 from kvctl.cli.errors import ExitCode
 from kvctl.cli.output import Output, show
 from tests.support.bench_plans import plan

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from kvctl.availability.intervals import Span
 from kvctl.availability.model import figures
 from kvctl.availability.outcomes import success_rates
-from kvctl.availability.intervals import Span
 from kvctl.report.findings import findings, stage_shares
 from kvctl.report.model import Sources
 from tests.support.reports import AT_MS, PUT, availability, over_time, report

@@ -9,8 +9,8 @@ import pytest
 
 from kvctl.report import palette
 from kvctl.report.gather import HAPPENINGS
-from kvctl.traces.latency import STAGES
 from kvctl.traces.format import WAITS
+from kvctl.traces.latency import STAGES
 
 # Machado, Oliveira and Fernandes (2009), severity 1.0, on linear RGB.
 VISIONS = {

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvctl.availability.model import NodeAvailability, Outage, figures
 from kvctl.availability.intervals import Span
+from kvctl.availability.model import NodeAvailability, Outage, figures
 from kvctl.report import timeline
 from tests.support.reports import AT_MS, Element, Seen, availability
 

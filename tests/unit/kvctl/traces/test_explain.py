@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from kvctl.traces.explain import Typical, explain
+from kvctl.traces.format import MS, duration_words, listed, of_words, wait_words
 from kvctl.traces.related import Related
 from kvctl.traces.span import Span
 from kvctl.traces.tree import build
-from kvctl.traces.format import MS, duration_words, listed, of_words, wait_words
 from tests.support.synthetic_traces import Follower, Put, Scene, slow_put, trace_id_of
 
 USUAL = Typical(500, 3.1 * MS, {"fsync": 0.4 * MS, "network": 0.3 * MS, "log_queue": 0.1 * MS})

@@ -8,9 +8,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvapi.v1 import cluster_pb2, members_pb2
+from kvnode.protocol.placement.allocator import copies
 from kvnode.protocol.placement.changes import abandoned, moved
 from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, is_in_vain, replicas_of, successor
-from kvnode.protocol.placement.allocator import copies
 from kvnode.protocol.placement.rebalancer import Move, next_moves
 from tests.unit.protocol.placement.test_dealing import zones_of
 
