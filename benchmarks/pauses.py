@@ -24,7 +24,7 @@ from measure import cluster, kvctl, machine, summary, verdict
 
 import kvclient
 from kvctl.playground.cluster import Playground
-from kvnode.runtime.pacer import Background
+from kvnode.runtime.pacer import Pacer
 from kvnode.storage.store import LmdbStore
 
 CALLERS = 16
@@ -92,7 +92,7 @@ async def flush() -> dict[str, bool]:
     """Commit rows on a thread, as an urgent flush does, and time each iteration of the event loop."""
     rng = random.Random(1)
     rows = {rng.randbytes(20): rng.randbytes(150) for _ in range(20_000)}
-    urgent = Background(time.perf_counter, int, 1).on_thread(rows.items(), lambda: True)
+    urgent = Pacer(time.perf_counter, int, 1).on_thread(rows.items(), lambda: True)
     with tempfile.TemporaryDirectory() as directory:
         store = LmdbStore(Path(directory), 256 << 20)
         moments = [time.perf_counter()]

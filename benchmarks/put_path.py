@@ -21,7 +21,7 @@ from typing import Any
 from kvctl.playground.cluster import free_base_port
 from kvnode.config.settings import Config
 from kvnode.process.daemon import Process
-from kvnode.process.sd_notify import ServiceManager
+from kvnode.process.sd_notify import SystemdNotifier
 
 ROUNDS = 20
 OURS = ("/kvnode/", "/kvwire/", "/kvclient/")
@@ -62,7 +62,7 @@ async def main() -> None:
                 "cluster": {"id": "path", "shards": 1, "replication_factor": 1, "members": {"n1": address}},
             }
         )
-        process = Process(config, lambda: config, ServiceManager({}))
+        process = Process(config, lambda: config, SystemdNotifier({}))
         running = asyncio.ensure_future(process.run())
         client = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", CLIENT, address.rpartition(":")[2]),

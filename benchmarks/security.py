@@ -34,7 +34,7 @@ from kvapi.v1 import kv_pb2
 from kvclient._backend.channels import OPTIONS
 from kvcommon.credentials import PLAIN, Credentials
 from kvcommon.transport import async_channel
-from kvctl.ca import Authority
+from kvctl.ca import CertificateAuthority
 from kvctl.playground.cluster import Playground, free_base_port
 
 CALLERS, BURST_S, STORM, STORM_S = 32, 0.7, 2_000, 300.0
@@ -139,7 +139,7 @@ def main() -> int:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     print(machine())
     with tempfile.TemporaryDirectory() as place, cluster() as plain:
-        authority = Authority.create(Path(place, "certificates"))
+        authority = CertificateAuthority.create(Path(place, "certificates"))
         secure = Playground.create(Path(place, "cluster"), 3, free_base_port(3), settings={"security.credentials": "tls"})
         for node in secure.nodes:
             node.config_path.with_name("tls").symlink_to(authority.issue("node", node.name))

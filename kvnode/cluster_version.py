@@ -18,9 +18,9 @@ ACCESS: Final = 2
 """Users, roles and tokens in the cluster's map."""
 BACKUP: Final = 2
 """Cuts, checksums of stored rows, and their repair."""
-NEWEST: Final = EXPIRY
+MAX_SUPPORTED: Final = EXPIRY
 """Of this release."""
-OLDEST: Final = 1
+MIN_SUPPORTED: Final = 1
 """Of the release before."""
 TEST_NEXT_LEVEL: Final = "KVNODE_TEST_NEXT_LEVEL"
 """An environment variable that only tests set: this process is of a made-up next release, which knows a command more."""
@@ -28,12 +28,12 @@ TEST_NEXT_LEVEL: Final = "KVNODE_TEST_NEXT_LEVEL"
 
 def newest() -> int:
     """The latest level that this process understands."""
-    return NEWEST + (os.environ.get(TEST_NEXT_LEVEL) == "1")
+    return MAX_SUPPORTED + (os.environ.get(TEST_NEXT_LEVEL) == "1")
 
 
-def is_spoken(level: int) -> bool:
+def is_supported(level: int) -> bool:
     """Whether this release can be a member of a cluster of that level."""
-    return OLDEST <= level <= newest()
+    return MIN_SUPPORTED <= level <= newest()
 
 
 def require(cluster_level: int, needed: int, what: str) -> None:

@@ -18,34 +18,34 @@ import structlog
 
 from kvapi.v1 import failure_detection_pb2, gossip_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import cluster_version
-from kvnode.api.admission import Overload
+from kvnode.api.admission import AdmissionController
 from kvnode.api.kv_service import KvService
-from kvnode.api.validation.peer import PeerChecks
-from kvnode.backup.coordinator import Backups
+from kvnode.api.validation.peer import PeerValidator
+from kvnode.backup.coordinator import BackupCoordinator
 from kvnode.config.settings import Config
-from kvnode.leases.lessor import Timekeeper
+from kvnode.leases.lessor import Lessor
 from kvnode.leases.router import LeaseRouter
 from kvnode.membership.addresses import Addresses
 from kvnode.membership.bootstrap import founding
-from kvnode.membership.controller import MapKeeper
-from kvnode.membership.identity import known_map, next_life
-from kvnode.membership.reconcile import follow, hold_what_the_map_says, peers_in
-from kvnode.membership.replica_manager import Holdings
-from kvnode.membership.replica_mover import Moves
+from kvnode.membership.controller import ClusterMapController
+from kvnode.membership.identity import load_cluster_map, next_incarnation
+from kvnode.membership.reconcile import apply_cluster_map, peers_in, reconcile_replicas
+from kvnode.membership.replica_manager import ReplicaManager
+from kvnode.membership.replica_mover import ReplicaMover
 from kvnode.membership.split_restore import SplitRestoreDetector
-from kvnode.observability.background_spans import Episodes
+from kvnode.observability.background_spans import BackgroundTracer
 from kvnode.observability.metrics.registry import Metrics
-from kvnode.observability.rpc import Calls
-from kvnode.observability.telemetry import Observer
-from kvnode.peer.client import PeerLink
-from kvnode.peer.handler import Endpoint
-from kvnode.peer.header import Envelopes
+from kvnode.observability.rpc import RpcInstrumentation
+from kvnode.observability.telemetry import Telemetry
+from kvnode.peer.client import PeerClient
+from kvnode.peer.handler import PeerHandler
+from kvnode.peer.header import PeerHeaders
 from kvnode.peer.heartbeats import Heartbeats
-from kvnode.peer.incarnations import Lives
-from kvnode.peer.leadership_transfer import Handover
-from kvnode.peer.liveness import Membership
+from kvnode.peer.incarnations import IncarnationTracker
+from kvnode.peer.leadership_transfer import LeadershipTransfer
+from kvnode.peer.liveness import Liveness
 from kvnode.peer.outbox import PeerOutbox
-from kvnode.peer.scrubber import Repairs
+from kvnode.peer.scrubber import Scrubber
 from kvnode.peer.snapshots import Snapshots
 from kvnode.peer.transport import CheckedTransport, Transport
 from kvnode.protocol.clock import HybridLogicalClock
@@ -53,15 +53,15 @@ from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureD
 from kvnode.protocol.gossip import Gossip, GossipSettings
 from kvnode.protocol.placement.cluster_map import ClusterMap, receivers, replicas_of
 from kvnode.protocol.raft import leader
-from kvnode.routing.leader_client import ShardLeaders
-from kvnode.routing.local_replicas import LocalShards
+from kvnode.routing.leader_client import LeaderClient
+from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.compaction import COMPACTION_SHARE, Compaction
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.event_log import History
+from kvnode.runtime.event_log import ClusterEventLog
 from kvnode.runtime.flusher import Flusher
-from kvnode.runtime.pacer import FLUSH_SHARE, SNAPSHOT_SHARE, Background
+from kvnode.runtime.pacer import FLUSH_SHARE, SNAPSHOT_SHARE, Pacer
 from kvnode.runtime.shard_gc import collect
 from kvnode.runtime.shutdown import close
 from kvnode.runtime.space import Space
@@ -72,10 +72,10 @@ from kvnode.storage.disk import Disk, OutOfSpace
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.snapshot import remove_leftovers
 from kvnode.storage.store import Store
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import Hlc, NodeName, Origin, Seconds
-from kvnode.watch.manager import Watches
+from kvnode.watch.manager import WatchManager
 
 logger = structlog.get_logger(__name__)
 
@@ -89,7 +89,7 @@ RECOVERING = message_pb2.NODE_STATE_RECOVERING
 
 
 @dataclass(frozen=True, slots=True)
-class Ports:
+class Environment:
     """The world as the node sees it: real in `kvnode.process.daemon`, simulated in tests."""
 
     loop: asyncio.AbstractEventLoop
@@ -102,7 +102,7 @@ class Ports:
     rng: random.Random
     new_uid: Callable[[], str]
     on_fatal: Callable[[BaseException], None]
-    observer: Observer = field(default_factory=Observer)
+    observer: Telemetry = field(default_factory=Telemetry)
     watch_replay: Callable[[Iterator[Record]], Iterator[Record]] = iter
     monotonic: Callable[[], Seconds] | None = None
     """The time now, where the loop's is that of its turn's beginning."""
@@ -111,7 +111,7 @@ class Ports:
 class Node:
     """Everything of one node except its gRPC server."""
 
-    def __init__(self, config: Config, ports: Ports, cluster_map: ClusterMap | None = None) -> None:
+    def __init__(self, config: Config, ports: Environment, cluster_map: ClusterMap | None = None) -> None:
         """Replays the log and builds all parts; nothing runs yet. `cluster_map`: the first that this node knows, if its data
         directory has none. Raises `NoCluster` where there is none at all, `Corrupt`, `WrongCluster`, `DiskFailed`."""
         self.config, self.ports, self.loop = config, ports, ports.loop
@@ -127,10 +127,10 @@ class Node:
         self._flush_task: asyncio.Task[None] | None = None
         remove_leftovers(ports.disk)
         self.observer = ports.observer
-        self.log = Log(ports.disk, config.storage.segment_size_bytes, self.observer.clock)
+        self.log = Wal(ports.disk, config.storage.segment_size_bytes, self.observer.clock)
         recovered = replay(ports.watch_replay(self.log.recover()))
-        self.map = known_map(config, recovered, cluster_map, self.log, ports.disk, ports.new_uid)
-        self.identity = next_life(config, recovered, self.map, self.log, ports.rng.getrandbits(63) or 1)
+        self.map = load_cluster_map(config, recovered, cluster_map, self.log, ports.disk, ports.new_uid)
+        self.identity = next_incarnation(config, recovered, self.map, self.log, ports.rng.getrandbits(63) or 1)
         if self.map.level >= cluster_version.BACKUP:
             with suppress(OutOfSpace):  # Then at a later start.
                 self.store.add_checksums()
@@ -138,7 +138,7 @@ class Node:
         self.observer.times.process = f"{self.me.node}/{self.me.incarnation}"
         self.clock = self._start_clock(recovered)
         self.shard_map = ShardMap.of(self.map)
-        self.holdings = Holdings(
+        self.holdings = ReplicaManager(
             self.me, config, self.store, self.stamp, ports.rng, self.loop, recovered, self.shard_map, self.map.level
         )
         self.log.level = self.map.level
@@ -168,10 +168,10 @@ class Node:
         """The node's hybrid logical clock."""
         return self.clock.now(self.ports.wall_ms())
 
-    def background(self, share: float) -> Background:
+    def background(self, share: float) -> Pacer:
         """For a kind of work that gives way to this node's callers, and to those of the leaders that it follows."""
         times, recorder = self.driver.times, self.observer.recorder
-        return Background(times.clock, lambda: times.writes + recorder.ended, share)
+        return Pacer(times.clock, lambda: times.writes + recorder.ended, share)
 
     def _hold(self, recovered: Recovered) -> None:
         """The shards that the map gives to this node, and those that it was giving up when it stopped."""
@@ -188,7 +188,7 @@ class Node:
     def _wire(self, recovered: Recovered) -> None:
         config, ports = self.config, self.ports
         peers = peers_in(self.map, self.me.node)
-        self.envelopes = Envelopes(
+        self.envelopes = PeerHeaders(
             me=self.me.node,
             cluster_id=config.cluster.id,
             uid=self.identity.uid,
@@ -196,9 +196,9 @@ class Node:
             cluster_map=self.map,
             clock=self.stamp,
             observe=lambda stamp: self.clock.observe(stamp, ports.wall_ms()),
-            lives=Lives(recovered.lives, self._save_lives),
+            lives=IncarnationTracker(recovered.lives, self._save_lives),
         )
-        checks = PeerChecks(self.me.node, self.shard_map, self.replicas)
+        checks = PeerValidator(self.me.node, self.shard_map, self.replicas)
         self.transport = CheckedTransport(ports.transport, self.envelopes, checks.answer)
         times = self.observer.times
         self.driver = Driver(self.replicas, self.log, ports.log_worker, self.loop, ports.on_fatal, times)
@@ -212,8 +212,8 @@ class Node:
             state=RECOVERING,
         )
         gossip = Gossip(member, list(peers), GossipSettings(**config.gossip.model_dump()), ports.rng)
-        history = History(self.me, self.driver, self.store, recovered, ports.wall_ms)
-        self.membership = Membership(
+        history = ClusterEventLog(self.me, self.driver, self.store, recovered, ports.wall_ms)
+        self.membership = Liveness(
             self.driver,
             self.replicas,
             self.envelopes,
@@ -237,7 +237,7 @@ class Node:
             self.identity.marks,
         )
         self.addresses = Addresses(self)
-        self.handover = Handover(self.driver, self.replicas, detector, self.heartbeats)
+        self.handover = LeadershipTransfer(self.driver, self.replicas, detector, self.heartbeats)
         self.space = Space(self.me.node, config.storage, self.disk, self.store, self.log, self.driver, self.tables, detector)
         self.heartbeats.on_space_report = self.space.on_report
         self.flusher = Flusher(
@@ -272,16 +272,16 @@ class Node:
             lambda peer: peer in self.membership.failed_nodes(),
             self.space,
         )
-        episodes = Episodes(self.me.node, self.observer)
+        episodes = BackgroundTracer(self.me.node, self.observer)
         episodes.watch(self.driver, self.membership, self.snapshots)
 
-        def make_link(name: NodeName) -> PeerLink:
+        def make_link(name: NodeName) -> PeerClient:
             interval = config.eventual.replicate_interval_ms / 1000
-            link = PeerLink(name, self.driver, self.replicas, self.transport, interval, times)
+            link = PeerClient(name, self.driver, self.replicas, self.transport, interval, times)
             link.on_held, link.on_replicated = self.local.on_held, episodes.on_replicated
             return link
 
-        self.local = LocalShards(self.me.node, self.driver, self.holdings.serving, self.transport, self.stamp, self.shard_map)
+        self.local = LocalReplicas(self.me.node, self.driver, self.holdings.serving, self.transport, self.stamp, self.shard_map)
         self.local.intake.is_rejected = self.heartbeats.is_rejected
         self.local.intake.space = self.space
         self.space.proposed_bytes = lambda: self.local.intake.proposed_size_bytes
@@ -295,29 +295,29 @@ class Node:
         rng = ports.rng
         self.two_phase = TwoPhaseCommit(self.router, self.transport, self.stamp, push_after, rng, recorder)
         self.observer.spans.failed_nodes = self.membership.failed_nodes
-        self.keeper = MapKeeper(
-            self.map, founding(config), self.local, self.envelopes, self.transport, detector, partial(follow, self)
+        self.keeper = ClusterMapController(
+            self.map, founding(config), self.local, self.envelopes, self.transport, detector, partial(apply_cluster_map, self)
         )
         self.keeper.wall_ms = ports.wall_ms
         self.keeper.refusing = lambda: self.heartbeats.refusing
         self.heartbeats.on_response = self.keeper.on_heartbeat_response
         self.transport.fetch_map = self.keeper.fetch
         change: dict[type, Callable[[Any, Seconds], Awaitable[Any]]] = {members_pb2.ChangeRequest: self.keeper.on_change}
-        self.keeper.leaders = ShardLeaders(
+        self.keeper.leaders = LeaderClient(
             self.me.node, self.shard_map, self.router.leader_of, change, self.transport, self.loop, rng
         )
         self.keeper.prepare_level = partial(data_format.raise_to, self.disk)
         on_refusal = partial(setattr, self.local.intake, "refusal")
         self.split_restore = SplitRestoreDetector(self.me.node, self.map, self.transport, self.loop, on_refusal, ports.on_fatal)
-        self.moves = Moves(self.driver, self.replicas, detector, self.keeper.report_moved)
-        self.calls = Calls(recorder, self.observer.tracing)
-        self.watches = Watches(self.router, self.transport, recorder, config.watch.history_size_bytes, rng)
+        self.moves = ReplicaMover(self.driver, self.replicas, detector, self.keeper.report_moved)
+        self.calls = RpcInstrumentation(recorder, self.observer.tracing)
+        self.watches = WatchManager(self.router, self.transport, recorder, config.watch.history_size_bytes, rng)
         self.watches.on_traced = episodes.on_delivered
-        self.timekeeper = Timekeeper(self.local, ports.monotonic or self.loop.time)
+        self.timekeeper = Lessor(self.local, ports.monotonic or self.loop.time)
         leases = LeaseRouter(self.router, self.timekeeper, config.election.clock_drift_max)
-        overload = Overload(self.me.node, lambda: self.config.security.waiting_per_user_max)
+        overload = AdmissionController(self.me.node, lambda: self.config.security.waiting_per_user_max)
         self.kv = KvService(self.router, self.two_phase.router, leases, self.watches, self.calls, overload)
-        self.backups, self.repairs, self.local.intake.damaged = Backups(self), Repairs(self), self.store.damaged
+        self.backups, self.repairs, self.local.intake.damaged = BackupCoordinator(self), Scrubber(self), self.store.damaged
         parts = self.heartbeats, self.membership, self.snapshots
         others = {
             **self.two_phase.participants.handlers,
@@ -326,7 +326,7 @@ class Node:
             members_pb2.IntroduceRequest: self.keeper.on_introduce,
             members_pb2.ChangeRequest: self.keeper.on_change,
         }
-        self.endpoint = Endpoint(self.driver, self.replicas, self.envelopes, *parts, times, others, check=checks.request)
+        self.endpoint = PeerHandler(self.driver, self.replicas, self.envelopes, *parts, times, others, check=checks.request)
 
     def _save_lives(self) -> None:
         self.driver.write_node_record(NodeRecord(PEERS_RECORD, self.envelopes.lives.encode()))
@@ -361,7 +361,7 @@ class Node:
         self.outbox.start()
         for shard in self.replicas:
             self.driver.wake(shard)
-        hold_what_the_map_says(self)
+        reconcile_replicas(self)
         self._housekeeping = self.loop.create_task(self._tick_forever(), name="housekeeping")
         self._housekeeping.add_done_callback(self._on_housekeeping_done)
 
@@ -396,7 +396,7 @@ class Node:
                     self._flush_task = self.loop.create_task(self.flusher.maybe_flush(), name="flush")
             if self.ticks % 20 == 0:
                 self._every_second()
-                hold_what_the_map_says(self)  # (What could not be taken again before its former replica was gone.)
+                reconcile_replicas(self)  # (What could not be taken again before its former replica was gone.)
 
     def _keep_clock_bound(self) -> None:
         if self._clock_write is not None:

@@ -34,7 +34,7 @@ RECLAIM_S = 1.0
 QUEUED, SENT, DONE, WITHDRAWN = range(4)
 
 
-class Ticket:
+class QueuedCall:
     """One operation in a lane, until its answer or its error is here."""
 
     __slots__ = ("call", "error", "offered", "outcome", "response", "state")
@@ -50,16 +50,16 @@ class Ticket:
         self.error: KvError | None = None
 
 
-class Lane:
+class Batcher:
     """One node's queue and slots."""
 
     def __init__(self, pipeline: int) -> None:
         self._pipeline = pipeline
-        self._queue: deque[Ticket] = deque()
+        self._queue: deque[QueuedCall] = deque()
         self._live = 0
         self._value_size_bytes = 16 * 1024.0
         """What a read value is expected to have: the largest seen, decaying, so that answers stay small too."""
-        self._slots: dict[Ticket, None] = {}
+        self._slots: dict[QueuedCall, None] = {}
         """The first ticket of each call under way."""
 
     @property
@@ -72,26 +72,26 @@ class Lane:
         """Operations that wait."""
         return self._live
 
-    def offer(self, tickets: Sequence[Ticket]) -> list[list[Ticket]]:
+    def offer(self, tickets: Sequence[QueuedCall]) -> list[list[QueuedCall]]:
         """Take operations in; returns the batches that go out now, each in a slot of its own."""
         self._queue.extend(tickets)
         self._live += len(tickets)
         return self._fill()
 
-    def release(self, first: Ticket) -> list[list[Ticket]]:
+    def release(self, first: QueuedCall) -> list[list[QueuedCall]]:
         """The call whose first ticket this is ended, and its slot is free; returns the batches that go out now."""
         self._slots.pop(first, None)
         if first.state == QUEUED:  # (Its caller was interrupted while it was taken in.)
             self.withdraw(first)
         return self._fill()
 
-    def reclaim(self, now: float) -> list[list[Ticket]]:
+    def reclaim(self, now: float) -> list[list[QueuedCall]]:
         """Free the slots whose calls must have ended a second ago, and were not given back; returns as `release`."""
         for first in [first for first in self._slots if first.call.attempt_deadline + RECLAIM_S < now]:
             del self._slots[first]
         return self._fill()
 
-    def withdraw(self, ticket: Ticket) -> bool:
+    def withdraw(self, ticket: QueuedCall) -> bool:
         """A caller gives up. True: the operation was not sent and will not be."""
         if ticket.state != QUEUED:
             return False
@@ -101,7 +101,7 @@ class Lane:
             self._queue.clear()
         return True
 
-    def drain(self) -> list[Ticket]:
+    def drain(self) -> list[QueuedCall]:
         """Withdraw all that wait: the lane closes."""
         waiting = [ticket for ticket in self._queue if ticket.state == QUEUED]
         for ticket in waiting:
@@ -114,7 +114,7 @@ class Lane:
         """A read returned a value of this size."""
         self._value_size_bytes = max(size_bytes, self._value_size_bytes * 0.98, 256)
 
-    def _fill(self) -> list[list[Ticket]]:
+    def _fill(self) -> list[list[QueuedCall]]:
         batches = []
         while self._queue and len(self._slots) < self._pipeline:
             batch = self._next_batch()
@@ -125,9 +125,9 @@ class Lane:
             self._live = 0
         return batches
 
-    def _next_batch(self) -> list[Ticket]:
+    def _next_batch(self) -> list[QueuedCall]:
         """The longest run from the queue's head that keeps the bounds; empty only if all that waited were withdrawn."""
-        batch: list[Ticket] = []
+        batch: list[QueuedCall] = []
         size, answer_size = 0, 0.0
         while self._queue and len(batch) < OPERATIONS_MAX:
             ticket = self._queue[0]

@@ -39,7 +39,7 @@ RECLAIM_S = 1.0
 """How long after its deadline an operation may still be about to end."""
 
 
-class Admission:
+class Permit:
     """One operation's, or a batch's: it waits, is under way, and is over."""
 
     __slots__ = ("calls", "deadline", "is_aside", "is_over", "is_under_way", "outcome", "size")
@@ -64,7 +64,7 @@ class Admission:
             call.deadline = deadline
 
 
-class Window:
+class AdaptiveLimit:
     """Of one client, whose operations may take `timeout` seconds from their turn on."""
 
     def __init__(self, timeout: float) -> None:
@@ -74,9 +74,9 @@ class Window:
         self.aside = 0
         self._timeout = timeout
         self._slow_s = max(STALLED_S_MIN, timeout * SLOW_SHARE)
-        self._admissions: dict[Admission, None] = {}
+        self._admissions: dict[Permit, None] = {}
         """Those under way, and aside."""
-        self._waiting: deque[Admission] = deque()
+        self._waiting: deque[Permit] = deque()
         self._lowered_at = -math.inf
 
     @property
@@ -84,7 +84,7 @@ class Window:
         """Admissions that wait, or did until their callers left."""
         return len(self._waiting)
 
-    def enter(self, admission: Admission, now: float) -> bool:
+    def enter(self, admission: Permit, now: float) -> bool:
         """`admission` begins to wait. False: in vain to ask for it at once, so many are before it."""
         while self._admissions and (first := next(iter(self._admissions))).deadline + RECLAIM_S < now:
             # It must have ended. (Its caller was interrupted before it could say so, by a signal handler that raised.)
@@ -95,7 +95,7 @@ class Window:
         self._waiting.append(admission)
         return len(self._waiting) <= UNDER_WAY_MAX
 
-    def admit(self, now: float) -> list[Admission]:
+    def admit(self, now: float) -> list[Permit]:
         """Those whose turn it is now; to ask after each change."""
         admitted = []
         while self._waiting and (self._waiting[0].is_over or self._has_room(self._waiting[0])):
@@ -110,7 +110,7 @@ class Window:
             admitted.append(admission)
         return admitted
 
-    def leave(self, admission: Admission) -> None:
+    def leave(self, admission: Permit) -> None:
         """`admission` is over, or nobody waits for it any more; any number of times."""
         admission.is_over = True
         if admission in self._admissions:
@@ -120,7 +120,7 @@ class Window:
             else:
                 self.under_way -= admission.size
 
-    def step_aside(self, admission: Admission) -> None:
+    def step_aside(self, admission: Permit) -> None:
         """`admission` failed, not for too much load, and is tried again."""
         size = admission.size
         if admission in self._admissions and not admission.is_aside and self.aside + size <= ASIDE_MAX:
@@ -140,5 +140,5 @@ class Window:
         if sent > self._lowered_at:
             self.limit, self._lowered_at = max(UNDER_WAY_MIN, self.limit // 2), now
 
-    def _has_room(self, admission: Admission) -> bool:
+    def _has_room(self, admission: Permit) -> bool:
         return not self.under_way or not admission.size or self.under_way + admission.size <= self.limit

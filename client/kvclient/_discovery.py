@@ -24,7 +24,7 @@ PAUSE_S_MAX = 1.0
 """Between two rounds; doubling."""
 
 
-class Search:
+class SeedDiscovery:
     """One client's, until it has a map."""
 
     def __init__(self, endpoints: Sequence[str], ask_s: float) -> None:

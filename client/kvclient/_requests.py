@@ -21,7 +21,7 @@ from kvcommon.hashing import anchor_key
 
 if TYPE_CHECKING:
     from kvclient._request_ids import WriteSession
-    from kvclient._tracing import Recording
+    from kvclient._tracing import OperationSpan
 
 _STRONG = Consistency.STRONG  # Looking it up costs as much as reading a clock.
 
@@ -115,7 +115,7 @@ class Call:
         """Of one that is never batched: `boot_time` before its latest attempt left."""
         self.queued_s = 0.0
         """How long it waited for a slot of a lane, in all attempts."""
-        self.recording: Recording | None = None
+        self.recording: OperationSpan | None = None
         """Of its trace; None: it is not recorded."""
 
     @property

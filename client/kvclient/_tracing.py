@@ -52,7 +52,7 @@ LINKS_MAX = 128
 OPEN, QUEUE, CALL, RESUME, PAUSE = "client.open", "client.queue", "client.call", "client.resume", "client.pause"
 
 
-class Place:
+class ServerAttributes:
     """How spans name the node at "host:port"."""
 
     __slots__ = ("peer", "server")
@@ -78,7 +78,7 @@ class Tracing:
         self._offset_ns = 0
         self._offset_until = -math.inf
 
-    def start(self, call: Call) -> Recording | None:
+    def start(self, call: Call) -> OperationSpan | None:
         """The recording of an operation that began; None if it is not recorded."""
         tracer = self._tracer()
         if tracer is None:
@@ -88,7 +88,7 @@ class Tracing:
             recording.facts["kvnode.key.size"] = len(call.key)
         return recording
 
-    def start_many(self, calls: Sequence[Call], started: float) -> Recording | None:
+    def start_many(self, calls: Sequence[Call], started: float) -> OperationSpan | None:
         """The same for a batch of the user's, as one operation."""
         tracer = self._tracer()
         if tracer is None or not calls:
@@ -99,7 +99,7 @@ class Tracing:
             recording.facts["db.operation.batch.size"] = len(calls)
         return recording
 
-    def _record(self, tracer: Tracer, method: Method, consistency: Consistency | None, started: float) -> Recording | None:
+    def _record(self, tracer: Tracer, method: Method, consistency: Consistency | None, started: float) -> OperationSpan | None:
         if started > self._offset_until:
             self._offset_ns, self._offset_until = _offset_ns(), started + OFFSET_S_MAX
         offset_ns = self._offset_ns
@@ -109,7 +109,7 @@ class Tracing:
             attributes=_described(method, consistency),
             start_time=offset_ns + int(started * 1e9),
         )
-        return Recording(tracer, span, offset_ns, started) if span.is_recording() else None
+        return OperationSpan(tracer, span, offset_ns, started) if span.is_recording() else None
 
     def _tracer(self) -> Tracer | None:
         """None: nobody set up tracing (yet; asked again now and then, since asking costs more than the rest)."""
@@ -122,7 +122,7 @@ class Tracing:
         return self._found
 
 
-class Recording:
+class OperationSpan:
     """One recorded operation: its span, and the stage that it is in.
 
     Its caller drives it, save for `leave` and `answer`, which come from whoever drives the lane. On threads a caller may give
@@ -163,7 +163,7 @@ class Recording:
         if shard is not None:
             self.facts["kvnode.shard"] = shard
 
-    def leave(self, at: float, place: Place, facts: Mapping[str, AttributeValue]) -> Span:
+    def leave(self, at: float, place: ServerAttributes, facts: Mapping[str, AttributeValue]) -> Span:
         """The operation leaves for `place`; returns the span of its call."""
         self._emit(QUEUE, self._attempt_at, at)
         self._at, self._stage = at, CALL
@@ -236,14 +236,14 @@ class Recording:
         _end(span, self.wall_ns(at), error)
 
 
-class Departure:
+class RpcSpans:
     """The spans of one RPC that carries queued operations: a `client.call` for each that is recorded, and its own if it is a
     Batch."""
 
-    def __init__(self, indexes: Mapping[Recording, Sequence[int]], size: int, at: float, place: Place) -> None:
+    def __init__(self, indexes: Mapping[OperationSpan, Sequence[int]], size: int, at: float, place: ServerAttributes) -> None:
         self._first = next(iter(indexes))
         self._batch: Span | None = None
-        self._legs: list[tuple[Recording, Span, Sequence[int]]] = []
+        self._legs: list[tuple[OperationSpan, Span, Sequence[int]]] = []
         """Who, its call, and which of the RPC's operations are its own: several if they are of one batch of the user's."""
         common: Attributes = {}
         if size > 1:
@@ -279,13 +279,13 @@ class Departure:
             recording.answer(call, at, next((errors[index] for index in own if errors[index] is not None), None))
 
 
-def leave(calls: Sequence[Call], at: float, place: Place) -> Departure | None:
+def leave(calls: Sequence[Call], at: float, place: ServerAttributes) -> RpcSpans | None:
     """One RPC to `place` carries `calls`, from the lane, at `at`. None if none of them is recorded."""
-    indexes: dict[Recording, list[int]] = {}
+    indexes: dict[OperationSpan, list[int]] = {}
     for index, call in enumerate(calls):
         if call.recording is not None:
             indexes.setdefault(call.recording, []).append(index)
-    return Departure(indexes, len(calls), at, place) if indexes else None
+    return RpcSpans(indexes, len(calls), at, place) if indexes else None
 
 
 def metadata_of(span: Span | None) -> Metadata | None:
@@ -303,7 +303,9 @@ def _offset_ns() -> int:
     return max(time.time_ns() - time.monotonic_ns() for _ in range(3))
 
 
-def _start_batch(first: Recording, recordings: Mapping[Recording, object], size: int, at: float, place: Place) -> Span:
+def _start_batch(
+    first: OperationSpan, recordings: Mapping[OperationSpan, object], size: int, at: float, place: ServerAttributes
+) -> Span:
     """The span of a Batch, below the first recorded operation in it, linked to all of them."""
     links = [Link(recording.span.get_span_context()) for recording in list(recordings)[:LINKS_MAX]]
     described = {**_described(BATCH, None), "db.operation.batch.size": size, **place.peer}

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
 from kvclient._requests import invalid, quoted, timeout_seconds
-from kvcommon.addresses import WrongAddress, host_and_port, meant, redact_address
+from kvcommon.addresses import InvalidAddress, host_and_port, meant, redact_address
 from kvcommon.credentials import DIRECTORY_VARIABLE, PLAIN, TOKEN_FORM, TOKEN_VARIABLE, Credentials
 from kvcommon.transport import TRANSPORT_DEFAULT, TRANSPORTS
 
@@ -57,7 +57,7 @@ def parse_uri(uri: str, credentials: Credentials | None = None) -> ClusterUri:
     hosts, _, query = uri[len(SCHEME) :].partition("?")
     try:
         endpoints = tuple(host_and_port(part.strip()) for part in hosts.rstrip("/").split(","))
-    except WrongAddress as wrong:
+    except InvalidAddress as wrong:
         raise invalid("uri", str(wrong)) from None
     settings: dict[str, Any] = {}
     for name, text in parse_qsl(query, keep_blank_values=True):

@@ -55,7 +55,7 @@ def redact_message(message: str) -> str:
     return re.sub(_SECRET_PARAMETER + r"\S+", r"\1***", message)
 
 
-class WrongAddress(ValueError):
+class InvalidAddress(ValueError):
     """Text that is not an address: `why`, and what to write `instead`."""
 
     def __init__(self, text: str, port_min: int) -> None:
@@ -70,14 +70,14 @@ def host_and_port(text: str, port_min: int = 1) -> str:
     """The address as all compare it. Raises WrongAddress."""
     found = _ADDRESS.fullmatch(text)
     if found is None or not port_min <= int(found["port"]) < 65_536:
-        raise WrongAddress(text, port_min)
+        raise InvalidAddress(text, port_min)
     return f"{found['host'].replace('%25', '%')}:{int(found['port'])}"
 
 
 def reject_password(text: str) -> None:
-    """Raise `WrongAddress` if a list of addresses contains a password. Call it before splitting: a password may have commas."""
+    """Raise `InvalidAddress` if a list of addresses contains a password. Call it before splitting: a password may have commas."""
     if redact_address(text) != text:
-        raise WrongAddress(text, port_min=1)
+        raise InvalidAddress(text, port_min=1)
 
 
 def meant(text: str) -> str:

@@ -21,7 +21,7 @@ RECORD_SIZE_BYTES_MAX = 16 * 1024 * 1024
 _FRAME = struct.Struct(">II")
 
 
-class BadBackup(Exception):
+class InvalidBackup(Exception):
     """What is wrong with a file, as the end of a sentence: "is cut off at byte 7"."""
 
 
@@ -49,14 +49,14 @@ def is_well_formed(chunk: BackupChunk) -> bool:
 
 
 class BackupFile:
-    """Iterate once for its chunks; only their end says that it is whole. Everything raises `BadBackup`."""
+    """Iterate once for its chunks; only their end says that it is whole. Everything raises `InvalidBackup`."""
 
     def __init__(self, file: BinaryIO) -> None:
         first = file.read(len(FIRST_LINE))
         if first != FIRST_LINE:
             if len(first) == len(FIRST_LINE) and first.startswith(FIRST_LINE[:-2]):
-                raise BadBackup("has a format that this release does not read; install the one that wrote it")
-            raise BadBackup("is no backup of kvnode, or is compressed or encrypted" if first else "is empty")
+                raise InvalidBackup("has a format that this release does not read; install the one that wrote it")
+            raise InvalidBackup("is no backup of kvnode, or is compressed or encrypted" if first else "is empty")
         self._file, self._digest = file, hashlib.sha256(first)
         self.size_bytes, self.keys = len(first), 0
         """So far."""
@@ -70,16 +70,16 @@ class BackupFile:
             if record.HasField("trailer"):
                 break
             if not is_well_formed(record.chunk):
-                raise BadBackup(f"has a malformed chunk before byte {self.size_bytes:,}")
+                raise InvalidBackup(f"has a malformed chunk before byte {self.size_bytes:,}")
             self.keys += len(record.chunk.keys)
             yield record.chunk
         if record.trailer != expected:
-            raise BadBackup("is not what was written: parts are missing, or are another backup's")
+            raise InvalidBackup("is not what was written: parts are missing, or are another backup's")
         if self._file.read(1):
-            raise BadBackup(f"goes on behind its end at byte {self.size_bytes:,}")
+            raise InvalidBackup(f"goes on behind its end at byte {self.size_bytes:,}")
 
     def _next(self, *kinds: str) -> BackupRecord:
-        damaged = BadBackup(f"is damaged in the record at byte {self.size_bytes:,}")
+        damaged = InvalidBackup(f"is damaged in the record at byte {self.size_bytes:,}")
         size, crc = _FRAME.unpack(self._read(_FRAME.size))
         if size > RECORD_SIZE_BYTES_MAX or zlib.crc32(data := self._read(size)) != crc:
             raise damaged
@@ -95,6 +95,6 @@ class BackupFile:
         data = self._file.read(size)
         self.size_bytes += len(data)
         if len(data) < size:
-            raise BadBackup(f"is cut off at byte {self.size_bytes:,}: the backup did not finish, or was not copied whole")
+            raise InvalidBackup(f"is cut off at byte {self.size_bytes:,}: the backup did not finish, or was not copied whole")
         self._digest.update(data)
         return data

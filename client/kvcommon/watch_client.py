@@ -26,7 +26,7 @@ MARK_MS = 1_000
 SILENCE_S_MAX = 3.0
 """A stream that misses three marks is given up; so is one that has had no feeds for as long."""
 STEP_S = 0.1
-"""How often `Feeds.step` is due."""
+"""How often `WatchMultiplexer.step` is due."""
 PAUSE_S_MAX = 1.0
 SPREAD_S = 0.2
 """Feeds go elsewhere at random within this: all clients of a node that has died do so."""
@@ -48,13 +48,13 @@ class Sink(Protocol):
     """Who gets what feeds bring."""
 
     def on_response(self, response: kv_pb2.WatchResponse) -> None:
-        """The next of its shard; others may get the same object. Tell `Feeds.on_read` when it is dealt with."""
+        """The next of its shard; others may get the same object. Tell `WatchMultiplexer.on_read` when it is dealt with."""
 
     def on_error(self, error: KvError) -> None:
         """A feed has ended for good."""
 
 
-class Feed:
+class ShardWatch:
     """One watch in one shard."""
 
     def __init__(self, request: kv_pb2.WatchRequest, shard: int, credit: int, sink: Sink, is_patient: bool) -> None:
@@ -86,12 +86,12 @@ class _Link:
 
     def __init__(self, node: str) -> None:
         self.node = node
-        self.feeds: dict[int, Feed] = {}
+        self.feeds: dict[int, ShardWatch] = {}
         self.silent_s = 0.0
         self.last_number = 0
 
 
-class Feeds:
+class WatchMultiplexer:
     """Of one client."""
 
     def __init__(
@@ -104,7 +104,7 @@ class Feeds:
         """`nodes_of`: where a shard may be watched, the best first, and whether each is taken for a replica."""
         self._connect, self._nodes_of, self._clock, self._rng = connect, nodes_of, clock, rng
         self._links: dict[str, _Link] = {}
-        self._waiting: dict[Feed, float] = {}
+        self._waiting: dict[ShardWatch, float] = {}
         """Those without a node, and when they ask for one."""
         self._stepped_at = clock()
         self.on_failure: Callable[[str, KvError], None] = lambda node, error: None
@@ -114,13 +114,13 @@ class Feeds:
         """Whether `step` has nothing to do until the next `add`."""
         return not self._links and not self._waiting
 
-    def add(self, request: kv_pb2.WatchRequest, shard: int, credit: int, sink: Sink, *, is_patient: bool = True) -> Feed:
+    def add(self, request: kv_pb2.WatchRequest, shard: int, credit: int, sink: Sink, *, is_patient: bool = True) -> ShardWatch:
         """Begins a feed. A patient one tries for ever, another one each node once after each failure."""
-        feed = Feed(request, shard, credit, sink, is_patient)
+        feed = ShardWatch(request, shard, credit, sink, is_patient)
         self._attach(feed)
         return feed
 
-    def remove(self, feed: Feed) -> None:
+    def remove(self, feed: ShardWatch) -> None:
         """Ends it, at its node too."""
         self._waiting.pop(feed, None)
         if feed.link is not None:
@@ -128,7 +128,7 @@ class Feeds:
             feed.link.stream.send(kv_pb2.WatchRequest(watch=feed.number, stop=True))
             feed.link = None
 
-    def on_read(self, feed: Feed, cost: int) -> None:
+    def on_read(self, feed: ShardWatch, cost: int) -> None:
         """A response of that cost is dealt with."""
         feed.unread -= cost
         feed.ungranted += cost
@@ -136,7 +136,7 @@ class Feeds:
             feed.link.stream.send(kv_pb2.WatchRequest(watch=feed.number, shard=feed.shard, grant=feed.ungranted))
             feed.ungranted = 0
 
-    def staleness(self, feed: Feed) -> float:
+    def staleness(self, feed: ShardWatch) -> float:
         """Seconds for which it may have missed changes."""
         return self._clock() - feed.fresh_at
 
@@ -160,7 +160,7 @@ class Feeds:
         for feed in feeds:
             feed.sink.on_error(errors.ClientClosed(reason, definite=True))
 
-    def _attach(self, feed: Feed) -> None:
+    def _attach(self, feed: ShardWatch) -> None:
         nodes = self._nodes_of(feed.shard)
         node = next((node for node in nodes if node not in feed.failed), None)
         if node is None:
@@ -205,7 +205,7 @@ class Feeds:
                     feed.denied_since = math.inf
                 feed.sink.on_response(response)
 
-    def _drop(self, link: _Link) -> list[Feed]:
+    def _drop(self, link: _Link) -> list[ShardWatch]:
         del self._links[link.node]
         link.stream.cancel()
         feeds, link.feeds = list(link.feeds.values()), {}
@@ -218,7 +218,7 @@ class Feeds:
             for feed in self._drop(link):
                 self._on_failed(feed, link.node, error)
 
-    def _on_failed(self, feed: Feed, node: str, error: KvError) -> None:
+    def _on_failed(self, feed: ShardWatch, node: str, error: KvError) -> None:
         feed.link, feed.error, feed.failed[node] = None, error, error
         if isinstance(error, errors.PermissionDenied):
             feed.denied_since = min(feed.denied_since, self._clock())
@@ -231,7 +231,7 @@ class Feeds:
             self._waiting[feed] = self._clock() + self._rng.uniform(0.0, SPREAD_S - STEP_S)
         self.on_failure(node, error)
 
-    def _on_all_failed(self, feed: Feed) -> None:
+    def _on_all_failed(self, feed: ShardWatch) -> None:
         failed, feed.failed = list(feed.failed.values()), {}
         feed.denial = next((error for error in failed if isinstance(error, errors.PermissionDenied)), feed.denial)
         compacted = next((error for error in failed if isinstance(error, errors.Compacted)), None)

@@ -14,7 +14,7 @@ import typer
 
 from kvctl.cli.errors import ExitCode
 from kvctl.cli.interrupts import interruptible
-from kvctl.cli.options import Call, CredentialsOption, DirOption, EndpointsOption, OutputOption, TimeoutOption, app
+from kvctl.cli.options import Context, CredentialsOption, DirOption, EndpointsOption, OutputOption, TimeoutOption, app
 from kvctl.cli.options import report as report_failure
 from kvctl.cli.output import Output
 from kvctl.cli.stdio import discard_output, prepare
@@ -68,7 +68,7 @@ def root(
     version: Annotated[bool, typer.Option("--version", callback=show_version, is_eager=True, help="Show the version.")] = False,
 ) -> None:
     """Read, write and look after a kvnode cluster."""
-    context.obj = Call(endpoints, directory, output or Output.TABLE, timeout)
+    context.obj = Context(endpoints, directory, output or Output.TABLE, timeout)
 
 
 for file in COMMANDS:

@@ -17,7 +17,7 @@ _WRITE_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EPIPE, errno.EIO
 
 
 @contextmanager
-def replaced(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
+def atomic_write(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
     """Open a file that replaces `path` when the block succeeds. If the block fails, `path` is unchanged.
 
     A symbolic link is followed. A FIFO, a device, or an open descriptor such as /dev/fd/3 is written to directly.

@@ -27,7 +27,7 @@ from kvcommon.cert_chain import expiries, trust_path
 from kvcommon.certificates import URI, Certificate, read_certificates
 from kvcommon.credential_expiry import DAY_S, Expiry
 from kvcommon.credentials import AUTHORITIES, CERTIFICATE, KEY, TRUST_DOMAIN, TRUST_DOMAIN_FORM, TRUST_DOMAIN_URI, node_dns_name
-from kvctl.atomic_write import replaced
+from kvctl.atomic_write import atomic_write
 from kvctl.cli.errors import usage
 from kvctl.cli.files import sync
 from kvctl.cli.interrupts import uninterrupted
@@ -82,7 +82,7 @@ class Issuer:
         return b"".join(one.public_bytes(_PEM) for one in (signed, *intermediates))
 
 
-class Authority:
+class CertificateAuthority:
     """All methods raise a usage `Failure` for what cannot be done."""
 
     def __init__(self, directory: Path) -> None:
@@ -94,7 +94,7 @@ class Authority:
             raise usage(f"{directory} has no authority", "give the directory that kvctl cert new has written")
 
     @classmethod
-    def create(cls, directory: Path, issuer: Path | None = None, trust_domain: str = "") -> Authority:
+    def create(cls, directory: Path, issuer: Path | None = None, trust_domain: str = "") -> CertificateAuthority:
         """Create the directory with the user admin. `issuer` is the file of an existing authority; by default one is made."""
         if directory.exists() and any(directory.iterdir()):
             raise usage(f"{directory} exists; nothing was changed", f"for another node: kvctl cert node {directory} NODE")
@@ -170,7 +170,7 @@ class Authority:
         # A new key does not work with the old certificate, so all files are on disk before the first one is replaced.
         with uninterrupted(), ExitStack() as stack:
             for file_name, content in ((CERTIFICATE, certificate), (KEY, _key_text(key)), (AUTHORITIES, self._bundle())):
-                file = stack.enter_context(replaced(place / file_name, 0o600))
+                file = stack.enter_context(atomic_write(place / file_name, 0o600))
                 file.write(content)
                 sync(file)
         return place
@@ -294,5 +294,5 @@ def _read(path: Path) -> list[Certificate]:
 
 
 def _write(path: Path, content: bytes) -> None:
-    with replaced(path, 0o600) as file:
+    with atomic_write(path, 0o600) as file:
         file.write(content)

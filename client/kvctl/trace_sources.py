@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.errors import Failure, check_name, usage
-from kvctl.cli.options import Call
+from kvctl.cli.errors import CliError, check_name, usage
+from kvctl.cli.options import Context
 from kvctl.cli.output import note, spinner
 from kvctl.cli.time_args import moment_ms
 
@@ -129,7 +129,7 @@ FilesArgument = Annotated[
 
 
 @contextmanager
-def opened(call: Call, paths: list[Path], *, operation: str = "", node: str = "") -> Iterator[TraceStore]:
+def opened(call: Context, paths: list[Path], *, operation: str = "", node: str = "") -> Iterator[TraceStore]:
     """All spans of files, or, without any, what the cluster's nodes keep. What is missing is told on standard error. Raises a
     usage failure where `operation` or `node` exists neither there nor in the cluster.
     """
@@ -152,12 +152,12 @@ def opened(call: Call, paths: list[Path], *, operation: str = "", node: str = ""
         yield store
 
 
-def _add_live(call: Call, store: TraceStore, reading: Reading) -> None:
+def _add_live(call: Context, store: TraceStore, reading: Reading) -> None:
     from kvctl.traces.read import read_live
 
     try:
         with call.admin() as admin:
             store.add(read_live(admin, reading))
-    except Failure as failure:
+    except CliError as failure:
         failure.hint = f"{failure.hint}; or name files of traces, or a playground's directory".removeprefix("; ")
         raise

@@ -21,14 +21,14 @@ KEYS_SHOWN_MAX = 3
 _ENDED = (pb.TRANSACTION_STATE_COMMITTED, pb.TRANSACTION_STATE_ABORTED)
 
 
-class Sighting(NamedTuple):
+class ReplicaTxnStatus(NamedTuple):
     """A transaction as one node's replica of one shard knows it."""
 
     node: str
     info: cluster_pb2.TransactionInfo
 
 
-class Standing(NamedTuple):
+class TxnStatus(NamedTuple):
     """Where a transaction stands."""
 
     decision: str
@@ -50,16 +50,16 @@ def started(transaction_id: str) -> int:
     return int(start) if start.isascii() and start.isdigit() else 0
 
 
-def anchor_of(sightings: Iterable[Sighting]) -> int | None:
+def anchor_of(sightings: Iterable[ReplicaTxnStatus]) -> int | None:
     """The shard that decides on one transaction; None: it ended, and only how is still known."""
     return next((sighting.info.anchor for sighting in sightings if sighting.info.participants), None)
 
 
-def one_per_shard(sightings: Iterable[Sighting], leaders: Mapping[int, str]) -> list[Sighting]:
+def one_per_shard(sightings: Iterable[ReplicaTxnStatus], leaders: Mapping[int, str]) -> list[ReplicaTxnStatus]:
     """Of each transaction and shard the leader's word: followers may be behind. `leaders` has those that answered; of a shard
     whose leader did not, the replica's that knows most.
     """
-    chosen: dict[tuple[str, int], Sighting] = {}
+    chosen: dict[tuple[str, int], ReplicaTxnStatus] = {}
     for sighting in sightings:
         info = sighting.info
         if not info.leader and leaders.get(info.shard, sighting.node) != sighting.node:
@@ -70,14 +70,14 @@ def one_per_shard(sightings: Iterable[Sighting], leaders: Mapping[int, str]) -> 
     return list(chosen.values())
 
 
-def in_order(sightings: Iterable[Sighting]) -> list[Sighting]:
+def in_order(sightings: Iterable[ReplicaTxnStatus]) -> list[ReplicaTxnStatus]:
     """Under way first, the oldest first; then those that ended, the latest first. A transaction's shards stay together, the
     anchor first; a shard's replicas too, the leader first.
     """
     sightings = list(sightings)
     under_way = {sighting.info.transaction_id for sighting in sightings if sighting.info.state not in _ENDED}
 
-    def place(sighting: Sighting) -> tuple[object, ...]:
+    def place(sighting: ReplicaTxnStatus) -> tuple[object, ...]:
         info = sighting.info
         ended, start = info.transaction_id not in under_way, started(info.transaction_id)
         age = (ended, -start if ended else start, info.transaction_id)
@@ -86,7 +86,7 @@ def in_order(sightings: Iterable[Sighting]) -> list[Sighting]:
     return sorted(sightings, key=place)
 
 
-def standing(sightings: Sequence[Sighting], leaders: Mapping[int, str]) -> Standing:
+def standing(sightings: Sequence[ReplicaTxnStatus], leaders: Mapping[int, str]) -> TxnStatus:
     """Where one transaction stands, from what all replicas say; there is at least one."""
     infos = {sighting.info.shard: sighting.info for sighting in one_per_shard(sightings, leaders)}
     infos = infos or {sighting.info.shard: sighting.info for sighting in sightings}
@@ -115,7 +115,7 @@ def standing(sightings: Sequence[Sighting], leaders: Mapping[int, str]) -> Stand
     silent = [shard for shard in waits_for if shard not in leaders]
     if silent:
         sentence += f" No leader of {shards_text(silent)} answers."
-    return Standing(decision, waits_for, sentence)
+    return TxnStatus(decision, waits_for, sentence)
 
 
 def shards_text(shards: Sequence[int]) -> str:

@@ -30,7 +30,7 @@ WINDOW: Final[Seconds] = 0.25
 WINDOWS_KEPT: Final = 4
 
 
-class Overload:
+class AdmissionController:
     """Limits the requests in flight on one node. A `user` is a name, or empty for a node or an anonymous caller."""
 
     def __init__(self, me: NodeName, waiting_per_user_max: Callable[[], int]) -> None:
@@ -129,7 +129,7 @@ class Overload:
 class Admitted(Parking):
     """A request from its admission until `end`. It is parked while any of its operations is."""
 
-    def __init__(self, overload: Overload, user: str, size_bytes: int) -> None:
+    def __init__(self, overload: AdmissionController, user: str, size_bytes: int) -> None:
         self._overload = overload
         self._user = user
         self._size_bytes = size_bytes

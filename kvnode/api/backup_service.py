@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from kvapi.v1 import backup_pb2, backup_pb2_grpc
-from kvnode.backup.coordinator import Backups
+from kvnode.backup.coordinator import BackupCoordinator
 from kvnode.grpc_status import answer
 
 
 class BackupService(backup_pb2_grpc.BackupServicer):
     """Of one node, which may be any."""
 
-    def __init__(self, backups: Backups) -> None:
+    def __init__(self, backups: BackupCoordinator) -> None:
         self._backups = backups
 
     async def BeginBackup(self, request: backup_pb2.BeginBackupRequest, context: Any) -> backup_pb2.BeginBackupResponse:

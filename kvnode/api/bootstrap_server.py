@@ -10,9 +10,9 @@ import grpc
 from grpc_health.v1 import health_pb2_grpc
 
 from kvapi.v1 import members_pb2
-from kvnode.api.listener import Port
+from kvnode.api.listener import Listener
 from kvnode.api.server import KV_SERVICE, LEADER_SERVICE
-from kvnode.api.standard import Health
+from kvnode.api.standard import HealthService
 from kvnode.errors import KvnodeError, NotAMember, Unavailable
 from kvnode.grpc_status import abort
 from kvnode.peer.rpcs import PEER_RPCS
@@ -23,13 +23,13 @@ CALLS_END_WITHIN: Seconds = 0.5
 """Then they are cancelled. (At once would be an error to grpcio's clients, which write it into their logs.)"""
 
 
-class WaitingRoom(grpc.GenericRpcHandler):
+class BootstrapServer(grpc.GenericRpcHandler):
     """A server on the node's own address, until the node has something to serve."""
 
-    def __init__(self, port: Port, introduce: Callable[[Any], Awaitable[Any]], why: Callable[[], str]) -> None:
+    def __init__(self, port: Listener, introduce: Callable[[Any], Awaitable[Any]], why: Callable[[], str]) -> None:
         """`introduce` answers other nodes; `why` says why this one does not serve."""
         self.port, self._introduce, self._why = port, introduce, why
-        self._health = Health()
+        self._health = HealthService()
         self._health.set({"": False, KV_SERVICE: False, LEADER_SERVICE: False})
         health_pb2_grpc.add_HealthServicer_to_server(self._health, port.services)
         port.services.add_registered_method_handlers(INTRODUCE.service, {INTRODUCE.name: INTRODUCE.handler(self._answer)})

@@ -12,7 +12,7 @@ import grpc
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
 from kvcommon.credential_expiry import Urgency
 from kvnode import __version__
-from kvnode.api.diagnostics import Observation
+from kvnode.api.diagnostics import DiagnosticsHandlers
 from kvnode.api.members_admin import MembersAdmin
 from kvnode.api.transaction_admin import TransactionAdmin
 from kvnode.codec.responses import ROLES
@@ -21,10 +21,10 @@ from kvnode.grpc_status import abort
 from kvnode.observability.rpc import headers_of
 from kvnode.protocol.raft import leader
 from kvnode.routing.shard_map import KEY_HASH
-from kvnode.runtime.timeouts import wait_for_news
+from kvnode.runtime.timeouts import wait_for_change
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id
-from kvnode.shard.waiters import Waits
+from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import NodeName, Seconds
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
     def __init__(self, node: Node) -> None:
         self._node = node
         self._transactions = TransactionAdmin(node)
-        self._observation = Observation(node)
+        self._observation = DiagnosticsHandlers(node)
         self._members_admin = MembersAdmin(node, self._members)
 
     async def Locate(self, request: cluster_pb2.LocateRequest, context: Any) -> cluster_pb2.LocateResponse:
@@ -300,7 +300,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         node.driver.wake(request.shard)
         until = now + TRANSFER_WAIT_MAX
         while node.loop.time() < until and not (replica.raft.leader and replica.raft.leader != node.me.node):
-            await wait_for_news(node.loop.create_future(), until, [replica.waits], Waits.for_leader)
+            await wait_for_change(node.loop.create_future(), until, [replica.waits], ShardWaiters.for_leader)
             if replica.is_leader and replica.raft.transfer is None:
                 raise NoLeader(
                     f"shard {request.shard}: {to} did not take over; {node.me.node} leads still", shard=request.shard

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from kvnode.node import Node
 
 
-class Observation:
+class DiagnosticsHandlers:
     """Answers from what the node's parts recorded."""
 
     def __init__(self, node: Node) -> None:

@@ -4,7 +4,7 @@ Nearly all requests are such ones. They are taken in the turn of the event loop 
 has their outcome, without a task, a coroutine or a timer of their own. Whatever else a request may need (another leader, a
 lock, a session's writes, its stages in the answer) is seen in one look, before anything has changed, and left to `KvService`.
 
-Invariant: a request gets the same answer on either way. Both propose by `Intake`, and answer by `Responses`.
+Invariant: a request gets the same answer on either way. Both propose by `Proposer`, and answer by `Responses`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import kvwire
 from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.api.kv_service import KvService
-from kvnode.api.responders import Batch, Caller, Part
+from kvnode.api.responders import BatchCollector, BatchItemResponder, Responder
 from kvnode.api.validation import kv as validation_kv
 from kvnode.api.validation import lease
 from kvnode.codec import kv
@@ -50,7 +50,7 @@ BEGUN_PER_TURN: Final = 32
 """Requests that are begun in one turn of the event loop, which has peers to hear and others' requests to read."""
 
 
-class ShortWay:
+class FastPath:
     """Of one node. `put` and `get` are `kvwire` prompts."""
 
     def __init__(self, service: KvService) -> None:
@@ -62,7 +62,7 @@ class ShortWay:
         self._intake, self.responses = self.local.intake, self.local.responses
         self._waiting: dict[_Request, None] = {}
         self._is_looking = False
-        self._queue: deque[tuple[str, Caller, bytes]] = deque()
+        self._queue: deque[tuple[str, Responder, bytes]] = deque()
         self._begun_in_turn = 0
 
     def prompts(self) -> dict[str, Callable[..., bool]]:
@@ -99,9 +99,9 @@ class ShortWay:
             self._driver.loop.call_soon(self._turn)
         self._begun_in_turn += 1
         if self._begun_in_turn <= BEGUN_PER_TURN:
-            return self._begin(name, Caller(call, until, user), message)
+            return self._begin(name, Responder(call, until, user), message)
         self._overload.count_queued(user, 1)
-        self._queue.append((name, Caller(call, until, user, self.times.clock()), message))
+        self._queue.append((name, Responder(call, until, user, self.times.clock()), message))
         return True
 
     def _sheds(self, name: str, now: Seconds) -> bool:
@@ -121,7 +121,7 @@ class ShortWay:
             if not caller.call.is_over and not self._begin(name, caller, message):
                 caller.serve()
 
-    def _begin(self, name: str, caller: Caller, message: bytes) -> bool:
+    def _begin(self, name: str, caller: Responder, message: bytes) -> bool:
         try:
             if name == "put":
                 return self._put(message, caller)
@@ -135,15 +135,15 @@ class ShortWay:
             caller.fail(_unexpected(error))
             return True
 
-    def _put(self, message: bytes, caller: Caller) -> bool:
-        request, full = kv.put(message), None
+    def _put(self, message: bytes, caller: Responder) -> bool:
+        request, full = kv.decode_put(message), None
         if request is None:
             full = kv_pb2.PutRequest.FromString(message)
             validation_kv.check_put(full)
             lease.check_put(full, self._map)
             if full.acks > 1:
                 return False
-            request = kv.Request(full.key, full.value, full.consistency, full.session)
+            request = kv.SimpleRequest(full.key, full.value, full.consistency, full.session)
         replica = self._replica(request)
         if replica is None:
             return False
@@ -169,14 +169,14 @@ class ShortWay:
         self._wait(put)
         return True
 
-    def _get(self, message: bytes, caller: Caller) -> bool:
-        request, turn = kv.get(message), None
+    def _get(self, message: bytes, caller: Responder) -> bool:
+        request, turn = kv.decode_get(message), None
         if request is None:
             full = kv_pb2.GetRequest.FromString(message)
             validation_kv.check_get(full)
             if full.text or full.consistency not in (STRONG, EVENTUAL):
                 return False
-            request = kv.Request(full.key, b"", full.consistency, full.session)
+            request = kv.SimpleRequest(full.key, b"", full.consistency, full.session)
             turn = full.turn if full.HasField("turn") else None
         replica = self._replica(request)
         if replica is None:
@@ -197,22 +197,22 @@ class ShortWay:
         self._wait(read)
         return True
 
-    def _replica(self, request: kv.Request) -> Replica | None:
+    def _replica(self, request: kv.SimpleRequest) -> Replica | None:
         """Of its key, if that is here. Raises what is wrong with the request."""
         validation_kv.check_plain(request)
         if len(request.session) or self._intake.refusal:
             self.local.check_generation(request.session)
         return self._replicas.get(self._map.shard_of(request.key))
 
-    def _batch(self, message: bytes, caller: Caller) -> bool:
+    def _batch(self, message: bytes, caller: Responder) -> bool:
         request = kv_pb2.BatchRequest.FromString(message)
         validation_kv.check_batch(request)
         timeline = self._since(caller, self._calls.begin("batch", 0, caller.call))
         timeline.describe("db.operation.batch.size", len(request.operations))
         timeline.enter(OPERATIONS)
-        batch = Batch(self._service, caller, timeline, len(request.operations), len(message))
+        batch = BatchCollector(self._service, caller, timeline, len(request.operations), len(message))
         for number, operation in enumerate(request.operations):
-            part = Part(batch, operation, number)
+            part = BatchItemResponder(batch, operation, number)
             try:
                 if (part.put is not None and self._put(part.put, part)) or (part.get is not None and self._get(part.get, part)):
                     continue
@@ -221,13 +221,13 @@ class ShortWay:
             part.serve()
         return True
 
-    def _timeline(self, operation: str, consistency: int, caller: Caller) -> Timeline:
-        if isinstance(caller, Part):
+    def _timeline(self, operation: str, consistency: int, caller: Responder) -> Timeline:
+        if isinstance(caller, BatchItemResponder):
             return self._calls.part(operation, consistency, caller.batch.timeline, caller.operation.traceparent, caller.number)
         return self._since(caller, self._calls.begin(operation, consistency, caller.call))
 
     @staticmethod
-    def _since(caller: Caller, timeline: Timeline) -> Timeline:
+    def _since(caller: Responder, timeline: Timeline) -> Timeline:
         """The timeline of a request that has waited for its turn begins with its arrival."""
         if caller.arrived:
             timeline.began = caller.arrived
@@ -246,7 +246,7 @@ class ShortWay:
 
     def _wait(self, request: _Request) -> None:
         if not request.is_answered:
-            if not isinstance(request.caller, Part):  # (A batch counts as one.)
+            if not isinstance(request.caller, BatchItemResponder):  # (A batch counts as one.)
                 self._overload.begin(request.caller.user)
             self._waiting[request] = None
             if not self._is_looking:
@@ -271,7 +271,7 @@ class ShortWay:
         """The request need not be waited for any more."""
         if request in self._waiting:
             del self._waiting[request]
-            if not isinstance(request.caller, Part):
+            if not isinstance(request.caller, BatchItemResponder):
                 self._overload.end(request.caller.user)
 
     def end(self, request: _Request, response: bytes, error: KvnodeError | None) -> None:
@@ -304,7 +304,9 @@ def _unexpected(error: Exception) -> KvnodeError:
 class _Request:
     """A request under way, as a token (`runtime.waiters.Token`)."""
 
-    def __init__(self, way: ShortWay, caller: Caller, request: kv.Request, replica: Replica, timeline: Timeline) -> None:
+    def __init__(
+        self, way: FastPath, caller: Responder, request: kv.SimpleRequest, replica: Replica, timeline: Timeline
+    ) -> None:
         self.way, self.caller, self.request, self.replica = way, caller, request, replica
         self.timeline = timeline
         self.is_answered = False

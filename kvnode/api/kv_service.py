@@ -14,7 +14,7 @@ import kvwire
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
-from kvnode.api.admission import Admitted, Overload
+from kvnode.api.admission import AdmissionController, Admitted
 from kvnode.api.validation import kv, lease
 from kvnode.api.validation import txn as validation_txn
 from kvnode.api.watch_handler import serve_watches
@@ -22,14 +22,14 @@ from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, Overload
 from kvnode.grpc_status import abort, to_operation_error
 from kvnode.invariant import InvariantViolated
 from kvnode.leases.router import LeaseRouter
-from kvnode.observability.rpc import Calls, Headers, headers_of
+from kvnode.observability.rpc import Headers, RpcInstrumentation, headers_of
 from kvnode.observability.stages import OPERATIONS, REPLY, Timeline
 from kvnode.routing.context import HOPS_MAX, UNACCOUNTED, Parking, RequestContext, time_to_serve
 from kvnode.routing.router import Router
 from kvnode.security.principal import CALLER
 from kvnode.transactions.router import TransactionRouter
 from kvnode.types import Seconds
-from kvnode.watch.manager import Watches
+from kvnode.watch.manager import WatchManager
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 _HOPS = {str(count): count for count in range(1, HOPS_MAX + 1)}
@@ -66,9 +66,9 @@ class KvService(kv_pb2_grpc.KVServicer):
         router: Router,
         transactions: TransactionRouter,
         leases: LeaseRouter,
-        watches: Watches,
-        calls: Calls,
-        overload: Overload,
+        watches: WatchManager,
+        calls: RpcInstrumentation,
+        overload: AdmissionController,
     ) -> None:
         self.router, self._transactions, self.calls = router, transactions, calls
         self._leases, self._watches = leases, watches
@@ -214,7 +214,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         self.router.local.check_generation(request.session)
         response = await self.router.get(request, context)
         if request.text:
-            kv.show_text(response, request.key)
+            kv.encode_text_fields(response, request.key)
         return response
 
     def delete(self, request: kv_pb2.DeleteRequest, context: RequestContext) -> Awaitable[kv_pb2.DeleteResponse]:
@@ -237,7 +237,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         response = await self.router.range(request, context)
         if request.text:
             for item in response.items:
-                kv.show_text(item, item.key)
+                kv.encode_text_fields(item, item.key)
         return response
 
     async def txn(self, request: kv_pb2.TxnRequest, context: RequestContext) -> kv_pb2.TxnResponse:

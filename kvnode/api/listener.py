@@ -13,10 +13,10 @@ import grpc
 import kvwire
 from kvcommon.addresses import as_target
 from kvnode import limits
-from kvnode.api.auth.interceptor import Door
+from kvnode.api.auth.interceptor import AuthInterceptor
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.process.startup_errors import cannot_listen
-from kvnode.security.authenticator import Guard
+from kvnode.security.authenticator import Authenticator
 from kvnode.types import Seconds
 
 EVICTED_AFTER: Seconds = 2.0
@@ -37,17 +37,17 @@ SERVER_OPTIONS: Sequence[tuple[str, Any]] = (
 )
 
 
-class Port:
-    """Register services with `services`: their calls pass the `Door`, and their deserializers never raise."""
+class Listener:
+    """Register services with `services`: their calls pass the `AuthInterceptor`, and their deserializers never raise."""
 
-    def __init__(self, transport: str, listen: str, guard: Guard) -> None:
+    def __init__(self, transport: str, listen: str, guard: Authenticator) -> None:
         """`transport` as `node.transport` says."""
         make: Any = {"kvwire": kvwire.server, "grpcio": grpc.aio.server}[transport]
         self.server: grpc.aio.Server = make(options=SERVER_OPTIONS)
         self.wire: kvwire.Server | None = self.server if isinstance(self.server, kvwire.Server) else None
         """The server that counts what it does; None with grpcio, which does not."""
         self._listen, self.guard, self._tls = listen, guard, guard.tls
-        self.door = Door(self.server, guard)
+        self.door = AuthInterceptor(self.server, guard)
         self.services: Any = DecodingServer(self.door)
         # (Plain connections are always taken: for health checks, and to be told in words what they lack.)
         self._credentials = kvwire.ServerCredentials(None, takes_plain=True)

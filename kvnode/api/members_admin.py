@@ -10,7 +10,7 @@ from kvnode import cluster_version
 from kvnode.errors import NoLeader, OutcomeUnknown
 from kvnode.protocol.placement.cluster_map import held_by
 from kvnode.protocol.placement.rebalancer import next_moves
-from kvnode.protocol.two_phase_commit.messages import InDoubt, NotAsked
+from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
 from kvnode.security.principal import CALLER
 from kvnode.types import Seconds
 
@@ -81,7 +81,7 @@ async def ask_for_change(node: Node, request: members_pb2.ChangeRequest) -> memb
     except InDoubt as error:
         why = _missing_majority(node) or str(error)
         raise OutcomeUnknown(f"the change may have been made, or not; {advice}: {why}", shard=0) from error
-    except NotAsked as error:
+    except NotSent as error:
         why = _missing_majority(node) or f"{error}; try again"
         raise NoLeader(f"shard 0 has no leader, so that nobody can change {what}: {why}", shard=0) from error
     return response

@@ -13,7 +13,7 @@ from kvnode import limits
 from kvnode.api.peer_streams import PeerStreams
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import abort
-from kvnode.peer.handler import Endpoint
+from kvnode.peer.handler import PeerHandler
 from kvnode.peer.rpcs import HEARTBEAT, PEER_RPCS
 from kvnode.peer.transport import PeerEndpoint
 
@@ -23,7 +23,7 @@ class PeerService:
 
     def __init__(self, endpoint: PeerEndpoint) -> None:
         self._endpoint = endpoint
-        self._quick = PeerStreams(endpoint.inbound) if isinstance(endpoint, Endpoint) else None
+        self._quick = PeerStreams(endpoint.inbound) if isinstance(endpoint, PeerHandler) else None
         self._streams: dict[asyncio.Task[Any], None] = {}
         self._ended = False
 

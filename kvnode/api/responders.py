@@ -23,7 +23,7 @@ GET: Final = 2
 """Fields of `BatchOperation`, and of `BatchResult`."""
 
 
-class Caller:
+class Responder:
     """A call."""
 
     def __init__(self, call: kvwire.ServerCall, until: Seconds, user: str, arrived: float = 0.0) -> None:
@@ -44,10 +44,10 @@ class Caller:
         self.call.serve()
 
 
-class Part(Caller):
+class BatchItemResponder(Responder):
     """The same for one operation of a batch."""
 
-    def __init__(self, batch: Batch, operation: kv_pb2.BatchOperation, number: int) -> None:
+    def __init__(self, batch: BatchCollector, operation: kv_pb2.BatchOperation, number: int) -> None:
         super().__init__(batch.caller.call, batch.caller.until, batch.caller.user)
         self.batch, self.operation, self.number = batch, operation, number
         reader = protobuf.Reader(operation.SerializeToString())
@@ -55,9 +55,9 @@ class Part(Caller):
         """The encoded request, if it is of that kind."""
 
     def answer(self, response: bytes) -> None:
-        """See `Caller`."""
+        """See `Responder`."""
         result = BytesWriter()
-        protobuf.nested(result, GET if self.put is None else PUT, response)
+        protobuf.write_message(result, GET if self.put is None else PUT, response)
         encoded = result.getvalue()
         if self.put is None:
             try:
@@ -68,11 +68,11 @@ class Part(Caller):
         self.batch.take(self.number, encoded)
 
     def fail(self, error: KvnodeError) -> None:
-        """See `Caller`."""
+        """See `Responder`."""
         self._take(kv_pb2.BatchResult(error=to_operation_error(error)))
 
     def serve(self) -> None:
-        """See `Caller`."""
+        """See `Responder`."""
         context = RequestContext(self.until, 0, self.batch.timeline, self.batch.admitted, user=self.user)
         self.batch.service.start(self.operation, context, self.number, self.batch.budget, self.call, self._take)
 
@@ -80,10 +80,10 @@ class Part(Caller):
         self.batch.take(self.number, result.SerializeToString())
 
 
-class Batch:
+class BatchCollector:
     """The results of a batch's operations, until they are complete. It counts as one request under way."""
 
-    def __init__(self, service: KvService, caller: Caller, timeline: Timeline, count: int, size_bytes: int) -> None:
+    def __init__(self, service: KvService, caller: Responder, timeline: Timeline, count: int, size_bytes: int) -> None:
         self.service, self.caller, self.timeline = service, caller, timeline
         self._results = [b""] * count
         self._missing = count
@@ -105,7 +105,7 @@ class Batch:
         self.timeline.enter(REPLY)
         out = BytesWriter()
         for result in self._results:
-            protobuf.nested(out, 1, result)
+            protobuf.write_message(out, 1, result)
         self.caller.answer(out.getvalue())
         self.service.calls.end(self.timeline)
 

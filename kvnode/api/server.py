@@ -25,10 +25,10 @@ from kvapi.v1 import (
 from kvnode.api.access_service import AccessService
 from kvnode.api.backup_service import BackupService
 from kvnode.api.cluster_service import ClusterService
-from kvnode.api.fast_path import ShortWay
-from kvnode.api.listener import Port
+from kvnode.api.fast_path import FastPath
+from kvnode.api.listener import Listener
 from kvnode.api.peer_service import PeerService
-from kvnode.api.standard import Health, Reflection
+from kvnode.api.standard import HealthService, Reflection
 from kvnode.api.validation.malformed import DecodingServer
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.types import Seconds
@@ -52,16 +52,18 @@ def add_services(server: Any, node: Node, peer: PeerService) -> None:
     access_pb2_grpc.add_AccessServicer_to_server(AccessService(node), safe)
     backup_pb2_grpc.add_BackupServicer_to_server(BackupService(node.backups), safe)
     peer.add_to(safe)
-    for service, prompts in (*peer.prompts().items(), (KV_SERVICE, ShortWay(node.kv).prompts())):
+    for service, prompts in (*peer.prompts().items(), (KV_SERVICE, FastPath(node.kv).prompts())):
         server.add_prompts(service, prompts)
 
 
 class Server:
     """Serves clients and peers on one address."""
 
-    def __init__(self, port: Port, node: Node, peer: PeerService, faults: fault_pb2_grpc.FaultServicer | None = None) -> None:
+    def __init__(
+        self, port: Listener, node: Node, peer: PeerService, faults: fault_pb2_grpc.FaultServicer | None = None
+    ) -> None:
         self.port, self._peer = port, peer
-        self.health = Health()
+        self.health = HealthService()
         health_pb2_grpc.add_HealthServicer_to_server(self.health, port.services)
         add_services(port.door, node, peer)
         if faults is not None:

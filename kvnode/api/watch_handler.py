@@ -10,7 +10,7 @@ from kvapi.v1 import kv_pb2
 from kvnode.api.validation import kv
 from kvnode.errors import InvalidRequest, KvnodeError, Overloaded
 from kvnode.grpc_status import abort
-from kvnode.watch.manager import Watches
+from kvnode.watch.manager import WatchManager
 from kvnode.watch.stream import Stream
 
 REQUESTS_PER_TURN = 16
@@ -26,7 +26,7 @@ class RefusedWatch(NamedTuple):
 
 
 async def serve_watches(
-    watches: Watches, shards: int, requests: AsyncIterator[kv_pb2.WatchRequest], call: Any, user: str
+    watches: WatchManager, shards: int, requests: AsyncIterator[kv_pb2.WatchRequest], call: Any, user: str
 ) -> AsyncGenerator[bytes, None]:
     """The responses, serialized. `shards`: how many the cluster has. `user` is empty if the caller is no user."""
     try:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import backup_pb2, cuts_pb2
 from kvnode import __version__, cluster_version, limits
-from kvnode.backup.participant import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, Cuts
+from kvnode.backup.participant import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, BackupParticipant
 from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, node_of
@@ -50,12 +50,12 @@ class _Backup:
     kept_at: Seconds
 
 
-class Backups:
+class BackupCoordinator:
     """Those that clients make through this node. Call `step` regularly."""
 
     def __init__(self, node: Node) -> None:
         self._node, self._loop = node, node.loop
-        self.cuts = Cuts(node.me.node, node.local, node.tables, node.background(BACKUP_SHARE))
+        self.cuts = BackupParticipant(node.me.node, node.local, node.tables, node.background(BACKUP_SHARE))
         self._running: dict[int, _Backup] = {}
         self._tasks = BackgroundTasks(node.loop, lambda error: None)  # (Who is not reached ends its views by itself.)
 

@@ -9,12 +9,12 @@ from typing import Any, NamedTuple
 
 from kvapi.v1 import backup_pb2, cuts_pb2
 from kvnode import limits
-from kvnode.backup.shard_snapshot import View, append_slice, commits_of
+from kvnode.backup.shard_snapshot import ShardSnapshot, append_slice, commits_of
 from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
 from kvnode.protocol.raft import leader
 from kvnode.routing.context import RequestContext
-from kvnode.routing.local_replicas import LocalShards
-from kvnode.runtime.pacer import Background
+from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.replica import Replica
@@ -32,7 +32,7 @@ CONFIRM_WITHIN: Seconds = 1.0
 CHUNK_SLICES, CHUNK_SIZE_BYTES = 16, 256 * 1024
 
 
-class _Hold(NamedTuple):
+class _CommitPause(NamedTuple):
     cut: int
     terms: dict[Replica, Term]
     since: float
@@ -41,19 +41,19 @@ class _Hold(NamedTuple):
 
 @dataclass(slots=True)
 class _Reading:
-    view: View
+    view: ShardSnapshot
     slices: Iterator[backup_pb2.BackupChunk] | None = None
     count: int = 0
     last: asyncio.Task[backup_pb2.ReadBackupResponse] | None = None
 
 
-class Cuts:
+class BackupParticipant:
     """Of one node. Call `step` regularly."""
 
-    def __init__(self, me: NodeName, local: LocalShards, tables: Mapping[Shard, Table], background: Background) -> None:
+    def __init__(self, me: NodeName, local: LocalReplicas, tables: Mapping[Shard, Table], background: Pacer) -> None:
         self._me, self._local, self._tables, self._background = me, local, tables, background
         self._loop, self._clock = local.driver.loop, local.driver.times.clock
-        self._hold: _Hold | None = None
+        self._hold: _CommitPause | None = None
         self._readings: dict[int, dict[Shard, _Reading]] = {}
         self._kept_until: dict[int, Seconds] = {}
         self._client_seen_at: dict[int, Seconds] = {}
@@ -89,7 +89,7 @@ class Cuts:
         for replica in terms:
             replica.raft.holds_commit = True
         until = self._loop.time() + min(request.hold_ms, HOLD_MS_MAX) / 1000
-        self._hold = _Hold(request.cut, terms, self._clock(), self._loop.call_at(until, self._go_on))
+        self._hold = _CommitPause(request.cut, terms, self._clock(), self._loop.call_at(until, self._go_on))
         for replica in terms:
             if replica.applied < replica.raft.commit:
                 replica.waits.for_applied(replica.raft.commit, applied := self._loop.create_future())
@@ -127,7 +127,7 @@ class Cuts:
         response, readings = cuts_pb2.ReleaseResponse(), {}
         for replica in hold.terms:
             prefix = request.prefix[: limits.KEY_SIZE_BYTES_MAX + 1]
-            readings[replica.shard] = _Reading(View(replica.machine, self._tables[replica.shard], prefix))
+            readings[replica.shard] = _Reading(ShardSnapshot(replica.machine, self._tables[replica.shard], prefix))
             response.applied[replica.shard] = replica.applied
             response.sequence_offset = max(response.sequence_offset, replica.machine.sequences.offset)
             response.commits.extend(commits_of(replica.machine))

@@ -29,7 +29,7 @@ from kvnode.storage.disk import Disk
 from kvnode.storage.memtable import Table
 from kvnode.storage.records import HardStateRecord, NodeRecord
 from kvnode.storage.store import Row, Store
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from kvnode.types import Hlc, Index, Shard
 
 COMMIT_SIZE_BYTES = 8 * 1024 * 1024
@@ -85,7 +85,7 @@ def restore(
     """Into an empty disk and store. The map is written last: no node starts on what an error or a crash leaves."""
     me, shards = cluster_map.members[0], range(config.cluster.shards)
     data_format.raise_to(disk, cluster_map.level)
-    log = Log(disk, config.storage.segment_size_bytes)
+    log = Wal(disk, config.storage.segment_size_bytes)
     list(log.recover())
     log.write([NodeRecord(IDENTITY_RECORD, Identity(config.cluster.id, me.name, me.uid, 0, len(shards)).encode())])
     store.add_checksums()

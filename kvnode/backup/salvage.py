@@ -14,7 +14,7 @@ from typing import NamedTuple
 from kvapi.v1 import cuts_pb2, members_pb2, replication_pb2
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
 from kvnode.backup.coordinator import header_of
-from kvnode.backup.shard_snapshot import View
+from kvnode.backup.shard_snapshot import ShardSnapshot
 from kvnode.errors import Corrupt, UnusableDirectory
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.clock import BOUND_AHEAD_MS
@@ -26,7 +26,7 @@ from kvnode.shard.evaluate import written_keys
 from kvnode.shard.expiry import EXPIRING, LEASED
 from kvnode.shard.state import DATA, META
 from kvnode.shard.state_machine import StateMachine
-from kvnode.shard.transaction_table import End
+from kvnode.shard.transaction_table import TxnOutcome
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, successor
 from kvnode.types import Hlc, Shard, Txn
@@ -35,7 +35,7 @@ NAMED_MAX = 20
 """Of keys, and of transactions."""
 
 
-class Remains(NamedTuple):
+class SurvivingDataDir(NamedTuple):
     """One data directory."""
 
     identity: Identity
@@ -51,7 +51,7 @@ class Remains(NamedTuple):
 class _Replayed:
     """One shard at the end of one log. Raises `Corrupt`."""
 
-    def __init__(self, shard: Shard, source: Remains, log: RaftLog) -> None:
+    def __init__(self, shard: Shard, source: SurvivingDataDir, log: RaftLog) -> None:
         self.source, self.table = source, Table(shard, source.store)
         self.lost = [row[1:] for row in source.damaged.get(shard, ()) if row.startswith(DATA)]
         for space in (EXPIRING, LEASED) if self.lost else ():
@@ -60,7 +60,7 @@ class _Replayed:
                     self.table.delete(row)
         self.machine = machine = StateMachine(self.table)
         self.votes = {txn: vote.command for txn, vote in machine.transactions.prepared.items()}
-        self.ends: dict[Txn, End] = {**machine.transactions.ended, **machine.transactions.spreading}
+        self.ends: dict[Txn, TxnOutcome] = {**machine.transactions.ended, **machine.transactions.spreading}
         self.hlc: Hlc = 0
         for index in range(log.first_index, log.last_index + 1):
             command = replication_pb2.Command.FromString(log.entry(index).data)
@@ -82,7 +82,7 @@ class _Replayed:
 class Salvage:
     """Read `header`, whose `losses` a person should see first; then `chunks`."""
 
-    def __init__(self, remains: Sequence[Remains]) -> None:
+    def __init__(self, remains: Sequence[SurvivingDataDir]) -> None:
         """Raises `UnusableDirectory` for directories of different clusters."""
         if len({(one.identity.cluster_id, one.cluster_map.history) for one in remains}) > 1:
             whose = ", ".join(f"{one.identity.node} of {one.identity.cluster_id}" for one in remains)
@@ -101,8 +101,8 @@ class Salvage:
         self.header.sequence_offset = max((one.machine.sequences.offset for one in self._shards.values()), default=0)
         self.header.losses.extend(self._losses())
 
-    def _best(self, shard: Shard, remains: Sequence[Remains]) -> _Replayed | None:
-        logs: list[tuple[RaftLog, Remains]] = []
+    def _best(self, shard: Shard, remains: Sequence[SurvivingDataDir]) -> _Replayed | None:
+        logs: list[tuple[RaftLog, SurvivingDataDir]] = []
         for one in remains:
             try:
                 flushed = StateMachine.position(one.store.get(shard, META))
@@ -133,7 +133,7 @@ class Salvage:
             if (end := self._commits.get(txn)) is not None
         ]
         for one in self._shards.values():
-            yield from View(one.machine, one.table).slices(commits)
+            yield from ShardSnapshot(one.machine, one.table).slices(commits)
 
     def _losses(self) -> Iterator[str]:
         yield from self._troubles

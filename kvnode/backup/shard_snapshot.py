@@ -9,7 +9,7 @@ from operator import itemgetter
 from kvapi.v1.backup_pb2 import BackupChunk
 from kvapi.v1.cuts_pb2 import CutCommit
 from kvnode.protocol.two_phase_commit.messages import id_of, txn_of
-from kvnode.shard.evaluate import Effect, effects_of
+from kvnode.shard.evaluate import Write, effects_of
 from kvnode.shard.state import DATA, State
 from kvnode.shard.version import Version, decode_version, encode_version
 from kvnode.storage.memtable import Table
@@ -36,7 +36,7 @@ def append_slice(chunk: BackupChunk, part: BackupChunk) -> None:
         chunk.leases.extend([0] * len(part.keys))
 
 
-class View:
+class ShardSnapshot:
     """`table` is that of `state`."""
 
     def __init__(self, state: State, table: Table, prefix: bytes = b"") -> None:
@@ -107,7 +107,7 @@ class View:
         return max(1, version.expires - 1 - self._age_ms) if version.expires else 0
 
 
-def _row(effect: Effect, revision: int, hlc: int) -> bytes:
+def _row(effect: Write, revision: int, hlc: int) -> bytes:
     _, value, old, (expires, lease) = effect
     created, number = (old.create_revision, old.version + 1) if old and old.value is not None else (revision, 1)
     return encode_version(

@@ -27,7 +27,7 @@ class RequestId:
         self.started, self.is_plain = reader.fixed(4), reader.is_done
 
 
-class Request:
+class SimpleRequest:
     """A `PutRequest`, or a `GetRequest`, whose value is empty."""
 
     def __init__(self, key: bytes, value: bytes, consistency: int, session: bytes, request: RequestId | None = None) -> None:
@@ -35,50 +35,50 @@ class Request:
         self.consistency = consistency or STRONG
 
 
-class Command:
-    """A `Command` with a `put`."""
+class PutCommand:
+    """A `PutCommand` with a `put`."""
 
     def __init__(self, hlc: Hlc, key: bytes, value: bytes, request: RequestId | None, age_ms: int) -> None:
         self.hlc, self.key, self.value, self.request, self.age_ms = hlc, key, value, request, age_ms
 
 
-def put(message: bytes) -> Request | None:
+def decode_put(message: bytes) -> SimpleRequest | None:
     """A strong or an eventual one."""
     reader = protobuf.Reader(message)
-    read = Request(reader.blob(1), reader.blob(2), reader.number(3), reader.blob(9), _request_id(reader.nested(10)))
+    read = SimpleRequest(reader.blob(1), reader.blob(2), reader.number(3), reader.blob(9), _request_id(reader.nested(10)))
     return read if reader.is_done and read.consistency in (STRONG, EVENTUAL) and _is_plain(read.request) else None
 
 
-def get(message: bytes) -> Request | None:
+def decode_get(message: bytes) -> SimpleRequest | None:
     """A strong or an eventual one."""
     reader = protobuf.Reader(message)
-    read = Request(reader.blob(1), b"", reader.number(2), reader.blob(5))
+    read = SimpleRequest(reader.blob(1), b"", reader.number(2), reader.blob(5))
     return read if reader.is_done and read.consistency in (STRONG, EVENTUAL) else None
 
 
-def command(data: bytes) -> Command | None:
+def decode_command(data: bytes) -> PutCommand | None:
     """Of an entry."""
     reader = protobuf.Reader(data)
     hlc, operation = reader.fixed(1), reader.nested(3)
     if operation is None:
         return None
     inner = protobuf.Reader(operation)
-    read = Command(hlc, inner.blob(1), inner.blob(2), _request_id(reader.nested(15)), reader.number(21))
+    read = PutCommand(hlc, inner.blob(1), inner.blob(2), _request_id(reader.nested(15)), reader.number(21))
     return read if reader.is_done and inner.is_done and _is_plain(read.request) else None
 
 
-def encode_command(request: Request, hlc: Hlc, traceparent: str, age_ms: int) -> bytes:
+def encode_command(request: SimpleRequest, hlc: Hlc, traceparent: str, age_ms: int) -> bytes:
     """The entry of a strong put."""
     out, operation = BytesWriter(), BytesWriter()
-    protobuf.blob(operation, 1, request.key)
-    protobuf.blob(operation, 2, request.value)
+    protobuf.write_bytes(operation, 1, request.key)
+    protobuf.write_bytes(operation, 2, request.value)
     protobuf.fixed(out, 1, hlc)
-    protobuf.nested(out, 3, operation.getvalue())
+    protobuf.write_message(out, 3, operation.getvalue())
     if request.request is not None:
-        protobuf.nested(out, 15, request.request.encoded)
+        protobuf.write_message(out, 15, request.request.encoded)
     if traceparent:
-        protobuf.blob(out, 17, traceparent.encode())
-    protobuf.number(out, 21, age_ms)
+        protobuf.write_bytes(out, 17, traceparent.encode())
+    protobuf.write_varint(out, 21, age_ms)
     return out.getvalue()
 
 

@@ -24,7 +24,7 @@ def varint(out: BytesWriter, value: int) -> None:
     out.append(value)
 
 
-def number(out: BytesWriter, field: int, value: int, *, optional: bool = False) -> None:
+def write_varint(out: BytesWriter, field: int, value: int, *, optional: bool = False) -> None:
     """An unsigned number, an enum or a bool. A zero is left out, unless the field is `optional`."""
     if value or optional:
         varint(out, field << 3)
@@ -38,13 +38,13 @@ def fixed(out: BytesWriter, field: int, value: int) -> None:
         write_i64_le(out, signed(value))
 
 
-def blob(out: BytesWriter, field: int, value: bytes) -> None:
+def write_bytes(out: BytesWriter, field: int, value: bytes) -> None:
     """Bytes or an encoded string; empty ones are left out."""
     if len(value):
-        nested(out, field, value)
+        write_message(out, field, value)
 
 
-def nested(out: BytesWriter, field: int, message: bytes) -> None:
+def write_message(out: BytesWriter, field: int, message: bytes) -> None:
     """An encoded message."""
     varint(out, field << 3 | SIZED)
     varint(out, len(message))

@@ -16,14 +16,14 @@ from collections.abc import Callable
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.concurrency.wait_estimate import best_pace
+from kvnode.concurrency.wait_estimate import estimate_hold_time
 from kvnode.errors import Conflict, NoLeader, Overloaded
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT
 from kvnode.routing.context import RequestContext
-from kvnode.runtime.timeouts import wait_for_news
-from kvnode.runtime.waiters import deliver
+from kvnode.runtime.timeouts import wait_for_change
+from kvnode.runtime.waiters import resolve
 from kvnode.shard.replica import Replica
-from kvnode.shard.waiters import Waits
+from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Seconds, Shard
 
 TURN: Seconds = 0.5
@@ -33,7 +33,7 @@ WAIT: Seconds = 1.0
 that a leader is frozen."""
 
 
-class _Place:
+class _Waiter:
     """Of one transaction in a line."""
 
     __slots__ = ("future", "since", "transaction")
@@ -42,7 +42,7 @@ class _Place:
         self.transaction, self.since, self.future = transaction, since, future
 
 
-class _Line:
+class _KeyQueue:
     """Of one key."""
 
     __slots__ = ("began", "holder", "pace", "places", "shard", "timer")
@@ -53,16 +53,16 @@ class _Line:
         self.began: Seconds = 0.0
         self.pace: Seconds = 0.0
         """What a turn takes at best, by the latest ones."""
-        self.places: list[_Place] = []
+        self.places: list[_Waiter] = []
         self.timer: asyncio.TimerHandle | None = None
 
 
-class Turns:
+class ContentionQueue:
     """Of one node, for the keys that it leads."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, check_serving: Callable[[], None]) -> None:
         self._loop, self._check_serving = loop, check_serving
-        self._lines: dict[bytes, _Line] = {}
+        self._lines: dict[bytes, _KeyQueue] = {}
         self._held: dict[bytes, list[bytes]] = {}
         """Transaction -> the keys that it has a turn with."""
 
@@ -96,14 +96,14 @@ class Turns:
             context.timeline.enter(ADMISSION)
         elif turn.wait:
             if line is None:
-                line = self._lines[key] = _Line(replica.shard)
+                line = self._lines[key] = _KeyQueue(replica.shard)
                 self._begin(line, key, transaction)
             self.prolong(key, transaction)
 
-    async def _stand(self, line: _Line, replica: Replica, key: bytes, turn: kv_pb2.Turn, context: RequestContext) -> None:
+    async def _stand(self, line: _KeyQueue, replica: Replica, key: bytes, turn: kv_pb2.Turn, context: RequestContext) -> None:
         self._check_serving()
         now, shard = self._loop.time(), replica.shard
-        place = _Place(turn.transaction, now - turn.waited_ms / 1000, self._loop.create_future())
+        place = _Waiter(turn.transaction, now - turn.waited_ms / 1000, self._loop.create_future())
         before = 1 + sum(other.since <= place.since for other in line.places)
         within = turn.within_ms / 1000 if turn.within_ms else context.deadline - now
         limits.admit(len(line.places) + 1, limits.TURNS_PER_KEY_MAX, f"transactions stand in line for key {key!r}", shard=shard)
@@ -114,7 +114,7 @@ class Turns:
             raise error
         insort(line.places, place, key=lambda one: one.since)
         try:
-            await wait_for_news(place.future, min(context.deadline, now + WAIT), [replica.waits], Waits.for_leader)
+            await wait_for_change(place.future, min(context.deadline, now + WAIT), [replica.waits], ShardWaiters.for_leader)
         except BaseException:
             if line.holder == place.transaction:
                 self._next(line, key)
@@ -146,16 +146,16 @@ class Turns:
             if shard in (None, line.shard):
                 self._next(line, key)
 
-    def _begin(self, line: _Line, key: bytes, transaction: bytes) -> None:
+    def _begin(self, line: _KeyQueue, key: bytes, transaction: bytes) -> None:
         line.holder, line.began = transaction, self._loop.time()
         self._held.setdefault(transaction, []).append(key)
 
-    def _next(self, line: _Line, key: bytes) -> None:
+    def _next(self, line: _KeyQueue, key: bytes) -> None:
         """The turn is over."""
         if line.timer is not None:
             line.timer.cancel()
         took = self._loop.time() - line.began
-        line.pace = best_pace(line.pace, took)
+        line.pace = estimate_hold_time(line.pace, took)
         held = self._held.get(line.holder)
         if held is not None:
             held.remove(key)
@@ -167,4 +167,4 @@ class Turns:
         place = line.places.pop(0)
         self._begin(line, key, place.transaction)
         self.prolong(key, place.transaction)
-        deliver(place.future, None)
+        resolve(place.future, None)

@@ -16,16 +16,16 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
 from kvnode import limits
-from kvnode.concurrency.wait_estimate import best_pace
+from kvnode.concurrency.wait_estimate import estimate_hold_time
 from kvnode.errors import DeadlineExpired, NoLeader, Overloaded
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT, REPLY
 from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks, LockTable, wounded_by
 from kvnode.routing.context import RequestContext
-from kvnode.runtime.timeouts import wait_for_news
-from kvnode.runtime.waiters import deliver
+from kvnode.runtime.timeouts import wait_for_change
+from kvnode.runtime.waiters import resolve
 from kvnode.shard.replica import Replica
-from kvnode.shard.waiters import Waits
+from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Hlc, Index, Seconds, Shard, Txn
 
 WOUND_AFTER: Seconds = 0.05
@@ -63,7 +63,7 @@ class _Line:
         for waiter in self.queue.take_next(lambda wanted, me: not self.conflicts(wanted, me)):
             if waiter.me is not None:
                 self.claim(waiter.me, waiter.wanted)
-            deliver(waiter.token, None)
+            resolve(waiter.token, None)
         if len(self.queue):
             self.replica.waits.for_end(self)
 
@@ -78,10 +78,10 @@ class _Line:
     def set_exception(self, error: object, /) -> None:
         """Nothing will be given back here any more: each looks for itself."""
         for waiter in self.queue:
-            deliver(waiter.token, None)
+            resolve(waiter.token, None)
 
 
-class LockWaits:
+class LockWaitQueue:
     """Of one node, over all its shards."""
 
     def __init__(
@@ -105,7 +105,7 @@ class LockWaits:
     def on_decided(self, took: Seconds) -> None:
         """A transaction that this node coordinates took so long from its turn to its decision."""
         self.pace += PACE_WEIGHT * (took - self.pace)
-        self._best = best_pace(self._best, took)
+        self._best = estimate_hold_time(self._best, took)
 
     def check_time(self, replica: Replica, wanted: Locks, until: Seconds) -> None:
         """Raises `Overloaded`, with a time to come back, if those that come first will take longer."""
@@ -257,7 +257,7 @@ class LockWaits:
         replica.waits.for_end(line)
         line.wake()
         try:
-            await wait_for_news(future, until, [replica.waits], Waits.for_leader)
+            await wait_for_change(future, until, [replica.waits], ShardWaiters.for_leader)
         except BaseException:
             if waiter.is_next and me is not None:
                 self.give_back(replica, me)
@@ -269,7 +269,9 @@ class LockWaits:
     async def _until_release(self, replica: Replica, context: RequestContext) -> None:
         """Waits until a transaction has ended in the shard, its leader has changed, or the deadline has come."""
         with self._admitted(self._line(replica), context):
-            await wait_for_news(self._loop.create_future(), context.deadline, [replica.waits], Waits.for_end, Waits.for_leader)
+            await wait_for_change(
+                self._loop.create_future(), context.deadline, [replica.waits], ShardWaiters.for_end, ShardWaiters.for_leader
+            )
 
     @contextmanager
     def _admitted(self, line: _Line, context: RequestContext) -> Iterator[None]:

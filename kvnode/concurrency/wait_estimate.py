@@ -11,6 +11,6 @@ GROWTH = 1.1
 """How fast it follows when all take longer: twice the pace after some seven of them."""
 
 
-def best_pace(before: Seconds, took: Seconds) -> Seconds:
+def estimate_hold_time(before: Seconds, took: Seconds) -> Seconds:
     """The pace after one that took so long; `before` 0: there was none."""
     return min(took, before * GROWTH) if before else took

@@ -39,7 +39,7 @@ from kvnode.config.fields import (
     Name,
     Size,
 )
-from kvnode.config.sources import ConfigError, Contradictions, Layers, Tree, explain, read_layers
+from kvnode.config.sources import ConfigError, ConfigSources, ConflictingSettings, Tree, explain, read_layers
 from kvnode.config.validation import contradictions
 from kvnode.limits import ACKS_MAX, NODES_MAX, SHARDS_MAX
 
@@ -330,7 +330,7 @@ class Config(Section):
             object.__setattr__(self, "cluster", alone)
         found = contradictions(self)
         if found:
-            raise Contradictions(found)
+            raise ConflictingSettings(found)
         return self
 
     @classmethod
@@ -345,7 +345,7 @@ class Config(Section):
     @classmethod
     def load_with_origins(
         cls, path: Path | str | None, flags: Mapping[str, str], environ: Mapping[str, str], preset: str = ""
-    ) -> tuple[Config, Layers]:
+    ) -> tuple[Config, ConfigSources]:
         """As `load`, and with it where each value came from."""
         if preset and preset not in PRESETS:
             raise ConfigError([f"unknown preset {preset!r}; there are: {', '.join(PRESETS)}"])
@@ -397,7 +397,7 @@ class Config(Section):
             clock=Clock(max_clock_skew_ms=rng.choice((50, 500, 2000))),
         )
 
-    def to_toml(self, origins: Layers | None = None) -> str:
+    def to_toml(self, origins: ConfigSources | None = None) -> str:
         """The configuration as TOML that `load` reads back; with `origins` each value says where it came from."""
         lines: list[str] = []
         for section, values in self.model_dump(mode="json").items():

@@ -42,7 +42,7 @@ class ConfigError(Exception):
         super().__init__("\n".join(self.problems))
 
 
-class Contradictions(ValueError):
+class ConflictingSettings(ValueError):
     """Settings that are fine alone and not together: pairs of a setting's path and what is wrong with it."""
 
     def __init__(self, found: Sequence[tuple[str, str]]) -> None:
@@ -51,7 +51,7 @@ class Contradictions(ValueError):
 
 
 @dataclass(frozen=True)
-class Layers:
+class ConfigSources:
     """All layers merged, and for each setting's path the layer that had the last word."""
 
     tree: Tree
@@ -65,7 +65,7 @@ class Layers:
 
 def read_layers(
     model: type[BaseModel], preset: tuple[str, Tree], path: Path | None, flags: Mapping[str, str], environ: Mapping[str, str]
-) -> Layers:
+) -> ConfigSources:
     """Read and merge all layers for `model`, whose fields are the sections.
 
     `preset` is a name and its settings, ("", {}) for none. `flags` map a setting's path to its text. Raises ConfigError
@@ -83,22 +83,22 @@ def read_layers(
     ):
         _put(tree, setting, value, origin)
         origins[".".join(setting)] = origin
-    return Layers(tree, origins)
+    return ConfigSources(tree, origins)
 
 
-def explain(error: ValidationError, model: type[BaseModel], layers: Layers) -> ConfigError:
+def explain(error: ValidationError, model: type[BaseModel], layers: ConfigSources) -> ConfigError:
     """Say in a person's words what pydantic found, with the path and the origin of each offending value."""
     problems: list[str] = []
     for detail in error.errors():
         cause = detail.get("ctx", {}).get("error")
-        if isinstance(cause, Contradictions):
+        if isinstance(cause, ConflictingSettings):
             problems.extend(f"{path}: {message} (from {layers.origin(path)})" for path, message in cause.found)
         else:
             problems.append(_problem(detail, model, layers))
     return ConfigError(problems)
 
 
-def _problem(detail: ErrorDetails, model: type[BaseModel], layers: Layers) -> str:
+def _problem(detail: ErrorDetails, model: type[BaseModel], layers: ConfigSources) -> str:
     location = [str(part) for part in detail["loc"]]
     path = ".".join(location)
     if detail["type"] == "extra_forbidden":

@@ -11,7 +11,7 @@ from kvcommon.credentials import AUTHORITIES, CERTIFICATE, KEY, PLAIN, Credentia
 from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, GRPCIO_KEY_TYPES, describe_certificates, issuer_key_types
 from kvnode.config.settings import Config, ConfigError, Security
 from kvnode.doctor.finding import Finding, ok, problem, warning
-from kvnode.doctor.target import Subject, as_user
+from kvnode.doctor.target import Target, as_user
 from kvnode.security.tls import Tls, peer_credentials
 
 NAME = "certificates"
@@ -28,7 +28,7 @@ def credentials_of(config: Config) -> Credentials:
     return peer_credentials(credentials, security) if credentials.authorities else PLAIN
 
 
-def check_certificates(subject: Subject) -> list[Finding]:
+def check_certificates(subject: Target) -> list[Finding]:
     """Nothing where it has none. Forks where the service's user is somebody else: no threads yet."""
     config, directory = subject.config, subject.config.security.credentials
     if not directory:

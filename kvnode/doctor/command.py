@@ -18,16 +18,16 @@ from kvnode.doctor.certificates import check_certificates, credentials_of
 from kvnode.doctor.data_dir import check_contents
 from kvnode.doctor.dependencies import check_software
 from kvnode.doctor.filesystem import check_directory, check_file_system, check_space
-from kvnode.doctor.finding import Finding, Level, attempt, skipped
+from kvnode.doctor.finding import Finding, Severity, attempt, skipped
 from kvnode.doctor.fsync_latency import check_sync_time_bounded
 from kvnode.doctor.kernel_clock import check_kernel_clock
 from kvnode.doctor.membership import check_running, judge_reachability
 from kvnode.doctor.peers import cluster_of, is_member, judge_peers
 from kvnode.doctor.ports import check_ports, reachable
-from kvnode.doctor.probe import Answer, Silence, ask
+from kvnode.doctor.probe import ProbeFailure, ProbeResult, ask
 from kvnode.doctor.resources import check_files, check_memory
 from kvnode.doctor.settings import check_invalid, check_readable, check_settings
-from kvnode.doctor.target import Subject, look
+from kvnode.doctor.target import Target, look
 
 HEALTHY, PROBLEMS, INTERRUPTED = 0, 1, 130
 
@@ -52,7 +52,7 @@ def examine(load: Callable[[], Config], config_path: str, uid: int | None, outpu
     return _answer(findings, output, about, config.node.name)
 
 
-def check(subject: Subject) -> list[Finding]:
+def check(subject: Target) -> list[Finding]:
     """Everything there is to look at, in the order in which it is read best."""
     config = subject.config
     here = [
@@ -80,8 +80,8 @@ def check(subject: Subject) -> list[Finding]:
 
 
 async def _wait(
-    subject: Subject,
-) -> tuple[Answer | Silence, dict[str, Answer | Silence], list[Finding], list[Finding]]:
+    subject: Target,
+) -> tuple[ProbeResult | ProbeFailure, dict[str, ProbeResult | ProbeFailure], list[Finding], list[Finding]]:
     """What is said at the node's own port, and by the others; what to think of it; how fast the disk is. All at once."""
     config = subject.config
     asked = {**config.cluster.members, config.node.name: reachable(config.node.listen)}
@@ -113,4 +113,4 @@ def _answer(findings: list[Finding], output: str, about: dict[str, str], subject
         print(report.as_json(findings, **about))
     else:
         report.show(findings, subject, sys.stdout)
-    return PROBLEMS if any(finding.level is Level.PROBLEM for finding in findings) else HEALTHY
+    return PROBLEMS if any(finding.level is Severity.PROBLEM for finding in findings) else HEALTHY

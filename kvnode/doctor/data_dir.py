@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterable, Iterator
 
 from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warning
 from kvnode.doctor.membership import judge_addresses, judge_newcomer, judge_way_back, members_of
-from kvnode.doctor.probe import Answer
-from kvnode.doctor.target import Subject, holder
+from kvnode.doctor.probe import ProbeResult
+from kvnode.doctor.target import Target, holder
 from kvnode.errors import KvnodeError, UnknownFormat
 from kvnode.runtime.wal_replay import Recovered, replay
 from kvnode.shard.state import META
@@ -24,7 +24,7 @@ from kvnode.storage.directory import STORE_NAME
 from kvnode.storage.disk import DiskFailed, ReadOnlyDisk, RealDisk
 from kvnode.storage.records import Record
 from kvnode.storage.store import LmdbStore
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from kvnode.types import Seconds
 
 FORMAT, IDENTITY, LOG, STORE = "data format", "identity", "log", "store"
@@ -33,7 +33,7 @@ READ_MAX: Seconds = 2.0
 
 
 def check_contents(
-    subject: Subject, is_running: bool, cluster: Answer | None = None, clock: Callable[[], float] = time.monotonic
+    subject: Target, is_running: bool, cluster: ProbeResult | None = None, clock: Callable[[], float] = time.monotonic
 ) -> list[Finding]:
     """Format, identity, log and store of what is there; only the format while the node runs. Blocks for `READ_MAX`, about.
 
@@ -71,8 +71,8 @@ def check_format(disk: RealDisk, path: str) -> list[Finding]:
     return [ok(FORMAT, f"{mark.version}" + (f", written by kvnode {mark.release}" if mark.release else ""))]
 
 
-def _check_log(subject: Subject, disk: ReadOnlyDisk, clock: Callable[[], float], cluster: Answer | None) -> list[Finding]:
-    log = Log(disk, subject.config.storage.segment_size_bytes)
+def _check_log(subject: Target, disk: ReadOnlyDisk, clock: Callable[[], float], cluster: ProbeResult | None) -> list[Finding]:
+    log = Wal(disk, subject.config.storage.segment_size_bytes)
     budget = _Budget(log.recover(), clock)
     try:
         recovered = replay(budget)
@@ -108,7 +108,7 @@ class _Budget:
         self.exhausted = True
 
 
-def _check_identity(subject: Subject, recovered: Recovered) -> list[Finding]:
+def _check_identity(subject: Target, recovered: Recovered) -> list[Finding]:
     config, identity = subject.config, recovered.identity
     if identity is None:
         return [skipped(IDENTITY, "what was read of the log does not say whose it is")]
@@ -122,7 +122,7 @@ def _check_identity(subject: Subject, recovered: Recovered) -> list[Finding]:
     return [ok(IDENTITY, f"node {identity.node} of cluster {identity.cluster_id}, incarnation {identity.incarnation}")]
 
 
-def _judge_log(subject: Subject, log: Log, recovered: Recovered, is_whole: bool) -> list[Finding]:
+def _judge_log(subject: Target, log: Wal, recovered: Recovered, is_whole: bool) -> list[Finding]:
     size = size_text(log.size_bytes)
     if not is_whole:
         return [ok(LOG, f"{recovered.records} records, the first {size}, are whole; the rest was not read, for want of time")]
@@ -136,7 +136,7 @@ def _judge_log(subject: Subject, log: Log, recovered: Recovered, is_whole: bool)
         return [whole, problem(STORE, found, advice)]
 
 
-def _check_store(subject: Subject, recovered: Recovered) -> Finding:
+def _check_store(subject: Target, recovered: Recovered) -> Finding:
     """Whether each shard's log continues what the store holds. Raises Corrupt."""
     store = LmdbStore(os.path.join(subject.path, STORE_NAME), subject.config.storage.store_size_bytes_max, is_read_only=True)
     try:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from kvnode.config.fields import GIB
 from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warning
-from kvnode.doctor.target import Subject, as_user
+from kvnode.doctor.target import Target, as_user
 from kvnode.storage.capacity import capacity_of
 from kvnode.storage.directory import STORE_NAME, obstacle, user_name
 from kvnode.storage.disk import BALLAST_NAME, DiskUsage, RealDisk
@@ -47,7 +47,7 @@ _OF_A_NETWORK = (
 # ---- the directory ----------------------------------------------------------------------------------------------------
 
 
-def check_directory(subject: Subject) -> list[Finding]:
+def check_directory(subject: Target) -> list[Finding]:
     """Whether the service's user can use the data directory, or make it. Forks where that is somebody else: no threads yet."""
     path = subject.path
     if not os.path.lexists(path):
@@ -68,7 +68,7 @@ def check_directory(subject: Subject) -> list[Finding]:
     return [ok(DIRECTORY, f"{path} {users}, {use}")]
 
 
-def _missing(subject: Subject) -> Finding:
+def _missing(subject: Target) -> Finding:
     path, above = subject.path, existing(subject.path)
     what = f"{path} is not there yet; the first start makes it"
     know = "If this node has run before, its file system is not mounted: do not start it before it is"
@@ -91,7 +91,7 @@ def existing(path: str) -> str:
 # ---- space ------------------------------------------------------------------------------------------------------------
 
 
-def check_space(subject: Subject) -> list[Finding]:
+def check_space(subject: Target) -> list[Finding]:
     """Free space against what the node needs to go on: its ballast and the next segments; the quota; inodes."""
     storage, path = subject.config.storage, existing(subject.path)
     try:
@@ -131,7 +131,7 @@ def check_space(subject: Subject) -> list[Finding]:
     return [ok(SPACE, what)]
 
 
-def _usage(subject: Subject) -> DiskUsage:
+def _usage(subject: Target) -> DiskUsage:
     disk = RealDisk(subject.path, subject.config.storage.quota_bytes)
     try:
         return disk.usage()
@@ -139,7 +139,7 @@ def _usage(subject: Subject) -> DiskUsage:
         disk.close_all()
 
 
-def _used_and_needed(subject: Subject) -> tuple[int, int]:
+def _used_and_needed(subject: Target) -> tuple[int, int]:
     storage = subject.config.storage
     if not os.path.isdir(subject.path):
         return 0, storage.ballast_size_bytes + 2 * storage.segment_size_bytes
@@ -163,7 +163,7 @@ class Mount(NamedTuple):
     """Of the mount and of the file system."""
 
 
-def check_file_system(subject: Subject, mounts: Path = Path("/proc/self/mountinfo")) -> list[Finding]:
+def check_file_system(subject: Target, mounts: Path = Path("/proc/self/mountinfo")) -> list[Finding]:
     """Whether what lies there stays there, and whether a sync means what it says."""
     try:
         mount = find_mount(mounts.read_text(), os.path.realpath(existing(subject.path)))

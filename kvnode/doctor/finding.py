@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 
-class Level(StrEnum):
+class Severity(StrEnum):
     """How it is."""
 
     OK = "ok"
@@ -26,29 +26,29 @@ class Finding(NamedTuple):
     """One thing that was looked at. `advice`: a sentence, or empty."""
 
     name: str
-    level: Level
+    level: Severity
     found: str
     advice: str = ""
 
 
 def ok(name: str, found: str, advice: str = "") -> Finding:
     """All is well; `advice` may say what to know about it."""
-    return Finding(name, Level.OK, found, advice)
+    return Finding(name, Severity.OK, found, advice)
 
 
 def warning(name: str, found: str, advice: str) -> Finding:
     """It works, but see to it."""
-    return Finding(name, Level.WARNING, found, advice)
+    return Finding(name, Severity.WARNING, found, advice)
 
 
 def problem(name: str, found: str, advice: str) -> Finding:
     """It does not work."""
-    return Finding(name, Level.PROBLEM, found, advice)
+    return Finding(name, Severity.PROBLEM, found, advice)
 
 
 def skipped(name: str, found: str, advice: str = "") -> Finding:
     """Nobody knows, because of what was found."""
-    return Finding(name, Level.SKIPPED, found, advice)
+    return Finding(name, Severity.SKIPPED, found, advice)
 
 
 def attempt(name: str, run: Callable[..., list[Finding]], *arguments: object) -> list[Finding]:

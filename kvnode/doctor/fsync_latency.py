@@ -16,7 +16,7 @@ from concurrent.futures import Future
 from kvcommon.histogram import rank
 from kvnode.doctor.filesystem import existing
 from kvnode.doctor.finding import Finding, attempt, ok, problem, skipped, warning
-from kvnode.doctor.target import Subject
+from kvnode.doctor.target import Target
 from kvnode.types import Seconds
 
 NAME = "sync latency"
@@ -36,7 +36,7 @@ BIG_ENOUGH = 20
 """Of so few syncs a 99th percentile is the slowest; of fewer it says nothing."""
 
 
-def check_sync_time(subject: Subject) -> list[Finding]:
+def check_sync_time(subject: Target) -> list[Finding]:
     """Write and sync a probe file in the data directory, or where it will be. Blocks for `PROBE_MAX` at most, and one sync."""
     where = existing(subject.path)
     try:
@@ -45,7 +45,7 @@ def check_sync_time(subject: Subject) -> list[Finding]:
         return [skipped(NAME, f"cannot write a probe file in {where}: {error.strerror}", subject.who_may_look)]
 
 
-async def check_sync_time_bounded(subject: Subject) -> list[Finding]:
+async def check_sync_time_bounded(subject: Target) -> list[Finding]:
     """The same on a thread of its own, which is left behind if the disk hangs."""
     outcome: Future[list[Finding]] = Future()
 

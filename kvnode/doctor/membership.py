@@ -10,30 +10,30 @@ from collections.abc import Mapping
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, problem, warning
 from kvnode.doctor.peers import is_member
-from kvnode.doctor.probe import Answer, Silence
-from kvnode.doctor.target import Subject
-from kvnode.membership.reconcile import never_asked
+from kvnode.doctor.probe import ProbeFailure, ProbeResult
+from kvnode.doctor.target import Target
+from kvnode.membership.reconcile import unconfigured_peers
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
 
 MEMBERSHIP = "membership"
 ADDRESSES = "addresses"
 
 
-def check_running(subject: Subject, own: Answer | Silence, cluster: Answer | None) -> list[Finding]:
+def check_running(subject: Target, own: ProbeResult | ProbeFailure, cluster: ProbeResult | None) -> list[Finding]:
     """Of a node that runs, by what is said at its port, `own`; of one that does not its data directory tells."""
     config = subject.config
-    if isinstance(own, Answer) and is_member(config, config.node.name, own):
+    if isinstance(own, ProbeResult) and is_member(config, config.node.name, own):
         if own.split_restore:
             found, _, repair = own.split_restore.partition(". ")
             return [problem(MEMBERSHIP, found, repair)]
         return [*judge_way_back(config, own.members), *judge_addresses(config, (cluster or own).members)]
     findings = judge_addresses(config, cluster.members) if cluster is not None else []
-    if isinstance(own, Silence) and own.is_new and subject.pid:
+    if isinstance(own, ProbeFailure) and own.is_new and subject.pid:
         findings += judge_newcomer(config, cluster)
     return findings
 
 
-def judge_newcomer(config: Config, cluster: Answer | None) -> list[Finding]:
+def judge_newcomer(config: Config, cluster: ProbeResult | None) -> list[Finding]:
     """What `cluster`, the word of one of its nodes, means for this one, whose data directory is empty; None: nobody answers."""
     me, address = config.node.name, config.node.advertise
     if cluster is None or me in cluster.invited:
@@ -47,7 +47,7 @@ def judge_newcomer(config: Config, cluster: Answer | None) -> list[Finding]:
 
 def judge_way_back(config: Config, members: Mapping[str, str]) -> list[Finding]:
     """Whether this node, a member beside these, would ask any of them if its disk were lost."""
-    me, others = config.node.name, never_asked(config, members)
+    me, others = config.node.name, unconfigured_peers(config, members)
     if not others:
         return []
     found = (
@@ -73,11 +73,11 @@ def judge_addresses(config: Config, members: Mapping[str, str]) -> list[Finding]
     return findings
 
 
-def judge_reachability(config: Config, answers: Mapping[str, Answer | Silence]) -> list[Finding]:
+def judge_reachability(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> list[Finding]:
     """Report the nodes that run but cannot be called, according to the answers of this node and its peers, by name."""
     callers: dict[tuple[str, str], list[str]] = {}
     for name, answer in answers.items():
-        if isinstance(answer, Answer) and is_member(config, name, answer):
+        if isinstance(answer, ProbeResult) and is_member(config, name, answer):
             for peer in answer.unreachable:
                 callers.setdefault(peer, []).append(name)
     return [

@@ -14,12 +14,12 @@ from kvnode import __version__
 from kvnode.config.settings import Config
 from kvnode.doctor.certificates import credentials_of
 from kvnode.doctor.finding import Finding, ok, problem, skipped, warning
-from kvnode.doctor.probe import Answer, Silence, ask
+from kvnode.doctor.probe import ProbeFailure, ProbeResult, ask
 
 CLOCKS = "clocks of peers"
 
 
-def judge_peers(config: Config, answers: Mapping[str, Answer | Silence]) -> list[Finding]:
+def judge_peers(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> list[Finding]:
     """What the peers' answers, by configured name, say about reaching them and about the time."""
     if not answers:
         return [skipped("peers", "cluster.members names nobody else")]
@@ -30,18 +30,20 @@ def judge_peers(config: Config, answers: Mapping[str, Answer | Silence]) -> list
         else judge_peer(config, name, answer)
         for name, answer in answers.items()
     ]
-    told = {name: answer for name, answer in answers.items() if isinstance(answer, Answer) and is_member(config, name, answer)}
+    told = {
+        name: answer for name, answer in answers.items() if isinstance(answer, ProbeResult) and is_member(config, name, answer)
+    }
     return [*findings, judge_clocks(config.clock.max_clock_skew_ms, told)]
 
 
-def cluster_of(config: Config, answers: Mapping[str, Answer | Silence]) -> Answer | None:
+def cluster_of(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> ProbeResult | None:
     """The word of one of its nodes, by configured name, about the configured cluster; None: none of them answers."""
-    return next((one for name, one in answers.items() if isinstance(one, Answer) and is_member(config, name, one)), None)
+    return next((one for name, one in answers.items() if isinstance(one, ProbeResult) and is_member(config, name, one)), None)
 
 
-def is_member(config: Config, name: str, answer: Answer | Silence) -> bool:
+def is_member(config: Config, name: str, answer: ProbeResult | ProbeFailure) -> bool:
     """Whether it is the member `name` of the configured cluster who answers."""
-    return isinstance(answer, Answer) and (answer.cluster_id, answer.name) == (config.cluster.id, name)
+    return isinstance(answer, ProbeResult) and (answer.cluster_id, answer.name) == (config.cluster.id, name)
 
 
 def running_peers(config: Config) -> list[str]:
@@ -49,17 +51,17 @@ def running_peers(config: Config) -> list[str]:
     others = {name: address for name, address in config.cluster.members.items() if name != config.node.name}
     credentials = credentials_of(config)
 
-    async def ask_all() -> list[Answer | Silence]:
+    async def ask_all() -> list[ProbeResult | ProbeFailure]:
         return await asyncio.gather(*(ask(one, config.node.transport, credentials=credentials) for one in others.values()))
 
     return [name for name, answer in zip(others, asyncio.run(ask_all()), strict=True) if is_member(config, name, answer)]
 
 
-def judge_peer(config: Config, name: str, answer: Answer | Silence) -> Finding:
+def judge_peer(config: Config, name: str, answer: ProbeResult | ProbeFailure) -> Finding:
     """Whether `answer` is that of the member `name`."""
     address = config.cluster.members[name]
     title, where = f"peer {name}", f"{address}: "
-    if isinstance(answer, Silence):
+    if isinstance(answer, ProbeFailure):
         if answer.is_new:
             return ok(title, where + answer.reason)
         if answer.advice:
@@ -85,7 +87,7 @@ def judge_peer(config: Config, name: str, answer: Answer | Silence) -> Finding:
     return ok(title, what)
 
 
-def judge_clocks(max_clock_skew_ms: int, answers: Mapping[str, Answer]) -> Finding:
+def judge_clocks(max_clock_skew_ms: int, answers: Mapping[str, ProbeResult]) -> Finding:
     """Whether the peers' clocks are near enough to this one's; what a round trip leaves open counts for them."""
     if not answers:
         return skipped(CLOCKS, "no peer answers")

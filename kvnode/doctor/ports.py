@@ -19,8 +19,8 @@ from kvcommon.addresses import as_target
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, ok, problem, warning
 from kvnode.doctor.peers import is_member
-from kvnode.doctor.probe import Answer, Silence
-from kvnode.doctor.target import Subject
+from kvnode.doctor.probe import ProbeFailure, ProbeResult
+from kvnode.doctor.target import Target
 from kvnode.types import Seconds
 from kvwire.core import addresses
 
@@ -31,7 +31,7 @@ _LISTENS = "0A"
 """A socket's state in /proc/net/tcp (include/net/tcp_states.h)."""
 
 
-async def check_ports(subject: Subject, answer: Answer | Silence) -> list[Finding]:
+async def check_ports(subject: Target, answer: ProbeResult | ProbeFailure) -> list[Finding]:
     """`node.listen`, where `answer` is what is said now, and `metrics.listen` where it is set."""
     findings = [check_port(subject, answer)]
     if subject.config.metrics.listen:
@@ -39,7 +39,7 @@ async def check_ports(subject: Subject, answer: Answer | Silence) -> list[Findin
     return findings
 
 
-def check_port(subject: Subject, answer: Answer | Silence) -> Finding:
+def check_port(subject: Target, answer: ProbeResult | ProbeFailure) -> Finding:
     """Whether the node can listen on its port, or does; `answer` is what is said there."""
     listen = subject.config.node.listen
     error = bind(listen)
@@ -52,25 +52,25 @@ def check_port(subject: Subject, answer: Answer | Silence) -> Finding:
         return _free(subject, PORT, listen, "node.listen")
     if error.errno != errno.EADDRINUSE:
         return _unusable(PORT, listen, "node.listen", error)
-    if subject.pid and isinstance(answer, Silence) and answer.is_new:
+    if subject.pid and isinstance(answer, ProbeFailure) and answer.is_new:
         return ok(PORT, f"{listen} is this node's, which serves nothing yet")
     return judge_holder(subject.config, answer, holder_of_port(listen))
 
 
-def judge_holder(config: Config, answer: Answer | Silence, process: str) -> Finding:
+def judge_holder(config: Config, answer: ProbeResult | ProbeFailure, process: str) -> Finding:
     """Who has the node's port, from what is said there; `process` may name who listens."""
     listen, by = config.node.listen, f" by {process}" if process else ""
     advice = "Stop it, or give this node another port, if no cluster knows it yet (node.listen, cluster.members)"
-    if isinstance(answer, Silence) and answer.advice:
+    if isinstance(answer, ProbeFailure) and answer.advice:
         return problem(PORT, f"{listen} is taken{by}, and {answer.reason}", answer.advice)
-    if isinstance(answer, Silence):
+    if isinstance(answer, ProbeFailure):
         return problem(PORT, f"{listen} is taken{by}, and no kvnode answers there: {answer.reason}", advice)
     if not is_member(config, config.node.name, answer):
         return problem(PORT, f"{listen} is taken{by}: node {answer.name} of cluster {answer.cluster_id}", advice)
     return ok(PORT, f"{listen} is this node's: kvnode {answer.version}, up for {_duration(answer.uptime)}")
 
 
-async def _check_metrics_port(subject: Subject) -> Finding:
+async def _check_metrics_port(subject: Target) -> Finding:
     listen = subject.config.metrics.listen
     if listen.endswith(":0"):
         return ok(METRICS_PORT, f"{listen}: any that is free; the log says which")
@@ -87,7 +87,7 @@ async def _check_metrics_port(subject: Subject) -> Finding:
     return problem(METRICS_PORT, f"{listen} is taken{who}", "Stop it, or set metrics.listen to another port")
 
 
-def _free(subject: Subject, name: str, listen: str, setting: str) -> Finding:
+def _free(subject: Target, name: str, listen: str, setting: str) -> Finding:
     port, lowest = int(listen.rpartition(":")[2]), _lowest_unprivileged()
     if port < lowest and subject.uid != 0:
         found = f"{listen} is free, but below {lowest}: only root may listen there, and the node runs as {subject.user}"

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from kvnode.config.settings import Config, ConfigError
 from kvnode.doctor.data_dir import check_contents
 from kvnode.doctor.filesystem import existing
-from kvnode.doctor.finding import Level
+from kvnode.doctor.finding import Severity
 from kvnode.doctor.ports import bind
-from kvnode.doctor.target import Subject, as_user, look
+from kvnode.doctor.target import Target, as_user, look
 from kvnode.process.cert_reloader import load_tls
 from kvnode.process.startup_errors import cannot_listen
 from kvnode.storage.directory import obstacle
@@ -42,7 +42,7 @@ def check_host(config: Config, *, with_certificates: bool) -> None:
         raise ConfigError(problems)
 
 
-def _data_directory_problems(subject: Subject) -> Iterator[str]:
+def _data_directory_problems(subject: Target) -> Iterator[str]:
     path = subject.path
     if not os.path.lexists(path):
         parent = existing(path)
@@ -55,11 +55,11 @@ def _data_directory_problems(subject: Subject) -> Iterator[str]:
         yield problem
     else:
         for finding in check_contents(subject, is_running=bool(subject.pid)):
-            if finding.level is Level.PROBLEM:
+            if finding.level is Severity.PROBLEM:
                 yield f"{finding.found}. {finding.advice}"
 
 
-def _address_problems(subject: Subject) -> Iterator[str]:
+def _address_problems(subject: Target) -> Iterator[str]:
     config = subject.config
     for setting, address in (("node.listen", config.node.listen), ("metrics.listen", config.metrics.listen)):
         error = bind(address) if address else None
@@ -68,7 +68,7 @@ def _address_problems(subject: Subject) -> Iterator[str]:
             yield str(cannot_listen(address, setting, error))
 
 
-def _span_file_problems(subject: Subject) -> Iterator[str]:
+def _span_file_problems(subject: Target) -> Iterator[str]:
     if not subject.config.tracing.file:
         return
     file = os.path.abspath(subject.config.tracing.file)

@@ -37,7 +37,7 @@ OPTIONS = [
 ]
 
 
-class Answer(NamedTuple):
+class ProbeResult(NamedTuple):
     """What a kvnode says about itself."""
 
     cluster_id: str
@@ -60,7 +60,7 @@ class Answer(NamedTuple):
     """The node's report that another cluster has the same id, with the repair."""
 
 
-class Silence(NamedTuple):
+class ProbeFailure(NamedTuple):
     """Why there is no answer. `is_refused`: the host is there, and nothing listens; `is_other`: something else does;
     `is_new`: a kvnode does, and belongs to no cluster yet. `advice` is set if TLS or the node rejected the credentials."""
 
@@ -73,7 +73,7 @@ class Silence(NamedTuple):
 
 async def ask(
     address: str, transport: str, wall: Callable[[], Seconds] = time.time, credentials: Credentials = PLAIN
-) -> Answer | Silence:
+) -> ProbeResult | ProbeFailure:
     """Who is at "host:port"."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]")
@@ -89,24 +89,24 @@ async def ask(
             )
             return await _ask_node(address, transport, wall, credentials)
     except TimeoutError:
-        return Silence(f"{step} within {ASK_MAX:.0f} s", is_other=step.startswith("connected"))
+        return ProbeFailure(f"{step} within {ASK_MAX:.0f} s", is_other=step.startswith("connected"))
     except ConnectionRefusedError:
-        return Silence("refuses connections: nothing listens there", is_refused=True)
+        return ProbeFailure("refuses connections: nothing listens there", is_refused=True)
     except grpc.RpcError as error:
         refusal = from_rpc_error(error)
         if isinstance(refusal, NotAMember):
-            return Silence(refusal.message[:WORDS_MAX], is_new=True)
+            return ProbeFailure(refusal.message[:WORDS_MAX], is_new=True)
         if isinstance(refusal, PermissionDenied | Unauthenticated):
             advice = "Check security.credentials, and run the doctor as a user who can read that directory"
-            return Silence(f"a kvnode answers, but denies access: {refusal.message[:WORDS_MAX]}", advice=advice)
+            return ProbeFailure(f"a kvnode answers, but denies access: {refusal.message[:WORDS_MAX]}", advice=advice)
         if refusal is None and (problem := explain_tls_failure(error.details() or "", credentials)):
-            return Silence(f"TLS fails: {problem.cause}", advice=problem.advice[0].upper() + problem.advice[1:])
-        return Silence(f"{step} ({_in_words(error)})", is_other=True)
+            return ProbeFailure(f"TLS fails: {problem.cause}", advice=problem.advice[0].upper() + problem.advice[1:])
+        return ProbeFailure(f"{step} ({_in_words(error)})", is_other=True)
     except OSError as error:
-        return Silence(f"{step}: {error.strerror or error}")
+        return ProbeFailure(f"{step}: {error.strerror or error}")
 
 
-async def _ask_node(address: str, transport: str, wall: Callable[[], Seconds], credentials: Credentials) -> Answer:
+async def _ask_node(address: str, transport: str, wall: Callable[[], Seconds], credentials: Credentials) -> ProbeResult:
     async with async_channel(transport, address, OPTIONS, credentials) as channel:
         stub = cluster_pb2_grpc.ClusterStub(channel)
         topology: cluster_pb2.TopologyResponse = await stub.Topology(cluster_pb2.TopologyRequest())
@@ -117,7 +117,7 @@ async def _ask_node(address: str, transport: str, wall: Callable[[], Seconds], c
         received = wall()
     # (Those that only wait to be taken in are on the list, too: they have a data directory, and wait.)
     members = [one for one in known.nodes if one.plan != REMOVE and not (one.waits_for and one.member.uid)]
-    return Answer(
+    return ProbeResult(
         topology.cluster_id[:TEXT_MAX],
         node_of(status.node.name)[:TEXT_MAX],
         status.version[:TEXT_MAX],

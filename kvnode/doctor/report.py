@@ -13,9 +13,9 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import TextIO
 
-from kvnode.doctor.finding import Finding, Level
+from kvnode.doctor.finding import Finding, Severity
 
-_COLOURS = {Level.OK: "32", Level.WARNING: "33", Level.PROBLEM: "31", Level.SKIPPED: "2"}
+_COLOURS = {Severity.OK: "32", Severity.WARNING: "33", Severity.PROBLEM: "31", Severity.SKIPPED: "2"}
 WIDTH_MIN = 60
 
 
@@ -29,7 +29,7 @@ def show(findings: Sequence[Finding], subject: str, output: TextIO) -> None:
 def lines(findings: Sequence[Finding], subject: str, width: int = 0, is_coloured: bool = False) -> Iterator[str]:
     """The report, line by line; `width` 0: nothing is wrapped."""
     names = max(len(finding.name) for finding in findings)
-    levels = max(len(level) for level in Level)
+    levels = max(len(level) for level in Severity)
     indent = " " * (levels + 2 + names + 2)
     for finding in findings:
         level = finding.level.ljust(levels)
@@ -47,18 +47,18 @@ def lines(findings: Sequence[Finding], subject: str, width: int = 0, is_coloured
 def summary(findings: Sequence[Finding], subject: str) -> str:
     """One line: "n1: 1 problem, 2 warnings, 12 ok"."""
     counts = Counter(finding.level for finding in findings)
-    words = {Level.PROBLEM: ("problem", "problems"), Level.WARNING: ("warning", "warnings")}
+    words = {Severity.PROBLEM: ("problem", "problems"), Severity.WARNING: ("warning", "warnings")}
     parts = [f"{counts[level]} {forms[counts[level] != 1]}" for level, forms in words.items()]
-    parts.append(f"{counts[Level.OK]} ok")
-    if counts[Level.SKIPPED]:
-        parts.append(f"{counts[Level.SKIPPED]} skipped")
+    parts.append(f"{counts[Severity.OK]} ok")
+    if counts[Severity.SKIPPED]:
+        parts.append(f"{counts[Severity.SKIPPED]} skipped")
     return f"{subject}: {', '.join(parts)}"
 
 
 def as_json(findings: Sequence[Finding], **about: str) -> str:
     """One object: `about`, the counts, and all findings in order."""
     counts = Counter(finding.level for finding in findings)
-    totals = {"problems": counts[Level.PROBLEM], "warnings": counts[Level.WARNING]}
+    totals = {"problems": counts[Severity.PROBLEM], "warnings": counts[Severity.WARNING]}
     return json.dumps({**about, **totals, "findings": [finding._asdict() for finding in findings]}, indent=2)
 
 

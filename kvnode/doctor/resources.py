@@ -16,7 +16,7 @@ from kvnode import limits
 from kvnode.config.fields import MIB
 from kvnode.config.settings import Config
 from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warning
-from kvnode.doctor.target import Subject
+from kvnode.doctor.target import Target
 from kvnode.routing.shard_map import make_shard_map
 
 FILES, MEMORY = "open files", "memory"
@@ -38,7 +38,7 @@ def files_needed(config: Config) -> tuple[int, int]:
     return least, least + kvwire.core.limits.CONNECTIONS_MAX + scrapers
 
 
-def check_files(subject: Subject, proc: Path = Path("/proc")) -> list[Finding]:
+def check_files(subject: Target, proc: Path = Path("/proc")) -> list[Finding]:
     """The limit of open files against what the node may need."""
     limit, whose = None, "in this shell; a service has its own, LimitNOFILE="
     if subject.pid:
@@ -83,7 +83,7 @@ def memory_needed(config: Config) -> tuple[int, int]:
     return least, least + shards * limits.LOG_TAIL_SIZE_BYTES_MAX + limits.PROPOSED_SIZE_BYTES_MAX
 
 
-def check_memory(subject: Subject, proc: Path = Path("/proc"), cgroups: Path = Path("/sys/fs/cgroup")) -> list[Finding]:
+def check_memory(subject: Target, proc: Path = Path("/proc"), cgroups: Path = Path("/sys/fs/cgroup")) -> list[Finding]:
     """What is available, here and in the control group, against what the node may need; what it has already counts, too."""
     least, most = memory_needed(subject.config)
     try:

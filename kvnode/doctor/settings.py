@@ -13,7 +13,7 @@ from kvcommon.addresses import is_loopback
 from kvnode.config.settings import Config
 from kvnode.config.sources import ConfigError
 from kvnode.doctor.finding import Finding, ok, problem, warning
-from kvnode.doctor.target import Subject, as_user
+from kvnode.doctor.target import Target, as_user
 
 NAME = "configuration"
 _WILDCARDS = ("0.0.0.0", "[::]")
@@ -33,7 +33,7 @@ def check_settings(config: Config, source: str) -> list[Finding]:
     return [summary, *_redundancy(config), *_addresses(config), *_switches(config)]
 
 
-def check_readable(subject: Subject) -> list[Finding]:
+def check_readable(subject: Target) -> list[Finding]:
     """Whether the service's user can read the file. Forks where that is somebody else: no threads yet."""
     path = subject.config_path
     if not path or as_user(subject.uid, lambda: "yes" if os.access(path, os.R_OK) else "no") in ("yes", None):

@@ -20,7 +20,7 @@ SERVICE_USER = "kvnode"
 
 
 @dataclass(frozen=True, slots=True)
-class Subject:
+class Target:
     """One node on this host. `uid`: whom it runs as; `pid`: the process that has its data directory, 0 if none has."""
 
     config: Config
@@ -45,7 +45,7 @@ class Subject:
         return "Run the doctor as root" + (f" or as {self.user}" if self.uid else "")
 
 
-def look(config: Config, config_path: str, uid: int | None = None, locks: Path = Path("/proc/locks")) -> Subject:
+def look(config: Config, config_path: str, uid: int | None = None, locks: Path = Path("/proc/locks")) -> Target:
     """What can be known from here. `uid`: the service's user where the caller knows it."""
     path = os.path.abspath(config.node.data_dir)
     pid = holder(path, locks)
@@ -53,7 +53,7 @@ def look(config: Config, config_path: str, uid: int | None = None, locks: Path =
         uid = _owner(f"/proc/{pid}") if pid else None
     if uid is None:
         uid = _owner(path)
-    return Subject(config, config_path, path, _expected_uid() if uid is None else uid, pid)
+    return Target(config, config_path, path, _expected_uid() if uid is None else uid, pid)
 
 
 def holder(path: str, locks: Path = Path("/proc/locks")) -> int:

@@ -14,7 +14,7 @@ from kvnode.storage.disk import Disk, DiskFailed, DiskUsage, OutOfSpace
 from kvnode.types import Seconds
 
 
-class DiskTrouble(NamedTuple):
+class DiskFaults(NamedTuple):
     """All injected faults together."""
 
     delay: Seconds = 0.0
@@ -27,11 +27,11 @@ class FaultyDisk:
 
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
-        self._trouble = DiskTrouble()
+        self._trouble = DiskFaults()
         self._changed = threading.Condition()
         self._failed = ""
 
-    def set(self, trouble: DiskTrouble) -> None:
+    def set(self, trouble: DiskFaults) -> None:
         """From now on the disk is so. What is delayed goes on as soon as the new delay is over."""
         with self._changed:
             self._trouble = trouble

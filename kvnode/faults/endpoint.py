@@ -12,7 +12,7 @@ from typing import Any
 
 from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode.errors import Unavailable
-from kvnode.faults.links import GIVEN_UP_AFTER, IN, ORDERED, Lanes, Links
+from kvnode.faults.links import GIVEN_UP_AFTER, IN, ORDERED, Links, OrderedDelays
 from kvnode.peer.transport import PeerEndpoint
 
 
@@ -21,7 +21,7 @@ class FaultyEndpoint:
 
     def __init__(self, endpoint: PeerEndpoint, links: Links) -> None:
         self._endpoint, self._links = endpoint, links
-        self._lanes = Lanes(links.loop)
+        self._lanes = OrderedDelays(links.loop)
 
     async def handle(self, request: Any) -> Any:
         """See `Endpoint.handle`."""

@@ -18,12 +18,12 @@ from kvapi.v1 import fault_pb2
 from kvnode import limits
 from kvnode.errors import InvalidRequest, Overloaded
 from kvnode.faults.clock import ClockError, FaultyClock
-from kvnode.faults.disk import DiskTrouble, FaultyDisk
+from kvnode.faults.disk import DiskFaults, FaultyDisk
 from kvnode.faults.endpoint import FaultyEndpoint
 from kvnode.faults.links import Links
 from kvnode.faults.transport import FaultyTransport
 from kvnode.faults.validation import DURATION_MS_DEFAULT, check
-from kvnode.node import Ports
+from kvnode.node import Environment
 from kvnode.peer.transport import PeerEndpoint
 from kvnode.types import NodeName, Seconds
 
@@ -49,7 +49,7 @@ class _Active:
 class Injector:
     """One node's faults."""
 
-    def __init__(self, me: NodeName, ports: Ports) -> None:
+    def __init__(self, me: NodeName, ports: Environment) -> None:
         """`ports` are the real ones; the node gets `self.ports`, and its peers `endpoint`."""
         self._me, self._loop = me, ports.loop
         self.peers: Callable[[], Collection[NodeName]] = tuple
@@ -113,7 +113,7 @@ class Injector:
         self._links.set({active.fault.id: active.fault.link for active in by_kind.get("link", ())})
         disks = [active.fault.disk for active in by_kind.get("disk", ())]
         delay = sum(disk.delay_ms for disk in disks) / 1000
-        self._disk.set(DiskTrouble(delay, any(disk.full for disk in disks), any(disk.fail for disk in disks)))
+        self._disk.set(DiskFaults(delay, any(disk.full for disk in disks), any(disk.fail for disk in disks)))
         clocks = by_kind.get("clock", ())
         self._clock.set([ClockError(c.fault.clock.offset_ms, (c.fault.clock.rate or 1) - 1, c.since) for c in clocks])
 

@@ -12,7 +12,7 @@ from collections.abc import Hashable, Mapping
 
 from kvapi.v1 import failure_detection_pb2, fault_pb2, replication_pb2
 from kvnode.runtime.timeouts import Timer
-from kvnode.runtime.waiters import deliver
+from kvnode.runtime.waiters import resolve
 from kvnode.types import NodeName, Seconds
 
 Direction = fault_pb2.LinkDirection
@@ -38,7 +38,7 @@ class Links:
         self._faults = faults
         for future, peer in list(self._waiting.items()):
             if "" in ended or peer in ended:
-                deliver(future, None)
+                resolve(future, None)
 
     def _hurting(self, peer: NodeName, direction: Direction) -> list[fault_pb2.LinkFault]:
         return [
@@ -65,13 +65,13 @@ class Links:
         future: asyncio.Future[None] = self.loop.create_future()
         self._waiting[future] = peer
         try:
-            with Timer(self.loop, self.loop.time() + delay, deliver, future, None):
+            with Timer(self.loop, self.loop.time() + delay, resolve, future, None):
                 await future
         finally:
             del self._waiting[future]
 
 
-class Lanes:
+class OrderedDelays:
     """Whatever each is delayed, those in one lane leave in the order in which they came."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -82,16 +82,16 @@ class Lanes:
         """Whether nobody waits in it."""
         return lane not in self._last
 
-    def enter(self, lane: Hashable) -> Turn:
+    def enter(self, lane: Hashable) -> DelaySlot:
         """A place behind all who are in the lane."""
         left: asyncio.Future[None] = self._loop.create_future()
-        turn = Turn(self._last.get(lane), left)
+        turn = DelaySlot(self._last.get(lane), left)
         self._last[lane] = left
         left.add_done_callback(lambda done: self._last.pop(lane) if self._last.get(lane) is done else None)
         return turn
 
 
-class Turn:
+class DelaySlot:
     """A place in a lane. Whoever has one must `leave` it, however it ends."""
 
     def __init__(self, before: asyncio.Future[None] | None, left: asyncio.Future[None]) -> None:
@@ -105,6 +105,6 @@ class Turn:
     def leave(self) -> None:
         """Those behind may go once this step of the event loop is over, and when those before have left, too."""
         if self._before is None or self._before.done():
-            deliver(self._left, None)
+            resolve(self._left, None)
         else:
-            self._before.add_done_callback(lambda done: deliver(self._left, None))
+            self._before.add_done_callback(lambda done: resolve(self._left, None))

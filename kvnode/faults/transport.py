@@ -13,7 +13,7 @@ from typing import Any
 from kvapi.v1 import replication_pb2
 from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
-from kvnode.faults.links import GIVEN_UP_AFTER, IN, ORDERED, OUT, Lanes, Links
+from kvnode.faults.links import GIVEN_UP_AFTER, IN, ORDERED, OUT, Links, OrderedDelays
 from kvnode.peer.transport import PeerUnreachable, PostsByCall, Transport
 from kvnode.types import NodeName, Seconds
 
@@ -24,7 +24,7 @@ class FaultyTransport(PostsByCall):
     def __init__(self, transport: Transport, links: Links) -> None:
         super().__init__()
         self._transport, self._links, self._loop = transport, links, links.loop
-        self._lanes = Lanes(links.loop)
+        self._lanes = OrderedDelays(links.loop)
 
     async def call(self, to: NodeName, request: Any, timeout: Seconds) -> Any:
         """See `Transport.call`."""

@@ -12,8 +12,8 @@ from contextlib import suppress
 
 from kvapi.v1 import replication_pb2
 from kvnode.errors import DamagedRow, KvnodeError, NoLeader
-from kvnode.routing.local_replicas import LocalShards
-from kvnode.runtime.waiters import deliver
+from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.runtime.waiters import resolve
 from kvnode.shard.apply_result import Expired
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard
@@ -39,17 +39,17 @@ class Tick:
         """See `tokens.Token`."""
         self.is_over = True
         for future in self.waiting:
-            deliver(future, outcome)
+            resolve(future, outcome)
         if isinstance(outcome, Expired) and outcome.is_full:
             self.on_full()
 
     set_exception = set_result
 
 
-class Timekeeper:
+class Lessor:
     """Call `step` every 50 ms."""
 
-    def __init__(self, local: LocalShards, monotonic: Callable[[], Seconds]) -> None:
+    def __init__(self, local: LocalReplicas, monotonic: Callable[[], Seconds]) -> None:
         self._local, self._monotonic, self._loop = local, monotonic, local.driver.loop
         self._next: dict[Shard, Tick] = {}
         self._last: dict[Shard, Tick] = {}

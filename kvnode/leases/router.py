@@ -13,7 +13,7 @@ from kvapi.v1 import kv_pb2, replication_pb2
 from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
 from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
-from kvnode.leases.lessor import Timekeeper
+from kvnode.leases.lessor import Lessor
 from kvnode.observability.stages import COLLECT, LOG_QUEUE, REPLY
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
@@ -30,7 +30,7 @@ Serve = Callable[[Replica, Any, RequestContext], Awaitable[T]]
 class LeaseRouter:
     """All of them may be asked again, whatever became of the first attempt."""
 
-    def __init__(self, router: Router, timekeeper: Timekeeper, clock_drift_max: float) -> None:
+    def __init__(self, router: Router, timekeeper: Lessor, clock_drift_max: float) -> None:
         self._router, self._local, self._timekeeper, self._drift = router, router.local, timekeeper, clock_drift_max
 
     async def _at_leader(self, shard: Shard, serve: Serve[T], request: Any, context: RequestContext) -> T:
@@ -66,7 +66,7 @@ class LeaseRouter:
         return kv_pb2.GrantResponse(lease=lease, ttl_ms=request.ttl_ms, clock_drift_max=self._drift, served=served)
 
     async def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
-        """In each shard with the next entry of its `Timekeeper`."""
+        """In each shard with the next entry of its `Lessor`."""
         parts: dict[Shard, list[int]] = {}
         for lease in dict.fromkeys(request.leases):
             parts.setdefault(shard_of_lease(lease), []).append(lease)

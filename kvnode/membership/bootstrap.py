@@ -19,7 +19,7 @@ from kvnode import cluster_version
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, WrongCluster
 from kvnode.peer.transport import PeerUnreachable, Transport
-from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, member_of, member_with
+from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, found, member_of, member_with
 from kvnode.types import NodeName, Seconds
 
 logger = structlog.get_logger(__name__)
@@ -40,21 +40,25 @@ def founding(config: Config) -> str:
 
 def found_alone(config: Config, uid: str, history: int) -> ClusterMap:
     """The first map of a cluster of one."""
-    founder = Founder(config.node.advertise, uid, config.node.zone)
+    founder = InitialMember(config.node.advertise, uid, config.node.zone)
     return found(
-        {config.node.name: founder}, config.cluster.shards, config.cluster.replication_factor, history, cluster_version.NEWEST
+        {config.node.name: founder},
+        config.cluster.shards,
+        config.cluster.replication_factor,
+        history,
+        cluster_version.MAX_SUPPORTED,
     )
 
 
 class NoCluster(Exception):
-    """The data directory `uid` is empty, and no cluster has taken it in yet: see `Newcomer`."""
+    """The data directory `uid` is empty, and no cluster has taken it in yet: see `Bootstrapper`."""
 
     def __init__(self, uid: str) -> None:
         super().__init__(f"data directory {uid} belongs to no cluster")
         self.uid = uid
 
 
-class Newcomer:
+class Bootstrapper:
     """Until it belongs to a cluster."""
 
     def __init__(
@@ -160,9 +164,9 @@ class Newcomer:
                 what = f"{self._name} is no member of {self._config.cluster.id} yet"
                 self.waits_for = f"{what}. To take it in: kvctl node add {self._name}={self._config.node.advertise}"
             return None
-        if not cluster_version.is_spoken(latest.level):
+        if not cluster_version.is_supported(latest.level):
             raise WrongCluster(
-                f"the cluster is of level {latest.level}, this release understands {cluster_version.OLDEST} to {cluster_version.newest()}: "
+                f"the cluster is of level {latest.level}, this release understands {cluster_version.MIN_SUPPORTED} to {cluster_version.newest()}: "
                 "install the release that the other nodes run"
             )
         if len(latest.shards) != self._config.cluster.shards:
@@ -175,12 +179,16 @@ class Newcomer:
 
     def _found(self, others: dict[NodeName, members_pb2.IntroduceResponse]) -> ClusterMap:
         config = self._config
-        founders = {self._name: Founder(config.node.advertise, self._uid, config.node.zone)}
+        founders = {self._name: InitialMember(config.node.advertise, self._uid, config.node.zone)}
         for name, answer in others.items():
-            founders[name] = Founder(config.cluster.members[name], answer.message.from_uid, answer.zone)
+            founders[name] = InitialMember(config.cluster.members[name], answer.message.from_uid, answer.zone)
         logger.info("founds the cluster", cluster=config.cluster.id, members=sorted(founders))
         return found(
-            founders, config.cluster.shards, config.cluster.replication_factor, self._new_history(), cluster_version.NEWEST
+            founders,
+            config.cluster.shards,
+            config.cluster.replication_factor,
+            self._new_history(),
+            cluster_version.MAX_SUPPORTED,
         )
 
     async def handle(self, request: members_pb2.IntroduceRequest) -> members_pb2.IntroduceResponse:

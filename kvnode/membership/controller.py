@@ -19,18 +19,18 @@ import structlog
 from kvapi.v1 import access_pb2, cluster_pb2, failure_detection_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import cluster_version as level
 from kvnode.errors import ChangeRefused, KvnodeError, NoLeader, NotLeader, Unavailable
-from kvnode.peer.header import Envelopes
+from kvnode.peer.header import PeerHeaders
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement import changes
-from kvnode.protocol.placement.changes import Newcomer, View
+from kvnode.protocol.placement.changes import JoinCandidate, LivenessView
 from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, member_of, member_with, node_of, successor
 from kvnode.protocol.placement.rebalancer import next_moves
 from kvnode.protocol.raft import leader
-from kvnode.protocol.two_phase_commit.messages import NotAsked
+from kvnode.protocol.two_phase_commit.messages import NotSent
 from kvnode.routing.context import RequestContext
-from kvnode.routing.leader_client import ShardLeaders
-from kvnode.routing.local_replicas import LocalShards
+from kvnode.routing.leader_client import LeaderClient
+from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.wal_replay import MAP_RECORD
 from kvnode.security import rbac
@@ -50,15 +50,15 @@ WAITING_KEPT: Seconds = 5.0
 ACTIVE, RECOVERING = message_pb2.NODE_STATE_ACTIVE, message_pb2.NODE_STATE_RECOVERING
 
 
-class MapKeeper:
+class ClusterMapController:
     """Of one node."""
 
     def __init__(
         self,
         cluster_map: ClusterMap,
         founding: str,
-        local: LocalShards,
-        envelopes: Envelopes,
+        local: LocalReplicas,
+        envelopes: PeerHeaders,
         transport: Transport,
         detector: FailureDetector,
         on_map: Callable[[ClusterMap], None],
@@ -73,7 +73,7 @@ class MapKeeper:
         """The epoch that each member has, as it said."""
         self._telling: dict[NodeName, None] = {}
         self._tell_at: dict[NodeName, Seconds] = {}
-        self._waiting: dict[str, tuple[Newcomer, Seconds]] = {}
+        self._waiting: dict[str, tuple[JoinCandidate, Seconds]] = {}
         self._reporting: dict[object, None] = {}
         self._written: asyncio.Future[None] | None = None
         """Done when the latest adopted map is on the disk."""
@@ -85,7 +85,7 @@ class MapKeeper:
         """Returns the date in Unix milliseconds. The hybrid clock is no date: it stays ahead after a wrong one."""
         self.refusing: Callable[[], Collection[NodeName]] = lambda: ()
         """Peers that will not talk to this node, or it to them."""
-        self.leaders: ShardLeaders
+        self.leaders: LeaderClient
         """Finds the leader of shard 0; set when the node is wired."""
 
     async def stop(self) -> None:
@@ -237,7 +237,7 @@ class MapKeeper:
                 if self._written is not None and not self._driver.out_of_space:
                     await asyncio.shield(self._written)
         elif member_with(self.map, envelope.from_uid) is None:
-            newcomer = Newcomer(envelope.from_uid, request.address, request.zone)
+            newcomer = JoinCandidate(envelope.from_uid, request.address, request.zone)
             self._waiting[envelope.from_node] = newcomer, self._loop.time()
             self._admit(envelope.from_node, newcomer)
         response = members_pb2.IntroduceResponse(map=self.map, founding=self._founding, level_max=level.newest())
@@ -245,7 +245,7 @@ class MapKeeper:
             response.level_max = self.map.level
         return response
 
-    def _admit(self, node: str, newcomer: Newcomer) -> None:
+    def _admit(self, node: str, newcomer: JoinCandidate) -> None:
         """A node that was invited has come."""
         member = member_of(self.map, node)
         # Of several restored clusters, each would admit the node and take its next empty directory for a lost disk.
@@ -253,7 +253,7 @@ class MapKeeper:
             come = members_pb2.Admission(name=member.name, uid=newcomer.uid, address=newcomer.address, zone=newcomer.zone)
             self._ask(f"admit {member.name}", members_pb2.ChangeRequest(admission=come))
 
-    def waiting(self) -> dict[str, Newcomer]:
+    def waiting(self) -> dict[str, JoinCandidate]:
         """Nodes with an empty data directory that ask to be taken in, by name."""
         now = self._loop.time()
         self._waiting = {
@@ -297,7 +297,7 @@ class MapKeeper:
     async def _report(self, what: str, coroutine: Any) -> None:
         try:
             await coroutine
-        except (KvnodeError, PeerUnreachable, NotAsked) as error:
+        except (KvnodeError, PeerUnreachable, NotSent) as error:
             logger.debug("the map was not changed", what=what, error=str(error))
         finally:
             del self._reporting[what]
@@ -333,7 +333,9 @@ class MapKeeper:
                     else changes.moved(known, request.moved.shard, request.moved.replicas)
                 )
             rbac.check_admin(known.access, request.by)
-            decision = changes.decide(known, request.wish, View(frozenset(self._heard()), self.waiting(), level.newest()))
+            decision = changes.decide(
+                known, request.wish, LivenessView(frozenset(self._heard()), self.waiting(), level.newest())
+            )
             answer.decided = decision.said
             del answer.warnings[:]
             answer.warnings.extend(decision.warnings)

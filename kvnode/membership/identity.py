@@ -13,11 +13,11 @@ from kvnode.runtime.wal_replay import IDENTITY_RECORD, MAP_RECORD, Identity, Rec
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk
 from kvnode.storage.records import NodeRecord
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 
 
-def known_map(
-    config: Config, recovered: Recovered, given: ClusterMap | None, log: Log, disk: Disk, new_uid: Callable[[], str]
+def load_cluster_map(
+    config: Config, recovered: Recovered, given: ClusterMap | None, log: Wal, disk: Disk, new_uid: Callable[[], str]
 ) -> ClusterMap:
     """The latest map that the data directory has, or `given`, which is written down then. A new directory gets its id.
 
@@ -42,7 +42,7 @@ def known_map(
     return given
 
 
-def next_life(config: Config, recovered: Recovered, cluster_map: ClusterMap, log: Log, mark: int) -> Identity:
+def next_incarnation(config: Config, recovered: Recovered, cluster_map: ClusterMap, log: Wal, mark: int) -> Identity:
     """Which member this is, and the next of its lives, durably; `mark`: 63 random bits, see `peer.incarnations`."""
     known = recovered.identity
     assert known is not None

@@ -18,14 +18,14 @@ def peers_in(cluster_map: ClusterMap, me: NodeName) -> dict[NodeName, str]:
     return {member.name: member.address for member in cluster_map.members if member.uid and member.name != me}
 
 
-def never_asked(config: Config, members: Iterable[NodeName]) -> list[str]:
+def unconfigured_peers(config: Config, members: Iterable[NodeName]) -> list[str]:
     """The other nodes of the cluster, where this one's configuration names nobody but itself: with an empty disk it would ask
     none of them, found a second cluster under the same id, and answer that keys do not exist."""
     names = dict.fromkeys(node_of(name) for name in members)
     return [name for name in names if name != config.node.name] if len(config.cluster.members) == 1 else []
 
 
-def follow(node: Node, cluster_map: ClusterMap) -> None:
+def apply_cluster_map(node: Node, cluster_map: ClusterMap) -> None:
     """The cluster's members, or its shards' places, have changed."""
     node.map = cluster_map
     node.on_map(cluster_map)
@@ -43,7 +43,7 @@ def follow(node: Node, cluster_map: ClusterMap) -> None:
     node.snapshots.set_peers(peers)
     node.endpoint.inbound.set_peers(peers)
     node.observer.times.set_peers(peers)
-    hold_what_the_map_says(node)
+    reconcile_replicas(node)
     for replica in node.replicas.values():
         replica.holder.set_peers(peers)
         node.holdings.serve_if_due(replica)
@@ -51,7 +51,7 @@ def follow(node: Node, cluster_map: ClusterMap) -> None:
     node.holdings.set_level(cluster_map.level)
 
 
-def hold_what_the_map_says(node: Node) -> None:
+def reconcile_replicas(node: Node) -> None:
     """Takes the shards that are new here, and gives up those that have moved. Call it again now and then: a shard that comes
     back cannot be taken before its former replica is gone."""
     for shard, place in enumerate(node.map.shards):

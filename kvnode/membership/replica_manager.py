@@ -49,7 +49,7 @@ HAND_ON_PAUSE: Seconds = 0.1
 HAND_ON_TIMEOUT: Seconds = 2.0
 
 
-class Holdings:
+class ReplicaManager:
     """Of one node. `replicas` and `tables` are shared with everybody who works on them."""
 
     def __init__(
@@ -81,7 +81,7 @@ class Holdings:
         """Apply the cluster's level to all present and future replicas."""
         self._level = cluster_level
         for replica in self.replicas.values():
-            replica.is_of_next_level = cluster_level > cluster_version.NEWEST
+            replica.is_of_next_level = cluster_level > cluster_version.MAX_SUPPORTED
 
     # ---- the start --------------------------------------------------------------------------------------------------
 
@@ -114,7 +114,7 @@ class Holdings:
             now=now,
             floor=self._floors.get(shard, (0, 0)),
         )
-        replica.on_configured, replica.is_of_next_level = self.serve_if_due, self._level > cluster_version.NEWEST
+        replica.on_configured, replica.is_of_next_level = self.serve_if_due, self._level > cluster_version.MAX_SUPPORTED
         replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)
         replica.restore_held(found.eventual, now)
 

@@ -19,7 +19,7 @@ from kvnode.types import NodeName, Shard
 logger = structlog.get_logger(__name__)
 
 
-class Moves:
+class ReplicaMover:
     """Of one node."""
 
     def __init__(

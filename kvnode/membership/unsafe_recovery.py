@@ -24,7 +24,7 @@ from kvnode.shard.state_machine import StateMachine
 from kvnode.storage.memtable import Change, Table
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord, Record
 from kvnode.storage.store import Store
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from kvnode.types import Entry, Index, NodeName, Shard, Term
 
 
@@ -50,7 +50,7 @@ class Survivor:
         return [shard for shard in range(len(self.cluster_map.shards)) if shard not in self.ends]
 
 
-def examine(log: Log, store: Store, where: str) -> Survivor:
+def examine(log: Wal, store: Store, where: str) -> Survivor:
     """Reads what there is; the log may be written afterwards. Raises `UnusableDirectory`, `Corrupt`."""
     recovered = replay(log.recover())
     if recovered.identity is None or recovered.cluster_map is None:
@@ -69,7 +69,7 @@ def examine(log: Log, store: Store, where: str) -> Survivor:
     return Survivor(me, recovered.identity.cluster_id, latest, recovered, ends)
 
 
-def go_on_alone(survivor: Survivor, log: Log, store: Store, history: int, now_ms: int, trust_users: bool) -> None:
+def force_new_cluster(survivor: Survivor, log: Wal, store: Store, history: int, now_ms: int, trust_users: bool) -> None:
     """Make this node the whole cluster. After a crash or an error it may be repeated.
 
     Args:

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 from opentelemetry.trace import Link
 
 from kvapi.v1 import cluster_pb2, kv_pb2, replication_pb2
-from kvnode.observability.telemetry import Observer
+from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.tracing import span_context_of
 from kvnode.types import Index, NodeName, Seconds, Shard
 
 if TYPE_CHECKING:
-    from kvnode.peer.liveness import Membership
+    from kvnode.peer.liveness import Liveness
     from kvnode.peer.snapshots import Snapshots
     from kvnode.protocol.raft.leader_history import Leadership
     from kvnode.runtime.driver import Driver
@@ -31,14 +31,14 @@ _CAUSES = {
 }
 
 
-class Episodes:
+class BackgroundTracer:
     """Of one node."""
 
-    def __init__(self, me: NodeName, observer: Observer) -> None:
+    def __init__(self, me: NodeName, observer: Telemetry) -> None:
         self._me, self._observer = me, observer
         self._recorder, self._spans = observer.recorder, observer.spans
 
-    def watch(self, driver: Driver, membership: Membership, snapshots: Snapshots) -> None:
+    def watch(self, driver: Driver, membership: Liveness, snapshots: Snapshots) -> None:
         """Hears of what these do."""
         self._loop, self._replicas = driver.loop, driver.replicas
         self._recovered = {shard: replica.raft.log.last_index for shard, replica in driver.replicas.items()}

@@ -15,7 +15,7 @@ from kvnode.observability.stages import Attributes, Timeline
 from kvnode.observability.tracing import child_of, context_of
 
 
-class Part:
+class ChildSpan:
     """`with Part(timeline, stage, next_stage):`; without a trace it is only the stage."""
 
     __slots__ = ("_after", "_attributes", "_stage", "_timeline", "_token")

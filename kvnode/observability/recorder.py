@@ -15,12 +15,12 @@ from opentelemetry.trace import SpanContext, TraceFlags
 
 from kvcommon.histogram import Histogram
 from kvnode.config.settings import Tracing as TracingSettings
-from kvnode.observability.slow_log import RequestLog
+from kvnode.observability.slow_log import SlowLog
 from kvnode.observability.spans import CONSISTENCIES, Spans
 from kvnode.observability.stages import Clock, Timeline
 from kvnode.observability.token_bucket import TokenBucket
 from kvnode.observability.tracing import Tracing
-from kvnode.observability.wal_timings import LogTimes, LogWrite
+from kvnode.observability.wal_timings import LogWrite, WalTimings
 from kvnode.types import Seconds
 
 T = TypeVar("T")
@@ -81,10 +81,10 @@ class Series:
 class Recorder:
     """Of one node."""
 
-    def __init__(self, clock: Clock, spans: Spans, tracing: Tracing, times: LogTimes, later: Later) -> None:
+    def __init__(self, clock: Clock, spans: Spans, tracing: Tracing, times: WalTimings, later: Later) -> None:
         self.clock, self.spans = clock, spans
         self._tracing, self._times, self._later = tracing, times, later
-        self._request_log = None if tracing.is_silent else RequestLog(clock)
+        self._request_log = None if tracing.is_silent else SlowLog(clock)
         self._pending: deque[tuple[Timeline, str, str, str]] = deque()
         self._is_due = False
         self._batches: dict[int, tuple[LogWrite, list[SpanContext]]] = {}

@@ -54,7 +54,7 @@ def headers_of(metadata: Sequence[tuple[str, str | bytes]] | None) -> Headers:
     return Headers(parent, state, hops, timing)
 
 
-class Calls:
+class RpcInstrumentation:
     """Of one node."""
 
     def __init__(self, recorder: Recorder, tracing: Tracing) -> None:

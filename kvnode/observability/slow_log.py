@@ -22,7 +22,7 @@ OPERATORS = "cluster."
 """What operators ask begins so. It is not told: they see the answer, and their questions would take users' requests' place."""
 
 
-class RequestLog:
+class SlowLog:
     """Of one node."""
 
     def __init__(self, clock: Clock) -> None:

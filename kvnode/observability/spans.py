@@ -18,7 +18,7 @@ from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode,
 from kvapi.v1 import kv_pb2
 from kvnode.observability.stages import LOG_WRITE, Stage, Timeline
 from kvnode.observability.tracing import Tracing, child_of, root
-from kvnode.observability.wal_timings import FollowerAppend, LogTimes, LogWrite
+from kvnode.observability.wal_timings import FollowerAppend, LogWrite, WalTimings
 
 LINKS_MAX = 128
 """Of a span: the SDKs' limit. Who is not linked is found by `kvnode.batch.id`."""
@@ -38,7 +38,7 @@ _OK, _ERROR = Status(), Status(StatusCode.ERROR)
 class Spans:
     """Of one node."""
 
-    def __init__(self, tracing: Tracing, times: LogTimes, wall_ns: Callable[[], int] = time.time_ns) -> None:
+    def __init__(self, tracing: Tracing, times: WalTimings, wall_ns: Callable[[], int] = time.time_ns) -> None:
         """`wall_ns`: Unix nanoseconds."""
         self._tracing, self._times, self._wall_ns = tracing, times, wall_ns
         self.failed_nodes: Callable[[], Sequence[str]] = tuple

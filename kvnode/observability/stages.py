@@ -17,7 +17,7 @@ from opentelemetry.trace import SpanContext, TraceFlags
 from kvnode.observability.tracing import child_of, context_of, current, traceparent_of
 
 if TYPE_CHECKING:
-    from kvnode.observability.wal_timings import LogTimes, LogWrite
+    from kvnode.observability.wal_timings import LogWrite, WalTimings
     from kvnode.types import Index, Shard
 
 ADMISSION: Final = "admission"
@@ -72,7 +72,7 @@ class Stage(NamedTuple):
     """Its identity, where somebody else has heard of it already."""
 
 
-class Aside(NamedTuple):
+class ParallelSpan(NamedTuple):
     """Something that was asked of another shard or node beside the stages."""
 
     name: str
@@ -104,7 +104,7 @@ class Timeline:
         self.hops = 0
         """How often other nodes have forwarded it before it came here."""
         self.shard: int | None = None
-        self.asides: list[Aside] | None = None
+        self.asides: list[ParallelSpan] | None = None
         self.attributes: dict[str, Any] | None = None
         """Of its span, beside the usual ones."""
         self.peer: str | None = None
@@ -117,7 +117,7 @@ class Timeline:
         self._pieces.append((self._current, self._clock(), self._attributes, self._span))
         self._current, self._attributes, self._span = stage, attributes, span
 
-    def proposed(self, times: LogTimes, shard: Shard, index: Index) -> None:
+    def proposed(self, times: WalTimings, shard: Shard, index: Index) -> None:
         """A proposal's way through the log has ended, well or not: what was one stage since LOG_QUEUE began becomes several.
 
         It is called in that stage; the next one is REPLY.
@@ -145,7 +145,7 @@ class Timeline:
             pieces.append((APPLY, max(min(times.applied_at(shard, index) or now, now), at), None, None))
         self._current, self._attributes, self._span = REPLY, None, None
 
-    def accepted(self, times: LogTimes, shard: Shard, sequence: int) -> None:
+    def accepted(self, times: WalTimings, shard: Shard, sequence: int) -> None:
         """The same for an eventual write that is durable here, called in LOG_QUEUE; the next stage is REPLY."""
         now = self._clock()
         self.shard = shard
@@ -204,7 +204,7 @@ class Timeline:
             detach(token)
             if self.asides is None:
                 self.asides = []
-            self.asides.append(Aside(name, start, self._clock(), attributes, span, parent))
+            self.asides.append(ParallelSpan(name, start, self._clock(), attributes, span, parent))
 
     def wait_for_key(self, key: bytes, count: int) -> None:
         """It waits for a key for which so many others wait already."""
@@ -234,10 +234,10 @@ class _Untimed(Timeline):
     def enter(self, stage: str, attributes: Attributes | None = None, span: SpanContext | None = None) -> None:
         """See `Timeline.enter`."""
 
-    def proposed(self, times: LogTimes, shard: Shard, index: Index) -> None:
+    def proposed(self, times: WalTimings, shard: Shard, index: Index) -> None:
         """See `Timeline.proposed`."""
 
-    def accepted(self, times: LogTimes, shard: Shard, sequence: int) -> None:
+    def accepted(self, times: WalTimings, shard: Shard, sequence: int) -> None:
         """See `Timeline.accepted`."""
 
     def describe(self, name: str, value: Any) -> None:

@@ -9,10 +9,10 @@ from kvnode.observability.recorder import Later, Recorder
 from kvnode.observability.spans import Spans
 from kvnode.observability.stages import Clock
 from kvnode.observability.tracing import Tracing
-from kvnode.observability.wal_timings import LogTimes
+from kvnode.observability.wal_timings import WalTimings
 
 
-class Observer:
+class Telemetry:
     """Of one node. Without arguments it watches, tells nobody, and has neither clock nor random ids: for simulations."""
 
     def __init__(
@@ -25,7 +25,7 @@ class Observer:
         """`later` is the event loop's `call_later`; `wall_ms` tells Unix milliseconds."""
         self.clock, self.wall_ms = clock, wall_ms
         self.tracing = tracing or Tracing(TracingSettings(sample_ratio=0, kept_per_second_max=0), silent=True)
-        self.times = LogTimes(clock)
+        self.times = WalTimings(clock)
         self.spans = Spans(self.tracing, self.times)
         self.recorder = Recorder(clock, self.spans, self.tracing, self.times, later or _never)
 

@@ -34,7 +34,7 @@ class LogWrite:
         """When the event loop heard that it is durable; 0: not yet."""
 
 
-class Moment:
+class IndexTimestamp:
     """Something reached an index; `by`: whose word completed the quorum."""
 
     def __init__(self, index: Index, at: float, by: NodeName = "") -> None:
@@ -83,7 +83,7 @@ class _Memory:
         return found if self._count < MOMENTS_KEPT else None
 
 
-class LogTimes:
+class WalTimings:
     """Of one node."""
 
     def __init__(self, clock: Clock) -> None:
@@ -133,11 +133,11 @@ class LogTimes:
         known = self._committed.get(shard, 0)
         if index > known:
             self._committed[shard] = index
-            _of(self._commits, shard).add(index, Moment(index, self.clock(), by))
+            _of(self._commits, shard).add(index, IndexTimestamp(index, self.clock(), by))
 
     def on_apply(self, shard: Shard, index: Index) -> None:
         """Everything up to `index` is applied."""
-        _of(self._applies, shard).add(index, Moment(index, self.clock()))
+        _of(self._applies, shard).add(index, IndexTimestamp(index, self.clock()))
 
     def on_append(self, shard: Shard, peer: NodeName, index: Index, sent: float, timing: replication_pb2.AppendTiming) -> None:
         """A follower says that it holds everything up to `index`."""
@@ -162,15 +162,15 @@ class LogTimes:
         found = self._eventual_writes[shard].covering(sequence) if shard in self._eventual_writes else None
         return found if isinstance(found, LogWrite) else None
 
-    def commit_of(self, shard: Shard, index: Index) -> Moment | None:
+    def commit_of(self, shard: Shard, index: Index) -> IndexTimestamp | None:
         """When an entry was committed, and by whom; None while it is not, as far as is remembered."""
         found = self._commits[shard].covering(index) if shard in self._commits else None
-        return found if isinstance(found, Moment) else None
+        return found if isinstance(found, IndexTimestamp) else None
 
     def applied_at(self, shard: Shard, index: Index) -> float | None:
         """When an entry was applied here."""
         found = self._applies[shard].covering(index) if shard in self._applies else None
-        return found.at if isinstance(found, Moment) else None
+        return found.at if isinstance(found, IndexTimestamp) else None
 
     def appends_of(self, shard: Shard, index: Index) -> dict[NodeName, FollowerAppend]:
         """What is known of followers' appends of an entry, by node."""

@@ -14,7 +14,7 @@ from librt.strings import BytesWriter
 from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.codec import protobuf
-from kvnode.observability.wal_timings import LogTimes
+from kvnode.observability.wal_timings import WalTimings
 from kvnode.peer.transport import Transport
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
@@ -27,11 +27,11 @@ RETRY_PAUSE: Final[Seconds] = 0.1
 _parse: Final = replication_pb2.AppendRequest.FromString
 
 
-class Appends:
+class AppendPipeline:
     """Say what you `want`, then `pump`."""
 
     def __init__(
-        self, peer: NodeName, driver: Driver, replicas: dict[Shard, Replica], transport: Transport, times: LogTimes
+        self, peer: NodeName, driver: Driver, replicas: dict[Shard, Replica], transport: Transport, times: WalTimings
     ) -> None:
         self.peer, self._driver, self._replicas, self._transport, self._times = peer, driver, replicas, transport, times
         self._loop = driver.loop
@@ -76,7 +76,7 @@ class Appends:
             if append is None or replica.raft.append_wanted or not replica.raft.replicates(self.peer):
                 self._driver.wake(shard)
             if append is not None:
-                protobuf.nested(request, 2, append.SerializeToString())
+                protobuf.write_message(request, 2, append.SerializeToString())
         return _parse(request.getvalue()) if len(request) else None
 
     def _on_answer(self, request: replication_pb2.AppendRequest, sent: float, answer: Any) -> None:

@@ -11,8 +11,8 @@ import structlog
 from kvapi.v1 import election_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import KvnodeError
-from kvnode.observability.wal_timings import LogTimes
-from kvnode.peer.append_pipeline import APPEND_TIMEOUT, RETRY_PAUSE, Appends
+from kvnode.observability.wal_timings import WalTimings
+from kvnode.peer.append_pipeline import APPEND_TIMEOUT, RETRY_PAUSE, AppendPipeline
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
@@ -31,7 +31,7 @@ PROBE_SIZE_BYTES = 16 * 1024
 """A peer that keeps taking nothing gets requests of about this size. A full peer may refuse them for hours."""
 
 
-class PeerLink:
+class PeerClient:
     """Everything that leaves for one peer, except heartbeats."""
 
     def __init__(
@@ -41,7 +41,7 @@ class PeerLink:
         replicas: dict[Shard, Replica],
         transport: Transport,
         replicate_interval: Seconds,
-        times: LogTimes,
+        times: WalTimings,
     ) -> None:
         self.peer = peer
         self._driver, self._replicas, self._transport = driver, replicas, transport
@@ -50,7 +50,7 @@ class PeerLink:
         self._loop = driver.loop
         self._turn = 0
         """Whose eventual writes come first."""
-        self.appends = Appends(peer, driver, replicas, transport, times)
+        self.appends = AppendPipeline(peer, driver, replicas, transport, times)
         self._eventual = asyncio.Event()
         self._tasks = BackgroundTasks(driver.loop, driver.fatal)
 

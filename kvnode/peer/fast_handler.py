@@ -12,8 +12,8 @@ from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode.codec import protobuf
 from kvnode.errors import InvalidRequest
 from kvnode.invariant import InvariantViolated
-from kvnode.observability.wal_timings import LogTimes
-from kvnode.peer.header import Envelopes
+from kvnode.observability.wal_timings import WalTimings
+from kvnode.peer.header import PeerHeaders
 from kvnode.peer.heartbeats import Heartbeats
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.waiters import Collector
@@ -36,9 +36,9 @@ class Inbound:
         self,
         driver: Driver,
         replicas: dict[Shard, Replica],
-        envelopes: Envelopes,
+        envelopes: PeerHeaders,
         heartbeats: Heartbeats,
-        times: LogTimes,
+        times: WalTimings,
         check: Callable[[Any], None],
     ) -> None:
         self._driver, self._replicas, self._envelopes, self._heartbeats = driver, replicas, envelopes, heartbeats
@@ -87,8 +87,8 @@ class Inbound:
         def answer(results: list[replication_pb2.ShardAppendResult]) -> None:
             out = BytesWriter()
             for result in results:
-                protobuf.nested(out, 2, result.SerializeToString())
-            protobuf.nested(out, 3, self._timing(appends, arrived))
+                protobuf.write_message(out, 2, result.SerializeToString())
+            protobuf.write_message(out, 3, self._timing(appends, arrived))
             answered(_response(out.getvalue()))
 
         collector: Collector[replication_pb2.ShardAppendResult] = Collector(len(appends), answer)
@@ -105,15 +105,15 @@ class Inbound:
     def _timing(self, appends: list[replication_pb2.ShardAppend], arrived: float) -> bytes:
         """An `AppendTiming`. Where the time went: the leader tells it of the requests that waited for it."""
         timing = BytesWriter()
-        protobuf.number(timing, 1, _us(self._times.clock() - arrived))
+        protobuf.write_varint(timing, 1, _us(self._times.clock() - arrived))
         for append in appends:
             if count := len(append.entries):
                 write = self._times.write_of(append.shard, append.previous_index + count)
                 # (Of entries that were here already, when it was sent again, the write is not this append's.)
                 if write is not None and write.done > arrived:
-                    protobuf.number(timing, 2, _us(write.began - arrived))
-                    protobuf.number(timing, 3, _us(write.write_s))
-                    protobuf.number(timing, 4, _us(write.fsync_s))
+                    protobuf.write_varint(timing, 2, _us(write.began - arrived))
+                    protobuf.write_varint(timing, 3, _us(write.write_s))
+                    protobuf.write_varint(timing, 4, _us(write.fsync_s))
                     break
         return timing.getvalue()
 

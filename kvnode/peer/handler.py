@@ -16,31 +16,31 @@ from kvnode import limits
 from kvnode.errors import NotLeader, StaleShardMap, Unavailable
 from kvnode.invariant import InvariantViolated, invariant
 from kvnode.observability.tracing import context_of, span_context_of
-from kvnode.observability.wal_timings import LogTimes
+from kvnode.observability.wal_timings import WalTimings
 from kvnode.peer.fast_handler import Inbound
-from kvnode.peer.header import Envelopes
+from kvnode.peer.header import PeerHeaders
 from kvnode.peer.heartbeats import Heartbeats
-from kvnode.peer.liveness import Membership
+from kvnode.peer.liveness import Liveness
 from kvnode.peer.snapshots import Snapshots
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.waiters import Collector, deliver
+from kvnode.runtime.waiters import Collector, resolve
 from kvnode.shard.replica import Replica
 from kvnode.types import Shard
 
 
-class Endpoint:
+class PeerHandler:
     """The receiving side of all peer protocols."""
 
     def __init__(
         self,
         driver: Driver,
         replicas: dict[Shard, Replica],
-        envelopes: Envelopes,
+        envelopes: PeerHeaders,
         heartbeats: Heartbeats,
-        membership: Membership,
+        membership: Liveness,
         snapshots: Snapshots,
-        times: LogTimes,
+        times: WalTimings,
         others: Mapping[type, Callable[[Any], Awaitable[Any]]],
         check: Callable[[Any], None],
     ) -> None:
@@ -136,7 +136,7 @@ class Endpoint:
 
     async def _append(self, request: replication_pb2.AppendRequest) -> replication_pb2.AppendResponse:
         future: asyncio.Future[replication_pb2.AppendResponse] = self._driver.loop.create_future()
-        self.inbound.take_append(request, lambda answer: deliver(future, answer))
+        self.inbound.take_append(request, lambda answer: resolve(future, answer))
         return await future
 
     async def _read_index(self, request: replication_pb2.ReadIndexRequest) -> replication_pb2.ReadIndexResponse:
@@ -156,7 +156,7 @@ class Endpoint:
         held: asyncio.Future[list[replication_pb2.EventualHeld]] = self._driver.loop.create_future()
         # (Of a shard that is not here, or not any more, nothing is held: who sent it asks somebody else.)
         batches = [batch for batch in request.batches if batch.shard in self._replicas]
-        collector: Collector[replication_pb2.EventualHeld] = Collector(len(batches), lambda results: deliver(held, results))
+        collector: Collector[replication_pb2.EventualHeld] = Collector(len(batches), lambda results: resolve(held, results))
         for batch in batches:
             self._replicas[batch.shard].on_eventual(batch, collector, now)
             self._driver.wake(batch.shard)

@@ -11,7 +11,7 @@ from kvapi.v1 import failure_detection_pb2, members_pb2, message_pb2
 from kvnode import cluster_version
 from kvnode.codec import protobuf
 from kvnode.errors import InvalidRequest, Unavailable, WrongCluster
-from kvnode.peer.incarnations import Lives
+from kvnode.peer.incarnations import IncarnationTracker
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.types import Hlc, NodeName
@@ -27,7 +27,7 @@ HEARTBEATS: Final = (failure_detection_pb2.HeartbeatRequest, failure_detection_p
 """By these a node introduces each of its starts."""
 
 
-class Envelopes:
+class PeerHeaders:
     """Stamps what leaves and checks what arrives."""
 
     def __init__(
@@ -39,7 +39,7 @@ class Envelopes:
         cluster_map: ClusterMap,
         clock: Callable[[], Hlc],
         observe: Callable[[Hlc], bool],
-        lives: Lives,
+        lives: IncarnationTracker,
     ) -> None:
         self.me, self.cluster_id, self.uid, self.incarnation = me, cluster_id, uid, incarnation
         self.clock, self.observe, self.lives = clock, observe, lives
@@ -67,7 +67,7 @@ class Envelopes:
                 self._sealed[to, type(message)] = known
         out = BytesWriter()
         out.write(known)
-        protobuf.number(out, 1, self._next_id)
+        protobuf.write_varint(out, 1, self._next_id)
         protobuf.fixed(out, 5, self.clock())
         message.message.MergeFromString(out.getvalue())
         return message
@@ -89,9 +89,9 @@ class Envelopes:
                 f"{envelope.cluster_id[:64] or 'none'}: check cluster.id and cluster.members in both configurations"
             )
         # (Who belongs to no cluster yet speaks none: it learns by the map whether it can join.)
-        if envelope.history and not cluster_version.is_spoken(envelope.protocol_version):
+        if envelope.history and not cluster_version.is_supported(envelope.protocol_version):
             raise WrongCluster(
-                f"{sender[:64]} speaks level {envelope.protocol_version} of the peer protocols, {self.me} {cluster_version.OLDEST} to "
+                f"{sender[:64]} speaks level {envelope.protocol_version} of the peer protocols, {self.me} {cluster_version.MIN_SUPPORTED} to "
                 f"{cluster_version.newest()}: install a release that both know"
             )
         if not 0 < len(envelope.from_uid) <= UID_SIZE_MAX:
@@ -105,7 +105,7 @@ class Envelopes:
 
     def check(self, message: Any) -> None:
         """Raises `WrongCluster` for a message that is not for this node, or not from a member; `OldCopy`, `Unavailable` as
-        `Lives.check`."""
+        `IncarnationTracker.check`."""
         envelope: message_pb2.Message = message.message
         sender = envelope.from_node
         known = self.uids.get(sender)

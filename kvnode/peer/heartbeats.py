@@ -16,7 +16,7 @@ import structlog
 
 from kvapi.v1 import failure_detection_pb2, message_pb2
 from kvnode.errors import NotAMember, OldCopy
-from kvnode.peer.header import Envelopes
+from kvnode.peer.header import PeerHeaders
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.raft import leader
@@ -47,7 +47,7 @@ class Heartbeats:
         driver: Driver,
         replicas: dict[Shard, Replica],
         peers: Mapping[NodeName, str],
-        envelopes: Envelopes,
+        envelopes: PeerHeaders,
         transport: Transport,
         detector: FailureDetector,
         interval: Seconds,

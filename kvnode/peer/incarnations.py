@@ -19,17 +19,17 @@ KEPT = 64
 """Marks in a directory's list: a peer that was away for more starts than that takes the node for a copy."""
 
 
-class Life(NamedTuple):
+class Incarnation(NamedTuple):
     """A start of a node."""
 
     incarnation: int
     mark: int
 
 
-class Lives:
+class IncarnationTracker:
     """What one node remembers of the others, by the ids of their data directories."""
 
-    def __init__(self, known: dict[str, Life], on_news: Callable[[], None]) -> None:
+    def __init__(self, known: dict[str, Incarnation], on_news: Callable[[], None]) -> None:
         """`on_news` has `encode()` written to the disk."""
         self._known, self._on_news = known, on_news
 
@@ -50,7 +50,7 @@ class Lives:
             )
         if not marks:
             raise Unavailable(f"{name} has just started, and has not said so yet")
-        self._known[uid] = Life(incarnation, marks[-1])
+        self._known[uid] = Incarnation(incarnation, marks[-1])
         self._on_news()
 
     def is_new(self, uid: str, incarnation: int, marks: Sequence[int]) -> bool:
@@ -68,9 +68,9 @@ class Lives:
         return json.dumps(self._known).encode()
 
 
-def decode_lives(data: bytes) -> dict[str, Life]:
+def decode_lives(data: bytes) -> dict[str, Incarnation]:
     """What `encode` wrote. Raises `Corrupt`."""
     try:
-        return {str(uid): Life(int(incarnation), int(mark)) for uid, (incarnation, mark) in json.loads(data).items()}
+        return {str(uid): Incarnation(int(incarnation), int(mark)) for uid, (incarnation, mark) in json.loads(data).items()}
     except (AttributeError, TypeError, ValueError, OverflowError, RecursionError) as error:
         raise Corrupt(f"the record of the peers' starts cannot be read: {data[:40]!r}") from error

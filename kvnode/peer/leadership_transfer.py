@@ -23,9 +23,9 @@ from kvnode.peer.heartbeats import Heartbeats
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.timeouts import wait_for_news
+from kvnode.runtime.timeouts import wait_for_change
 from kvnode.shard.replica import Replica
-from kvnode.shard.waiters import Waits
+from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
@@ -41,7 +41,7 @@ LOOK_INTERVAL: Seconds = 0.02
 ACTIVE, RECOVERING = message_pb2.NODE_STATE_ACTIVE, message_pb2.NODE_STATE_RECOVERING
 
 
-class Handover:
+class LeadershipTransfer:
     """Of one node."""
 
     def __init__(
@@ -150,4 +150,4 @@ class Handover:
         """Waits until no replica's leadership is so any more, or the time has come."""
         while self._loop.time() < until and (waited_for := [r for r in self._replicas.values() if holds(r)]):
             shards = [replica.waits for replica in waited_for]
-            await wait_for_news(self._loop.create_future(), until, shards, Waits.for_leader, Waits.for_change)
+            await wait_for_change(self._loop.create_future(), until, shards, ShardWaiters.for_leader, ShardWaiters.for_change)

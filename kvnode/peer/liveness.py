@@ -12,14 +12,14 @@ import structlog
 
 from kvapi.v1 import failure_detection_pb2, message_pb2
 from kvnode.errors import KvnodeError
-from kvnode.peer.header import Envelopes
+from kvnode.peer.header import PeerHeaders
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.gossip import Gossip
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.event_log import History
+from kvnode.runtime.event_log import ClusterEventLog
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard
@@ -30,19 +30,19 @@ FAILED, ACTIVE = message_pb2.NODE_STATE_FAILED, message_pb2.NODE_STATE_ACTIVE
 GOSSIP_TIMEOUT: Seconds = 1.0
 
 
-class Membership:
+class Liveness:
     """The detector and gossip of one node, with their record."""
 
     def __init__(
         self,
         driver: Driver,
         replicas: Mapping[Shard, Replica],
-        envelopes: Envelopes,
+        envelopes: PeerHeaders,
         transport: Transport,
         detector: FailureDetector,
         gossip: Gossip,
         probe_timeout: Seconds,
-        history: History,
+        history: ClusterEventLog,
     ) -> None:
         self._driver, self._replicas, self._envelopes, self._transport = driver, replicas, envelopes, transport
         self.detector, self.gossip, self.history = detector, gossip, history

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from kvnode.peer.client import PeerLink
+from kvnode.peer.client import PeerClient
 from kvnode.peer.heartbeats import Heartbeats
 from kvnode.peer.snapshots import Snapshots
 from kvnode.runtime.tasks import BackgroundTasks
@@ -18,7 +18,7 @@ class PeerOutbox:
 
     def __init__(
         self,
-        make_link: Callable[[NodeName], PeerLink],
+        make_link: Callable[[NodeName], PeerClient],
         peers: Iterable[NodeName],
         heartbeats: Heartbeats,
         snapshots: Snapshots,

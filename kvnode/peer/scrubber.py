@@ -34,7 +34,7 @@ REPAIR_TIMEOUT: Seconds = 3_600.0
 ALONE = "no other replica can repair it: restore a backup, or keep all other keys by `kvnode salvage` (docs/backup.md)"
 
 
-class Repairs:
+class Scrubber:
     """Of one node. Call `step` regularly."""
 
     def __init__(self, node: Node) -> None:

@@ -25,7 +25,7 @@ from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
-from kvnode.runtime.pacer import Background
+from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.space import Space
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
@@ -70,7 +70,7 @@ class Snapshots:
         flusher: Flusher,
         store_worker: Worker,
         transport: Transport,
-        background: Background,
+        background: Pacer,
         has_failed: Callable[[NodeName], bool],
         space: Space,
     ) -> None:

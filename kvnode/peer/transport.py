@@ -15,7 +15,7 @@ from kvapi.v1 import cuts_pb2, replication_pb2, two_phase_commit_pb2
 from kvclient.errors import Unavailable
 from kvcommon.watch_client import OnEnd, OnResponse, WatchStream
 from kvnode.errors import KvnodeError
-from kvnode.peer.header import Envelopes
+from kvnode.peer.header import PeerHeaders
 from kvnode.types import NodeName, Seconds
 
 READ_RESPONSES = (replication_pb2.ReadIndexResponse, two_phase_commit_pb2.CollectResponse, cuts_pb2.ReadCutResponse)
@@ -100,7 +100,7 @@ class CheckedTransport:
     """A transport that seals requests, and checks answers as requests are on arrival: a node that came back without its disk
     under its old name must not be counted in a quorum, whoever asked first; and what no correct peer answers is refused."""
 
-    def __init__(self, transport: Transport, envelopes: Envelopes, check_answer: Callable[[Any], None]) -> None:
+    def __init__(self, transport: Transport, envelopes: PeerHeaders, check_answer: Callable[[Any], None]) -> None:
         self._transport, self._envelopes, self._check_answer = transport, envelopes, check_answer
         self.fetch_map: Callable[[NodeName, int], Awaitable[None]]
         """Fetches a peer's map of at least that epoch; set when the node is wired."""

@@ -13,7 +13,7 @@ from kvclient.errors import InvalidArgument
 from kvcommon.credential_expiry import Urgency
 from kvcommon.credentials import PLAIN, Credentials
 from kvnode.config.settings import Config, ConfigError
-from kvnode.security.authenticator import Guard
+from kvnode.security.authenticator import Authenticator
 from kvnode.types import Seconds
 
 if TYPE_CHECKING:
@@ -33,10 +33,10 @@ def load_tls(config: Config) -> Tls | None:
     return Tls(config)
 
 
-class Certificates:
+class CertificateReloader:
     """Gives the guard its TLS."""
 
-    def __init__(self, config: Config, guard: Guard, on_change: Callable[[], None]) -> None:
+    def __init__(self, config: Config, guard: Authenticator, on_change: Callable[[], None]) -> None:
         """Raises `ConfigError`."""
         self._config, self._guard, self._on_change = config, guard, on_change
         guard.configure(config.security, load_tls(config))

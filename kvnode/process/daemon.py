@@ -24,29 +24,29 @@ import structlog
 import uvloop
 
 from kvnode import __version__
-from kvnode.api.bootstrap_server import WaitingRoom
+from kvnode.api.bootstrap_server import BootstrapServer
 from kvnode.api.fault_service import FaultService
-from kvnode.api.listener import Port
+from kvnode.api.listener import Listener
 from kvnode.api.peer_service import PeerService
 from kvnode.api.server import KV_SERVICE, LEADER_SERVICE, Server
 from kvnode.config.settings import Config, ConfigError
 from kvnode.errors import KvnodeError, UnusableDirectory
 from kvnode.faults.injector import Injector
-from kvnode.membership.bootstrap import Newcomer, NoCluster, found_alone
-from kvnode.membership.reconcile import never_asked, peers_in
-from kvnode.node import Node, Ports
+from kvnode.membership.bootstrap import Bootstrapper, NoCluster, found_alone
+from kvnode.membership.reconcile import peers_in, unconfigured_peers
+from kvnode.node import Environment, Node
 from kvnode.observability.gc_pauses import GcPauses
 from kvnode.observability.logging import configure_logging
 from kvnode.observability.loop_lag import LoopLag
 from kvnode.observability.metrics.server import MetricsServer
-from kvnode.observability.telemetry import Observer
+from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.tracing import Tracing
 from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.process import reload
-from kvnode.process.cert_reloader import Certificates
+from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, exit_code
 from kvnode.process.gc_timer import collect_periodically
-from kvnode.process.sd_notify import ServiceManager
+from kvnode.process.sd_notify import SystemdNotifier
 from kvnode.process.startup_errors import cannot_start
 from kvnode.process.status_line import status_line
 from kvnode.process.watchdog import Supervision, replaying
@@ -54,7 +54,7 @@ from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import ThreadWorker
 from kvnode.security.audit import Audit
-from kvnode.security.authenticator import Guard
+from kvnode.security.authenticator import Authenticator
 from kvnode.storage.directory import STORE_NAME, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
 from kvnode.storage.store import LmdbStore
@@ -101,13 +101,13 @@ def run_node(config: Config, load: LoadConfig) -> None:
 
 
 async def _run(config: Config, load: LoadConfig) -> int:
-    return await Process(config, load, ServiceManager(os.environ)).run()
+    return await Process(config, load, SystemdNotifier(os.environ)).run()
 
 
 class Process:
     """One node's process, from its start to its exit code."""
 
-    def __init__(self, config: Config, load: LoadConfig, manager: ServiceManager) -> None:
+    def __init__(self, config: Config, load: LoadConfig, manager: SystemdNotifier) -> None:
         """Within the running event loop."""
         self._config, self._load, self._manager = config, load, manager
         self._loop = asyncio.get_running_loop()
@@ -117,9 +117,9 @@ class Process:
         self._note = ""
         """What the status says beside the node's state."""
         self._is_warned = False
-        self._guard = Guard(config.security, Audit(self._loop))
+        self._guard = Authenticator(config.security, Audit(self._loop))
         self._tasks = BackgroundTasks(self._loop, self._on_fatal)
-        self._port: Port | None = None
+        self._port: Listener | None = None
 
     async def run(self) -> int:
         """Starts, serves, stops; answers the exit code."""
@@ -155,7 +155,7 @@ class Process:
         # Frozen objects are never collected, so this comes before the replicas exist: they may move to another node.
         gc.collect()
         gc.freeze()
-        self._certificates = Certificates(config, self._guard, self._on_certificates)
+        self._certificates = CertificateReloader(config, self._guard, self._on_certificates)
         ports = self._open()
         self._tasks.start(self._certificates.follow_files(), "certificates")
         injector = Injector(config.node.name, ports) if config.faults.enabled else None
@@ -195,7 +195,7 @@ class Process:
         self._supervision = Supervision(self._manager, loop, self._status, lambda: node.ticks, ports.log_worker)
         self._supervision.start()
 
-    async def _make_node(self, ports: Ports) -> Node:
+    async def _make_node(self, ports: Environment) -> Node:
         """The node; one with an empty data directory belongs to a cluster first."""
         try:
             return Node(self._config, ports)
@@ -205,13 +205,13 @@ class Process:
             replica.raft.defer_first_campaign()
         return node
 
-    async def _join(self, ports: Ports, uid: str) -> ClusterMap:
+    async def _join(self, ports: Environment, uid: str) -> ClusterMap:
         """Founds the cluster with the others, or waits until it takes this node in."""
         config = self._config
         if len(config.cluster.members) == 1:
             return found_alone(config, uid, _new_history())
-        newcomer = Newcomer(config, uid, ports.transport, self._loop, _new_history, self._say_waiting)
-        room = WaitingRoom(self._new_port(), newcomer.handle, lambda: newcomer.waits_for)
+        newcomer = Bootstrapper(config, uid, ports.transport, self._loop, _new_history, self._say_waiting)
+        room = BootstrapServer(self._new_port(), newcomer.handle, lambda: newcomer.waits_for)
         await room.port.start()
         try:
             return await newcomer.run()
@@ -223,8 +223,8 @@ class Process:
         self._manager.status(f"waits to become a member: {why}")
         self._manager.ready()
 
-    def _new_port(self) -> Port:
-        self._port = Port(self._config.node.transport, self._config.node.listen, self._guard)
+    def _new_port(self) -> Listener:
+        self._port = Listener(self._config.node.transport, self._config.node.listen, self._guard)
         return self._port
 
     async def _learn_rules(self) -> None:
@@ -245,7 +245,7 @@ class Process:
         logger.warning("the cluster has let this node go: it holds nothing any more, and its data directory may be deleted")
         self._end(OK)
 
-    def _open(self) -> Ports:
+    def _open(self) -> Environment:
         """The world as the node will see it. Raises OSError, `OutOfSpace`, `Corrupt`, `UnusableDirectory`."""
         config, loop = self._config, self._loop
         directory = Path(config.node.data_dir)
@@ -254,7 +254,7 @@ class Process:
         self._tracing = tracing = Tracing(config.tracing, config.node.name, config.node.advertise)
         self._disk = RealDisk(directory, config.storage.quota_bytes, config.storage.ballast_size_bytes)
         self._transport = GrpcTransport(peers, config.node.transport, loop, self._certificates.for_peers)
-        return Ports(
+        return Environment(
             loop=loop,
             disk=self._disk,
             store=LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max),
@@ -265,7 +265,7 @@ class Process:
             rng=random.Random(),
             new_uid=lambda: uuid.uuid4().hex,
             on_fatal=self._on_fatal,
-            observer=Observer(tracing, time.perf_counter, loop.call_later, _wall_ms),
+            observer=Telemetry(tracing, time.perf_counter, loop.call_later, _wall_ms),
             watch_replay=partial(replaying, manager=self._manager),
             monotonic=time.monotonic,
         )
@@ -293,7 +293,7 @@ class Process:
 
     def _warn_if_alone(self) -> None:
         """Once, also if the cluster grows while this node runs."""
-        others = never_asked(self._config, peers_in(self._node.map, self._node.me.node))
+        others = unconfigured_peers(self._config, peers_in(self._node.map, self._node.me.node))
         if others and not self._is_warned:
             self._is_warned = True
             logger.warning(

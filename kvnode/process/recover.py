@@ -11,12 +11,12 @@ from kvapi.v1.access_pb2 import AccessRules
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, UnusableDirectory
 from kvnode.membership.generation import inherited_rules
-from kvnode.membership.unsafe_recovery import Survivor, examine, go_on_alone
+from kvnode.membership.unsafe_recovery import Survivor, examine, force_new_cluster
 from kvnode.process.exit_codes import FAILED, OK, UNUSABLE_DATA, USAGE, exit_code
 from kvnode.storage.directory import STORE_NAME, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
 from kvnode.storage.store import LmdbStore
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 
 LOST_LOCKS = (
     "A lock or lease that was taken in the lost time is unknown here, and its holder may count on it until its TTL ends. To "
@@ -44,7 +44,7 @@ def recover(config: Config, confirmed: str, trust_users: bool) -> int:
         take(directory)
         disk = RealDisk(directory, config.storage.quota_bytes, 0)
         store = LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max)
-        log = Log(disk, config.storage.segment_size_bytes)
+        log = Wal(disk, config.storage.segment_size_bytes)
         survivor = examine(log, store, str(directory))
         print(_price(survivor, trust_users))
         if survivor.missing:
@@ -52,7 +52,7 @@ def recover(config: Config, confirmed: str, trust_users: bool) -> int:
         if confirmed != survivor.cluster_id:
             print(f"Nothing was changed. To do it: kvnode recover … --yes {survivor.cluster_id}")
             return USAGE if confirmed else OK
-        go_on_alone(survivor, log, store, random.getrandbits(63) or 1, time.time_ns() // 1_000_000, trust_users)
+        force_new_cluster(survivor, log, store, random.getrandbits(63) or 1, time.time_ns() // 1_000_000, trust_users)
         log.close()
         store.close()
         print(

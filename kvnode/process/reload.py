@@ -14,7 +14,7 @@ from pydantic import ValidationError
 from kvnode.config.settings import Config
 from kvnode.node import Node
 from kvnode.observability.logging import set_level
-from kvnode.process.cert_reloader import Certificates
+from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.storage.disk import RealDisk
 
 
@@ -23,7 +23,7 @@ class Running(NamedTuple):
 
     node: Node
     disk: RealDisk
-    certificates: Certificates
+    certificates: CertificateReloader
 
 
 def _tracing(running: Running, config: Config) -> None:

@@ -14,9 +14,9 @@ from contextlib import ExitStack, closing, nullcontext
 from pathlib import Path
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
-from kvcommon.backup_format import BackupFile, BadBackup, encoded
+from kvcommon.backup_format import BackupFile, InvalidBackup, encoded
 from kvnode.backup import restore as restoring
-from kvnode.backup.salvage import Remains, Salvage
+from kvnode.backup.salvage import Salvage, SurvivingDataDir
 from kvnode.config.fields import MIB
 from kvnode.config.settings import Config, ConfigError
 from kvnode.errors import Corrupt, KvnodeError, UnusableDirectory
@@ -30,7 +30,7 @@ from kvnode.storage.directory import STORE_NAME, own_files, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, ReadOnlyDisk, RealDisk, claim
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.store import LmdbStore
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 
 FindPeers = Callable[[Config], list[str]]
 """Returns the other configured nodes that answer as members of a cluster with this id."""
@@ -54,7 +54,7 @@ def restore(config: Config, file: str, serves_alone: bool, trust_users: bool, ru
             history = random.getrandbits(64) or 1
             cluster_map = restoring.first_map(config, header, uuid.uuid4().hex, history, now_ms, serves_alone, trust_users)
             _restore(config, backup, cluster_map, now_ms)
-    except BadBackup as bad:
+    except InvalidBackup as bad:
         return _fail(f"{'the input' if file == '-' else file} {bad}. Nothing was restored", UNUSABLE_DATA)
     except ConfigError as error:
         return _fail(error.problems[0], UNUSABLE_CONFIG)
@@ -84,7 +84,7 @@ def _belongs_to_cluster(directory: Path) -> bool:
         return False
     disk = ReadOnlyDisk(str(directory))
     try:
-        return any(isinstance(record, NodeRecord) and record.kind == MAP_RECORD for record in Log(disk).recover())
+        return any(isinstance(record, NodeRecord) and record.kind == MAP_RECORD for record in Wal(disk).recover())
     except Corrupt:
         return False  # The restore then refuses the directory, as it is not empty.
     finally:
@@ -143,20 +143,20 @@ def salvage(directories: Sequence[str], confirmed: str) -> int:
     return OK
 
 
-def _remains(path: str, stack: ExitStack) -> Remains:
+def _remains(path: str, stack: ExitStack) -> SurvivingDataDir:
     stack.callback(os.close, claim(path))
     disk = ReadOnlyDisk(path)
     stack.callback(disk.close_all)
     data_format.check(data_format.version_of(disk, path), path)
     troubles: list[str] = []
-    recovered = replay(_as_far_as_whole(Log(disk).recover(), path, troubles))
+    recovered = replay(_as_far_as_whole(Wal(disk).recover(), path, troubles))
     if recovered.identity is None or recovered.cluster_map is None:
         raise UnusableDirectory(f"{path} belongs to no cluster, as far as its log can be read: leave it out")
     store = stack.enter_context(closing(LmdbStore(os.path.join(path, STORE_NAME), MIB, is_read_only=True)))
     store.skipped = {}
     for shard in range(recovered.identity.shards):
         deque(store.scan(shard, b"", None), maxlen=0)
-    return Remains(recovered.identity, recovered.cluster_map, recovered, store, store.skipped, troubles)
+    return SurvivingDataDir(recovered.identity, recovered.cluster_map, recovered, store, store.skipped, troubles)
 
 
 def _as_far_as_whole(records: Iterator[Record], path: str, troubles: list[str]) -> Iterator[Record]:

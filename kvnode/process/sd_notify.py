@@ -17,7 +17,7 @@ from kvnode.types import Seconds
 _MICROSECONDS = 1_000_000
 
 
-class ServiceManager:
+class SystemdNotifier:
     """The service manager, as told by `environ`; pass {} for none."""
 
     def __init__(self, environ: Mapping[str, str]) -> None:

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
-from kvnode.process.sd_notify import ServiceManager
+from kvnode.process.sd_notify import SystemdNotifier
 from kvnode.runtime.worker import Worker
 from kvnode.types import Seconds
 
@@ -30,7 +30,7 @@ _RECORDS_BETWEEN_LOOKS = 64
 R = TypeVar("R")
 
 
-def replaying(records: Iterable[R], manager: ServiceManager, clock: Callable[[], Seconds] = time.monotonic) -> Iterator[R]:
+def replaying(records: Iterable[R], manager: SystemdNotifier, clock: Callable[[], Seconds] = time.monotonic) -> Iterator[R]:
     """The log's records as they come; meanwhile the manager hears how far the replay is, and waits for as long as it moves."""
     began = told = clock()
     manager.extend_timeout(REPLAY_STEP_MAX)
@@ -48,7 +48,7 @@ class Supervision:
 
     def __init__(
         self,
-        manager: ServiceManager,
+        manager: SystemdNotifier,
         loop: asyncio.AbstractEventLoop,
         status: Callable[[], str],
         ticks: Callable[[], int],

@@ -14,7 +14,7 @@ from typing import Any
 from kvnode.errors import DeadlineExpired, KvnodeError, NotLeader, StaleShardMap
 from kvnode.observability.tracing import current, traceparent_of
 from kvnode.peer.transport import PeerUnreachable, Transport
-from kvnode.protocol.two_phase_commit.messages import InDoubt, NotAsked
+from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
 from kvnode.routing.shard_map import ShardMap
 from kvnode.types import NodeName, Seconds, Shard
 
@@ -25,7 +25,7 @@ ATTEMPT_MAX: Seconds = 2.0
 RETRYABLE = ("NO_LEADER", "NOT_LEADER", "WRONG_SHARD", "UNAVAILABLE", "OUTCOME_UNKNOWN", "OVERLOADED", "DEADLINE_EXCEEDED")
 
 
-class ShardLeaders:
+class LeaderClient:
     """Asks the leaders of shards, this node among them."""
 
     def __init__(
@@ -44,13 +44,13 @@ class ShardLeaders:
         self._hints: dict[Shard, NodeName] = {}
 
     async def ask(self, shard: Shard, request: Any, until: Seconds) -> Any:
-        """The shard's leader's answer. Raises `NotAsked` or `InDoubt` when the time is over, and errors that no other attempt
+        """The shard's leader's answer. Raises `NotSent` or `InDoubt` when the time is over, and errors that no other attempt
         would mend."""
         in_doubt, last, attempt, tried = False, "no time was left", 0, ""
         while True:
             now = self._loop.time()
             if now >= until:
-                raise (InDoubt if in_doubt else NotAsked)(f"shard {shard}: {last}")
+                raise (InDoubt if in_doubt else NotSent)(f"shard {shard}: {last}")
             node = self._target(shard, tried)
             try:
                 return await self._once(node, request, min(until - now, ATTEMPT_MAX))
@@ -59,7 +59,7 @@ class ShardLeaders:
                 self._hints.pop(shard, None)
                 last, tried = str(error), node
             except KvnodeError as error:
-                # (A handler's own deadline may have passed with the entry in the log, or before: see `LocalShards.propose`.)
+                # (A handler's own deadline may have passed with the entry in the log, or before: see `LocalReplicas.propose`.)
                 in_doubt = in_doubt or not error.definite
                 if error.reason not in RETRYABLE:
                     if in_doubt:

@@ -12,8 +12,8 @@ from contextlib import nullcontext
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode import limits
 from kvnode.codec.responses import Responses
-from kvnode.concurrency.contention_queue import Turns
-from kvnode.concurrency.lock_wait_queue import LockWaits
+from kvnode.concurrency.contention_queue import ContentionQueue
+from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import (
     DeadlineExpired,
     KvnodeError,
@@ -29,16 +29,16 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
-from kvnode.routing.proposer import Intake
+from kvnode.routing.proposer import Proposer
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.timeouts import Timer, wait_for_news, wait_for_outcome
-from kvnode.runtime.waiters import deliver
-from kvnode.shard.apply_result import Applied
+from kvnode.runtime.timeouts import Timer, wait_for_change, wait_for_outcome
+from kvnode.runtime.waiters import resolve
+from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id
 from kvnode.shard.transaction_table import Locked
-from kvnode.shard.waiters import Waits
+from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
 
 FATE_WAIT_MAX: Seconds = 0.7
@@ -52,7 +52,7 @@ SCAN_ROWS_PER_TURN = 2_000
 """Rows counted in one turn of the event loop."""
 
 
-class LocalShards:
+class LocalReplicas:
     """The replicas of this node, as the router uses them."""
 
     def __init__(
@@ -70,12 +70,12 @@ class LocalShards:
         self.map = shard_map
         self._times = driver.times
         self._loop = driver.loop
-        self.intake = Intake(me, driver, clock, shard_map)
+        self.intake = Proposer(me, driver, clock, shard_map)
         self.responses = Responses(me, shard_map, clock, driver.time)
         for replica in replicas.values():
             self.intake.watch(replica)
-        self.locks = LockWaits(driver.loop, clock, self.intake.check_serving)
-        self.turns = Turns(driver.loop, self.intake.check_serving)
+        self.locks = LockWaitQueue(driver.loop, clock, self.intake.check_serving)
+        self.turns = ContentionQueue(driver.loop, self.intake.check_serving)
         self._ack_waiters: dict[Shard, list[tuple[int, int, asyncio.Future[int]]]] = {}
         self.answers: Callable[[NodeName], bool] = lambda peer: True
         """Whether a peer is heard."""
@@ -105,7 +105,7 @@ class LocalShards:
 
     async def execute(
         self, replica: Replica, command: replication_pb2.Command, wanted: Locks, context: RequestContext
-    ) -> Applied:
+    ) -> ApplyResult:
         """Has a strong write applied on this leader, once no transaction holds a lock that is in the way of `wanted`."""
         age = self.locks.age()
         while True:
@@ -115,13 +115,13 @@ class LocalShards:
             if not isinstance(result, Locked):
                 return result
 
-    async def propose(self, replica: Replica, command: replication_pb2.Command, context: RequestContext) -> Applied:
+    async def propose(self, replica: Replica, command: replication_pb2.Command, context: RequestContext) -> ApplyResult:
         """Proposes a command on this leader and waits until it is applied."""
         self._check_deadline(context)
         future = self._loop.create_future()
         index = self.intake.start(replica, command, future, context.timeline)
         try:
-            result: Applied = await wait_for_outcome(future, context.deadline, lambda: self.late_write(replica))
+            result: ApplyResult = await wait_for_outcome(future, context.deadline, lambda: self.late_write(replica))
             return result
         finally:
             context.timeline.proposed(self._times, replica.shard, index)
@@ -146,7 +146,7 @@ class LocalShards:
     async def read_barrier(self, replica: Replica, leader_name: str, context: RequestContext) -> Index:
         """Waits until this replica's applied state is one that a linearizable read may see (ReadIndex); answers the index.
 
-        What is locked by votes up to that index may be committed already: see `LockWaits.until_readable`.
+        What is locked by votes up to that index may be committed already: see `LockWaitQueue.until_readable`.
         """
         self._check_deadline(context)
         context.timeline.shard = replica.shard
@@ -221,7 +221,7 @@ class LocalShards:
             self.driver.outbox.want_eventual(at_once=True)
         try:
             # The replicas are not counted again: the shard may have left and come back, to another holder.
-            with Timer(self._loop, context.deadline, lambda: deliver(future, self._late_acks(replica, sequence, acks))):
+            with Timer(self._loop, context.deadline, lambda: resolve(future, self._late_acks(replica, sequence, acks))):
                 await asyncio.wait((future,), timeout=ACKS_PARKED_AFTER)
                 with nullcontext() if future.done() else context.parked:
                     return await future
@@ -301,10 +301,10 @@ class LocalShards:
                 if now >= until:
                     return False
                 if now < began + SESSION_POLLED_AFTER:
-                    wake_at, news = began + SESSION_POLLED_AFTER, Waits.for_change
+                    wake_at, news = began + SESSION_POLLED_AFTER, ShardWaiters.for_change
                 else:
-                    wake_at, news = now + min(SESSION_POLL_INTERVAL_MAX, (now - began) / 4), Waits.for_leader
-                await wait_for_news(self._loop.create_future(), min(until, wake_at), [replica.waits], news)
+                    wake_at, news = now + min(SESSION_POLL_INTERVAL_MAX, (now - began) / 4), ShardWaiters.for_leader
+                await wait_for_change(self._loop.create_future(), min(until, wake_at), [replica.waits], news)
                 if seen is not None:
                     session.check_history(replica, seen)
         context.timeline.enter(REPLY)

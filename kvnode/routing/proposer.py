@@ -36,7 +36,7 @@ RESTORING: Final = (
 )
 
 
-class Intake:
+class Proposer:
     """Of one node."""
 
     def __init__(self, me: NodeName, driver: Driver, clock: Callable[[], Hlc], shard_map: ShardMap) -> None:
@@ -119,7 +119,7 @@ class Intake:
             command.traceparent = traceparent
         return self._propose(replica, command.SerializeToString(), self._growth_of(replica, command), token, timeline)
 
-    def start_plain(self, replica: Replica, put: kv.Request, token: Any, timeline: Timeline) -> Index:
+    def start_plain(self, replica: Replica, put: kv.SimpleRequest, token: Any, timeline: Timeline) -> Index:
         """The same for a plain put."""
         self._admit(replica, is_map=False)
         if self._may_be_alone(replica):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvapi.v1 import kv_pb2
 from kvnode.shard.evaluate import prefix_interval
-from kvnode.shard.read import Seen
+from kvnode.shard.read import VisibleVersion
 
 
 def range_bounds(request: kv_pb2.RangeRequest) -> tuple[bytes, bytes | None]:
@@ -22,7 +22,7 @@ def range_bounds(request: kv_pb2.RangeRequest) -> tuple[bytes, bytes | None]:
     return start, end
 
 
-def key_value(key: bytes, seen: Seen, keys_only: bool) -> kv_pb2.KeyValue:
+def key_value(key: bytes, seen: VisibleVersion, keys_only: bool) -> kv_pb2.KeyValue:
     """One key of a page."""
     version = seen.version
     return kv_pb2.KeyValue(

@@ -25,23 +25,23 @@ from kvnode.errors import (
     SessionLost,
     Unavailable,
 )
-from kvnode.observability.child_span import Part
+from kvnode.observability.child_span import ChildSpan
 from kvnode.observability.stages import ADMISSION, FORWARD, LEADER_WAIT, REPLY
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
-from kvnode.routing.local_replicas import LocalShards
+from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.range_router import RangeRouter
 from kvnode.routing.shard_map import ShardMap
-from kvnode.runtime.timeouts import wait_for_news
+from kvnode.runtime.timeouts import wait_for_change
 from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.counters import number_of
 from kvnode.shard.evaluate import keeps_ttl
 from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import parse_operation_id
-from kvnode.shard.waiters import Waits
+from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Index, NodeName, Origin, Seconds, Shard
 
 STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
@@ -61,7 +61,7 @@ class Router:
     """The operations of `KV`, on validated requests."""
 
     def __init__(
-        self, me: NodeName, shard_map: ShardMap, local: LocalShards, transport: Transport, healthy: Callable[[NodeName], bool]
+        self, me: NodeName, shard_map: ShardMap, local: LocalReplicas, transport: Transport, healthy: Callable[[NodeName], bool]
     ) -> None:
         self.me, self.map, self.local = me, shard_map, local
         self._transport, self._healthy = transport, healthy
@@ -129,7 +129,7 @@ class Router:
                 self._leader_waits.acquire(context.user, limits.FORWARDS_IN_FLIGHT_MAX)
             context.timeline.enter(LEADER_WAIT)
             try:
-                await wait_for_news(self._loop.create_future(), until, [replica.waits], Waits.for_leader)
+                await wait_for_change(self._loop.create_future(), until, [replica.waits], ShardWaiters.for_leader)
             finally:
                 if not context.is_renewal:
                     self._leader_waits.release(context.user)
@@ -178,7 +178,7 @@ class Router:
         if remaining <= 0:
             raise DeadlineExpired("the deadline passed before the request was forwarded; nothing was stored")
         try:
-            with Part(context.timeline, FORWARD, REPLY, {"kvnode.node": to}):
+            with ChildSpan(context.timeline, FORWARD, REPLY, {"kvnode.node": to}):
                 return await self._transport.forward(to, request, remaining, context.hops + 1)
         except PeerUnreachable as error:
             if is_write and not error.refused:
@@ -386,7 +386,7 @@ class Router:
         return seen.revision if seen else 0
 
     async def read_index(self, replica: Replica, context: RequestContext) -> Index:
-        """See `LocalShards.read_barrier`. A leader that was deposed over the question is followed by asking the next one: the
+        """See `LocalReplicas.read_barrier`. A leader that was deposed over the question is followed by asking the next one: the
         shard may only have been handed over, and callers without the SDK would see an error for it."""
         while True:
             leader = await self.leader(replica.shard, context, for_write=False)

@@ -147,20 +147,20 @@ def _encode(replica: Replica, generation: int, revision: Index, needed: dict[Ori
             else:
                 origins.append(_encode_origin(origin, sequence))
     seen, token = BytesWriter(), BytesWriter()
-    protobuf.number(seen, 1, replica.shard)
-    protobuf.number(seen, 2, revision)
+    protobuf.write_varint(seen, 1, replica.shard)
+    protobuf.write_varint(seen, 2, revision)
     for encoded in origins:
-        protobuf.nested(seen, 3, encoded)
+        protobuf.write_message(seen, 3, encoded)
     protobuf.fixed(seen, 4, hlc)
     protobuf.fixed(seen, 5, replica.machine.history)
-    protobuf.number(seen, 8, generation)
-    protobuf.nested(token, 1, seen.getvalue())
+    protobuf.write_varint(seen, 8, generation)
+    protobuf.write_message(token, 1, seen.getvalue())
     return token.getvalue()
 
 
 def _encode_origin(origin: Origin, sequence: int) -> bytes:
     out = BytesWriter()
-    protobuf.blob(out, 1, origin.node.encode())
-    protobuf.number(out, 2, origin.incarnation)
-    protobuf.number(out, 3, sequence)
+    protobuf.write_bytes(out, 1, origin.node.encode())
+    protobuf.write_varint(out, 2, origin.incarnation)
+    protobuf.write_varint(out, 3, sequence)
     return out.getvalue()

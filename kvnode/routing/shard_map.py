@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvcommon.hashing import KEY_HASH, shard_of
-from kvnode.cluster_version import NEWEST
+from kvnode.cluster_version import MAX_SUPPORTED
 from kvnode.protocol.placement.allocator import deal
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.types import NodeName, Shard
@@ -26,7 +26,7 @@ class ShardMap:
     epoch: int
     members: Mapping[NodeName, str]
     replicas: tuple[tuple[NodeName, ...], ...]
-    level: int = NEWEST
+    level: int = MAX_SUPPORTED
     is_restoring: bool = False
     generation: int = 0
     """Short for `ClusterMap.history`. Every session and watch token carries it."""

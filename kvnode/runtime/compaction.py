@@ -16,7 +16,7 @@ from kvapi.v1 import cluster_pb2
 from kvnode.errors import NoSpace, Unavailable
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
-from kvnode.runtime.pacer import Background
+from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.space import Space, mib
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import Worker
@@ -38,7 +38,7 @@ class Compaction:
     """Runs at most one compaction and one repack at a time, and remembers how the last compaction ended."""
 
     def __init__(
-        self, driver: Driver, disk: Disk, store: Store, worker: Worker, space: Space, flusher: Flusher, background: Background
+        self, driver: Driver, disk: Disk, store: Store, worker: Worker, space: Space, flusher: Flusher, background: Pacer
     ) -> None:
         self._disk = disk
         self._store = store

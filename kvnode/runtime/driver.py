@@ -19,11 +19,11 @@ from typing import Any, Final, Protocol
 import structlog
 
 from kvnode.invariant import InvariantViolated
-from kvnode.observability.wal_timings import LogTimes, LogWrite
+from kvnode.observability.wal_timings import LogWrite, WalTimings
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Ready
-from kvnode.runtime.waiters import deliver
-from kvnode.runtime.wal_batch import LogBatch
+from kvnode.runtime.waiters import resolve
+from kvnode.runtime.wal_batch import WalBatch
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.runtime.worker import Worker
 from kvnode.shard.replica import Replica
@@ -68,11 +68,11 @@ class Driver:
         log_worker: Worker,
         loop: asyncio.AbstractEventLoop,
         on_fatal: Callable[[BaseException], None],
-        times: LogTimes | None = None,
+        times: WalTimings | None = None,
     ) -> None:
         self.replicas, self.loop = replicas, loop
         self.time: Callable[[], Seconds] = loop.time
-        self.times = times or LogTimes(lambda: 0.0)
+        self.times = times or WalTimings(lambda: 0.0)
         self.outbox: Outbox | None = None
         self.out_of_space = False
         self.on_space_wanted: Callable[[], None] = lambda: None
@@ -86,15 +86,15 @@ class Driver:
         self._scheduled = False
         self._context = contextvars.copy_context()
         self._stopped = False
-        self._next = LogBatch()
-        self._writing: LogBatch | None = None
+        self._next = WalBatch()
+        self._writing: WalBatch | None = None
         self._writing_since: Seconds = 0.0
         self._deadlines: dict[Shard, Seconds] = {}
         self._roles: dict[Shard, tuple[bool, Term, NodeName]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due: Seconds = 0.0
         self._stalled, self._stalled_since = False, 0.0
-        self._blocked: LogBatch | None = None
+        self._blocked: WalBatch | None = None
         """Entries and eventual writes that wait for space."""
         self._idle_waiters: list[asyncio.Future[None]] = []
 
@@ -241,7 +241,7 @@ class Driver:
         batch.accepted.extend(ready.accepted)
         # Duty 4: what is committed is told at once.
         for reply in ready.replies:
-            deliver(reply.token, reply.result)
+            resolve(reply.token, reply.result)
 
     def _log_role(self, shard: Shard, replica: Replica) -> None:
         raft = replica.raft
@@ -279,12 +279,12 @@ class Driver:
     def _start_write(self) -> None:
         if self._writing is not None:
             return
-        batch, self._next = self._next, LogBatch()
+        batch, self._next = self._next, WalBatch()
         if self._blocked is not None:
             batch = batch.set_aside(self._blocked)
         self._submit(batch)
 
-    def _submit(self, batch: LogBatch) -> None:
+    def _submit(self, batch: WalBatch) -> None:
         if not batch.records:
             self._complete(batch)
             return
@@ -300,7 +300,7 @@ class Driver:
         self._log.write(records)
         write.write_s, write.fsync_s = self.times.clock() - write.began, self._log.sync_s
 
-    def _on_written(self, batch: LogBatch, write: LogWrite, future: asyncio.Future[None]) -> None:
+    def _on_written(self, batch: WalBatch, write: LogWrite, future: asyncio.Future[None]) -> None:
         # (Looked at in any case: an error that nobody takes is reported as one that went unnoticed, long after the stop.)
         error = None if future.cancelled() else future.exception()
         if self._stopped or future.cancelled():
@@ -320,7 +320,7 @@ class Driver:
         except (Exception, InvariantViolated) as violated:
             self.fatal(violated)
 
-    def _complete(self, batch: LogBatch) -> None:
+    def _complete(self, batch: WalBatch) -> None:
         """Duty 3: all of the batch is on disk."""
         now = self.time()
         eventual = led_elsewhere = False
@@ -331,24 +331,24 @@ class Driver:
                 eventual, led_elsewhere = True, led_elsewhere or not replica.is_leader
             self.wake(replica.shard)
         for answer in batch.answers:
-            deliver(answer.token, answer.message)
+            resolve(answer.token, answer.message)
         for reply in batch.accepted:
-            deliver(reply.token, reply.result)
+            resolve(reply.token, reply.result)
         for _, token in batch.tokens:
-            deliver(token, None)
+            resolve(token, None)
         if eventual and self.outbox:
             self.outbox.want_eventual(at_once=led_elsewhere)
         if self._idle_waiters and not self._has_work:
             waiters, self._idle_waiters = self._idle_waiters, []
             for waiter in waiters:
-                deliver(waiter, None)
+                resolve(waiter, None)
 
-    def _on_out_of_space(self, batch: LogBatch, error: OutOfSpace) -> None:
+    def _on_out_of_space(self, batch: WalBatch, error: OutOfSpace) -> None:
         self.set_out_of_space(True, str(error))
         self.on_space_wanted()
         self._writing = None
         if self._blocked is None:
-            self._blocked = LogBatch()
+            self._blocked = WalBatch()
             self.loop.call_later(SPACE_RETRY_INTERVAL, self._retry)
         small = batch.set_aside(self._blocked)
         if len(small.records) == len(batch.records):
@@ -359,7 +359,7 @@ class Driver:
         self._submit(small)
         self._schedule()
 
-    def _resubmit(self, batch: LogBatch) -> None:
+    def _resubmit(self, batch: WalBatch) -> None:
         if not self._stopped:
             self._submit(batch)
 

@@ -40,7 +40,7 @@ class Kind(NamedTuple):
     """What its rows in the store begin with; the number follows."""
 
 
-class Journal(Generic[Event]):
+class DurableRing(Generic[Event]):
     """The events of one kind. Feed it with `append`; a flush takes `rows` and says `on_flushed`."""
 
     def __init__(self, driver: Driver, kind: Kind, rows: Iterable[tuple[bytes, bytes]], logged: Iterable[bytes] = ()) -> None:

@@ -14,7 +14,7 @@ from kvnode.errors import DamagedRow
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.durable_ring import Journal, Kind
+from kvnode.runtime.durable_ring import DurableRing, Kind
 from kvnode.runtime.flusher import NODE_ROWS, Rows
 from kvnode.runtime.wal_replay import ALIVE_RECORD, LEADERSHIP_RECORD, NODE_EVENT_RECORD, Recovered
 from kvnode.storage.records import NodeRecord
@@ -29,7 +29,7 @@ ALIVE_INTERVAL: Seconds = 2.25
 than between two bounds of the clock, each of which is such a sign: it has a sync of its own only where those are late."""
 
 
-class History:
+class ClusterEventLog:
     """One node's record of itself and of the others."""
 
     def __init__(
@@ -53,10 +53,10 @@ class History:
             return found
 
         logged = recovered.journals
-        self.events: Journal[cluster_pb2.NodeEvent] = Journal(
+        self.events: DurableRing[cluster_pb2.NodeEvent] = DurableRing(
             driver, NODE_EVENTS, rows(NODE_EVENTS), logged.get(NODE_EVENT_RECORD, ())
         )
-        self.leaderships: Journal[cluster_pb2.LeadershipEvent] = Journal(
+        self.leaderships: DurableRing[cluster_pb2.LeadershipEvent] = DurableRing(
             driver, LEADERSHIPS, rows(LEADERSHIPS), logged.get(LEADERSHIP_RECORD, ())
         )
 

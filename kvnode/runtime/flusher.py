@@ -15,14 +15,14 @@ import structlog
 
 from kvcommon.histogram import Histogram
 from kvnode.runtime.driver import Driver
-from kvnode.runtime.pacer import Background
+from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.space import Space
 from kvnode.runtime.worker import Worker
 from kvnode.shard.replica import Replica
 from kvnode.storage.disk import Disk, OutOfSpace
 from kvnode.storage.memtable import Change, Table
 from kvnode.storage.store import Store
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from kvnode.types import Index, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
@@ -60,7 +60,7 @@ class Flusher:
         driver: Driver,
         replicas: Mapping[Shard, Replica],
         tables: Mapping[Shard, Table],
-        log: Log,
+        log: Wal,
         store: Store,
         disk: Disk,
         log_worker: Worker,
@@ -70,7 +70,7 @@ class Flusher:
         entries_retained: int,
         node: NodeState,
         shards: int,
-        background: Background,
+        background: Pacer,
         space: Space,
     ) -> None:
         """`shards`: how many the cluster has."""

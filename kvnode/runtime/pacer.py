@@ -27,7 +27,7 @@ COUNTED_MAX: Seconds = 0.005
 """Of one slice. If it took longer, it has waited: for the disk, or because the process stood still."""
 
 
-class Background:
+class Pacer:
     """Of one node, and one kind of work. Two threads may use it; at worst a slice is not counted then."""
 
     def __init__(self, clock: Clock, served: Callable[[], int], share: float) -> None:

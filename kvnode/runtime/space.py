@@ -24,7 +24,7 @@ from kvnode.storage.capacity import capacity_of
 from kvnode.storage.disk import BALLAST_NAME, Disk, OutOfSpace
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Store, StoreUsage
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from kvnode.types import NodeName, Seconds, Shard
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ class Space:
         storage: Storage,
         disk: Disk,
         store: Store,
-        log: Log,
+        log: Wal,
         driver: Driver,
         tables: Mapping[Shard, Table],
         detector: FailureDetector,

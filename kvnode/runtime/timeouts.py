@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from kvnode.runtime.waiters import deliver
-from kvnode.shard.waiters import Waits
+from kvnode.runtime.waiters import resolve
+from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Seconds
 
 T = TypeVar("T")
@@ -37,19 +37,19 @@ async def wait_for_outcome(future: asyncio.Future[T], until: Seconds, late: Call
 
 def _deliver_late(future: asyncio.Future[T], late: Callable[[], object]) -> None:
     if not future.done():
-        deliver(future, late())
+        resolve(future, late())
 
 
-async def wait_for_news(
-    future: asyncio.Future[None], until: Seconds, shards: Sequence[Waits], *kinds: Callable[[Waits, object], None]
+async def wait_for_change(
+    future: asyncio.Future[None], until: Seconds, shards: Sequence[ShardWaiters], *kinds: Callable[[ShardWaiters, object], None]
 ) -> None:
-    """Waits until one of the shards has news of these kinds (`Waits.for_change`, …), or until the time has come; raises
+    """Waits until one of the shards has news of these kinds (`ShardWaiters.for_change`, …), or until the time has come; raises
     `Unavailable` when this node stops."""
     for waits in shards:
         for register in kinds:
             register(waits, future)
     try:
-        with Timer(future.get_loop(), until, deliver, future, None):
+        with Timer(future.get_loop(), until, resolve, future, None):
             await future
     finally:
         for waits in shards:

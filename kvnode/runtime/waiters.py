@@ -10,7 +10,7 @@ from kvnode.errors import KvnodeError
 T = TypeVar("T")
 
 
-class Token(Protocol):
+class Waiter(Protocol):
     """Anything that can take one outcome, or has been abandoned."""
 
     def done(self) -> bool: ...
@@ -18,7 +18,7 @@ class Token(Protocol):
     def set_exception(self, exception: Any, /) -> None: ...
 
 
-def deliver(token: Any, outcome: object) -> None:
+def resolve(token: Any, outcome: object) -> None:
     """Hands an outcome to whoever waits; nobody may be waiting any more."""
     if token is None or token.done():
         return

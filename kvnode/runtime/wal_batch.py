@@ -15,7 +15,7 @@ from kvnode.storage.records import EntryRecord, EventualRecord, Record
 from kvnode.types import Index, Shard
 
 
-class LogBatch:
+class WalBatch:
     """Records in order, and who waits for them."""
 
     __slots__ = ("accepted", "answers", "marks", "records", "tokens")
@@ -39,13 +39,13 @@ class LogBatch:
             ends.append((replica.shard, mark.index, own))
         return ends
 
-    def set_aside(self, later: LogBatch) -> LogBatch:
+    def set_aside(self, later: WalBatch) -> WalBatch:
         """What of this batch needs no room for entries; the rest goes behind what `later` has.
 
         An answer of a shard whose entries wait must wait with them (invariant 1), except a vote: it promises a term
         and nothing about entries.
         """
-        now = LogBatch()
+        now = WalBatch()
         for record in self.records:
             (later if _is_large(record) else now).records.append(record)
         for replica, mark in self.marks:

@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from kvapi.v1 import members_pb2, replication_pb2
 from kvnode.errors import RESTORE, Corrupt, WrongCluster
-from kvnode.peer.incarnations import Life, decode_lives
+from kvnode.peer.incarnations import Incarnation, decode_lives
 from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
 from kvnode.protocol.raft.log import RaftLog
@@ -143,7 +143,7 @@ class Recovered:
 
     identity: Identity | None = None
     clock_bound: Hlc = 0
-    lives: dict[str, Life] = field(default_factory=dict)
+    lives: dict[str, Incarnation] = field(default_factory=dict)
     """The last start that was met of each peer's data directory."""
     cluster_map: ClusterMap | None = None
     """None: no cluster has taken this node in yet."""

@@ -23,7 +23,7 @@ from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of, node_of
 from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import FIRST_USE, Audit
-from kvnode.security.principal import ALL, ANYBODY, Caller, Rights
+from kvnode.security.principal import ALL, ANONYMOUS, Permissions, Principal
 from kvnode.security.rbac import ADMIN, rights_of, user_of
 
 if TYPE_CHECKING:
@@ -34,7 +34,7 @@ IN_USE_S: Final = 600.0
 """For so long after its last call a credential is in the metrics."""
 
 
-class Guard:
+class Authenticator:
     """Identifies the callers of one process. `wall_clock` returns the Unix time in seconds."""
 
     def __init__(self, settings: Security, audit: Audit, wall_clock: Callable[[], float] = time.time) -> None:
@@ -48,8 +48,8 @@ class Guard:
         self.plain_calls = 0
         """Those that were let in although there is TLS."""
         self._tokens: dict[str, AccessToken] = {}
-        self._known: dict[str | bytes, Caller] = {}
-        self._used: dict[str, tuple[Caller, float]] = {}
+        self._known: dict[str | bytes, Principal] = {}
+        self._used: dict[str, tuple[Principal, float]] = {}
 
     def configure(self, settings: Security, tls: Tls | None) -> None:
         """Apply new settings and certificates, from the next call on and also on open connections."""
@@ -72,7 +72,7 @@ class Guard:
             return False
         return self.map.has_lost_history or node in map(node_of, self.map.taken)
 
-    def identify(self, connection: Mapping[str, Sequence[bytes]], metadata: Iterable[tuple[str, Any]], peer: str) -> Caller:
+    def identify(self, connection: Mapping[str, Sequence[bytes]], metadata: Iterable[tuple[str, Any]], peer: str) -> Principal:
         """`connection` and `peer` as grpc's `auth_context()` and `peer()`. Raises `Unauthenticated`; `PermissionDenied` for
         what only nodes say; `Unavailable` where another node knows better."""
         authorization, is_forwarded, epoch = "", False, "0"
@@ -84,9 +84,9 @@ class Guard:
             elif key == ACCESS_EPOCH:
                 epoch = value
         if self.tls is None and "kvt_" not in authorization:
-            caller = ANYBODY
+            caller = ANONYMOUS
         elif b"ssl" not in connection.get("transport_security_type", ()) and self._is_anybody(authorization, peer):
-            caller = ANYBODY
+            caller = ANONYMOUS
         else:
             caller = self._authenticate(connection, authorization, peer)
         if is_forwarded and not caller.rights.peer:
@@ -95,7 +95,7 @@ class Guard:
             raise Unavailable("the node that forwarded the request authorized it by rules that have changed since; try again")
         return caller
 
-    def _authenticate(self, connection: Mapping[str, Sequence[bytes]], authorization: str, peer: str) -> Caller:
+    def _authenticate(self, connection: Mapping[str, Sequence[bytes]], authorization: str, peer: str) -> Principal:
         shown = authorization or connection.get("x509_pem_cert", (b"",))[0]
         caller, now = self._known.get(shown) or self._recognise(shown), self.wall_clock()
         if now >= caller.expires:
@@ -110,13 +110,13 @@ class Guard:
             raise Unauthenticated("this node takes calls only with TLS, and a certificate or a token")
         if "kvt_" not in authorization:
             self.plain_calls += 1
-            self._use(peer.rpartition(":")[0], ANYBODY, peer, 0.0)
+            self._use(peer.rpartition(":")[0], ANONYMOUS, peer, 0.0)
             return True
         if not is_loopback(unquote(peer.partition(":")[2])):
             raise Unauthenticated("a token is taken only with TLS; this one was sent in the clear: revoke it")
         return False
 
-    def _recognise(self, shown: str | bytes) -> Caller:
+    def _recognise(self, shown: str | bytes) -> Principal:
         if not shown:
             raise Unauthenticated("the call has neither a certificate nor a token")
         if len(self._known) >= REMEMBERED_MAX:
@@ -124,7 +124,7 @@ class Guard:
         caller = self._known[shown] = self._by_token(shown) if isinstance(shown, str) else self._by_certificate(shown)
         return caller
 
-    def _by_token(self, authorization: str) -> Caller:
+    def _by_token(self, authorization: str) -> Principal:
         scheme, _, token = authorization.partition(" ")
         form = TOKEN_FORM.fullmatch(token)
         if form is None or scheme.lower() != "bearer":
@@ -136,7 +136,7 @@ class Guard:
         expiry = Expiry(known.expires_ms / 1000, (known.expires_ms - known.created_ms) / 1000)
         return self._user(known.user, f"token {known.id}", [expiry], known.id)
 
-    def _by_certificate(self, pem: bytes) -> Caller:
+    def _by_certificate(self, pem: bytes) -> Principal:
         from kvcommon.certificates import read_certificates  # (A node without TLS starts without `cryptography`.)
 
         try:
@@ -152,8 +152,12 @@ class Guard:
         expiries = tls.expiries_of(certificate)
         if certificate.kind == "node":
             keys = ALL if member_of(self.map, name) is not None else ()
-            return Caller(
-                "node", name, Rights(keys, keys, operate=not self.is_removed(name), peer=True), credential, min(expiries).ends
+            return Principal(
+                "node",
+                name,
+                Permissions(keys, keys, operate=not self.is_removed(name), peer=True),
+                credential,
+                min(expiries).ends,
             )
         if not name:
             raise Unauthenticated("the certificate does not say whose it is, by one alternative name URI:kvnode:user:NAME")
@@ -161,7 +165,7 @@ class Guard:
             self._check_informed()
         return self._user(name, credential, expiries, "")
 
-    def _user(self, name: str, credential: str, expiries: list[Expiry], token: str) -> Caller:
+    def _user(self, name: str, credential: str, expiries: list[Expiry], token: str) -> Principal:
         user = user_of(self.rules, name)
         if user is None:
             raise Unauthenticated(f"the cluster has no user {name}; an admin makes it: kvctl user set {name} ROLE")
@@ -170,7 +174,7 @@ class Guard:
                 f"user {name} is suspended since the cluster was restored; an admin checks its roles and runs: kvctl user "
                 f"resume {name}"
             )
-        return Caller(
+        return Principal(
             "user", name, rights_of(self.rules, user), credential, min(expiries).ends, token, user.number, tuple(expiries)
         )
 
@@ -178,7 +182,7 @@ class Guard:
         if not self.is_informed:
             raise Unavailable("this node is starting, and does not know yet who may do what; try again")
 
-    def _use(self, credential: str, caller: Caller, peer: str, now: float) -> None:
+    def _use(self, credential: str, caller: Principal, peer: str, now: float) -> None:
         if credential not in self._used:
             if len(self._used) >= REMEMBERED_MAX:
                 self._used.clear()

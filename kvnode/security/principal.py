@@ -13,7 +13,7 @@ ALL = (b"",)
 
 
 @dataclass(frozen=True, slots=True)
-class Rights:
+class Permissions:
     """`read` and `write` are prefixes of keys. The first include the second: comparisons and revisions tell what is there."""
 
     read: tuple[bytes, ...] = ()
@@ -27,18 +27,18 @@ class Rights:
         bounds = (prefix_interval(prefix).end for prefix in self.read if start.startswith(prefix))
         return any(bound is None or (end is not None and end <= bound) for bound in bounds)
 
-    def reads_all_of(self, other: Rights) -> bool:
+    def reads_all_of(self, other: Permissions) -> bool:
         """Whether nothing is lost that those could read."""
         return all(prefix.startswith(self.read) for prefix in other.read)
 
 
 @dataclass(frozen=True, slots=True)
-class Caller:
+class Principal:
     """`kind`: "user", "node", or empty where nobody is asked who they are."""
 
     kind: str
     name: str
-    rights: Rights
+    rights: Permissions
     credential: str
     """In words, without a secret."""
     expires: float = math.inf
@@ -59,7 +59,7 @@ class Caller:
         return f"{self.kind} {self.name}" if self.kind else "anybody"
 
 
-ANYBODY = Caller("", "", Rights(ALL, ALL, operate=True, admin=True, peer=True), "no credentials")
+ANONYMOUS = Principal("", "", Permissions(ALL, ALL, operate=True, admin=True, peer=True), "no credentials")
 """On a plain connection, where those are taken."""
-CALLER: ContextVar[Caller] = ContextVar("caller", default=ANYBODY)
+CALLER: ContextVar[Principal] = ContextVar("caller", default=ANONYMOUS)
 """The caller of the call that this task serves."""

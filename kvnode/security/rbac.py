@@ -10,7 +10,7 @@ from kvapi.v1.access_pb2 import AccessRole, AccessRules, AccessToken, AccessUser
 from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied
-from kvnode.security.principal import ALL, Rights
+from kvnode.security.principal import ALL, Permissions
 
 ADMIN = "admin"
 """A user and a role that exist from the founding on: nothing to race for, and nothing to lose."""
@@ -29,14 +29,14 @@ def user_of(rules: AccessRules, name: str) -> AccessUser | None:
     return ADMIN_USER if name == ADMIN else next((user for user in rules.users if user.name == name), None)
 
 
-def rights_of(rules: AccessRules, user: AccessUser) -> Rights:
+def rights_of(rules: AccessRules, user: AccessUser) -> Permissions:
     """Its roles together."""
     roles = [role for role in (ADMIN_ROLE, *rules.roles) if role.name in user.roles]
     if any(role.admin for role in roles):
-        return Rights(ALL, ALL, operate=True, admin=True)
+        return Permissions(ALL, ALL, operate=True, admin=True)
     write = {prefix for role in roles for prefix in role.write}
     read = write | {prefix for role in roles for prefix in role.read}
-    return Rights(tuple(sorted(read)), tuple(sorted(write)), any(role.operate for role in roles))
+    return Permissions(tuple(sorted(read)), tuple(sorted(write)), any(role.operate for role in roles))
 
 
 def check_admin(rules: AccessRules, by: AccessToken) -> None:

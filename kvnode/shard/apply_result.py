@@ -7,14 +7,14 @@ from typing import NamedTuple
 from kvnode.errors import KvnodeError
 from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.placement import MapChanged
-from kvnode.shard.transaction_table import End, Ended, Locked, Vote
+from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, Vote
 from kvnode.types import Origin
 
 
 class Decision(NamedTuple):
     """What the anchor's log says of a transaction."""
 
-    end: End
+    end: TxnOutcome
     executed: bytes | None = None
     """Aborted because the client's request was executed before: its answer then, a `TxnResponse`."""
     refused: KvnodeError | None = None
@@ -33,11 +33,11 @@ class Expired(NamedTuple):
 
 
 Sequenced = list[tuple[Origin, int]]
-Applied = (
+ApplyResult = (
     WriteResult
     | bytes
     | Vote
-    | Ended
+    | AlreadyResolved
     | Locked
     | Decision
     | MapChanged

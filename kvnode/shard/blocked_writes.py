@@ -13,7 +13,7 @@ from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.types import Index, Origin
 
 
-class WaitingWrites:
+class BlockedWrites:
     """By number, from 1; numbers begin anew when none waits."""
 
     def __init__(self) -> None:

@@ -44,7 +44,7 @@ class WriteResult(Value):
         return self.revision, self.existed, self.sequence_offset
 
 
-class ComparedInVain(NamedTuple):
+class CompareFailure(NamedTuple):
     """A strong write did not take effect: the key's revision was another one. (No exception: that would keep alive all that
     whoever raises it has in hand.)"""
 
@@ -57,7 +57,7 @@ class ComparedInVain(NamedTuple):
 
 
 RequestId = kv.RequestId | kv_pb2.RequestId
-Result = WriteResult | ComparedInVain | bytes
+Result = WriteResult | CompareFailure | bytes
 """Of a put or delete; of one that compared in vain; of a transaction: its serialized `TxnResponse`."""
 
 
@@ -186,7 +186,7 @@ class ClientSessions:
 def _size(result: Result) -> int:
     if isinstance(result, bytes):
         return RESULT_OVERHEAD_BYTES + len(result)
-    return RESULT_OVERHEAD_BYTES + (len(result.message) if isinstance(result, ComparedInVain) else 0)
+    return RESULT_OVERHEAD_BYTES + (len(result.message) if isinstance(result, CompareFailure) else 0)
 
 
 def _encode(name: bytes, session: _Session) -> bytes:
@@ -201,7 +201,7 @@ def _encode(name: bytes, session: _Session) -> bytes:
         stored = row.results.add(sequence=sequence)
         if isinstance(result, bytes):
             stored.response = result
-        elif isinstance(result, ComparedInVain):
+        elif isinstance(result, CompareFailure):
             stored.compare_failed, stored.message = result
         else:
             stored.revision = result.revision
@@ -212,7 +212,7 @@ def _encode(name: bytes, session: _Session) -> bytes:
 
 def _decode_result(stored: replication_pb2.ClientSession.Result) -> Result:
     if stored.HasField("compare_failed"):
-        return ComparedInVain(stored.compare_failed, stored.message)
+        return CompareFailure(stored.compare_failed, stored.message)
     if stored.revision:
         return WriteResult(stored.revision, stored.existed, stored.sequence_offset)
     return stored.response

@@ -53,7 +53,7 @@ def written_keys(operations: Operations, sequence_suffix: bytes = b"") -> Iterat
             yield operation.increment.key
 
 
-class Effect(NamedTuple):
+class Write(NamedTuple):
     """A write: the key, its new value or None for a deletion, what was there before, and the new version's expiry and lease."""
 
     key: bytes
@@ -62,23 +62,23 @@ class Effect(NamedTuple):
     lifetime: tuple[int, int] = (0, 0)
 
 
-def effects_of(operations: Operations, state: State) -> Iterator[Effect]:
+def effects_of(operations: Operations, state: State) -> Iterator[Write]:
     """What the operations write."""
     for operation in operations:
         which = operation.WhichOneof("operation")
         if which == "put":
             put = operation.put
             old = state.version(put.key)
-            yield Effect(put.key, put.value, old, state.expiry.lifetime(put.ttl_ms, put.lease, old if put.keep_ttl else None))
+            yield Write(put.key, put.value, old, state.expiry.lifetime(put.ttl_ms, put.lease, old if put.keep_ttl else None))
         elif which == "delete":
-            yield Effect(operation.delete.key, None, state.version(operation.delete.key))
+            yield Write(operation.delete.key, None, state.version(operation.delete.key))
         elif which == "increment":
             increment = operation.increment
             old = state.version(increment.key)
             total = added(increment, number_of(increment.key, old))
             if total is not None:
                 kept = old if keeps_ttl(increment) else None
-                yield Effect(increment.key, b"%d" % total, old, state.expiry.lifetime(increment.ttl_ms, 0, kept))
+                yield Write(increment.key, b"%d" % total, old, state.expiry.lifetime(increment.ttl_ms, 0, kept))
 
 
 def keeps_ttl(increment: kv_pb2.IncrementRequest) -> bool:
@@ -126,7 +126,7 @@ def has_lost(state: State, part: two_phase_commit_pb2.TransactionPart) -> bool:
     return False
 
 
-class Reading:
+class ReadSet:
     """One part's reads of one state, and what they rest on."""
 
     def __init__(self, state: State) -> None:

@@ -76,7 +76,7 @@ class Event:
         return self.position >> ORDINAL_BITS
 
 
-class Events:
+class EventBuffer:
     """Of one replica. Its node says how much it may keep (`forget`).
 
     Events are kept packed, in columns: most are never read, and as objects they made every write slower.
@@ -166,16 +166,16 @@ class Events:
 
 def _pack(row: bytes, old: Version | None, source: Source, lost: Superseded | None, applied_at: float) -> bytes:
     out = BytesWriter()
-    protobuf.nested(out, 1, row)
+    protobuf.write_message(out, 1, row)
     if old is not None:
-        protobuf.nested(out, 2, row_of(old))
-    protobuf.number(out, 3, source.cause)
+        protobuf.write_message(out, 2, row_of(old))
+    protobuf.write_varint(out, 3, source.cause)
     if source.name or source.traceparent:
-        protobuf.blob(out, 4, source.name.encode())
-        protobuf.blob(out, 5, source.traceparent.encode())
-    protobuf.blob(out, 6, source.writer)
+        protobuf.write_bytes(out, 4, source.name.encode())
+        protobuf.write_bytes(out, 5, source.traceparent.encode())
+    protobuf.write_bytes(out, 6, source.writer)
     if lost is not None:
-        protobuf.number(out, 7, lost.reason)
+        protobuf.write_varint(out, 7, lost.reason)
         protobuf.fixed(out, 8, lost.by)
     write_f64_le(out, applied_at)
     return out.getvalue()

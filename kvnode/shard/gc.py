@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvapi.v1 import replication_pb2
-from kvnode.protocol.eventual.pending import Holder
+from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.raft.core import Raft
 from kvnode.shard.state_machine import StateMachine
 from kvnode.types import NodeName, Origin
 
 
 def due(
-    raft: Raft, machine: StateMachine, holder: Holder, live: Sequence[NodeName], count_max: int, waits_for_pending: bool
+    raft: Raft, machine: StateMachine, holder: PendingWrites, live: Sequence[NodeName], count_max: int, waits_for_pending: bool
 ) -> list[replication_pb2.Command]:
     """Return commands for the log, without their time. Unless it `waits_for_pending` writes, they may supersede some."""
     commands = []

@@ -13,7 +13,7 @@ LOCAL: Final = b"l"
 """What the keys of such rows begin with."""
 
 
-class HeldRows:
+class PendingWriteRows:
     """Remembers which of them the store has: with them there, the log's records from before a flush may be cut."""
 
     def __init__(self) -> None:

@@ -27,7 +27,7 @@ class MapChanged(NamedTuple):
     epoch: int
 
 
-class Place:
+class PlacementState:
     """Replicated state, as of the applied index."""
 
     def __init__(self, table: Table) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 from kvnode.types import Index, Term
 
 
-class Waiting:
+class PendingProposal:
     """A proposal on its way through the log."""
 
     def __init__(self, term: Term, token: Any, size_bytes: int) -> None:
@@ -19,19 +19,19 @@ class Proposals:
     """Of one replica, whether or not their callers still wait."""
 
     def __init__(self) -> None:
-        self.by_index: dict[Index, Waiting] = {}
+        self.by_index: dict[Index, PendingProposal] = {}
         self.size_bytes = 0
         self.on_size: Callable[[int], None] = lambda change_bytes: None
 
     def __len__(self) -> int:
         return len(self.by_index)
 
-    def add(self, index: Index, waiting: Waiting) -> None:
+    def add(self, index: Index, waiting: PendingProposal) -> None:
         """One more, at an index that has none."""
         self.by_index[index] = waiting
         self._count(waiting.size_bytes)
 
-    def take(self, index: Index) -> Waiting | None:
+    def take(self, index: Index) -> PendingProposal | None:
         """The one at this index, which waits no more."""
         waiting = self.by_index.get(index) if self.by_index else None
         if waiting is not None:
@@ -39,7 +39,7 @@ class Proposals:
             self._count(-waiting.size_bytes)
         return waiting
 
-    def take_all(self, which: Callable[[Index, Waiting], bool]) -> list[Waiting]:
+    def take_all(self, which: Callable[[Index, PendingProposal], bool]) -> list[PendingProposal]:
         """The same for several."""
         chosen = {index: waiting for index, waiting in self.by_index.items() if which(index, waiting)}
         for index in chosen:

@@ -6,14 +6,14 @@ import heapq
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from kvnode.protocol.eventual.conflict import Current, Stamp, verdict
+from kvnode.protocol.eventual.conflict import Current, Stamp, resolve_conflict
 from kvnode.shard.counters import changed
 from kvnode.shard.replica import Replica
 from kvnode.shard.version import Version
 from kvnode.types import Origin
 
 
-class Seen:
+class VisibleVersion:
     """What a replica shows for a key."""
 
     __slots__ = ("tentative", "ttl_ms", "version")
@@ -33,7 +33,7 @@ class EventualOrigin(NamedTuple):
     sequence: int
 
 
-def look(replica: Replica, key: bytes, tentative: bool) -> Seen | None:
+def read_key(replica: Replica, key: bytes, tentative: bool) -> VisibleVersion | None:
     """The key as this replica shows it, a deletion too; None: nothing is known of it. `tentative`: with the eventual writes
     it holds."""
     version = replica.machine.version(key)
@@ -43,36 +43,36 @@ def look(replica: Replica, key: bytes, tentative: bool) -> Seen | None:
     return shown
 
 
-def _stored(replica: Replica, version: Version) -> Seen:
+def _stored(replica: Replica, version: Version) -> VisibleVersion:
     is_timed = version.expires or version.lease
-    return Seen(version, None, replica.machine.expiry.left_ms(version, replica.age_ms()) if is_timed else None)
+    return VisibleVersion(version, None, replica.machine.expiry.left_ms(version, replica.age_ms()) if is_timed else None)
 
 
-def _overlay(replica: Replica, key: bytes, version: Version | None) -> Seen | None:
+def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVersion | None:
     # (What waits for a transaction to end has its place in the log, and no effect yet.)
     held = [*replica.machine.waiting.at_key(key), *replica.holder.at_key(key)]
     if not held:
         return None
-    shown: Seen | None = None
+    shown: VisibleVersion | None = None
     current: Current | None = version.current if version else None
     for write in sorted(held, key=lambda w: (w.hlc, w.origin)):
         stamp, adds = Stamp(write.hlc, write.origin.node, write.origin.incarnation), write.adds
         value = changed(shown.version if shown else version, write.change)
         if adds and value is None:
             continue
-        if adds or verdict(stamp, write.base, current, replica.machine.horizon) is None:
+        if adds or resolve_conflict(stamp, write.base, current, replica.machine.horizon) is None:
             strong_index = current.strong_index if current else replica.machine.horizon
             current = Current(current.stamp if current and stamp.is_before(current.stamp) else stamp, 0, strong_index)
             as_version = Version(0, 0, 0, write.hlc, strong_index, write.origin.node, write.origin.incarnation, value)
             before = (shown or (version and _stored(replica, version))) if write.keep_ttl else None
             ttl_ms = before.ttl_ms if before and before.ttl_ms is not None else write.ttl_ms or None
-            shown = Seen(as_version, EventualOrigin(write.origin, write.sequence), ttl_ms)
+            shown = VisibleVersion(as_version, EventualOrigin(write.origin, write.sequence), ttl_ms)
     return shown
 
 
 def scan(
     replica: Replica, start: bytes, end: bytes | None, tentative: bool, reverse: bool = False
-) -> Iterator[tuple[bytes, Seen | None]]:
+) -> Iterator[tuple[bytes, VisibleVersion | None]]:
     """The keys of [start, end) in order, or backwards, None for those that do not exist (any more), so that whoever reads
     can count what it cost; valid while only synchronous code runs."""
     rows: Iterator[tuple[bytes, Version | None]] = replica.machine.scan(start, end, reverse)

@@ -14,7 +14,7 @@ from kvapi.v1 import failure_detection_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import DamagedRow, KvnodeError, NoLeader, OutcomeUnknown
 from kvnode.invariant import invariant
-from kvnode.protocol.eventual.pending import UNLIMITED, Holder
+from kvnode.protocol.eventual.pending import UNLIMITED, PendingWrites
 from kvnode.protocol.eventual.watermarks import EVERYTHING
 from kvnode.protocol.eventual.write import NO_TTL, Sequencing, Ttl, Write
 from kvnode.protocol.lease_clock import LeaseClock
@@ -25,14 +25,14 @@ from kvnode.protocol.raft.log import RaftLog
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply
 from kvnode.shard import gc
-from kvnode.shard.pending_rows import HeldRows
+from kvnode.shard.pending_rows import PendingWriteRows
 from kvnode.shard.placement import Table
-from kvnode.shard.proposals import Proposals, Waiting
+from kvnode.shard.proposals import PendingProposal, Proposals
 from kvnode.shard.sequencer import Sequencer
 from kvnode.shard.space_budget import Room
-from kvnode.shard.staleness import Freshness
+from kvnode.shard.staleness import StalenessTracker
 from kvnode.shard.state_machine import StateMachine
-from kvnode.shard.waiters import Waits
+from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Change, Entry, HardState, Hlc, Index, NodeName, Origin, Seconds, Shard, Term
 
 T = TypeVar("T")
@@ -62,7 +62,7 @@ class Replica:
         now: Seconds,
         floor: tuple[Term, Index] = (0, 0),
     ) -> None:
-        """`voters` have the shard if neither its log nor its table say anything else. `relay_after`: see `Holder`;
+        """`voters` have the shard if neither its log nor its table say anything else. `relay_after`: see `PendingWrites`;
         `gather_for`: how long eventual writes are gathered for an entry of the log; `floor`: see `Raft`."""
         self.shard, self.me, self.clock = shard, me, clock
         self.is_of_next_level = False  # (The made-up one of tests: what belongs to a level is proposed only then.)
@@ -83,7 +83,7 @@ class Replica:
             applied=self.machine.applied,
             floor=floor,
         )
-        self.holder = Holder(shard, me, limits.PENDING_EVENTUAL_PER_SHARD_MAX, relay_after)
+        self.holder = PendingWrites(shard, me, limits.PENDING_EVENTUAL_PER_SHARD_MAX, relay_after)
         self.flushed: Index = self.machine.applied
         self.waiting = Proposals()
         self.on_configured: Callable[[Replica], None] = lambda replica: None
@@ -99,13 +99,13 @@ class Replica:
         self._replies: list[Reply] = []
         self._accepted: list[Reply] = []
         self._eventual_due: list[Write] = []
-        self.waits = Waits(self.applied)
-        self.freshness = Freshness()
+        self.waits = ShardWaiters(self.applied)
+        self.freshness = StalenessTracker()
         self.lease_clock = LeaseClock()
         self._led_term: Term = 0
         self._all_applied: tuple[Term, Seconds] = (0, 0.0)
         """In which term it led, and when it had applied all that was committed, the last time."""
-        self._held_rows = HeldRows()
+        self._held_rows = PendingWriteRows()
         self.room: Room | None = None
         """Limits the entries and eventual writes that it takes from peers and sequences. None means no limit."""
 
@@ -173,7 +173,7 @@ class Replica:
             if replaced is not None:
                 # An earlier term's proposal lost its place here, but another replica may still bring it back (figure 3.7).
                 self._replies.append(Reply(replaced.token, self._unknown()))
-            self.waiting.add(index, Waiting(self.raft.term, token, len(data)))
+            self.waiting.add(index, PendingProposal(self.raft.term, token, len(data)))
             index += 1
 
     def configure(self, configuration: Configuration, now: Seconds) -> None:
@@ -347,7 +347,7 @@ class Replica:
             self.holder.restore(write, self.machine.sequenced[write.origin], now)
 
     def local_rows(self) -> list[tuple[bytes, bytes | None]]:
-        """The held eventual writes, for a flush: see `HeldRows`."""
+        """The held eventual writes, for a flush: see `PendingWriteRows`."""
         return self._held_rows.due(self.holder.writes())
 
     def on_damaged(self) -> None:
@@ -473,7 +473,7 @@ class Replica:
             outcome = result if waiting.term == entry.term else self._no_leader()
             self._replies.append(Reply(waiting.token, outcome))
 
-    def _give_up_waiting(self, lost: Callable[[Index, Waiting], bool]) -> None:
+    def _give_up_waiting(self, lost: Callable[[Index, PendingProposal], bool]) -> None:
         """Proposals that are `lost` here: whether another replica brings them back, nobody can know."""
         for waiting in self.waiting.take_all(lost):
             self._replies.append(Reply(waiting.token, self._unknown()))

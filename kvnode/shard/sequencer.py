@@ -7,7 +7,7 @@ under way. Which writes come next is the holder's to say, what they do is the st
 from __future__ import annotations
 
 from kvnode import limits
-from kvnode.protocol.eventual.pending import UNLIMITED, Holder
+from kvnode.protocol.eventual.pending import UNLIMITED, PendingWrites
 from kvnode.protocol.eventual.write import Write
 from kvnode.shard.space_budget import Room
 from kvnode.shard.state_machine import StateMachine
@@ -17,7 +17,7 @@ from kvnode.types import Seconds
 class Sequencer:
     """Of one replica; it rests unless that leads and has applied everything that earlier leaders committed."""
 
-    def __init__(self, holder: Holder, machine: StateMachine, gather_for: Seconds) -> None:
+    def __init__(self, holder: PendingWrites, machine: StateMachine, gather_for: Seconds) -> None:
         self._holder, self._machine, self._gather_for = holder, machine, gather_for
         self._is_on = False
         self._in_flight: list[float] = []

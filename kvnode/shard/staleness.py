@@ -16,7 +16,7 @@ class _Commit(NamedTuple):
     at: Seconds
 
 
-class Freshness:
+class StalenessTracker:
     """Of one replica; local times, seconds."""
 
     def __init__(self) -> None:

@@ -38,11 +38,11 @@ from kvnode import limits
 from kvnode.errors import DamagedRow
 from kvnode.protocol.eventual.watermarks import Watermarks, decode_watermarks
 from kvnode.protocol.eventual.write import decode_write
-from kvnode.shard.blocked_writes import WaitingWrites
+from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.shard.client_sessions import ClientSessions
-from kvnode.shard.event_buffer import Events
+from kvnode.shard.event_buffer import EventBuffer
 from kvnode.shard.expiry import Expiry
-from kvnode.shard.placement import Place, Table
+from kvnode.shard.placement import PlacementState, Table
 from kvnode.shard.row_validation import HORIZON_FIELDS, META_FIELDS, readable
 from kvnode.shard.sequences import Sequences, sequential_key
 from kvnode.shard.superseded import Settled, SupersededRecord, decode_superseded, encode_superseded
@@ -70,7 +70,7 @@ class State:
     def __init__(self, table: Table) -> None:
         self.table = table
         self.transactions = TransactionTable()
-        self.events = Events()
+        self.events = EventBuffer()
         self.reload()
 
     @readable("the stored state of a shard")
@@ -100,7 +100,7 @@ class State:
         history = self.table.get(HISTORY)
         self.history: Hlc = _U64.unpack(history)[0] if history else 0
         """The same on all replicas for ever, and another one in a cluster that is made anew; 0: nothing is applied yet."""
-        self.place = Place(self.table)
+        self.place = PlacementState(self.table)
         self.expiry = Expiry(self.table)
         self.sequences = Sequences(self.table, DATA)
         self.superseded: OrderedDict[tuple[Origin, int], SupersededRecord] = OrderedDict()
@@ -116,7 +116,7 @@ class State:
         # (Whoever waits for an end looks again: it may have come with these rows.)
         self.transactions = TransactionTable(releases=self.transactions.releases + 1)
         self.transactions.restore(self._rows(PREPARED), self._rows(ENDED), horizon, ends)
-        self.waiting = WaitingWrites()
+        self.waiting = BlockedWrites()
         for key, row in self.table.scan(WAITING, _after(WAITING)):
             self.waiting.restore(_U64.unpack_from(key, 1)[0], decode_write(row))
 

@@ -15,20 +15,20 @@ from kvnode import limits
 from kvnode.codec import kv
 from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, LeaseEnded, NotANumber, Overloaded, SessionExpired
 from kvnode.invariant import invariant
-from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, verdict
+from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, resolve_conflict
 from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing, write_of
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.shard.apply_result import Applied, Decision, Expired
-from kvnode.shard.client_sessions import ComparedInVain, RequestId, Result, WriteResult
+from kvnode.shard.apply_result import ApplyResult, Decision, Expired
+from kvnode.shard.client_sessions import CompareFailure, RequestId, Result, WriteResult
 from kvnode.shard.counters import changed
-from kvnode.shard.evaluate import Operations, Reading, check_puts, effects_of, locks_of
+from kvnode.shard.evaluate import Operations, ReadSet, check_puts, effects_of, locks_of
 from kvnode.shard.event_buffer import Source
 from kvnode.shard.expiry import Due
 from kvnode.shard.leases import lease_id
 from kvnode.shard.state import HISTORY, WAITING, State
 from kvnode.shard.superseded import Settled, SupersededRecord
-from kvnode.shard.transaction_table import End, Ended, Locked, Prepared, Vote
+from kvnode.shard.transaction_table import AlreadyResolved, Locked, Prepared, TxnOutcome, Vote
 from kvnode.shard.version import Version, encode_version
 from kvnode.types import Entry, Hlc, Index, Origin
 
@@ -36,17 +36,17 @@ WRITE: Final[int] = kv_pb2.EVENT_CAUSE_WRITE
 TRANSACTION: Final[int] = kv_pb2.EVENT_CAUSE_TRANSACTION
 EVENTUAL: Final[int] = kv_pb2.EVENT_CAUSE_EVENTUAL
 _U64: Final = struct.Struct(">Q")
-Command = kv.Command | Sequencing | replication_pb2.Command
+Command = kv.PutCommand | Sequencing | replication_pb2.Command
 
 
 class StateMachine(State):
     """Feed with `apply`, entry by entry."""
 
-    def apply(self, entry: Entry) -> Applied:
+    def apply(self, entry: Entry) -> ApplyResult:
         """Applies the next entry. Answers the outcome of what a client or a coordinator asked for, or the eventual writes that
         got their place."""
         invariant(entry.index == self.applied + 1, "entry %s applied behind %s", entry.index, self.applied)
-        put = kv.command(entry.data) if entry.index > 1 else None
+        put = kv.decode_command(entry.data) if entry.index > 1 else None
         if put is not None:
             result = self._execute_once(entry.index, put, put.request)
         elif entry.index > 1 and (sequencing := decode_sequencing(entry.data)) is not None:
@@ -62,17 +62,17 @@ class StateMachine(State):
         self._mix(entry.index.to_bytes(8, "big"))
         return result
 
-    def _execute_once(self, index: Index, command: Command, request: RequestId | None) -> Applied:
+    def _execute_once(self, index: Index, command: Command, request: RequestId | None) -> ApplyResult:
         self.expiry.age_ms = max(self.expiry.age_ms, command.age_ms)
         if request is None:
             return self._execute(index, command)
         known = self.clients.find(request, command.hlc)
         if known is not None:
-            return known.error() if isinstance(known, ComparedInVain) else known
+            return known.error() if isinstance(known, CompareFailure) else known
         result = self._execute(index, command)
         # (What was refused may be tried again under the same name.)
         if isinstance(result, CompareFailed):
-            self._record(index, request, ComparedInVain(int(result.metadata["revision"]), result.message))
+            self._record(index, request, CompareFailure(int(result.metadata["revision"]), result.message))
         elif isinstance(result, (WriteResult, bytes)):
             self._record(index, request, result)
         return result
@@ -81,8 +81,8 @@ class StateMachine(State):
         self.clients.record(request, result, index)
         self._mix(request.session + request.sequence.to_bytes(8, "big"))
 
-    def _execute(self, index: Index, command: Command) -> Applied:
-        if isinstance(command, kv.Command):
+    def _execute(self, index: Index, command: Command) -> ApplyResult:
+        if isinstance(command, kv.PutCommand):
             self.events.source = Source(WRITE, "", "", b"" if command.request is None else command.request.session)
             return self._strong(index, command.hlc, command.key, command.value, None)
         if isinstance(command, Sequencing):
@@ -221,7 +221,7 @@ class StateMachine(State):
         locked = self._locked(locks_of(part))
         if locked is not None:
             return locked
-        reading = Reading(self)
+        reading = ReadSet(self)
         try:
             succeeded = reading.matches(part.compare, part.then)
             branch = part.then if succeeded else part.otherwise
@@ -237,13 +237,13 @@ class StateMachine(State):
         for key, value, old, lifetime in list(effects_of(branch, self)):
             self._strong_write(revision, place, hlc, key, value, old, lifetime)
 
-    def _prepare(self, index: Index, command: replication_pb2.PrepareCommand) -> Vote | Ended | Locked | KvnodeError:
+    def _prepare(self, index: Index, command: replication_pb2.PrepareCommand) -> Vote | AlreadyResolved | Locked | KvnodeError:
         """Phase one: takes the locks and votes, or changes nothing. While the locks are held, a repeated vote is the same."""
         transactions, txn, part = self.transactions, txn_of(command.transaction), command.part
         known = transactions.prepared.get(txn)
         end = transactions.end_of(txn)
         if end is not None:
-            return Ended(end, transactions.horizon)
+            return AlreadyResolved(end, transactions.horizon)
         if known is None:
             self.sequences.allocate_all(part, index)
         else:
@@ -259,7 +259,7 @@ class StateMachine(State):
             return Overloaded("a key of the transaction has expired, and is about to be deleted; try again")
         if known is not None:
             index = known.index
-        reading = Reading(self)
+        reading = ReadSet(self)
         try:
             matched = reading.matches(part.compare, part.then) if known is None else known.matched
             then = reading.results(part.then, index) if matched else []
@@ -279,7 +279,7 @@ class StateMachine(State):
         decide = command.decide
         txn = txn_of(decide.transaction)
         if self.transactions.is_forgotten(txn):
-            return Decision(End(committed=False), forgotten=True)
+            return Decision(TxnOutcome(committed=False), forgotten=True)
         known: object = None
         if command.HasField("request") and decide.commit and self.transactions.end_of(txn) is None:
             known = self.clients.find(command.request, command.hlc)
@@ -296,7 +296,12 @@ class StateMachine(State):
         return Decision(end, refused=InvalidRequest("request", "this id belongs to a request that was not a transaction"))
 
     def _end(
-        self, index: Index, now: Hlc, transaction: two_phase_commit_pb2.TransactionId, end: End, prepared: Prepared | None
+        self,
+        index: Index,
+        now: Hlc,
+        transaction: two_phase_commit_pb2.TransactionId,
+        end: TxnOutcome,
+        prepared: Prepared | None,
     ) -> None:
         """Phase two: the writes take effect or not, and what waited for the locks goes on."""
         self._mix(transaction.id + bytes([end.committed]))
@@ -367,7 +372,9 @@ class StateMachine(State):
         if adds:
             lost = None if value is not None else Superseded(NOT_A_NUMBER, old.revision if old else 0)
         else:
-            lost = verdict(Stamp(hlc, origin.node, origin.incarnation), base, old.current if old else None, self.horizon)
+            lost = resolve_conflict(
+                Stamp(hlc, origin.node, origin.incarnation), base, old.current if old else None, self.horizon
+            )
         if lost is not None or self.events.source.traceparent:
             self.settled.append(Settled(write, index, lost))
         if lost is not None:

@@ -28,7 +28,7 @@ from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.apply_result import Decision
 from kvnode.shard.evaluate import locks_of
 from kvnode.shard.state_machine import StateMachine
-from kvnode.shard.transaction_table import Ended, Locked, Vote
+from kvnode.shard.transaction_table import AlreadyResolved, Locked, Vote
 
 Answer = TypeVar("Answer")
 Steps = Generator[Locks | Command | None, Any, Answer]
@@ -47,12 +47,12 @@ def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResp
         transactions = machine.transactions
         end = transactions.end_of(txn)
         if end is not None:
-            result = Ended(end, transactions.horizon)
+            result = AlreadyResolved(end, transactions.horizon)
         elif transactions.is_full and txn not in transactions.prepared:
             raise Overloaded(f"shard {request.shard} has as many transactions under way as it may", shard=request.shard)
         else:
             result = yield Command(prepare=command)
-    if isinstance(result, Ended):
+    if isinstance(result, AlreadyResolved):
         state = COMMITTED if result.end.committed else ABORTED
         return PrepareResponse(state=state, why=f"shard {request.shard}: it was aborted", horizon=result.horizon)
     vote = _expect(result, Vote)

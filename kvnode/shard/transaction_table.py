@@ -37,7 +37,7 @@ class Prepared:
 
 
 @dataclass(frozen=True, slots=True)
-class End:
+class TxnOutcome:
     """How a transaction ended."""
 
     committed: bool
@@ -66,10 +66,10 @@ class Locked(NamedTuple):
     holders: tuple[Txn, ...]
 
 
-class Ended(NamedTuple):
+class AlreadyResolved(NamedTuple):
     """Nothing happened: it ended already, or is too old to know."""
 
-    end: End
+    end: TxnOutcome
     horizon: Hlc
 
 
@@ -78,9 +78,9 @@ class TransactionTable:
 
     def __init__(self, releases: int = 0) -> None:
         self.prepared: dict[Txn, Prepared] = {}
-        self.spreading: dict[Txn, End] = {}
+        self.spreading: dict[Txn, TxnOutcome] = {}
         """Of the anchor: committed, and maybe not applied by all."""
-        self.ended: OrderedDict[Txn, End] = OrderedDict()
+        self.ended: OrderedDict[Txn, TxnOutcome] = OrderedDict()
         """The oldest end first."""
         self.horizon: Hlc = 0
         """The largest start of any transaction whose end is forgotten."""
@@ -95,9 +95,11 @@ class TransactionTable:
 
     # ---- asking -----------------------------------------------------------------------------------------------------
 
-    def end_of(self, txn: Txn) -> End | None:
+    def end_of(self, txn: Txn) -> TxnOutcome | None:
         """How it ended; of one that is forgotten, aborted; None: it has not ended here."""
-        return self.ended.get(txn) or self.spreading.get(txn) or (End(committed=False) if self.is_forgotten(txn) else None)
+        return (
+            self.ended.get(txn) or self.spreading.get(txn) or (TxnOutcome(committed=False) if self.is_forgotten(txn) else None)
+        )
 
     def is_forgotten(self, txn: Txn) -> bool:
         """Whether it is too old to know how, or whether, it ended here. Whatever it asks for now is refused."""
@@ -136,7 +138,7 @@ class TransactionTable:
         self.size_bytes += prepared.size_bytes
         self.locks.take(txn, locks)
 
-    def on_decide(self, command: replication_pb2.DecideCommand, now: Hlc) -> tuple[End, Prepared | None]:
+    def on_decide(self, command: replication_pb2.DecideCommand, now: Hlc) -> tuple[TxnOutcome, Prepared | None]:
         """The anchor's decision, or the one that was first; with it, if this ended it, what had been voted for here."""
         txn = txn_of(command.transaction)
         event = Event.COMMIT if command.commit else Event.ABORT
@@ -146,18 +148,18 @@ class TransactionTable:
         if after is before and known is not None:
             return known, None
         prepared = self._release(txn)
-        end = End(committed=False)
+        end = TxnOutcome(committed=False)
         if after is State.COMMITTED:
             assert prepared is not None
             others = tuple(shard for shard in prepared.command.participants if shard != prepared.command.anchor)
-            end = End(True, command.succeeded, now, others)
+            end = TxnOutcome(True, command.succeeded, now, others)
         return self._remember(txn, end), prepared
 
-    def on_resolve(self, command: replication_pb2.ResolveCommand) -> tuple[End, Prepared | None]:
+    def on_resolve(self, command: replication_pb2.ResolveCommand) -> tuple[TxnOutcome, Prepared | None]:
         """What the anchor decided. As `on_decide`."""
         txn = txn_of(command.transaction)
         if self.is_forgotten(txn):
-            return End(command.commit, command.succeeded, command.committed_at), None
+            return TxnOutcome(command.commit, command.succeeded, command.committed_at), None
         end = self.end_of(txn)
         if end is not None:
             # (Should the two ever differ, whoever asked finds out: see `Participants.resolve`. An entry must not halt every
@@ -166,7 +168,7 @@ class TransactionTable:
         event = Event.COMMIT if command.commit else Event.ABORT
         next_state(PARTICIPANT, self.state_of(txn), event, f"transaction {txn}")
         prepared = self._release(txn)
-        return self._remember(txn, End(command.commit, command.succeeded, command.committed_at)), prepared
+        return self._remember(txn, TxnOutcome(command.commit, command.succeeded, command.committed_at)), prepared
 
     def on_forget(self, txns: Iterable[Txn]) -> None:
         """Every participant has applied these decisions: they may be forgotten in time."""
@@ -185,7 +187,7 @@ class TransactionTable:
             self._changed_prepared[txn] = None
         return prepared
 
-    def _remember(self, txn: Txn, end: End) -> End:
+    def _remember(self, txn: Txn, end: TxnOutcome) -> TxnOutcome:
         self.ends += 1
         end = replace(end, number=self.ends)
         self._changed_ends[end.number] = txn
@@ -245,5 +247,5 @@ class TransactionTable:
             self._hold(txn_of(one.command.transaction), held, locks_of(one.command.part))
         for row in ended:
             old = replication_pb2.EndedTransaction.FromString(row)
-            end = End(old.committed, old.succeeded, old.committed_at, tuple(old.unresolved), old.number)
+            end = TxnOutcome(old.committed, old.succeeded, old.committed_at, tuple(old.unresolved), old.number)
             (self.spreading if end.unresolved else self.ended)[txn_of(old.transaction)] = end

@@ -13,7 +13,7 @@ LeaderView = tuple[NodeName, Term, bool]
 """The leader known, its term, and whether it is handing over."""
 
 
-class Waits:
+class ShardWaiters:
     """Tokens by what they wait for."""
 
     def __init__(self, applied: Index) -> None:

@@ -25,7 +25,7 @@ from kvnode.errors import RESTORE, UnknownFormat
 from kvnode.storage import frame
 from kvnode.storage.disk import Disk, OutOfSpace
 
-VERSION: Final = cluster_version.OLDEST
+VERSION: Final = cluster_version.MIN_SUPPORTED
 """What a new directory begins with."""
 UNMARKED: Final = 1
 """What a directory without `FORMAT` has: releases that did not write one knew no other format."""
@@ -39,14 +39,14 @@ _SEGMENT_VERSION = struct.Struct("<H")
 """Behind the header of a segment's first frame, in all formats."""
 
 
-class Mark(NamedTuple):
+class FormatVersion(NamedTuple):
     """What `FORMAT` says. `release` wrote it; empty if it does not say."""
 
     version: int
     release: str = ""
 
 
-def read_mark(disk: Disk, where: str) -> Mark | None:
+def read_mark(disk: Disk, where: str) -> FormatVersion | None:
     """What `FORMAT` in the directory `where` says; None if there is none. Raises `UnknownFormat` if it says nothing."""
     if FORMAT_NAME not in disk.names():
         return None
@@ -58,10 +58,10 @@ def read_mark(disk: Disk, where: str) -> Mark | None:
             f"'kvnode data format {VERSION}'.) Nothing was changed. Check the disk; " + RESTORE
         )
     release = _RELEASE.search(data)
-    return Mark(int(line[1]), release[1].decode() if release else "")
+    return FormatVersion(int(line[1]), release[1].decode() if release else "")
 
 
-def version_of(disk: Disk, where: str) -> Mark:
+def version_of(disk: Disk, where: str) -> FormatVersion:
     """What the directory is of; changes nothing. Raises `UnknownFormat` as `read_mark`.
 
     Where `FORMAT` is missing the segments are asked, in case only it was lost. A segment whose header is damaged says nothing
@@ -69,19 +69,21 @@ def version_of(disk: Disk, where: str) -> Mark:
     """
     if (mark := read_mark(disk, where)) is not None:
         return mark
-    return Mark(max((_segment_version(disk, name) for name in disk.names() if _SEGMENT_NAME.fullmatch(name)), default=UNMARKED))
+    return FormatVersion(
+        max((_segment_version(disk, name) for name in disk.names() if _SEGMENT_NAME.fullmatch(name)), default=UNMARKED)
+    )
 
 
-def check(mark: Mark, where: str) -> None:
+def check(mark: FormatVersion, where: str) -> None:
     """Raises `UnknownFormat` unless this release reads what `where`, a directory or a file of one, holds."""
-    if cluster_version.is_spoken(mark.version):
+    if cluster_version.is_supported(mark.version):
         return
     release = f"kvnode {mark.release}" if mark.release else f"a release of kvnode that reads format {mark.version}"
     age = "a newer" if mark.version > cluster_version.newest() else "another"
     reads = (
-        f"{cluster_version.OLDEST}"
-        if cluster_version.newest() == cluster_version.OLDEST
-        else f"{cluster_version.OLDEST} to {cluster_version.newest()}"
+        f"{cluster_version.MIN_SUPPORTED}"
+        if cluster_version.newest() == cluster_version.MIN_SUPPORTED
+        else f"{cluster_version.MIN_SUPPORTED} to {cluster_version.newest()}"
     )
     raise UnknownFormat(
         f"{where} has data format {mark.version}, of {age} release; this one, {__version__}, reads format {reads}. "

@@ -51,7 +51,7 @@ class _Segment:
         self.largest: dict[Shard, Index] = {}
 
 
-class Log:
+class Wal:
     """The log in the files of `disk`. Call `recover` first and exhaust it; only then may `write` be called."""
 
     def __init__(
@@ -151,7 +151,7 @@ class Log:
         if header is None or header.kind != frame.SEGMENT or not frame.payload_is_intact(data, 0, header):
             raise self._corrupt(segment.name, 0, "the segment's first frame is damaged")
         version, _, _, number, size_bytes = _SEGMENT.unpack_from(data, frame.HEADER_SIZE_BYTES)
-        data_format.check(data_format.Mark(version), f"log file {segment.name}")
+        data_format.check(data_format.FormatVersion(version), f"log file {segment.name}")
         if number != segment.number or size_bytes != len(data):
             found = f"it is segment {number} of {size_bytes} bytes, but the file has {len(data)}"
             raise self._corrupt(segment.name, 0, found)

@@ -15,17 +15,17 @@ from typing import Any
 from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.errors import Conflict, DeadlineExpired, KvnodeError, Overloaded, Unavailable
-from kvnode.observability.child_span import Part
+from kvnode.observability.child_span import ChildSpan
 from kvnode.observability.stages import COLLECT, DECIDE, PREPARE, REPLY, RETRY_PAUSE
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt, Outcome
-from kvnode.protocol.two_phase_commit.messages import Ask, NotAsked
+from kvnode.protocol.two_phase_commit.messages import NotSent, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing.context import RequestContext
-from kvnode.routing.leader_client import ShardLeaders
-from kvnode.routing.local_replicas import LocalShards
+from kvnode.routing.leader_client import LeaderClient
+from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.evaluate import has_lost, locks_of
-from kvnode.transactions.split import Parts, attempt_of, joined
+from kvnode.transactions.split import ShardedTxn, attempt_of, joined
 from kvnode.types import Hlc, Seconds, Shard, Txn
 
 COLLECTIONS_MAX = 4
@@ -47,8 +47,8 @@ class Coordinators:
 
     def __init__(
         self,
-        local: LocalShards,
-        leaders: ShardLeaders,
+        local: LocalReplicas,
+        leaders: LeaderClient,
         clock: Callable[[], Hlc],
         vote_within: Seconds,
         rng: random.Random,
@@ -79,7 +79,7 @@ class Coordinators:
 
     # ---- read-only --------------------------------------------------------------------------------------------------
 
-    async def read(self, request: kv_pb2.TxnRequest, parts: Parts, context: RequestContext) -> kv_pb2.TxnResponse | None:
+    async def read(self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext) -> kv_pb2.TxnResponse | None:
         """A read-only transaction, without locks: two equal collections, one after the other, were one state at every moment
         between them. None: the keys change too often, take locks."""
         before: dict[Shard, two_phase_commit_pb2.CollectResponse] = {}
@@ -93,21 +93,21 @@ class Coordinators:
             before = found
         return None
 
-    async def _collect(self, parts: Parts, context: RequestContext) -> dict[Shard, two_phase_commit_pb2.CollectResponse]:
+    async def _collect(self, parts: ShardedTxn, context: RequestContext) -> dict[Shard, two_phase_commit_pb2.CollectResponse]:
         asked = [
             self._leaders.ask(shard, two_phase_commit_pb2.CollectRequest(shard=shard, part=part), context.deadline)
             for shard, part in parts.parts.items()
         ]
         try:
-            with Part(context.timeline, COLLECT, REPLY):
+            with ChildSpan(context.timeline, COLLECT, REPLY):
                 answers = await asyncio.gather(*asked)
-        except NotAsked as late:
+        except NotSent as late:
             raise DeadlineExpired(f"the deadline passed before all shards were read: {late.why}") from late
         return dict(zip(parts.parts, answers, strict=True))
 
     @staticmethod
     def _read_response(
-        request: kv_pb2.TxnRequest, parts: Parts, found: dict[Shard, two_phase_commit_pb2.CollectResponse]
+        request: kv_pb2.TxnRequest, parts: ShardedTxn, found: dict[Shard, two_phase_commit_pb2.CollectResponse]
     ) -> kv_pb2.TxnResponse:
         response = joined(request, parts, all(answer.matched for answer in found.values()), found)
         response.served.extend(answer.served for answer in found.values())
@@ -115,7 +115,7 @@ class Coordinators:
 
     # ---- with two-phase commit --------------------------------------------------------------------------------------
 
-    async def run(self, request: kv_pb2.TxnRequest, parts: Parts, context: RequestContext) -> kv_pb2.TxnResponse:
+    async def run(self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext) -> kv_pb2.TxnResponse:
         """The outcome. Aborted attempts are repeated within the deadline, as old as the first, so that at last nobody is older.
 
         Raises `Conflict`, `DeadlineExpired`, `OutcomeUnknown`, `SessionExpired`, and what a shard refuses for good.
@@ -143,7 +143,7 @@ class Coordinators:
         finally:
             self._running -= 1
 
-    async def _run_in_turn(self, request: kv_pb2.TxnRequest, parts: Parts, txn: Txn, context: RequestContext) -> Outcome:
+    async def _run_in_turn(self, request: kv_pb2.TxnRequest, parts: ShardedTxn, txn: Txn, context: RequestContext) -> Outcome:
         """Waits for the anchor's locks first, while nothing is locked elsewhere: transactions that meet on their first key go
         one after the other, and whoever has lost by then costs nobody a vote."""
         replica, part, locks = self._local.replica(parts.anchor), parts.parts[parts.anchor], self._local.locks
@@ -164,13 +164,13 @@ class Coordinators:
 
     async def _run_once(self, attempt: Attempt, context: RequestContext) -> Outcome:
         """From the first PREPARE to the anchor's decision."""
-        with Part(context.timeline, PREPARE, REPLY):
+        with ChildSpan(context.timeline, PREPARE, REPLY):
             asks = await self._ask_for_votes(attempt, context)
         if attempt.outcome is not None:
             self.resolve(attempt, asks)
             return attempt.outcome
         (decide,) = asks
-        with Part(context.timeline, DECIDE, REPLY):
+        with ChildSpan(context.timeline, DECIDE, REPLY):
             deciding = self._tasks.start(self._decide(attempt, decide, context), f"decide {attempt.machine.txn}")
             if deciding is None:
                 raise Unavailable("the node is stopping; use another one")
@@ -179,16 +179,16 @@ class Coordinators:
             # (A caller who is gone leaves no locks behind.)
             return await asyncio.shield(deciding)
 
-    async def _ask_for_votes(self, attempt: Attempt, context: RequestContext) -> tuple[Ask, ...]:
+    async def _ask_for_votes(self, attempt: Attempt, context: RequestContext) -> tuple[ShardRequest, ...]:
         """What follows from the votes: the decision, or the aborts."""
         # (What a decision takes is left, or a busy node would say too late that nothing happened.)
         until = min(context.deadline - self._local.locks.pace, self._loop.time() + self._vote_within)
-        inbox: asyncio.Queue[tuple[Ask, Any]] = asyncio.Queue()
+        inbox: asyncio.Queue[tuple[ShardRequest, Any]] = asyncio.Queue()
         asking = [
             self._tasks.start(self._vote(ask, until, context, inbox), f"prepare {attempt.machine.txn} in shard {ask.shard}")
             for ask in attempt.begin()
         ]
-        asks: tuple[Ask, ...] = ()
+        asks: tuple[ShardRequest, ...] = ()
         try:
             while attempt.machine.state is State.PREPARING:
                 if self._tasks.closed:
@@ -204,29 +204,31 @@ class Coordinators:
                     task.cancel()
         return asks
 
-    async def _vote(self, ask: Ask, until: Seconds, context: RequestContext, inbox: asyncio.Queue[tuple[Ask, Any]]) -> None:
-        answer: Any = NotAsked("the node is stopping")
+    async def _vote(
+        self, ask: ShardRequest, until: Seconds, context: RequestContext, inbox: asyncio.Queue[tuple[ShardRequest, Any]]
+    ) -> None:
+        answer: Any = NotSent("the node is stopping")
         try:
             with context.timeline.aside("prepare", {"kvnode.shard": ask.shard}):
                 answer = await self._answer(ask, until)
         finally:
             inbox.put_nowait((ask, answer))
 
-    async def _decide(self, attempt: Attempt, decide: Ask, context: RequestContext) -> Outcome:
+    async def _decide(self, attempt: Attempt, decide: ShardRequest, context: RequestContext) -> Outcome:
         with context.timeline.aside("decide", {"kvnode.shard": decide.shard}):
             answer = await self._answer(decide, context.deadline)
         self.resolve(attempt, attempt.on_answer(decide, answer))
         assert attempt.outcome is not None
         return attempt.outcome
 
-    async def _answer(self, ask: Ask, until: Seconds) -> Any:
+    async def _answer(self, ask: ShardRequest, until: Seconds) -> Any:
         """What the shard's leader answers, or the error with which asking it ended."""
         try:
             return await self._leaders.ask(ask.shard, ask.request, until)
-        except (NotAsked, KvnodeError) as error:
+        except (NotSent, KvnodeError) as error:
             return error
 
-    def resolve(self, attempt: Attempt, asks: Iterable[Ask]) -> None:
+    def resolve(self, attempt: Attempt, asks: Iterable[ShardRequest]) -> None:
         """Phase two, while nobody waits for it."""
         for ask in asks:
             if isinstance(ask.request, replication_pb2.ForgetCommand):
@@ -235,13 +237,13 @@ class Coordinators:
             within = RESOLVE_WITHIN if attempt.machine.has_voted(ask.shard) else TOMBSTONE_WITHIN
             self._tasks.start(self._resolve(attempt, ask, within), f"resolve {attempt.machine.txn} in shard {ask.shard}")
 
-    async def _resolve(self, attempt: Attempt, ask: Ask, within: Seconds) -> None:
+    async def _resolve(self, attempt: Attempt, ask: ShardRequest, within: Seconds) -> None:
         answer = await self._answer(ask, self._loop.time() + within)
         self.resolve(attempt, attempt.on_answer(ask, answer))
 
     # ---- forgetting -------------------------------------------------------------------------------------------------
 
-    def forget(self, ask: Ask) -> None:
+    def forget(self, ask: ShardRequest) -> None:
         """Every participant has applied the decision: the anchor need not keep it for ever. If this gets lost, `pushes` of
         whoever leads the anchor finds out again."""
         if ask.shard not in self._forgettable:

@@ -25,8 +25,8 @@ from kvnode.observability.timed import timed
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import PREPARED, txn_of
 from kvnode.routing.context import RequestContext, time_to_serve
-from kvnode.routing.local_replicas import LocalShards
-from kvnode.shard.evaluate import Reading, locks_of
+from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
 from kvnode.shard.transaction_requests import STEPS
 from kvnode.types import Seconds, Shard, Txn
@@ -40,7 +40,7 @@ QUIET_ROUNDS_MAX = 3
 class Participants:
     """The receiving side, for peers and for this node's own coordinators."""
 
-    def __init__(self, local: LocalShards, shards: int, vote_within: Seconds, recorder: Recorder) -> None:
+    def __init__(self, local: LocalReplicas, shards: int, vote_within: Seconds, recorder: Recorder) -> None:
         """`shards`: of the cluster. `vote_within`: how long a vote may wait for locks."""
         self._local, self._shards, self._vote_within = local, shards, vote_within
         self._loop = local.driver.loop
@@ -120,7 +120,7 @@ class Participants:
         await self._local.read_barrier(replica, replica.raft.leader, context)
         if not await self._local.locks.until_quiet(replica, locks_of(request.part), QUIET_ROUNDS_MAX, context):
             raise Conflict(f"shard {request.shard}: transactions that write hold the keys all the time", shard=request.shard)
-        reading, part = Reading(replica.machine), request.part
+        reading, part = ReadSet(replica.machine), request.part
         matched = reading.matches(part.compare)
         then = reading.results(part.then, 0) if matched else []
         otherwise = reading.results(part.otherwise, 0)

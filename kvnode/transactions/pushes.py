@@ -17,13 +17,13 @@ import structlog
 
 from kvapi.v1 import replication_pb2
 from kvnode.errors import KvnodeError, Unavailable
-from kvnode.protocol.two_phase_commit.messages import NotAsked
+from kvnode.protocol.two_phase_commit.messages import NotSent
 from kvnode.protocol.two_phase_commit.push import Steps, push, spread
-from kvnode.routing.leader_client import ShardLeaders
+from kvnode.routing.leader_client import LeaderClient
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.replica import Replica
-from kvnode.shard.transaction_table import End
+from kvnode.shard.transaction_table import TxnOutcome
 from kvnode.transactions.coordinators import Coordinators
 from kvnode.types import Seconds, Shard, Txn
 
@@ -45,7 +45,7 @@ class Pushes:
         self,
         driver: Driver,
         replicas: Mapping[Shard, Replica],
-        leaders: ShardLeaders,
+        leaders: LeaderClient,
         coordinators: Coordinators,
         push_after: Seconds,
     ) -> None:
@@ -67,7 +67,7 @@ class Pushes:
         await self._tasks.stop()
 
     def _on_failed(self, error: BaseException) -> None:
-        if not isinstance(error, KvnodeError | NotAsked):
+        if not isinstance(error, KvnodeError | NotSent):
             self._driver.fatal(error)
 
     def known_for(self, shard: Shard, txn: Txn) -> Seconds:
@@ -140,7 +140,7 @@ class Pushes:
             )
         try:
             return await self._end(txn, anchor, tuple(shards))
-        except NotAsked as error:
+        except NotSent as error:
             raise Unavailable(f"transaction {txn}: {error.why}; its anchor is shard {anchor}", shard=anchor) from error
 
     async def _end(self, txn: Txn, anchor: Shard, shards: tuple[Shard, ...]) -> bool:
@@ -148,7 +148,7 @@ class Pushes:
         logger.info("transaction pushed", shards=list(shards), anchor=anchor, transaction=str(txn), committed=committed)
         return committed
 
-    async def _spread(self, anchor: Shard, txn: Txn, end: End) -> None:
+    async def _spread(self, anchor: Shard, txn: Txn, end: TxnOutcome) -> None:
         await self._drive(spread(txn, anchor, end.unresolved, end.succeeded, end.committed_at))
         logger.info("decision spread again", anchor=anchor, transaction=str(txn), participants=list(end.unresolved))
 

@@ -9,10 +9,10 @@ from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
-from kvnode.shard.evaluate import Reading, locks_of
+from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
 from kvnode.transactions.coordinators import Coordinators
-from kvnode.transactions.split import Parts, split
+from kvnode.transactions.split import ShardedTxn, split
 from kvnode.types import Index
 
 READS_MAX = 4
@@ -37,7 +37,7 @@ class TransactionRouter:
             response.served[-1].session = session.joined([request.session, *(served.session for served in response.served)])
         return response
 
-    async def _serve(self, request: kv_pb2.TxnRequest, parts: Parts, context: RequestContext) -> kv_pb2.TxnResponse:
+    async def _serve(self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext) -> kv_pb2.TxnResponse:
         found = await self._read_only(request, parts, context) if parts.reads_only else None
         if found is not None:
             return found
@@ -51,14 +51,16 @@ class TransactionRouter:
             part.traceparent, part.writer = context.timeline.traceparent, request.request.session
         return await self._coordinators.run(request, parts, context)
 
-    async def _read_only(self, request: kv_pb2.TxnRequest, parts: Parts, context: RequestContext) -> kv_pb2.TxnResponse | None:
+    async def _read_only(
+        self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
+    ) -> kv_pb2.TxnResponse | None:
         """Without locks; None: with them."""
         if len(parts.parts) == 1:
             return await self._read(request, parts, context)
         # (The node that forwarded it here has tried already.)
         return None if context.hops else await self._coordinators.read(request, parts, context)
 
-    async def _transact(self, request: kv_pb2.TxnRequest, parts: Parts, context: RequestContext) -> kv_pb2.TxnResponse:
+    async def _transact(self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext) -> kv_pb2.TxnResponse:
         """Inside one shard: one log entry."""
         part, replica = parts.parts[parts.anchor], self._local.replica(parts.anchor)
         command = replication_pb2.Command(transact=replication_pb2.TransactCommand(part=part))
@@ -73,7 +75,7 @@ class TransactionRouter:
         response.served.append(self._local.served(replica, STRONG, b""))
         return response
 
-    async def _read(self, request: kv_pb2.TxnRequest, parts: Parts, context: RequestContext) -> kv_pb2.TxnResponse | None:
+    async def _read(self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext) -> kv_pb2.TxnResponse | None:
         """Inside one shard, read-only: one ReadIndex read. None: transactions that write are always in the way, take locks."""
         shard, part = parts.anchor, parts.parts[parts.anchor]
         replica = self._local.replicas.get(shard)
@@ -85,7 +87,7 @@ class TransactionRouter:
         wanted = locks_of(part)
         for _ in range(READS_MAX):
             await self._until_readable(replica, wanted, index, context)
-            reading = Reading(replica.machine)
+            reading = ReadSet(replica.machine)
             succeeded = reading.matches(part.compare)
             results = reading.results(part.then if succeeded else part.otherwise, 0)
             vote = self._local.locks.lowest_vote(replica, wanted)

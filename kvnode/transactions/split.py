@@ -16,7 +16,7 @@ from kvnode.shard.evaluate import Operations, written_keys
 from kvnode.types import Shard, Txn
 
 
-class Place(NamedTuple):
+class ResultSlot(NamedTuple):
     """Where one operation's answer, or a part of it, comes from."""
 
     shard: Shard
@@ -25,18 +25,18 @@ class Place(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Parts:
+class ShardedTxn:
     """A request, by shard."""
 
     parts: dict[Shard, two_phase_commit_pb2.TransactionPart]
     anchor: Shard
-    then: list[list[Place]]
+    then: list[list[ResultSlot]]
     """For each operation of the branch; a range may have a part in each shard."""
-    otherwise: list[list[Place]]
+    otherwise: list[list[ResultSlot]]
     reads_only: bool
 
 
-def split(request: kv_pb2.TxnRequest, shard_map: ShardMap) -> Parts:
+def split(request: kv_pb2.TxnRequest, shard_map: ShardMap) -> ShardedTxn:
     """A checked request, by shard; its anchor is the same in every attempt."""
     parts: dict[Shard, two_phase_commit_pb2.TransactionPart] = {}
 
@@ -46,13 +46,15 @@ def split(request: kv_pb2.TxnRequest, shard_map: ShardMap) -> Parts:
     for compare in request.compare:
         part_of(shard_map.shard_of(compare.key)).compare.append(compare)
 
-    def places(operations: Operations, branch: Callable[[two_phase_commit_pb2.TransactionPart], object]) -> list[list[Place]]:
+    def places(
+        operations: Operations, branch: Callable[[two_phase_commit_pb2.TransactionPart], object]
+    ) -> list[list[ResultSlot]]:
         found = []
         for operation in operations:
             where = []
             for shard in _shards_of(operation, shard_map):
                 own: list[kv_pb2.BatchOperation] = branch(part_of(shard))  # type: ignore[assignment]
-                where.append(Place(shard, len(own)))
+                where.append(ResultSlot(shard, len(own)))
                 own.append(operation)
             found.append(where)
         return found
@@ -64,7 +66,7 @@ def split(request: kv_pb2.TxnRequest, shard_map: ShardMap) -> Parts:
     if anchor not in parts:  # the first range's prefix: no key of its own
         anchor = min(parts)
     reads_only = not any(True for branch in (request.then, request.otherwise) for _ in written_keys(branch))
-    return Parts(dict(sorted(parts.items())), anchor, then, otherwise, reads_only)
+    return ShardedTxn(dict(sorted(parts.items())), anchor, then, otherwise, reads_only)
 
 
 def _shards_of(operation: kv_pb2.BatchOperation, shard_map: ShardMap) -> list[Shard]:
@@ -85,7 +87,11 @@ ShardResults = two_phase_commit_pb2.PrepareResponse | two_phase_commit_pb2.Colle
 
 
 def joined(
-    request: kv_pb2.TxnRequest, parts: Parts, succeeded: bool, found: Mapping[Shard, ShardResults], transaction_id: str = ""
+    request: kv_pb2.TxnRequest,
+    parts: ShardedTxn,
+    succeeded: bool,
+    found: Mapping[Shard, ShardResults],
+    transaction_id: str = "",
 ) -> kv_pb2.TxnResponse:
     """The client's answer, without what was served. Raises `InvalidRequest` where it is too large."""
     response = kv_pb2.TxnResponse(succeeded=succeeded, transaction_id=transaction_id)
@@ -104,7 +110,7 @@ def joined(
     return response
 
 
-def attempt_of(request: kv_pb2.TxnRequest, parts: Parts, txn: Txn) -> Attempt:
+def attempt_of(request: kv_pb2.TxnRequest, parts: ShardedTxn, txn: Txn) -> Attempt:
     """One attempt of the request."""
 
     def join(succeeded: bool, votes: Votes) -> kv_pb2.TxnResponse:

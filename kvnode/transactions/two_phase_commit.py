@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from kvnode.observability.recorder import Recorder
 from kvnode.peer.transport import Transport
-from kvnode.routing.leader_client import ShardLeaders
+from kvnode.routing.leader_client import LeaderClient
 from kvnode.routing.router import Router
 from kvnode.transactions.coordinators import Coordinators
 from kvnode.transactions.participants import Participants
@@ -33,7 +33,7 @@ class TwoPhaseCommit:
         # A vote that waits longer is one for a transaction that others push by now.
         self.participants = Participants(local, router.map.shards, vote_within=push_after, recorder=recorder)
         handlers = self.participants.handlers
-        leaders = ShardLeaders(router.me, router.map, router.leader_of, handlers, transport, driver.loop, rng)
+        leaders = LeaderClient(router.me, router.map, router.leader_of, handlers, transport, driver.loop, rng)
         self.coordinators = Coordinators(local, leaders, clock, push_after, rng)
         self.participants.deciding = self.coordinators.deciding
         self.pushes = Pushes(driver, local.replicas, leaders, self.coordinators, push_after)

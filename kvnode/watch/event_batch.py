@@ -27,7 +27,7 @@ class Budget:
 
 
 @dataclass(slots=True, eq=False)
-class Page:
+class EventBatch:
     """A serialized `WatchResponse` without what differs from one caller, and one moment, to the next: protobuf joins messages
     by concatenation, so the page is encoded once for all who get it."""
 
@@ -40,19 +40,19 @@ class Page:
 
 
 class Reader(Protocol):
-    """Where the pages of one watch in one shard come from: a `Cursor`, or a `Relay`."""
+    """Where the pages of one watch in one shard come from: a `Watcher`, or a `Relay`."""
 
     @property
     def has_news(self) -> bool:
         """Whether `read` has something to do. When that comes about the reader says so."""
 
-    def read(self, budget: Budget) -> Page | None:
+    def read(self, budget: Budget) -> EventBatch | None:
         """The next page; None: not yet. Raises `KvnodeError` where the watch cannot go on."""
 
-    def mark(self) -> Page | None:
+    def mark(self) -> EventBatch | None:
         """What has been read so far, as a MARK."""
 
-    def describe(self, page: Page, head: kv_pb2.WatchResponse) -> None:
+    def describe(self, page: EventBatch, head: kv_pb2.WatchResponse) -> None:
         """Adds what holds for the page now, right after it was read."""
 
     def close(self) -> None:

@@ -16,7 +16,7 @@ import structlog
 from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shards_of_prefix
 from kvcommon.histogram import Histogram
-from kvcommon.watch_client import Feeds
+from kvcommon.watch_client import WatchMultiplexer
 from kvnode import limits
 from kvnode.errors import KvnodeError, Unavailable
 from kvnode.observability.outcomes import outcome_of
@@ -27,12 +27,12 @@ from kvnode.routing.router import Router
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.event_buffer import complete
 from kvnode.types import Index, NodeName, Seconds, Shard
-from kvnode.watch.event_batch import Budget, Page, Reader
-from kvnode.watch.proxy import Relay
+from kvnode.watch.event_batch import Budget, EventBatch, Reader
+from kvnode.watch.proxy import WatchProxy
 from kvnode.watch.start import open_cursor
 from kvnode.watch.stream import Stream, Subscription
-from kvnode.watch.watcher import Cursor, not_here
-from kvnode.watch.watcher_group import Audience
+from kvnode.watch.watcher import Watcher, not_here
+from kvnode.watch.watcher_group import WatcherGroup
 
 logger = structlog.get_logger(__name__)
 
@@ -42,7 +42,7 @@ OPENING_PER_SHARD_MAX = 32
 """Watches that ask a shard's leader at once; the others wait for them."""
 
 
-class Watches:
+class WatchManager:
     """Call `step` regularly."""
 
     def __init__(
@@ -58,7 +58,7 @@ class Watches:
         self.delays = Histogram()
         """From apply to sending, without what callers are to blame for."""
         self.on_traced: Callable[[Shard, str, float, int], None] = lambda shard, traceparent, applied_at, blocked_us: None
-        self._audiences: dict[Shard, Audience] = {}
+        self._audiences: dict[Shard, WatcherGroup] = {}
         self._ready: OrderedDict[Stream, None] = OrderedDict()
         self._requests_size_bytes = 0
         self._count_by_user = Counter[str]()
@@ -66,7 +66,7 @@ class Watches:
         self._context = contextvars.copy_context()
         self._tasks = BackgroundTasks(self.loop, self._driver.fatal)
         self._gates: dict[Shard, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(OPENING_PER_SHARD_MAX))
-        self._feeds = Feeds(transport.watch, self._other_replicas, self.loop.time, rng)
+        self._feeds = WatchMultiplexer(transport.watch, self._other_replicas, self.loop.time, rng)
         self._driver.on_watched = self._on_watched
 
     def stream(self, user: str = "") -> Stream:
@@ -127,7 +127,7 @@ class Watches:
 
     def reopen(self, part: Subscription) -> bool:
         """Its shard has moved away: it goes on from another node, unless its caller would rather go there itself."""
-        if part.request.direct or not isinstance(part.reader, Cursor):
+        if part.request.direct or not isinstance(part.reader, Watcher):
             return False
         request = kv_pb2.WatchRequest()
         request.CopyFrom(part.request)
@@ -154,7 +154,7 @@ class Watches:
         if audience is None:
             if request.direct:
                 raise not_here(self._router.me, part.shard)
-            return Relay(self._feeds, request, part.shard, part.wake)
+            return WatchProxy(self._feeds, request, part.shard, part.wake)
         timeline = self._recorder.begin("watch", request.consistency, None)
         context = RequestContext(self.loop.time() + OPEN_WITHIN, timeline=timeline, user=part.stream.user)
         try:
@@ -165,14 +165,14 @@ class Watches:
         self._recorder.end(timeline)
         return cursor
 
-    def _audience(self, shard: Shard) -> Audience | None:
+    def _audience(self, shard: Shard) -> WatcherGroup | None:
         """Of the replica that serves the shard here now. That of one which was given up is sent away."""
         replica, audience = self._local.replicas.get(shard), self._audiences.get(shard)
         if audience is not None and audience.replica is not replica:
             for cursor in self._audiences.pop(shard).cursors():
                 cursor.end(not_here(self._router.me, shard))
         if replica is not None and shard not in self._audiences:
-            self._audiences[shard] = Audience(replica)
+            self._audiences[shard] = WatcherGroup(replica)
         return self._audiences.get(shard)
 
     def _other_replicas(self, shard: Shard) -> dict[NodeName, bool]:
@@ -206,7 +206,7 @@ class Watches:
         self._is_scheduled = False
         self._schedule()
 
-    def on_sent(self, shard: Shard, page: Page, head: kv_pb2.WatchResponse) -> None:
+    def on_sent(self, shard: Shard, page: EventBatch, head: kv_pb2.WatchResponse) -> None:
         """A page of events leaves."""
         self.delays.record(max(0, head.waited_us - head.blocked_us))
         if not page.was_sent:
@@ -231,7 +231,7 @@ class Watches:
         self._forget(self.history_size_bytes_max, self._not_needed)
         self._forget(2 * self.history_size_bytes_max, lambda shard: self._driver.replicas[shard].applied)
 
-    def _end_stale(self, audience: Audience) -> None:
+    def _end_stale(self, audience: WatcherGroup) -> None:
         replica = audience.replica
         staleness = audience.staleness(self.loop.time()) if audience.events.is_watched else 0.0
         if staleness * 1000 > limits.WATCH_STALENESS_MS_MIN:

@@ -10,20 +10,20 @@ from collections.abc import Callable
 
 from kvapi.v1 import kv_pb2
 from kvclient.errors import KvError
-from kvcommon.watch_client import Feeds
+from kvcommon.watch_client import WatchMultiplexer
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import rebuilt
 from kvnode.types import Shard
-from kvnode.watch.event_batch import ENCODE_US, Budget, Page
+from kvnode.watch.event_batch import ENCODE_US, Budget, EventBatch
 
 CREDIT = 64 * 1024
 MARK = kv_pb2.WATCH_STATE_MARK
 
 
-class Relay:
+class WatchProxy:
     """A `Reader`, and the `Sink` of its feed."""
 
-    def __init__(self, feeds: Feeds, request: kv_pb2.WatchRequest, shard: Shard, wake: Callable[[], None]) -> None:
+    def __init__(self, feeds: WatchMultiplexer, request: kv_pb2.WatchRequest, shard: Shard, wake: Callable[[], None]) -> None:
         self._feeds, self._wake = feeds, wake
         self._unread: deque[kv_pb2.WatchResponse] = deque()
         self._served: kv_pb2.Served | None = None
@@ -49,7 +49,7 @@ class Relay:
         """See `Reader`."""
         return bool(self._unread) or self._error is not None
 
-    def read(self, budget: Budget) -> Page | None:
+    def read(self, budget: Budget) -> EventBatch | None:
         """See `Reader`."""
         if not self._unread and self._error is not None:
             raise self._error
@@ -60,9 +60,9 @@ class Relay:
         for own in ("watch", "also", "cost"):
             response.ClearField(own)
         budget.left_us -= ENCODE_US
-        return Page(response.SerializeToString(), len(response.events))
+        return EventBatch(response.SerializeToString(), len(response.events))
 
-    def mark(self) -> Page | None:
+    def mark(self) -> EventBatch | None:
         """See `Reader`."""
         if self._served is None:
             return None
@@ -70,9 +70,9 @@ class Relay:
         response.served.ClearField("staleness_ms")
         if not self._unread and (staleness := self._feeds.staleness(self._feed)) < float("inf"):
             response.served.staleness_ms = int(staleness * 1000) + 1
-        return Page(response.SerializeToString())
+        return EventBatch(response.SerializeToString())
 
-    def describe(self, page: Page, head: kv_pb2.WatchResponse) -> None:
+    def describe(self, page: EventBatch, head: kv_pb2.WatchResponse) -> None:
         """See `Reader`: the replica has done it."""
 
     def close(self) -> None:

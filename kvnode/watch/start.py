@@ -11,13 +11,13 @@ from kvnode.routing import session
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import SESSION, STRONG, Router
 from kvnode.watch.filter import Filter
-from kvnode.watch.watcher import Cursor, position_of, staleness_max
-from kvnode.watch.watcher_group import Audience
+from kvnode.watch.watcher import Watcher, position_of, staleness_max
+from kvnode.watch.watcher_group import WatcherGroup
 
 
 async def open_cursor(
-    router: Router, audience: Audience, request: kv_pb2.WatchRequest, wake: Callable[[], None], context: RequestContext
-) -> Cursor:
+    router: Router, audience: WatcherGroup, request: kv_pb2.WatchRequest, wake: Callable[[], None], context: RequestContext
+) -> Watcher:
     """For a checked request. Raises what a strong read does, `Compacted`, `SessionLost`."""
     replica, wanted, now = audience.replica, Filter.of(request), router.local.driver.loop.time()
     router.local.check_generation(request.session if request.consistency == SESSION else b"")
@@ -47,7 +47,7 @@ async def open_cursor(
             f"shard {replica.shard}: the token is of another cluster, or of changes that this one has lost; resume with resync",
             shard=replica.shard,
         )
-    cursor = Cursor(audience, request, wanted, router.local, wake, context.user)
+    cursor = Watcher(audience, request, wanted, router.local, wake, context.user)
     if is_foreign or (token is None and request.snapshot):
         cursor.reset(0, again=is_foreign)
     elif least is not None:

@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Final
 from kvapi.v1 import kv_pb2
 from kvnode.errors import KvnodeError, StaleShardMap
 from kvnode.grpc_status import to_operation_error
-from kvnode.runtime.waiters import deliver
+from kvnode.runtime.waiters import resolve
 from kvnode.types import Shard
-from kvnode.watch.event_batch import RESPONSE_US, VISIT_US, Budget, Page, Reader
+from kvnode.watch.event_batch import RESPONSE_US, VISIT_US, Budget, EventBatch, Reader
 from kvnode.watch.watcher import microseconds
 
 if TYPE_CHECKING:
-    from kvnode.watch.manager import Watches
+    from kvnode.watch.manager import WatchManager
 
 ROUND_SIZE_BYTES_MAX: Final = 256 * 1024
 """What a stream is given at once, and so what is kept for one that never reads."""
@@ -52,7 +52,7 @@ class Subscription:
 class Stream:
     """Feed with `begin`, `grant` and `end`; drain with `responses`."""
 
-    def __init__(self, watches: Watches, user: str) -> None:
+    def __init__(self, watches: WatchManager, user: str) -> None:
         self._watches = watches
         self.user = user
         self.running: dict[int, dict[Shard, Subscription]] = {}
@@ -159,7 +159,7 @@ class Stream:
         """Gives its taker a page of each watch that has one, as far as the budget goes."""
         if self._taker is None:
             return
-        heads: dict[tuple[Page, object], kv_pb2.WatchResponse] = {}
+        heads: dict[tuple[EventBatch, object], kv_pb2.WatchResponse] = {}
         again: list[Subscription] = []
         size = 0
         while self._due and budget.left_us > 0 and size < ROUND_SIZE_BYTES_MAX:
@@ -182,11 +182,11 @@ class Stream:
         self._due.update(dict.fromkeys(again))
         responses = [*(page.data + head.SerializeToString() for (page, _), head in heads.items()), *self._ends]
         if responses or self._is_over:
-            deliver(self._taker, responses)
+            resolve(self._taker, responses)
             self._taker, self._ends = None, []
         self._offer()
 
-    def _next_page(self, part: Subscription, budget: Budget) -> Page | None:
+    def _next_page(self, part: Subscription, budget: Budget) -> EventBatch | None:
         reader, is_mark_due, part.is_mark_due = part.reader, part.is_mark_due, False
         if reader is None:
             return None
@@ -198,7 +198,7 @@ class Stream:
             return None
         return reader.mark() if page is None and is_mark_due else page
 
-    def _head(self, part: Subscription, reader: Reader, page: Page) -> kv_pb2.WatchResponse:
+    def _head(self, part: Subscription, reader: Reader, page: EventBatch) -> kv_pb2.WatchResponse:
         head = kv_pb2.WatchResponse(watch=part.number)
         reader.describe(page, head)
         if page.count and part.credit < math.inf:

@@ -15,15 +15,15 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.codec.responses import ROLES
 from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap
-from kvnode.routing.local_replicas import LocalShards
+from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.shard.event_buffer import ORDINAL_BITS, WHOLE, Event, Position, behind, complete
 from kvnode.shard.state_machine import source_of
 from kvnode.shard.version import encode_version
 from kvnode.types import Index, NodeName, Origin, Seconds, Shard
-from kvnode.watch.event_batch import ENCODE_US, LOOK_US, LOOKS_MAX, VISIT_US, Budget, Page, is_full
+from kvnode.watch.event_batch import ENCODE_US, LOOK_US, LOOKS_MAX, VISIT_US, Budget, EventBatch, is_full
 from kvnode.watch.filter import Filter
 from kvnode.watch.scan import Scan
-from kvnode.watch.watcher_group import Audience, Pages
+from kvnode.watch.watcher_group import Pages, WatcherGroup
 
 EVENTS, MARK = kv_pb2.WATCH_STATE_EVENTS, kv_pb2.WATCH_STATE_MARK
 RESET, ROWS, SYNCED = kv_pb2.WATCH_STATE_RESET, kv_pb2.WATCH_STATE_ROWS, kv_pb2.WATCH_STATE_SYNCED
@@ -55,15 +55,15 @@ def microseconds(seconds: float) -> int:
     return max(0, min(int(seconds * 1e6), (1 << 32) - 1))
 
 
-class Cursor:
+class Watcher:
     """A `Reader`. It begins behind what is applied, unless `resume` or `reset` follow at once."""
 
     def __init__(
         self,
-        audience: Audience,
+        audience: WatcherGroup,
         request: kv_pb2.WatchRequest,
         wanted: Filter,
-        local: LocalShards,
+        local: LocalReplicas,
         wake: Callable[[], None],
         user: str,
     ) -> None:
@@ -147,7 +147,7 @@ class Cursor:
             return not self._audience.replica.installing  # (Meanwhile its rows are of no one state.)
         return self._has_held or self not in self._group.idle
 
-    def read(self, budget: Budget) -> Page | None:
+    def read(self, budget: Budget) -> EventBatch | None:
         """See `Reader`."""
         if self._error is not None:
             raise self._error
@@ -164,14 +164,14 @@ class Cursor:
             return self._rows(self._scan, budget)
         return self._held(budget) if self in self._group.idle else self._events(budget)
 
-    def mark(self) -> Page | None:
+    def mark(self) -> EventBatch | None:
         """See `Reader`."""
         position, pages = self.position, self._shared_pages()
         if (None, position) not in pages:
             pages[None, position] = self._page(kv_pb2.WatchResponse(state=MARK), position), position
         return pages[None, position][0]
 
-    def describe(self, page: Page, head: kv_pb2.WatchResponse) -> None:
+    def describe(self, page: EventBatch, head: kv_pb2.WatchResponse) -> None:
         """See `Reader`."""
         replica, driver, served = self._audience.replica, self._local.driver, head.served
         served.role, served.consistency = ROLES[replica.raft.role], self._consistency
@@ -201,7 +201,7 @@ class Cursor:
             )
         self.reset(complete(self.position) if self._scan is None else self._scan.known, again=True)
 
-    def _rows(self, scan: Scan, budget: Budget) -> Page | None:
+    def _rows(self, scan: Scan, budget: Budget) -> EventBatch | None:
         if scan.is_done:
             self._scan, self._scans = None, 0
             self._move_to(behind(scan.index))
@@ -210,7 +210,7 @@ class Cursor:
         scan.fill(response, budget)
         return self._page(response, self.position) if response.events else None
 
-    def _events(self, budget: Budget) -> Page | None:
+    def _events(self, budget: Budget) -> EventBatch | None:
         pages, key = self._shared_pages(), (self._group, self._position)
         if key not in pages:
             events, following, position = self._select(budget)
@@ -246,7 +246,7 @@ class Cursor:
                 events.append(event)
         return events, None, behind(self._audience.applied)
 
-    def _encode(self, events: list[Event], following: Event | None, position: Position) -> Page:
+    def _encode(self, events: list[Event], following: Event | None, position: Position) -> EventBatch:
         replica, times, first = self._audience.replica, self._local.driver.times, events[0]
         response = kv_pb2.WatchResponse(state=EVENTS)
         for event, after in zip(events, [*events[1:], following], strict=True):
@@ -261,7 +261,7 @@ class Cursor:
         page.events = events
         return page
 
-    def _held(self, budget: Budget) -> Page | None:
+    def _held(self, budget: Budget) -> EventBatch | None:
         """Tentative writes; only when all that is applied has been read, so that none comes behind its own fate."""
         replica, wanted = self._audience.replica, self._group.filter
         self._told = {origin: told for origin, told in self._told.items() if told > replica.machine.sequenced[origin]}
@@ -289,11 +289,11 @@ class Cursor:
         """Pages are shared unless their tokens say something of this cursor alone."""
         return {} if self._told or self._scan is not None else self._audience.pages
 
-    def _page(self, response: kv_pb2.WatchResponse, position: Position) -> Page:
+    def _page(self, response: kv_pb2.WatchResponse, position: Position) -> EventBatch:
         replica, served = self._audience.replica, response.served
         served.node, served.shard, served.hlc = replica.me.node, replica.shard, replica.clock()
         served.revision, served.session = complete(position), self._token(position)
-        return Page(response.SerializeToString(), len(response.events))
+        return EventBatch(response.SerializeToString(), len(response.events))
 
     def _token(self, position: Position) -> bytes:
         replica, token = self._audience.replica, kv_pb2.SessionToken()

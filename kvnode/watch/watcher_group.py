@@ -17,17 +17,17 @@ from kvnode import limits
 from kvnode.shard.event_buffer import Position, behind, complete
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, Origin, Seconds
-from kvnode.watch.event_batch import Page
+from kvnode.watch.event_batch import EventBatch
 from kvnode.watch.filter import Filter
 
 if TYPE_CHECKING:
-    from kvnode.watch.watcher import Cursor
+    from kvnode.watch.watcher import Watcher
 
 EVENTS_TRIED_MAX: Final = 4
 """With more near it at once a group is woken in any case: it looks through them in its own turn, which has a budget."""
 
 
-class Group:
+class FilterGroup:
     """The cursors of one filter."""
 
     __slots__ = ("filter", "idle", "last", "members", "user")
@@ -36,8 +36,8 @@ class Group:
         self.filter, self.last = wanted, last
         self.user = user
         """The group counts for the user whose watch created it."""
-        self.members: dict[Cursor, None] = {}
-        self.idle: dict[Cursor, None] = {}
+        self.members: dict[Watcher, None] = {}
+        self.idle: dict[Watcher, None] = {}
 
     def on_news(self, since: Position, last: Position) -> None:
         """There is something for it behind `since`, up to `last`."""
@@ -48,11 +48,11 @@ class Group:
                 cursor.on_news(since)
 
 
-Pages = dict[tuple[Group | None, Position], tuple[Page, Position]]
+Pages = dict[tuple[FilterGroup | None, Position], tuple[EventBatch, Position]]
 """By group (None: a mark) and position, each with the position behind it."""
 
 
-class Audience:
+class WatcherGroup:
     """Of one replica."""
 
     def __init__(self, replica: Replica) -> None:
@@ -61,18 +61,18 @@ class Audience:
         self.pages: Pages = {}
         """What was encoded of late."""
         self.resyncs = 0
-        self.scanning: dict[Cursor, None] = {}
+        self.scanning: dict[Watcher, None] = {}
         """Who reads rows, or what has happened since: the history is kept for them."""
         self.fresh_at: Seconds = -math.inf
         """When the replica was last known to have what its leader had."""
-        self._groups: dict[bytes, dict[Filter, Group]] = {}
+        self._groups: dict[bytes, dict[Filter, FilterGroup]] = {}
         """By their filters' stems."""
         self._group_counts: dict[bytes, limits.SharedLimit] = {}
         self._stem_lengths = Counter[int]()
         self._tentative = 0
         self._held: dict[Origin, int] = {}
 
-    def join(self, cursor: Cursor, wanted: Filter, user: str) -> Group:
+    def join(self, cursor: Watcher, wanted: Filter, user: str) -> FilterGroup:
         """Raises `Overloaded`."""
         self.advance()
         stem = wanted.stem
@@ -82,7 +82,7 @@ class Audience:
                 what = "different watches begin with the same bytes"
                 self._group_counts[stem] = limits.SharedLimit(what, shard=self.replica.shard)
             self._group_counts[stem].acquire(user, limits.WATCH_FILTERS_ALIKE_MAX)
-            alike[wanted] = Group(wanted, behind(self.applied), user)
+            alike[wanted] = FilterGroup(wanted, behind(self.applied), user)
             self._stem_lengths[len(stem)] += 1
             self._tentative += wanted.tentative
         group = alike[wanted]
@@ -90,7 +90,7 @@ class Audience:
         self.events.is_watched = True
         return group
 
-    def leave(self, cursor: Cursor, group: Group) -> None:
+    def leave(self, cursor: Watcher, group: FilterGroup) -> None:
         """The reverse."""
         for among in (group.members, group.idle, self.scanning):
             among.pop(cursor, None)
@@ -105,7 +105,7 @@ class Audience:
             self._tentative -= group.filter.tentative
             self.events.is_watched = bool(self._groups)
 
-    def cursors(self) -> list[Cursor]:
+    def cursors(self) -> list[Watcher]:
         """All."""
         return [cursor for group in self._all() for cursor in group.members]
 
@@ -151,5 +151,5 @@ class Audience:
         """Those that the key begins with: a look for each length that is in use."""
         return [key[:length] for length in self._stem_lengths if length <= len(key) and key[:length] in self._groups]
 
-    def _all(self) -> Iterator[Group]:
+    def _all(self) -> Iterator[FilterGroup]:
         return (group for alike in self._groups.values() for group in alike.values())

@@ -17,7 +17,7 @@ from kvnode.errors import Corrupt
 from kvnode.storage import frame, records
 from kvnode.storage.disk import SECTOR_SIZE_BYTES
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
-from kvnode.storage.wal import SPARE_NAME, Log
+from kvnode.storage.wal import SPARE_NAME, Wal
 from tests.sim.disk import SimulatedDisk
 from tests.support.hypothesis_profile import FACTOR, fuzz
 
@@ -34,7 +34,7 @@ BATCHES: Sequence[Sequence[Record]] = (
 def written(log_id: int = 1, batches: Sequence[Sequence[Record]] = BATCHES) -> dict[str, bytes]:
     """The files of a log with these batches, one frame each."""
     disk = SimulatedDisk(random.Random(log_id))
-    log = Log(disk, SEGMENT_SIZE_BYTES)
+    log = Wal(disk, SEGMENT_SIZE_BYTES)
     assert not list(log.recover())
     for batch in batches:
         log.write(batch)
@@ -63,7 +63,7 @@ def recovered(files: dict[str, bytes]) -> int | Corrupt:
     After `Corrupt` nothing has changed on the disk; after a success the log takes a batch, and another recovery finds it.
     """
     disk = disk_of(files)
-    log = Log(disk, SEGMENT_SIZE_BYTES)
+    log = Wal(disk, SEGMENT_SIZE_BYTES)
     try:
         found = list(log.recover())
     except Corrupt as corrupt:
@@ -80,7 +80,7 @@ def recovered(files: dict[str, bytes]) -> int | Corrupt:
     more = EntryRecord(0, 9, 9, 1, b"more")
     log.write([more])
     disk.restart()
-    assert list(Log(disk, SEGMENT_SIZE_BYTES).recover())[len(found) :] == [more]
+    assert list(Wal(disk, SEGMENT_SIZE_BYTES).recover())[len(found) :] == [more]
     return count
 
 
@@ -225,7 +225,7 @@ def test_log_of_arbitrary_files_is_corrupt(data: bytes, prefix: bytes) -> None:
     """A file that no log wrote is refused under a segment's name."""
     disk = disk_of({"log-0000000000000001": prefix + data})
     with pytest.raises(Corrupt):
-        list(Log(disk, SEGMENT_SIZE_BYTES).recover())
+        list(Wal(disk, SEGMENT_SIZE_BYTES).recover())
 
 
 def test_profile_of_make_test_is_derandomized() -> None:

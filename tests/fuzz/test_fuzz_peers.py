@@ -104,7 +104,7 @@ envelopes = messages(
         "to_node": st.sampled_from(NODES) | names,
         "cluster_id": st.just("sim") | names,
         "from_uid": st.sampled_from(("", "n1-disk1", "n2-disk1", "n3-disk1")) | names,
-        "protocol_version": st.just(cluster_version.NEWEST) | st.integers(0, 2**32 - 1),
+        "protocol_version": st.just(cluster_version.MAX_SUPPORTED) | st.integers(0, 2**32 - 1),
         "history": st.just(HISTORY) | st.integers(0, 2**64 - 1),
     },
 )

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.errors import Corrupt
-from kvnode.runtime.durable_ring import Journal, Kind
+from kvnode.runtime.durable_ring import DurableRing, Kind
 from kvnode.runtime.event_log import LEADERSHIPS, NODE_EVENTS
 from kvnode.runtime.wal_replay import Identity, replay
 from kvnode.shard.row_validation import checked
@@ -167,7 +167,7 @@ def test_identity_and_events_of_arbitrary_bytes_are_read_or_corrupt(data: bytes)
     """The data directory's identity, and the events of both journals: stored and logged."""
 
     def journal(kind: Kind, *where: object) -> None:
-        Journal(None, kind, *where)  # type: ignore[arg-type]
+        DurableRing(None, kind, *where)  # type: ignore[arg-type]
 
     for decode in (
         lambda: Identity.decode(data),

@@ -19,7 +19,7 @@ import kvwire
 from kvwire.client.connection import ClientConnection
 from kvwire.core import frames, limits
 from kvwire.core.connection import Connection
-from kvwire.core.protocol import Link
+from kvwire.core.protocol import H2Protocol
 from tests.support.wire_cores import FrameReader
 from tests.wire.clock import VirtualClock
 from tests.wire.pairs import SERVICE, Context, service, stream_stream, stream_unary, unary_stream, unary_unary
@@ -41,7 +41,7 @@ ALLOWED = (grpc.aio.AioRpcError, grpc.aio.UsageError, asyncio.InvalidStateError,
 class Peer(asyncio.Transport):
     """A socket of memory: what the link writes is checked, and given up; what it reads comes from `feed`."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, link: Link) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, link: H2Protocol) -> None:
         super().__init__({"peername": ("127.0.0.1", 1)})
         self._loop, self.link = loop, link
         self.reads = True

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from kvwire.core.connection import Connection
-from kvwire.core.headers import RequestHead
-from kvwire.core.message_queue import Inbox
+from kvwire.core.headers import RequestHeaders
+from kvwire.core.message_queue import MessageQueue
 from kvwire.server.connection import ServerConnection
 from tests.fuzz.wire_bench import MESSAGE_BYTES_MAX, STREAMS_MAX, check
 from tests.fuzz.wire_corpus import TO_SERVER
@@ -34,7 +34,7 @@ class EchoStream(cores.ServedStream):
         super().__init__(connection, stream_id, MESSAGE_BYTES_MAX)
         self._delivered = delivered
 
-    def on_request(self, head: RequestHead, ended: bool) -> None:
+    def on_request(self, head: RequestHeaders, ended: bool) -> None:
         """Answers the headers."""
         super().on_request(head, ended)
         self.answer_head()
@@ -71,7 +71,7 @@ class ReadingCaller(cores.Caller):
         _read(self.inbox)
 
 
-def _read(inbox: Inbox) -> None:
+def _read(inbox: MessageQueue) -> None:
     while not inbox.is_empty:
         reading = inbox.get()
         try:

@@ -18,8 +18,8 @@ from kvapi.v1.two_phase_commit_pb2 import DecideRequest, PrepareRequest, Resolve
 from kvnode.errors import KvnodeError
 from kvnode.protocol.two_phase_commit.attempt import Outcome
 from kvnode.protocol.two_phase_commit.locks import Locks, wounded_by
-from kvnode.protocol.two_phase_commit.messages import Ask, txn_of
-from kvnode.shard.apply_result import Applied, Decision
+from kvnode.protocol.two_phase_commit.messages import ShardRequest, txn_of
+from kvnode.shard.apply_result import ApplyResult, Decision
 from kvnode.shard.state_machine import StateMachine
 from kvnode.shard.transaction_requests import STEPS
 from kvnode.shard.transaction_table import Locked, TransactionTable
@@ -59,7 +59,7 @@ class Message:
     to: str
     kind: str
     asker: Asker
-    ask: Ask
+    ask: ShardRequest
     answer: Any = None
 
     @property
@@ -86,7 +86,7 @@ class PureShard:
         self.twin = StateMachine(Table(self.number, MemoryStore()))
         self.restart()
 
-    def apply(self, command: Command) -> Applied:
+    def apply(self, command: Command) -> ApplyResult:
         """One more entry."""
         entry = Entry(len(self.log) + 1, 1, replication_pb2.ENTRY_KIND_COMMAND, command.SerializeToString())
         self.log.append(entry)
@@ -149,7 +149,7 @@ class PureShards:
     def on_sent(self, message: Message) -> None:
         """A message left."""
 
-    def on_applied(self, shard: PureShard, command: Command, result: Applied) -> None:
+    def on_applied(self, shard: PureShard, command: Command, result: ApplyResult) -> None:
         """A shard applied an entry."""
 
     def on_waits(self, shard: PureShard, txn: Txn, holders: tuple[Txn, ...]) -> None:
@@ -191,7 +191,7 @@ class PureShards:
         """The shard's leader dies, another leads."""
         return self.shards[shard].restart()
 
-    def apply(self, shard: PureShard, command: Command) -> Applied:
+    def apply(self, shard: PureShard, command: Command) -> ApplyResult:
         """Proposes a command; what a transaction's end has set free goes on."""
         command.hlc = self.clock()
         result = shard.apply(command)
@@ -204,13 +204,13 @@ class PureShards:
 
     # ---- the network ------------------------------------------------------------------------------------------------
 
-    def _send(self, source: str, to: str, kind: str, asker: Asker, ask: Ask, answer: Any = None) -> None:
+    def _send(self, source: str, to: str, kind: str, asker: Asker, ask: ShardRequest, answer: Any = None) -> None:
         self._number += 1
         message = Message(self._number, source, to, kind, asker, ask, answer)
         self.network.append(message)
         self.on_sent(message)
 
-    def ask(self, asker: Asker, ask: Ask) -> None:
+    def ask(self, asker: Asker, ask: ShardRequest) -> None:
         """A question leaves."""
         self._send(asker.name, str(ask.shard), KINDS[type(ask.request)], asker, ask)
 

@@ -25,7 +25,7 @@ from kvnode import limits
 from kvnode.errors import KvnodeError, SessionExpired
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Outcome
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.shard.apply_result import Applied, Decision
+from kvnode.shard.apply_result import ApplyResult, Decision
 from kvnode.shard.transaction_table import Locked
 from kvnode.types import Shard, Txn
 from tests.golden.pure_shards import Command, Message, PureShard, PureShards, comparable
@@ -82,7 +82,7 @@ class Schedule(PureShards):
         """For the history."""
         self._say(describe(message))
 
-    def on_applied(self, shard: PureShard, command: Command, result: Applied) -> None:
+    def on_applied(self, shard: PureShard, command: Command, result: ApplyResult) -> None:
         """A transaction's first end here is its end everywhere."""
         self._say(f"{shard.number} applies {len(shard.log)}: {said_command(command)} -> {said_applied(result)}")
         ended, self._ends_seen[shard.number] = self._ends_seen[shard.number], shard.machine.transactions.ends

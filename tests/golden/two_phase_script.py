@@ -8,7 +8,7 @@ from kvnode.errors import KvnodeError
 from kvnode.protocol.two_phase_commit.attempt import Outcome
 from kvnode.protocol.two_phase_commit.locks import wounded_by
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.shard.apply_result import Applied
+from kvnode.shard.apply_result import ApplyResult
 from kvnode.shard.transaction_table import TransactionTable
 from kvnode.transactions.split import split
 from kvnode.types import Txn
@@ -52,7 +52,7 @@ class ScriptShards(PureShards):
         """Shows it."""
         self.say(describe(message))
 
-    def on_applied(self, shard: PureShard, command: Command, result: Applied) -> None:
+    def on_applied(self, shard: PureShard, command: Command, result: ApplyResult) -> None:
         """Shows the entry, its outcome, and what changed."""
         self.say(f"{shard.number} applies {len(shard.log)}: {said_command(command)} -> {said_applied(result)}")
         before, now = self._shown[shard.number], shown(shard)

@@ -1,7 +1,7 @@
 """Who asks shards, without a runtime: attempts and pushes ask what the product's would, and are told what was answered, once,
 twice, late or never.
 
-Time passes where the test says so: `again` is what `ShardLeaders.ask` does without an answer, `on_time_over` what a deadline
+Time passes where the test says so: `again` is what `LeaderClient.ask` does without an answer, `on_time_over` what a deadline
 does.
 """
 
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import KvnodeError
 from kvnode.protocol.two_phase_commit.attempt import Aborted
-from kvnode.protocol.two_phase_commit.messages import Ask, InDoubt, NotAsked
+from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.protocol.two_phase_commit.push import Steps, push, spread
 from kvnode.routing.leader_client import RETRYABLE
@@ -31,7 +31,7 @@ class Asker(Protocol):
 
     name: str
 
-    def on_answer(self, ask: Ask, answer: Any) -> None:
+    def on_answer(self, ask: ShardRequest, answer: Any) -> None:
         """An answer came."""
 
 
@@ -44,7 +44,7 @@ class PureAttempt:
         self._attempt = attempt_of(request, split(request, world.map), self.txn)
         self.machine = self._attempt.machine
         self.alive = True
-        self.unanswered: list[Ask] = []
+        self.unanswered: list[ShardRequest] = []
         self._shown = State.INIT
 
     def begin(self) -> None:
@@ -52,16 +52,16 @@ class PureAttempt:
         self._go_on(self._attempt.begin())
 
     def again(self) -> None:
-        """Whatever was not answered is asked again, as `ShardLeaders.ask` does in time."""
+        """Whatever was not answered is asked again, as `LeaderClient.ask` does in time."""
         for ask in list(self.unanswered):
             self.world.ask(self, ask)
 
     def on_time_over(self) -> None:
         """Its time is over: before COMMIT was asked for it aborts, after that nobody can know."""
         if self.machine.state in (State.PREPARING, State.PREPARED):
-            self._hear(self.unanswered[0], (NotAsked if self.machine.state is State.PREPARING else InDoubt)("no answer"))
+            self._hear(self.unanswered[0], (NotSent if self.machine.state is State.PREPARING else InDoubt)("no answer"))
 
-    def on_answer(self, ask: Ask, answer: Any) -> None:
+    def on_answer(self, ask: ShardRequest, answer: Any) -> None:
         """Feeds the attempt."""
         if not self.alive or (isinstance(answer, KvnodeError) and answer.reason in RETRYABLE):
             return
@@ -69,7 +69,7 @@ class PureAttempt:
             self.unanswered.remove(ask)
         self._hear(ask, answer)
 
-    def _hear(self, ask: Ask, answer: Any) -> None:
+    def _hear(self, ask: ShardRequest, answer: Any) -> None:
         before = self._attempt.outcome
         self._go_on(self._attempt.on_answer(ask, answer))
         outcome = self._attempt.outcome
@@ -78,7 +78,7 @@ class PureAttempt:
                 self.world.start_above(outcome.horizon)
             self.world.on_outcome(self, outcome)
 
-    def _go_on(self, asks: Iterable[Ask]) -> None:
+    def _go_on(self, asks: Iterable[ShardRequest]) -> None:
         if self.machine.state is not self._shown:
             self._shown = self.machine.state
             self.world.on_moved(self)
@@ -95,13 +95,13 @@ class PurePush:
         self.world, self.name, self.shard, self.txn = world, str(shard), shard, txn
         transactions = world.shards[shard].machine.transactions
         prepared, end = transactions.prepared.get(txn), transactions.spreading.get(txn)
-        self._unanswered: list[Ask] = []
+        self._unanswered: list[ShardRequest] = []
         if prepared is not None:
             self._go_on(push(txn, prepared.command.anchor, (shard,)), None)
         elif end is not None:
             self._go_on(spread(txn, shard, end.unresolved, end.succeeded, end.committed_at), None)
 
-    def on_answer(self, ask: Ask, answer: Any) -> None:
+    def on_answer(self, ask: ShardRequest, answer: Any) -> None:
         """The next question, if this is the last answer that was missing."""
         missing = [other for other in self._unanswered if other is not ask]
         if len(missing) < len(self._unanswered):

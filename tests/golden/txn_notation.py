@@ -13,9 +13,9 @@ from kvnode.errors import KvnodeError
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Outcome
 from kvnode.protocol.two_phase_commit.messages import txn_of
-from kvnode.shard.apply_result import Applied, Decision
+from kvnode.shard.apply_result import ApplyResult, Decision
 from kvnode.shard.state_machine import WriteResult
-from kvnode.shard.transaction_table import End, Ended, Locked, Vote
+from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, Vote
 from kvnode.types import Txn
 from tests.golden.notation import held_write
 
@@ -122,7 +122,7 @@ def said_outcome(outcome: Outcome) -> str:
     return f"done{' (else)' * (not outcome.succeeded)}: {said_results(outcome.results)}"
 
 
-def said_end(end: End) -> str:
+def said_end(end: TxnOutcome) -> str:
     """How a transaction ended."""
     return "COMMITTED" + " (else)" * (not end.succeeded) if end.committed else "ABORTED"
 
@@ -152,11 +152,11 @@ def said_wish(one: replication_pb2.DecideCommand | replication_pb2.ResolveComman
     return "commit" + " (else)" * (not one.succeeded) if one.commit else "abort"
 
 
-def said_applied(result: Applied) -> str:
+def said_applied(result: ApplyResult) -> str:
     """What an entry answers."""
     if isinstance(result, Vote):
         return "yes" if result.matched else "yes, its comparison fails"
-    if isinstance(result, Ended):
+    if isinstance(result, AlreadyResolved):
         return f"no, {said_end(result.end)} already"
     if isinstance(result, Locked):
         return "locked by " + " ".join(map(name_of, result.holders))

@@ -15,7 +15,7 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 from kvapi.v1 import cluster_pb2, fault_pb2, fault_pb2_grpc, kv_pb2
 from kvclient.errors import NoSpace
-from kvctl.cli.errors import Failure
+from kvctl.cli.errors import CliError
 from kvctl.playground.cluster import Playground
 from kvctl.remote.faults import DISABLED, FaultClient, clock_fault, cut, disk_fault, link_fault
 from tests.support import harness
@@ -225,7 +225,7 @@ async def test_wrong_clock_shows_in_the_nodes_stamps(cluster: Playground, faults
 def test_fault_out_of_bounds_is_refused_with_its_field(cluster: Playground, faults: FaultClient) -> None:
     """The server's own check, as a client sees it; and each injection is a warning in the node's log."""
     address = cluster.node("n1").address
-    with pytest.raises(Failure) as caught:
+    with pytest.raises(CliError) as caught:
         faults.inject(address, cut("n4"))
     assert (caught.value.reason, caught.value.metadata["field"]) == ("INVALID_ARGUMENT", "fault.link.peer")
     faults.inject(address, link_fault("n2", delay_ms=1))
@@ -248,7 +248,7 @@ async def test_node_that_was_not_told_to_serves_no_faults() -> None:
             services = await asyncio.to_thread(ProtoReflectionDescriptorDatabase(channel).get_services)
         assert "kvapi.v1.Cluster" in services
         assert "kvapi.v1.Fault" not in services
-        with FaultClient() as client, pytest.raises(Failure) as failed:
+        with FaultClient() as client, pytest.raises(CliError) as failed:
             await asyncio.to_thread(client.active, address)
         assert failed.value.reason == DISABLED
         assert "FAULT INJECTION" not in cluster.node("n1").log_path.read_text()

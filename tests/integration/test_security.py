@@ -28,7 +28,7 @@ from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvclient import Credentials, errors
 from kvcommon.credentials import PLAIN
 from kvcommon.transport import TRANSPORTS, async_channel, blocking_channel
-from kvctl.ca import Authority
+from kvctl.ca import CertificateAuthority
 from kvctl.playground.cluster import Playground
 from kvnode.api.auth import policy
 from tests.sim.workloads.revocation import SESSION, session_ahead
@@ -83,13 +83,13 @@ DENIED, REFUSALS = "PERMISSION_DENIED", ("PERMISSION_DENIED", "UNAUTHENTICATED",
 class House:
     """A cluster with a caller of each kind."""
 
-    def __init__(self, cluster: Playground, authority: Authority, transport: str) -> None:
+    def __init__(self, cluster: Playground, authority: CertificateAuthority, transport: str) -> None:
         self.cluster, self.authority, self.transport = cluster, authority, transport
         self.addresses = {node.name: node.address for node in cluster.nodes}
         self.channels: dict[tuple[str, str], grpc.Channel] = {}
         self.who = {name: Credentials.read(authority.directory / name) for name in ("admin", "n2")}
         trusted = self.who["admin"].authorities
-        foreign = Credentials.read(Authority.create(authority.directory.with_name("foreign")).directory / "admin")
+        foreign = Credentials.read(CertificateAuthority.create(authority.directory.with_name("foreign")).directory / "admin")
         self.who |= {"plain": PLAIN, "anonymous": Credentials(trusted), "foreign": replace(foreign, authorities=trusted)}
         self.who["expired"] = Credentials.read(authority.issue("user", "auditor", days=-0.01))
         self.who |= {name: Credentials.read(authority.issue("user", name)) for name in (*ROLES, "unknown")}
@@ -176,7 +176,7 @@ def house(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 @pytest.mark.smoke
 def test_every_method_and_nested_operation_of_the_descriptors_has_a_rule() -> None:
     """And no rule is left over."""
-    assert {*policy.TABLE, policy.OPEN} == {*map(path_of, METHODS.values()), "/grpc.health.v1.Health/List"}
+    assert {*policy.POLICIES, policy.UNAUTHENTICATED_METHOD} == {*map(path_of, METHODS.values()), "/grpc.health.v1.Health/List"}
     assert set(policy.OPERATIONS) == {field.name for field in kv_pb2.BatchOperation.DESCRIPTOR.oneofs[0].fields}
 
 
@@ -352,7 +352,7 @@ async def test_caller_takes_no_node_for_another_one(house: House) -> None:
     """As nodes call each other."""
     async with async_channel(house.transport, house.addresses["n1"], (), house.who["n2"], "n3") as channel:
         with pytest.raises(grpc.RpcError, match="failed to connect"):
-            await channel.unary_unary(policy.OPEN)(b"", timeout=10)
+            await channel.unary_unary(policy.UNAUTHENTICATED_METHOD)(b"", timeout=10)
 
 
 async def test_grpcurl_with_a_certificate_or_a_token_finds_its_way_by_reflection(house: House) -> None:

@@ -12,7 +12,7 @@ import pytest
 
 from kvapi.v1 import cluster_pb2
 from kvctl.playground.cluster import Playground, PlaygroundError
-from kvnode.cluster_version import NEWEST, TEST_NEXT_LEVEL
+from kvnode.cluster_version import MAX_SUPPORTED, TEST_NEXT_LEVEL
 from tests.integration.test_members import kvctl
 from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
@@ -84,7 +84,7 @@ async def _roll(cluster: Playground) -> None:
         with next_release():
             for name in ("n1", "n2"):
                 await _restart(cluster, name)
-            assert f"of level {NEWEST + 1} now" in await _finish(cluster)
+            assert f"of level {MAX_SUPPORTED + 1} now" in await _finish(cluster)
             for name in cluster.names:  # New leaders begin their terms with what the old release does not know.
                 await _restart(cluster, name)
         await harness.eventually(lambda: written > 100 or writer.done(), "the hundredth write")
@@ -94,6 +94,6 @@ async def _roll(cluster: Playground) -> None:
     await asyncio.to_thread(cluster.stop, "n3")
     with pytest.raises(PlaygroundError) as refused:
         await asyncio.to_thread(cluster.start, "n3")
-    assert f"has data format {NEWEST + 1}, of a newer release" in refused.value.log_tail
+    assert f"has data format {MAX_SUPPORTED + 1}, of a newer release" in refused.value.log_tail
     with next_release():
         await asyncio.to_thread(cluster.start, "n3")

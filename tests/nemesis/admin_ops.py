@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import ClassVar, Self
 
 from kvcommon.backup_format import BackupFile
-from kvctl.ca import Authority
+from kvctl.ca import CertificateAuthority
 from tests.sim.workloads.backups import contents
 from tests.support import harness
 from tests.support.cluster import create_cluster
@@ -35,7 +35,7 @@ class RotateCertificates(Fault):
 
     async def run(self, board: Board, number: int) -> None:
         """Files change while no node is ended or started: one that starts on half of them says so, and ends."""
-        authority = Authority(board.playground.directory.with_name("certificates"))
+        authority = CertificateAuthority(board.playground.directory.with_name("certificates"))
         async with board.disks:
             self._begins(board, number)
             for step in (authority.trust, authority.sign, authority.retire):

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Self
 
 from kvapi.v1 import fault_pb2
-from kvctl.cli.errors import Failure
+from kvctl.cli.errors import CliError
 from kvctl.playground.cluster import Playground, PlaygroundError
 from kvctl.remote import faults
 from kvctl.remote.probe import ClusterProbe
@@ -50,14 +50,14 @@ class Board:
             fault.link.peer = self.members.get(fault.link.peer, fault.link.peer)
         try:
             return (await asyncio.to_thread(self._client.inject, self.addresses[name], fault, for_s)).id
-        except Failure:
+        except CliError:
             return ""
 
     async def heal(self, name: str, fault_id: str = "") -> None:
         """End one fault of a node, or all; where it cannot be asked it forgets them by itself."""
         try:
             await asyncio.to_thread(self._client.heal, self.addresses[name], fault_id)
-        except Failure:
+        except CliError:
             pass
 
     async def leader(self, shard: int) -> str:

@@ -10,8 +10,8 @@ from unittest.mock import MagicMock, patch
 
 from kvcommon.backup_format import BackupFile, encoded
 from kvcommon.hashing import shard_of
-from kvctl.cli.errors import Failure
-from kvctl.cli.options import Call
+from kvctl.cli.errors import CliError
+from kvctl.cli.options import Context
 from kvctl.cli.output import Output
 from kvctl.commands import backup as backup_command
 from kvctl.commands import import_export
@@ -25,7 +25,7 @@ from kvnode.storage.memtable import Table
 from .disk import SimulatedDisk
 
 RESTORES = "a verified backup restores"
-QUIET = Call(output=Output.JSON)
+QUIET = Context(output=Output.JSON)
 
 
 class Row(NamedTuple):
@@ -54,7 +54,7 @@ def verifies(data: bytes) -> bool:
     with patch.object(backup_command, "reading", lambda _: nullcontext(io.BytesIO(data))):
         try:
             backup_command.backup(QUIET, ["verify", "-"])
-        except Failure:
+        except CliError:
             return False
     return True
 
@@ -107,7 +107,7 @@ def exported(data: bytes) -> bytes:
     cut.of_shard = lambda shard: [chunk for chunk in chunks if shard_of(chunk.keys[0], shards) == shard]
     lines = io.BytesIO()
     with (
-        patch("kvctl.remote.backup_stream.Cut", return_value=cut),
+        patch("kvctl.remote.backup_stream.BackupStream", return_value=cut),
         patch.object(import_export, "writing", lambda _: nullcontext(lines)),
     ):
         import_export.export(QUIET)

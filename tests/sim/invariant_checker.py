@@ -67,7 +67,7 @@ class Written(NamedTuple):
     is_eventual: bool
 
 
-class Witness:
+class InvariantChecker:
     """Of one run."""
 
     def __init__(self, world: World) -> None:

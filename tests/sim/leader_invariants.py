@@ -73,7 +73,7 @@ class LeaderPromises:
     def _check_accepts_leader(self, sim: SimNode, replica: Replica) -> None:
         """Check that the replica would not reject a message of its shard's leader as invalid, however far behind it is."""
         name, term = self._world.witness.leading.get(replica.shard, ("", 0))
-        if term > replica.raft.term and (why := validation.why_not_leader(replica.raft, name, term)):
+        if term > replica.raft.term and (why := validation.validate_leader(replica.raft, name, term)):
             self._world.violate("a replica accepts the leader of a later term", f"{sim.name}, term {term}: {why}")
 
     def watch_backups(self, sim: SimNode, node: Node) -> None:

@@ -13,18 +13,18 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import kv_pb2, members_pb2
-from kvnode.api.auth.interceptor import Door
+from kvnode.api.auth.interceptor import AuthInterceptor
 from kvnode.api.peer_service import PeerService
 from kvnode.api.server import CLOSE_MAX, add_services
 from kvnode.errors import Corrupt, NotAMember, OldCopy, WrongCluster
 from kvnode.invariant import InvariantViolated
-from kvnode.membership.bootstrap import Newcomer, NoCluster
+from kvnode.membership.bootstrap import Bootstrapper, NoCluster
 from kvnode.membership.replica_manager import NOTHING
-from kvnode.node import Node, Ports
+from kvnode.node import Environment, Node
 from kvnode.protocol.placement.cluster_map import ClusterMap
 from kvnode.routing.context import RequestContext, time_to_serve
 from kvnode.security.audit import Audit
-from kvnode.security.authenticator import Guard
+from kvnode.security.authenticator import Authenticator
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.storage.disk import DiskFailed, OutOfSpace
@@ -170,7 +170,7 @@ class SimNode:
     def _start(self) -> None:
         world, loop = self.world, self.world.loop
         self.log_worker, self.store_worker = loop.worker(), loop.worker()
-        ports = Ports(
+        ports = Environment(
             loop=loop,
             disk=self.disk,
             store=self.store,
@@ -188,7 +188,7 @@ class SimNode:
             first_map.access.CopyFrom(world.first_rules)
         self._run_node(ports, first_map)
 
-    def _run_node(self, ports: Ports, first_map: ClusterMap | None) -> None:
+    def _run_node(self, ports: Environment, first_map: ClusterMap | None) -> None:
         world = self.world
         self.starting = True
         try:
@@ -216,23 +216,23 @@ class SimNode:
         world.witness.watch(self, node)
         node.start()
         self.server = SimulatedServer(world.network, self._watch_request, partial(watch_call, self))
-        add_services(Door(self.server, self._guard_of(node)), node, PeerService(node.endpoint))
+        add_services(AuthInterceptor(self.server, self._guard_of(node)), node, PeerService(node.endpoint))
         world.network.register(self.name, self._handle, node.endpoint.install_snapshot, self._forward, self.server)
         world.note(self.name, f"started, life {self.life}")
 
-    def _guard_of(self, node: Node) -> Guard:
+    def _guard_of(self, node: Node) -> Authenticator:
         """Return a guard without TLS, so only tokens identify users. It starts from the rules on the disk."""
-        guard = Guard(node.config.security, Audit(node.loop, self._wall_s), self._wall_s)
+        guard = Authenticator(node.config.security, Audit(node.loop, self._wall_s), self._wall_s)
         guard.follow(node.map)
         guard.is_informed = True
         node.on_map = guard.follow
         return guard
 
-    def _wait(self, ports: Ports, uid: str) -> None:
+    def _wait(self, ports: Environment, uid: str) -> None:
         """Its data directory is empty: it asks until the cluster has taken it in."""
         world = self.world
         rng = world.loop.random(f"newcomer {self.name} {self.life}")
-        newcomer = Newcomer(world.config_of(self.name), uid, ports.transport, ports.loop, lambda: rng.getrandbits(63) or 1)
+        newcomer = Bootstrapper(world.config_of(self.name), uid, ports.transport, ports.loop, lambda: rng.getrandbits(63) or 1)
 
         async def answer(request: Any) -> Any:
             """As `kvnode.api.bootstrap_server` does."""

@@ -10,7 +10,7 @@ import pytest
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.concurrency.lock_wait_queue import LockWaits
+from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.protocol.raft.progress import Mode
 from kvnode.protocol.raft.role import Role
@@ -94,7 +94,7 @@ def test_queue_beyond_its_limit_is_found(monkeypatch: pytest.MonkeyPatch, waitin
     replica = sim.node.replicas[0]
     replica.waiting.by_index.update({index: SimpleNamespace(token=object()) for index in range(waiting)})
     replica.waiting.by_index[99] = SimpleNamespace(token=None)
-    locks = LockWaits(None, lambda: 0)  # type: ignore[arg-type]
+    locks = LockWaitQueue(None, lambda: 0)  # type: ignore[arg-type]
     node: Any = SimpleNamespace(local=SimpleNamespace(locks=locks))
     BoundsPromises(world).check(sim, 0, of_replica(node, replica))  # type: ignore[arg-type]
     assert (world.rules == []) == passes

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.sim.history import EventualState, EventualWrite
-from tests.sim.invariant_checker import Stamped, Witness
+from tests.sim.invariant_checker import InvariantChecker, Stamped
 from tests.sim.session_guarantees import check_read_your_writes, check_writes_follow_reads
 
 FIRST, SECOND = "0.n1.1.1", "0.n2.1.1"
@@ -18,7 +18,7 @@ FIRST, SECOND = "0.n1.1.1", "0.n2.1.1"
 def _world(stamps: dict[str, Stamped], token_cut_down: tuple[str, ...] = ()) -> Any:
     applied = [SimpleNamespace(operation_id=name, hlc=stamped.counted) for name, stamped in stamps.items()]
     witness: Any = SimpleNamespace(stamps=stamps, applied={0: {1: applied}}, _token_cut_down=dict.fromkeys(token_cut_down))
-    witness.was_cut_down = lambda operation: Witness.was_cut_down(witness, operation)
+    witness.was_cut_down = lambda operation: InvariantChecker.was_cut_down(witness, operation)
     return SimpleNamespace(witness=witness, nodes={}, counts=Counter())
 
 

@@ -17,7 +17,7 @@ from tests.sim.mutants import seeds as mutants_seeds
 from tests.sim.mutants import verdict
 from tests.sim.mutants.catalog import MUTANTS, find
 from tests.sim.mutants.mutant import Change, Installed, Mutant, path_of
-from tests.sim.mutants.runner import UNCHANGED, Ask, Hunt, Quarry, process
+from tests.sim.mutants.runner import UNCHANGED, Ask, MutantRun, MutantRunner, process
 from tests.support.source_files import PRODUCT, python_files
 
 CANARIES = ("requests-not-remembered", "reads-pass-locks", "log-not-synced")
@@ -97,7 +97,7 @@ def test_judge_failed_run_is_a_catch_only_if_a_promise_was_broken(violations: li
 @pytest.mark.parametrize("name", CANARIES)
 def test_hunt_canary_is_caught_and_its_seed_passes_without_it(name: str) -> None:
     """A few bugs that must be found at once, each by a seed that the product as it is passes."""
-    hunt = Hunt([find(name)], mutants_seeds.load(), seeds=SEEDS_MAX, first=1)
+    hunt = MutantRunner([find(name)], mutants_seeds.load(), seeds=SEEDS_MAX, first=1)
     asyncio.run(hunt.run(1))
     (quarry,) = hunt.quarries
     assert quarry.caught is not None, f"not caught by {quarry.tried} seeds: {quarry.notes}"
@@ -118,7 +118,7 @@ async def test_named_invariant_catches_its_canary(name: str, seed: mutants_seeds
     pytest.fail(f"the check of {rule!r} did not catch {name}; the runs were caught by {rules}")
 
 
-def _hunted(runs: dict[str, list[verdict.Found] | None], seeds: int = 9) -> Quarry:
+def _hunted(runs: dict[str, list[verdict.Found] | None], seeds: int = 9) -> MutantRun:
     """A hunt whose runs have been thought out: by mutant and seed, what they find; the product alone breaks with seed 2."""
 
     @asynccontextmanager
@@ -129,7 +129,7 @@ def _hunted(runs: dict[str, list[verdict.Found] | None], seeds: int = 9) -> Quar
         yield ask
 
     mutant = Mutant("thought-out", "", ("calm", "mixed"), ())
-    hunt = Hunt([mutant], {"thought-out": mutants_seeds.Seed("clocks", "77")}, seeds=seeds, first=1, workers=workers)
+    hunt = MutantRunner([mutant], {"thought-out": mutants_seeds.Seed("clocks", "77")}, seeds=seeds, first=1, workers=workers)
     asyncio.run(hunt.run(1))
     return hunt.quarries[0]
 

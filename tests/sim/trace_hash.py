@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from tests.support.compilation import IS_COMPILED
 
-from .invariant_checker import Witness
+from .invariant_checker import InvariantChecker
 from .simulation import simulate
 
 
@@ -23,7 +23,7 @@ def _nothing(*_: object) -> None:
 @contextmanager
 def unwitnessed() -> Iterator[None]:
     """For worlds that live within."""
-    with patch.object(Witness, "watch", _nothing), patch("tests.sim.world.World.violate", _nothing):
+    with patch.object(InvariantChecker, "watch", _nothing), patch("tests.sim.world.World.violate", _nothing):
         yield
 
 

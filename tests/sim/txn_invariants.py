@@ -16,7 +16,7 @@ from .history import Violation
 
 if TYPE_CHECKING:
     from kvnode.shard.replica import Replica
-    from kvnode.shard.transaction_table import End, Prepared
+    from kvnode.shard.transaction_table import Prepared, TxnOutcome
 
     from .machine import SimNode
     from .world import World
@@ -71,7 +71,7 @@ class TransactionPromises:
             write(revision, key, value, *rest)
 
         def end_and_check(
-            index: Index, now: int, name: two_phase_commit_pb2.TransactionId, end: End, prepared: Prepared | None
+            index: Index, now: int, name: two_phase_commit_pb2.TransactionId, end: TxnOutcome, prepared: Prepared | None
         ) -> None:
             if prepared is not None:
                 self._on_end(sim, shard, (name.start, name.id), end.committed, tuple(prepared.command.participants))

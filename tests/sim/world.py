@@ -22,7 +22,7 @@ from kvnode.types import NodeName
 from tests.support.loggers import forget_configured_loggers
 
 from .history import Violation
-from .invariant_checker import Witness
+from .invariant_checker import InvariantChecker
 from .loop import MONOTONIC_DRIFT_MAX, SimulatedLoop, current_group
 from .machine import EPOCH_MS, SimNode
 from .named_crash_points import Places, PowerCut
@@ -95,7 +95,7 @@ class World:
         self.counts: Counter[str] = Counter()
         self.on_configured: Callable[[SimNode, Replica], None] = lambda sim, replica: None
         """Told when a leader has put a change of its shard's replicas into its log, before anybody else hears of it."""
-        self.witness = Witness(self)
+        self.witness = InvariantChecker(self)
         self._asleep: asyncio.Future[None] | None = None
 
     def _random_config(self, nodes: int, shards: int, replication_factor: int) -> Config:

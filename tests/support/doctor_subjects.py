@@ -15,14 +15,14 @@ import kvwire
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc, observability_pb2
 from kvnode import __version__
 from kvnode.config.settings import Config
-from kvnode.doctor.finding import Finding, Level
-from kvnode.doctor.target import Subject
+from kvnode.doctor.finding import Finding, Severity
+from kvnode.doctor.target import Target
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, Identity
 from kvnode.storage import data_format
 from kvnode.storage.disk import RealDisk
 from kvnode.storage.records import NodeRecord, Record
 from kvnode.storage.store import LmdbStore
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 
 MEMBERS = {"n1": "10.0.0.1:7401", "n2": "10.0.0.2:7401", "n3": "10.0.0.3:7401"}
 SEGMENT_SIZE_BYTES = 64 * 1024
@@ -50,9 +50,9 @@ def alone(config: Config) -> Config:
     return config.model_copy(update={"cluster": config.cluster.model_copy(update={"members": members})})
 
 
-def make_subject(data_dir: Path, pid: int = 0, **settings: str) -> Subject:
+def make_subject(data_dir: Path, pid: int = 0, **settings: str) -> Target:
     """That node, as this user runs it."""
-    return Subject(make_config(data_dir, **settings), "", str(data_dir), os.geteuid(), pid)
+    return Target(make_config(data_dir, **settings), "", str(data_dir), os.geteuid(), pid)
 
 
 def stopped_node(directory: Path, records: Iterable[Record] = (), identity: Identity | None = None) -> None:
@@ -60,7 +60,7 @@ def stopped_node(directory: Path, records: Iterable[Record] = (), identity: Iden
     disk = RealDisk(directory)
     data_format.settle(disk, str(directory))
     store = LmdbStore(directory / "store", 1024**3)
-    log = Log(disk, SEGMENT_SIZE_BYTES)
+    log = Wal(disk, SEGMENT_SIZE_BYTES)
     list(log.recover())
     log.write([NodeRecord(IDENTITY_RECORD, (identity or Identity("orders", "n1", "uid", 1, 8)).encode())])
     log.write(list(records))
@@ -75,7 +75,7 @@ def state_of(directory: Path) -> dict[str, tuple[int, int, bytes]]:
     return {str(path): (path.stat().st_size, path.stat().st_mtime_ns, path.read_bytes()) for path in files}
 
 
-def levels(findings: Iterable[Finding]) -> list[tuple[str, Level]]:
+def levels(findings: Iterable[Finding]) -> list[tuple[str, Severity]]:
     """Names and levels alone."""
     return [(finding.name, finding.level) for finding in findings]
 

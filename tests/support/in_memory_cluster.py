@@ -10,7 +10,7 @@ from typing import Any
 from kvapi.v1 import kv_pb2
 from kvnode.config.settings import Cluster, Config, Replication
 from kvnode.config.settings import Node as NodeConfig
-from kvnode.node import Node, Ports
+from kvnode.node import Environment, Node
 from kvnode.peer.transport import PeerUnreachable, PostsByCall
 from kvnode.routing.context import RequestContext
 from kvnode.storage.memory_store import MemoryStore
@@ -80,7 +80,7 @@ class InMemoryCluster:
         )
         transport: Any = Wires(self, name)
         disk: Any = SimulatedDisk(rng)
-        ports = Ports(
+        ports = Environment(
             loop=self.loop,
             disk=disk,
             store=MemoryStore(rng),

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvcommon.histogram import Histogram
-from kvctl.availability.intervals import Span
+from kvctl.availability.intervals import Interval
 from kvctl.availability.model import (
     Availability,
     Election,
@@ -22,7 +22,7 @@ from kvctl.availability.model import (
     figures,
 )
 from kvctl.availability.outcomes import success_rates
-from kvctl.report.model import Interval, Kind, Latency, Member, OverTime, Report, Sources
+from kvctl.report.model import Kind, Latency, LatencyBucket, Member, OverTime, Report, Sources
 
 AT_MS = 1_700_000_000_000
 PUT = Kind("put", "strong")
@@ -40,7 +40,7 @@ def histogram(values_us: Iterable[int]) -> Histogram:
 def over_time(*means_ms: dict[str, float] | None, requests: int = 10, step_ms: int = 1000) -> OverTime:
     """Intervals with these means; None: one without requests."""
     intervals = [
-        Interval(AT_MS + place * step_ms, requests, {stage: ms * 1e6 for stage, ms in means.items()})
+        LatencyBucket(AT_MS + place * step_ms, requests, {stage: ms * 1e6 for stage, ms in means.items()})
         for place, means in enumerate(means_ms)
         if means is not None
     ]
@@ -49,9 +49,9 @@ def over_time(*means_ms: dict[str, float] | None, requests: int = 10, step_ms: i
 
 def availability(node: str = "n2", why: str = "silent", leader: str = "n1") -> Availability:
     """A minute of three nodes and one shard: one was down from the 15th to the 30th second and led the shard before."""
-    window = Span(AT_MS, AT_MS + 60_000)
-    outage = Outage(Span(AT_MS + 15_000, AT_MS + 30_000), why=why)
-    gap = Outage(Span(AT_MS + 15_000, AT_MS + 16_000), why=why)
+    window = Interval(AT_MS, AT_MS + 60_000)
+    outage = Outage(Interval(AT_MS + 15_000, AT_MS + 30_000), why=why)
+    gap = Outage(Interval(AT_MS + 15_000, AT_MS + 16_000), why=why)
     names = sorted({node, leader, "n3"})
     outages = {name: (outage,) if name == node else () for name in names}
     nodes = tuple(
@@ -61,7 +61,7 @@ def availability(node: str = "n2", why: str = "silent", leader: str = "n1") -> A
         Election(0, 1, node, "", AT_MS, 900, "START"),
         Election(0, 2, leader, node, AT_MS + 16_000, 1000, "NODE_FAILED"),
     )
-    led = ((node, Span(AT_MS, AT_MS + 15_000)), (leader, Span(AT_MS + 16_000, AT_MS + 60_000)))
+    led = ((node, Interval(AT_MS, AT_MS + 15_000)), (leader, Interval(AT_MS + 16_000, AT_MS + 60_000)))
     shard = ShardAvailability(0, leader, figures([window], [gap]), (gap,), (window,), elections, led)
     system = SystemAvailability(figures([window], [gap]), (gap,), (window,))
     return Availability(window, tuple(names), {}, 3, nodes, (shard,), system)

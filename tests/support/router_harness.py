@@ -11,7 +11,7 @@ from kvapi.v1 import election_pb2, failure_detection_pb2, replication_pb2
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.log import RaftLog
-from kvnode.routing.local_replicas import LocalShards
+from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
@@ -67,7 +67,7 @@ class RouterHarness:
         self.driver.outbox = self
         transport: Any = self
         self.map = ShardMap(1, dict.fromkeys(VOTERS, "h:1"), (VOTERS,) * shards)
-        self.local = LocalShards("1", self.driver, self.replicas, transport, self._clock, self.map)
+        self.local = LocalReplicas("1", self.driver, self.replicas, transport, self._clock, self.map)
         self.router = Router("1", self.map, self.local, transport, lambda node: True)
         for replica in self.replicas.values():
             self._lead(replica)

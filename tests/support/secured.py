@@ -13,7 +13,7 @@ from typing import Any
 from unittest import mock
 
 from kvcommon.credentials import DIRECTORY_VARIABLE
-from kvctl.ca import Authority
+from kvctl.ca import CertificateAuthority
 from kvctl.playground.cluster import Playground
 from tests.support.cluster import create_cluster
 
@@ -21,21 +21,21 @@ SETTINGS = {"security.credentials": "credentials"}
 """In each node's own directory."""
 
 
-def certify(cluster: Playground) -> Authority:
+def certify(cluster: Playground) -> CertificateAuthority:
     """An authority beside the playground, whose files are the nodes' own."""
-    authority = Authority.create(cluster.directory.with_name("certificates"))
+    authority = CertificateAuthority.create(cluster.directory.with_name("certificates"))
     for node in cluster.nodes:
         node.config_path.with_name("credentials").symlink_to(authority.issue("node", node.name, ["127.0.0.1"]))
     return authority
 
 
-def as_admin(authority: Authority) -> Any:
+def as_admin(authority: CertificateAuthority) -> Any:
     """For a `with`, in which this process, and those that it starts, call as admin unless they say otherwise."""
     return mock.patch.dict(os.environ, {DIRECTORY_VARIABLE: str(authority.directory / "admin")})
 
 
 @contextmanager
-def secured(directory: Path, settings: Mapping[str, Any], transport: str) -> Iterator[tuple[Playground, Authority]]:
+def secured(directory: Path, settings: Mapping[str, Any], transport: str) -> Iterator[tuple[Playground, CertificateAuthority]]:
     """Three nodes that run."""
     cluster = create_cluster(directory / "cluster", 3, 4, SETTINGS | dict(settings), transport)
     with as_admin(authority := certify(cluster)), cluster:

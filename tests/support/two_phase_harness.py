@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvnode.observability.telemetry import Observer
+from kvnode.observability.telemetry import Telemetry
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing.context import RequestContext
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
@@ -30,7 +30,7 @@ class TwoPhaseHarness(RouterHarness):
         super().__init__(loop, shards)
         self.recovers = False
         transport: Any = self
-        self.observer = Observer()
+        self.observer = Telemetry()
         self.two_phase = TwoPhaseCommit(
             self.router, transport, self._clock, PUSH_AFTER, random.Random(0), self.observer.recorder
         )

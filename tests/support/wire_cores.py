@@ -13,10 +13,10 @@ from kvwire.client.connection import ClientConnection
 from kvwire.client.stream import ClientStream, Status
 from kvwire.core import frames
 from kvwire.core.connection import Connection
-from kvwire.core.headers import RequestHead, ResponseHead
+from kvwire.core.headers import RequestHeaders, ResponseHead
 from kvwire.core.hpack import HeadersTooLarge, encode
-from kvwire.core.memory_quota import Memory
-from kvwire.core.message_queue import Inbox
+from kvwire.core.memory_quota import MemoryQuota
+from kvwire.core.message_queue import MessageQueue
 from kvwire.core.stream import MessageRefused, Stream
 from kvwire.server.connection import ServerConnection
 
@@ -44,7 +44,7 @@ def message_of(received: tuple[int, bytes]) -> bytes:
     return message
 
 
-def read_now(inbox: Inbox) -> bytes | None:
+def read_now(inbox: MessageQueue) -> bytes | None:
     """The next message of an inbox, None where there is none; never waits, but for the turns that it gives to others."""
     if inbox.is_empty:
         return None
@@ -62,13 +62,13 @@ class ServedStream(Stream):
 
     def __init__(self, connection: ServerConnection, stream_id: int, message_size_max: int) -> None:
         super().__init__(connection, stream_id, message_size_max)
-        self.inbox = Inbox(self)
-        self.head: RequestHead | None = None
+        self.inbox = MessageQueue(self)
+        self.head: RequestHeaders | None = None
         self.ended = False
         self.refused: MessageRefused | None = None
         self.reset: tuple[int | None, str] | None = None
 
-    def on_request(self, head: RequestHead, ended: bool) -> None:
+    def on_request(self, head: RequestHeaders, ended: bool) -> None:
         """The call begins."""
         self.head, self.remote_ended, self.ended = head, ended, ended
 
@@ -129,7 +129,7 @@ class Caller:
 
     def __init__(self) -> None:
         self.stream: ClientStream | None = None
-        self.inbox: Inbox | None = None
+        self.inbox: MessageQueue | None = None
         self.initial: ResponseHead | None = None
         self.status: Status | None = None
         self.unprocessed = False
@@ -137,7 +137,7 @@ class Caller:
     def begin(self, connection: ClientConnection, message_size_max: int = 4 << 20) -> ClientStream:
         """Opens the stream, and sends the headers."""
         stream = self.stream = ClientStream(connection, self, message_size_max)  # type: ignore[arg-type]
-        self.inbox = Inbox(stream)
+        self.inbox = MessageQueue(stream)
         connection.put(connection.header_frames(stream.id, REQUEST, 0))
         return stream
 
@@ -174,10 +174,10 @@ def server_core(
     memory_bytes: int = MEMORY_BYTES,
     streams_max: int = 1024,
     accept: Callable[[ServerConnection, int], Any] | None = None,
-) -> tuple[ServerConnection, Memory]:
+) -> tuple[ServerConnection, MemoryQuota]:
     """A server's connection of its own, and the sum that it is counted in."""
     holders: list[Connection[Any]] = []
-    memory = Memory(memory_bytes, holders)
+    memory = MemoryQuota(memory_bytes, holders)
     made = accept or (lambda connection, stream_id: ServedStream(connection, stream_id, message_size_max))
     connection = ServerConnection(memory, METADATA_BYTES, streams_max, PING_INTERVAL_S, made)
     holders.append(connection)

@@ -99,7 +99,7 @@ class Cut(Exception):
     """The server has closed an attacker's connection."""
 
 
-class Raider:
+class AbusiveClient:
     """One connection of an attacker."""
 
     def __init__(self, sock: socket.socket) -> None:
@@ -149,7 +149,7 @@ SETTLED = h2.PREFACE + h2.settings() + h2.settings_ack()
 
 
 @contextlib.asynccontextmanager
-async def raid(port: int, first: bytes = SETTLED) -> AsyncIterator[Raider]:
+async def raid(port: int, first: bytes = SETTLED) -> AsyncIterator[AbusiveClient]:
     """An attacker's connection, its preface sent."""
     sock = socket.socket()
     sock.setblocking(False)
@@ -159,7 +159,7 @@ async def raid(port: int, first: bytes = SETTLED) -> AsyncIterator[Raider]:
     except BaseException:
         sock.close()
         raise
-    raider = Raider(sock)
+    raider = AbusiveClient(sock)
     try:
         if first:
             await raider.send(first)

@@ -16,7 +16,7 @@ import pytest
 from kvwire.core import limits
 from tests.wire import frames as h2
 from tests.wire import raw
-from tests.wire.abuse import Cut, Raider, Siege, allocates_at_most, raid
+from tests.wire.abuse import AbusiveClient, Cut, Siege, allocates_at_most, raid
 from tests.wire.clock import takes
 from tests.wire.pairs import path
 
@@ -28,7 +28,7 @@ REQUEST = h2.request(1, path("Deaf"))
 
 
 @contextlib.asynccontextmanager
-async def raids(siege: Siege, count: int, first: bytes) -> AsyncIterator[list[Raider]]:
+async def raids(siege: Siege, count: int, first: bytes) -> AsyncIterator[list[AbusiveClient]]:
     """So many connections."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
@@ -61,7 +61,7 @@ async def test_peers_that_send_byte_by_byte_are_given_up(siege: Siege, name: str
     first, bytewise = DRIPS[name]
     limit_s = limits.FRAME_SECONDS_MAX if first.startswith(h2.PREFACE + h2.settings()) else limits.HANDSHAKE_SECONDS_MAX
 
-    async def drip(raider: Raider) -> None:
+    async def drip(raider: AbusiveClient) -> None:
         with contextlib.suppress(Cut):
             for number in range(len(bytewise) - 1):
                 await raider.send(bytewise[number : number + 1])

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 from kvclient import _retry
 from kvclient._async.connection import Connection
 from kvclient._backend import async_ as _backend
-from kvclient._batcher import Ticket
-from kvclient._concurrency_limit import Admission
+from kvclient._batcher import QueuedCall
+from kvclient._concurrency_limit import Permit
 from kvclient._requests import Call
 from kvclient.errors import ClientClosed, KvError
 
@@ -38,7 +38,7 @@ class Group:
         client, calls, recording = self._client, self._calls, self._recording
         for call in calls:
             call.recording = recording
-        admission = Admission(calls, until)
+        admission = Permit(calls, until)
         try:
             await client._admissions.take(admission)
             if client._router.map is None:
@@ -65,7 +65,7 @@ class Group:
             recording.end(max(call.attempts for call in calls), None)
         return [self._results[index] for index in range(len(calls))]
 
-    async def _attempts(self, admission: Admission) -> None:
+    async def _attempts(self, admission: Permit) -> None:
         client, recording = self._client, self._recording
         pending = list(range(len(self._calls)))
         nodes: dict[int, str] = {}
@@ -115,7 +115,7 @@ class Group:
     async def _attempt(self, by_node: dict[str, list[int]]) -> dict[int, Any | KvError]:
         """One attempt of them: all nodes at once, each node's operations together."""
         answers: dict[int, Any | KvError] = {}
-        started: list[tuple[int, Connection, Ticket]] = []
+        started: list[tuple[int, Connection, QueuedCall]] = []
         try:
             for node, indexes in by_node.items():
                 try:

@@ -20,11 +20,11 @@ from kvapi.v1 import cluster_pb2_grpc, kv_pb2, kv_pb2_grpc
 from kvclient import _tracing
 from kvclient._backend import async_ as _backend
 from kvclient._backend.channels import ChannelClosed
-from kvclient._batcher import DONE, Lane, Ticket
+from kvclient._batcher import DONE, Batcher, QueuedCall
 from kvclient._health import NodeHealth
 from kvclient._requests import BATCH, GET, Call, topology_call
 from kvclient._status import error_from, failure_of_operation, failure_of_rpc_error, unknown
-from kvclient._tracing import Departure, Place
+from kvclient._tracing import RpcSpans, ServerAttributes
 from kvclient.errors import ClientClosed, DeadlineExceeded, InternalError, KvError, NotSentInTime
 from kvclient.uri import ClusterUri
 from kvcommon.lease_ids import boot_time
@@ -35,12 +35,12 @@ class Connection:
 
     def __init__(self, address: str, settings: ClusterUri, health: NodeHealth, background: _backend.Background) -> None:
         self.address = address
-        self._place = Place(address)
+        self._place = ServerAttributes(address)
         self._health = health
         self._background = background
         self._mutex = _backend.Mutex()
         self._alarm = _backend.Alarm()
-        self._lane = Lane(settings.pipeline)
+        self._lane = Batcher(settings.pipeline)
         self._closed = False
         self.channel = _backend.open_channel(address, settings.transport, settings.credentials)
         stubs: dict[str, Any] = {
@@ -55,7 +55,7 @@ class Connection:
         if not call.method.batched:
             call.sent = boot_time()
             return await self._send_alone(call)
-        ticket = Ticket(call)
+        ticket = QueuedCall(call)
         try:
             with self._mutex:
                 batches = self._lane.offer((ticket,))
@@ -72,9 +72,9 @@ class Connection:
             if ticket.outcome is None:
                 self._release(ticket)
 
-    def start(self, calls: Sequence[Call]) -> list[Ticket]:
+    def start(self, calls: Sequence[Call]) -> list[QueuedCall]:
         """Begin to carry many; `wait` for each ticket, or `abandon` it. When it is closed they fail at once."""
-        tickets = [Ticket(call, _backend.Outcome(self._alarm)) for call in calls]
+        tickets = [QueuedCall(call, _backend.Outcome(self._alarm)) for call in calls]
         with self._mutex:
             batches = None if self._closed else self._lane.offer(tickets)
         if batches is None:
@@ -89,7 +89,7 @@ class Connection:
             self._start(batch)
         return tickets
 
-    async def wait(self, ticket: Ticket) -> Any:
+    async def wait(self, ticket: QueuedCall) -> Any:
         """The response message of a queued operation, until its deadline. Raises `KvError`."""
         try:
             await ticket.outcome.wait(ticket.call.attempt_deadline)
@@ -106,7 +106,7 @@ class Connection:
             raise ticket.error
         return ticket.response
 
-    def abandon(self, ticket: Ticket) -> bool:
+    def abandon(self, ticket: QueuedCall) -> bool:
         """Nobody waits for it any more. True: it was not sent and will not be."""
         with self._mutex:
             is_withdrawn = self._lane.withdraw(ticket)
@@ -154,7 +154,7 @@ class Connection:
                 self._health.on_latency(time.monotonic() - started)
         return response
 
-    def _release(self, first: Ticket) -> None:
+    def _release(self, first: QueuedCall) -> None:
         with self._mutex:
             batches = self._lane.release(first)
         if batches:
@@ -165,7 +165,7 @@ class Connection:
             batches = self._lane.reclaim(time.monotonic())
         self._send(batches)
 
-    def _send(self, batches: list[list[Ticket]]) -> None:
+    def _send(self, batches: list[list[QueuedCall]]) -> None:
         """Send what waited for a slot."""
         now = time.monotonic()
         for batch in batches:
@@ -173,7 +173,7 @@ class Connection:
                 ticket.call.queued_s += now - ticket.offered
             self._start(batch)
 
-    def _start(self, batch: list[Ticket]) -> None:
+    def _start(self, batch: list[QueuedCall]) -> None:
         """Send queued operations in one call, whose slot is taken; `_on_done` follows."""
         calls = [ticket.call for ticket in batch]
         now = time.monotonic()
@@ -200,7 +200,7 @@ class Connection:
         metadata = departure.metadata if departure is not None else None
         self._background.call(method, request, timeout, metadata, on_done)
 
-    def _on_done(self, batch: list[Ticket], response: Any, error: Exception | None, departure: Departure | None) -> None:
+    def _on_done(self, batch: list[QueuedCall], response: Any, error: Exception | None, departure: RpcSpans | None) -> None:
         """A call for queued operations ended: free its slot first, so that the next leaves, then hand out the results."""
         answered = time.monotonic()
         self._release(batch[0])
@@ -215,7 +215,7 @@ class Connection:
         for ticket in batch:
             self._wake(ticket)
 
-    def _read(self, batch: list[Ticket], response: Any) -> None:
+    def _read(self, batch: list[QueuedCall], response: Any) -> None:
         """Take each operation's response, or its error, from what the call returned."""
         if len(batch) == 1:
             self._take(batch[0], response)
@@ -235,18 +235,18 @@ class Connection:
                 failure = failure_of_operation(result.error)  # An answer of another kind reads as an error without a reason.
                 ticket.error = error_from(failure, is_write=call.method.is_write, key=call.key, node=self.address)
 
-    def _take(self, ticket: Ticket, response: Any) -> None:
+    def _take(self, ticket: QueuedCall, response: Any) -> None:
         ticket.response = response
         if ticket.call.method is GET:
             self._lane.on_value(len(response.value))
 
-    def _wake(self, ticket: Ticket) -> None:
+    def _wake(self, ticket: QueuedCall) -> None:
         """Its response or its error is there."""
         ticket.state = DONE
         if ticket.outcome is not None:  # (Its caller was interrupted before it could wait.)
             ticket.outcome.set()
 
-    def _fail(self, batch: list[Ticket], error: KvError) -> None:
+    def _fail(self, batch: list[QueuedCall], error: KvError) -> None:
         self._release(batch[0])
         for ticket in batch:
             ticket.error = error

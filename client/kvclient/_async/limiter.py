@@ -8,14 +8,14 @@ from __future__ import annotations
 import time
 
 from kvclient._backend import async_ as _backend
-from kvclient._concurrency_limit import Admission, Window
+from kvclient._concurrency_limit import AdaptiveLimit, Permit
 
 
 class Admissions:
     """Of one client, whose operations may take `timeout` seconds from their turn on."""
 
     def __init__(self, timeout: float) -> None:
-        self._window = Window(timeout)
+        self._window = AdaptiveLimit(timeout)
         self._mutex = _backend.Mutex()
         self._alarm = _backend.Alarm()
         self._pace = _backend.Pace(self._admit)
@@ -25,7 +25,7 @@ class Admissions:
         """Operations that may take a turn together."""
         return self._window.limit
 
-    async def take(self, admission: Admission) -> None:
+    async def take(self, admission: Permit) -> None:
         """Wait until it is `admission`'s turn, or its deadline has passed. `leave` must follow in any case."""
         now = time.monotonic()
         with self._mutex:
@@ -35,14 +35,14 @@ class Admissions:
         if not admission.is_under_way:
             await self._wait(admission, now)
 
-    def leave(self, admission: Admission) -> None:
+    def leave(self, admission: Permit) -> None:
         """It is over, or nobody waits for it any more."""
         with self._mutex:
             self._window.leave(admission)
         if self._window.waiting:
             self._admit()
 
-    def step_aside(self, admission: Admission) -> None:
+    def step_aside(self, admission: Permit) -> None:
         """It failed, not for too much load, and is tried again."""
         with self._mutex:
             self._window.step_aside(admission)
@@ -64,7 +64,7 @@ class Admissions:
             if admission.outcome is not None:
                 admission.outcome.set()
 
-    async def _wait(self, admission: Admission, since: float) -> None:
+    async def _wait(self, admission: Permit, since: float) -> None:
         recording = admission.calls[0].recording
         if recording is not None:
             recording.begin(1, None)

@@ -21,7 +21,7 @@ from kvclient._requests import invalid
 from kvclient._routing import REFRESH_REASONS, Router
 from kvclient.errors import ClientClosed, Compacted, DeadlineExceeded, KvError
 from kvcommon.hashing import shard_of, shards_of_prefix
-from kvcommon.watch_client import STEP_S, Feed, Feeds, OnEnd, OnResponse
+from kvcommon.watch_client import STEP_S, OnEnd, OnResponse, ShardWatch, WatchMultiplexer
 
 if TYPE_CHECKING:
     from kvclient._async.client import AsyncClient
@@ -40,7 +40,7 @@ class Streams:
         self._router: Router = client._router
         self._uri = client._uri
         self.mutex = _backend.Mutex()
-        self.feeds = Feeds(self._connect, self._nodes_of, time.monotonic, client._rng)
+        self.feeds = WatchMultiplexer(self._connect, self._nodes_of, time.monotonic, client._rng)
         self.feeds.on_failure = self._on_failure
         self._open: dict[_backend.WatchStream, None] = {}
         self._put_off: list[Callable[[], None]] = []
@@ -65,7 +65,7 @@ class Streams:
         finally:
             self.mutex.release()
 
-    def remove(self, feeds: Iterable[Feed]) -> None:
+    def remove(self, feeds: Iterable[ShardWatch]) -> None:
         """End feeds, also at their nodes. The mutex must be held."""
         for feed in feeds:
             self.feeds.remove(feed)
@@ -164,7 +164,7 @@ class Follower(ABC):
         self._streams = self._client._streams
         self._mutex = self._streams.mutex
         self._changed = _backend.Condition(self._mutex)
-        self._feeds: dict[int, Feed] = {}
+        self._feeds: dict[int, ShardWatch] = {}
         self._starting: set[int] = set()
         """The shards that `open` waits for."""
         self._shards = 0
@@ -249,7 +249,7 @@ class Follower(ABC):
         self._error = self._error or error
         self._stop(self._feeds.values())
 
-    def _stop(self, feeds: Iterable[Feed]) -> None:
+    def _stop(self, feeds: Iterable[ShardWatch]) -> None:
         self._streams.remove(feeds)
         self._changed.notify_all()
 

@@ -31,8 +31,8 @@ from kvclient import _requests as requests
 from kvclient import _retry, types
 from kvclient._backend import sync as _backend
 from kvclient._backend.channels import process_lock
-from kvclient._concurrency_limit import Admission
-from kvclient._discovery import Search
+from kvclient._concurrency_limit import Permit
+from kvclient._discovery import SeedDiscovery
 from kvclient._lease_requests import LEASES
 from kvclient._request_ids import RequestIds
 from kvclient._requests import LOCATE, OPERATION, RANGE, TXN, TXN_READ_ONLY, Call
@@ -46,7 +46,7 @@ from kvclient._sync.operations import Operations
 from kvclient._sync.pool import ConnectionPool
 from kvclient._sync.session import Session
 from kvclient._sync.subscription import Streams
-from kvclient._tracing import Recording, Tracing
+from kvclient._tracing import OperationSpan, Tracing
 from kvclient.errors import ClientClosed, KvError, SessionExpired, Unavailable, Unsupported
 from kvclient.types import Bytes
 from kvclient.uri import ClusterUri
@@ -89,7 +89,7 @@ class Client(Operations, Coordination):
         self._request_ids = RequestIds(_backend.Mutex())
         self._counters = Counters()
         self._admissions = Admissions(self._uri.timeout)
-        self._search = Search(self._uri.endpoints, 2 * ASK_TIMEOUT_S)
+        self._search = SeedDiscovery(self._uri.endpoints, 2 * ASK_TIMEOUT_S)
         self._seekers: dict[_backend.Outcome, None] = {}
         """The callers that wait for the first map."""
         self._alarm = _backend.Alarm()
@@ -201,7 +201,7 @@ class Client(Operations, Coordination):
     def _execute_by(self, call: Call, until: float) -> Any:
         """Carry one operation, when its turn has come; `until` as that function says. Returns its response message."""
         call.recording = self._tracing.start(call)
-        admission = Admission((call,), until)
+        admission = Permit((call,), until)
         try:
             self._admissions.take(admission)
             response = self._attempts(call, admission, self._pool)
@@ -229,7 +229,7 @@ class Client(Operations, Coordination):
             call.recording.end(call.attempts, error)
         self._counters.count(call, error)
 
-    def _attempts(self, call: Call, admission: Admission | None, pool: ConnectionPool) -> Any:
+    def _attempts(self, call: Call, admission: Permit | None, pool: ConnectionPool) -> Any:
         recording = call.recording
         if self._router.map is None:
             self._open(call.deadline, recording)
@@ -301,7 +301,7 @@ class Client(Operations, Coordination):
             self._refresh_soon()
 
     def _on_failure(
-        self, call: Call, node: str, error: KvError, attempt: int, started: float, admission: Admission | None = None
+        self, call: Call, node: str, error: KvError, attempt: int, started: float, admission: Permit | None = None
     ) -> float | None:
         """Seconds to wait before the next attempt; None: there is none, the error is final. `admission`: the call's own."""
         now = time.monotonic()
@@ -330,7 +330,7 @@ class Client(Operations, Coordination):
 
     # The map of the cluster.
 
-    def _open(self, deadline: float, recording: Recording | None = None, *, is_patient: bool = True) -> None:
+    def _open(self, deadline: float, recording: OperationSpan | None = None, *, is_patient: bool = True) -> None:
         """Wait for the first map, until `deadline`, or, without patience, until every address has failed once."""
         if recording is not None:
             recording.open()

@@ -9,14 +9,14 @@ from __future__ import annotations
 import time
 
 from kvclient._backend import sync as _backend
-from kvclient._concurrency_limit import Admission, Window
+from kvclient._concurrency_limit import AdaptiveLimit, Permit
 
 
 class Admissions:
     """Of one client, whose operations may take `timeout` seconds from their turn on."""
 
     def __init__(self, timeout: float) -> None:
-        self._window = Window(timeout)
+        self._window = AdaptiveLimit(timeout)
         self._mutex = _backend.Mutex()
         self._alarm = _backend.Alarm()
         self._pace = _backend.Pace(self._admit)
@@ -26,7 +26,7 @@ class Admissions:
         """Operations that may take a turn together."""
         return self._window.limit
 
-    def take(self, admission: Admission) -> None:
+    def take(self, admission: Permit) -> None:
         """Wait until it is `admission`'s turn, or its deadline has passed. `leave` must follow in any case."""
         now = time.monotonic()
         with self._mutex:
@@ -36,14 +36,14 @@ class Admissions:
         if not admission.is_under_way:
             self._wait(admission, now)
 
-    def leave(self, admission: Admission) -> None:
+    def leave(self, admission: Permit) -> None:
         """It is over, or nobody waits for it any more."""
         with self._mutex:
             self._window.leave(admission)
         if self._window.waiting:
             self._admit()
 
-    def step_aside(self, admission: Admission) -> None:
+    def step_aside(self, admission: Permit) -> None:
         """It failed, not for too much load, and is tried again."""
         with self._mutex:
             self._window.step_aside(admission)
@@ -65,7 +65,7 @@ class Admissions:
             if admission.outcome is not None:
                 admission.outcome.set()
 
-    def _wait(self, admission: Admission, since: float) -> None:
+    def _wait(self, admission: Permit, since: float) -> None:
         recording = admission.calls[0].recording
         if recording is not None:
             recording.begin(1, None)

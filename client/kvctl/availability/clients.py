@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvctl.availability.intervals import Span as Window
+from kvctl.availability.intervals import Interval as Window
 from kvctl.availability.model import SuccessRate
 from kvctl.availability.outcomes import success_rates
 from kvctl.traces.span import Span

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from kvapi.v1 import cluster_pb2
-from kvctl.cli.errors import Failure
+from kvctl.cli.errors import CliError
 
 if TYPE_CHECKING:
     from kvctl.remote.admin import Admin
@@ -32,7 +32,7 @@ def collect(admin: Admin) -> Collected:
     answers = admin.every(lambda stub, timeout_s: stub.Availability.future(request, timeout=timeout_s))
     collected, failures = Collected(), []
     for member, answer in answers.items():
-        if isinstance(answer, Failure):
+        if isinstance(answer, CliError):
             collected.missing[member.name] = answer.message
             failures.append(answer)
         else:

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from kvapi.v1 import cluster_pb2
 from kvctl.availability import nodes, observers, outcomes, shards
-from kvctl.availability.intervals import Span, clipped, shared_by, united
+from kvctl.availability.intervals import Interval, clipped, shared_by, united
 from kvctl.availability.model import (
     Availability,
     NodeAvailability,
@@ -21,15 +21,15 @@ from kvctl.availability.model import (
     SystemAvailability,
     figures,
 )
-from kvctl.availability.observers import Word
+from kvctl.availability.observers import ReportedState
 
 STATES = {
-    Word.NONE: "UNKNOWN",
-    Word.UP: "ACTIVE",
-    Word.DEGRADED: "RECOVERING",
-    Word.REPAIR: "RECOVERING",
-    Word.STOPPED: "INACTIVE",
-    Word.FAILED: "FAILED",
+    ReportedState.NONE: "UNKNOWN",
+    ReportedState.UP: "ACTIVE",
+    ReportedState.DEGRADED: "RECOVERING",
+    ReportedState.REPAIR: "RECOVERING",
+    ReportedState.STOPPED: "INACTIVE",
+    ReportedState.FAILED: "FAILED",
 }
 
 
@@ -68,7 +68,7 @@ def availability(
         system=_system(shard_availability),
         outcomes=outcomes.of_nodes(answers),
         clients=clients,
-        counted={answer.node: Span(answer.started_ms, answer.at_ms) for answer in answers},
+        counted={answer.node: Interval(answer.started_ms, answer.at_ms) for answer in answers},
     )
 
 
@@ -85,15 +85,15 @@ def _window(
     node_histories: Iterable[nodes.NodeHistory],
     shard_histories: Iterable[shards.ShardHistory],
     end_ms: int,
-) -> Span:
+) -> Interval:
     begins = [history.stretches[0].span.from_ms for history in node_histories if history.stretches]
     begins += [history.observed[0].from_ms for history in shard_histories if history.observed]
     from_ms, to_ms = wanted
     to_ms = end_ms if to_ms is None else min(to_ms, end_ms)
-    return Span(min(min(begins, default=end_ms) if from_ms is None else from_ms, to_ms), to_ms)
+    return Interval(min(min(begins, default=end_ms) if from_ms is None else from_ms, to_ms), to_ms)
 
 
-def _cut(outage: Outage, window: Span, end_ms: int) -> Outage | None:
+def _cut(outage: Outage, window: Interval, end_ms: int) -> Outage | None:
     """What of an outage is within the window; one without length is within it or not."""
     span = outage.span
     if span.ms and (span.to_ms <= window.from_ms or span.from_ms >= window.to_ms):
@@ -102,28 +102,28 @@ def _cut(outage: Outage, window: Span, end_ms: int) -> Outage | None:
         return None
     return replace(
         outage,
-        span=Span(max(span.from_ms, window.from_ms), min(span.to_ms, window.to_ms)),
+        span=Interval(max(span.from_ms, window.from_ms), min(span.to_ms, window.to_ms)),
         began_before=span.from_ms < window.from_ms,
         ongoing=span.ms > 0 and (span.to_ms > window.to_ms or span.to_ms >= end_ms),
     )
 
 
-def _within(outages: Iterable[Outage], window: Span, end_ms: int) -> tuple[Outage, ...]:
+def _within(outages: Iterable[Outage], window: Interval, end_ms: int) -> tuple[Outage, ...]:
     return tuple(cut for outage in outages if (cut := _cut(outage, window, end_ms)) is not None)
 
 
-def _node(history: nodes.NodeHistory, window: Span, end_ms: int, answers: bool) -> NodeAvailability:
-    known = clipped(history.times(*(word for word in Word if word is not Word.NONE)), window)
+def _node(history: nodes.NodeHistory, window: Interval, end_ms: int, answers: bool) -> NodeAvailability:
+    known = clipped(history.times(*(word for word in ReportedState if word is not ReportedState.NONE)), window)
     outages = _within(_node_outages(history), window, end_ms)
     at_end = [stretch.word for stretch in history.stretches if stretch.span.from_ms < window.to_ms <= stretch.span.to_ms]
-    last = at_end[0] if at_end else history.last if window.to_ms == end_ms else Word.NONE
+    last = at_end[0] if at_end else history.last if window.to_ms == end_ms else ReportedState.NONE
     return NodeAvailability(
         name=history.name,
         state=STATES[last],
         figures=figures(known, outages),
         outages=outages,
         observed=known,
-        recovering=clipped(history.times(Word.DEGRADED), window),
+        recovering=clipped(history.times(ReportedState.DEGRADED), window),
         starts=tuple(at_ms for at_ms in history.starts if window.from_ms <= at_ms < window.to_ms),
         answers=answers,
     )
@@ -131,7 +131,7 @@ def _node(history: nodes.NodeHistory, window: Span, end_ms: int, answers: bool) 
 
 def _node_outages(history: nodes.NodeHistory) -> list[Outage]:
     """Each run of stretches in which it was down, and each start that only its incarnation tells of."""
-    found = [Outage(Span(at_ms, at_ms), why=f"{observers.RESTARTED}, unnoticed") for at_ms in history.restarts]
+    found = [Outage(Interval(at_ms, at_ms), why=f"{observers.RESTARTED}, unnoticed") for at_ms in history.restarts]
     running: Outage | None = None
     for stretch in history.stretches:
         if not stretch.word.down:
@@ -139,14 +139,14 @@ def _node_outages(history: nodes.NodeHistory) -> list[Outage]:
             continue
         if running is not None:
             found.remove(running)
-            running = replace(running, span=Span(running.span.from_ms, stretch.span.to_ms))
+            running = replace(running, span=Interval(running.span.from_ms, stretch.span.to_ms))
         else:
-            running = Outage(stretch.span, stretch.word is Word.STOPPED, stretch.why)
+            running = Outage(stretch.span, stretch.word is ReportedState.STOPPED, stretch.why)
         found.append(running)
     return sorted(found, key=lambda outage: outage.span)
 
 
-def _shard(history: shards.ShardHistory, window: Span, end_ms: int) -> ShardAvailability:
+def _shard(history: shards.ShardHistory, window: Interval, end_ms: int) -> ShardAvailability:
     observed = clipped(history.observed, window)
     outages = _within(history.outages, window, end_ms)
     led = tuple((name, span) for name, whole in history.led for span in clipped([whole], window))

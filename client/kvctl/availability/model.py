@@ -11,14 +11,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
-from kvctl.availability.intervals import Span, Spans, total_ms
+from kvctl.availability.intervals import Interval, Spans, total_ms
 
 
 @dataclass(frozen=True, slots=True)
 class Outage:
     """One time in which something could not serve, as far as it falls into the window."""
 
-    span: Span
+    span: Interval
     planned: bool = False
     """A stop that was announced, or a leadership handed over: no failure."""
     why: str = ""
@@ -130,7 +130,7 @@ class ShardAvailability:
     """From its first leader on."""
     elections: tuple[Election, ...]
     """Within the window, the oldest first."""
-    led: tuple[tuple[str, Span], ...] = ()
+    led: tuple[tuple[str, Interval], ...] = ()
     """Who led when, within the window."""
 
 
@@ -168,7 +168,7 @@ class SuccessRate:
 class Availability:
     """Everything."""
 
-    window: Span
+    window: Interval
     observers: tuple[str, ...]
     """Nodes whose records this is made of."""
     missing: Mapping[str, str]
@@ -182,7 +182,7 @@ class Availability:
     """As the nodes answered; see `counted`."""
     clients: tuple[SuccessRate, ...] = field(default=())
     """As clients saw it, from their traces."""
-    counted: Mapping[str, Span] = field(default_factory=dict)
+    counted: Mapping[str, Interval] = field(default_factory=dict)
     """The time of which the `outcomes` of each node that answered are: since its last start."""
 
     @property

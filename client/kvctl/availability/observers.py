@@ -19,7 +19,7 @@ DIED = "its process ended without a word"
 RESTARTED = "it was started again"
 
 
-class Word(IntEnum):
+class ReportedState(IntEnum):
     """What is said of a node; of two words about one moment the greater is believed."""
 
     NONE = 0
@@ -37,16 +37,16 @@ class Word(IntEnum):
     @property
     def down(self) -> bool:
         """Not able to serve."""
-        return self >= Word.REPAIR
+        return self >= ReportedState.REPAIR
 
     @property
     def dead(self) -> bool:
         """Not there at all: it neither answers nor votes nor observes."""
-        return self >= Word.FAILED
+        return self >= ReportedState.FAILED
 
 
 @dataclass(slots=True)
-class Life:
+class Incarnation:
     """One run of a process."""
 
     incarnation: int
@@ -58,11 +58,11 @@ class Life:
 
 
 @dataclass(slots=True)
-class Statement:
+class StateChange:
     """From a moment on a node was so, until the next statement."""
 
     at_ms: int
-    word: Word
+    word: ReportedState
     why: str = ""
 
 
@@ -71,9 +71,9 @@ class Observer:
     """What one node's record says."""
 
     name: str
-    lives: list[Life] = field(default_factory=list)
-    of_itself: list[Statement] = field(default_factory=list)
-    of_others: dict[str, list[Statement]] = field(default_factory=dict)
+    lives: list[Incarnation] = field(default_factory=list)
+    of_itself: list[StateChange] = field(default_factory=list)
+    of_others: dict[str, list[StateChange]] = field(default_factory=dict)
     incarnations: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
     """(when, incarnation) at which it first heard of another node's lives."""
 
@@ -100,7 +100,7 @@ class _Reader:
     def end(self, at_ms: int, started_ms: int) -> Observer:
         """The record is told."""
         if not self._found.lives:
-            self._found.lives.append(Life(0, min(started_ms, at_ms), at_ms))
+            self._found.lives.append(Incarnation(0, min(started_ms, at_ms), at_ms))
         self._found.lives[-1].to_ms = at_ms
         return self._found
 
@@ -112,42 +112,52 @@ class _Reader:
         life = lives[-1]
         life.to_ms = at_ms
         if event.to == NODE_STATE_ACTIVE:
-            said.append(Statement(at_ms, Word.UP))
+            said.append(StateChange(at_ms, ReportedState.UP))
         elif event.to == NODE_STATE_RECOVERING:
-            was = said[-1].word if said else Word.NONE
-            said.append(Statement(at_ms, Word.DEGRADED if was in (Word.UP, Word.DEGRADED) else _repaired(was)))
+            was = said[-1].word if said else ReportedState.NONE
+            said.append(
+                StateChange(
+                    at_ms, ReportedState.DEGRADED if was in (ReportedState.UP, ReportedState.DEGRADED) else _repaired(was)
+                )
+            )
         elif event.to == NODE_STATE_INACTIVE:
             life.stopped = True
-            said.append(Statement(at_ms, Word.STOPPED, STOPPED))
+            said.append(StateChange(at_ms, ReportedState.STOPPED, STOPPED))
 
     def on_event(self, event: cluster_pb2.NodeEvent, at_ms: int) -> None:
         """It saw another node change its state."""
         if not self._found.lives:
             # The beginning of its own record is gone: it watched from here on, at the latest.
-            self._found.lives.append(Life(0, at_ms, at_ms))
+            self._found.lives.append(Incarnation(0, at_ms, at_ms))
         self._found.lives[-1].to_ms = at_ms
         said = self._found.of_others.setdefault(event.node, [])
-        was = said[-1].word if said else Word.NONE
-        never_heard = event.to == NODE_STATE_FAILED and getattr(event, "from") == NODE_STATE_INACTIVE and was is Word.NONE
+        was = said[-1].word if said else ReportedState.NONE
+        never_heard = (
+            event.to == NODE_STATE_FAILED and getattr(event, "from") == NODE_STATE_INACTIVE and was is ReportedState.NONE
+        )
         if not never_heard:  # else the incarnation says nothing
             self._note_incarnation(event, at_ms - event.silent_ms)
-        restarted = self._said.get(event.node, 0) < event.incarnation and was is not Word.NONE
+        restarted = self._said.get(event.node, 0) < event.incarnation and was is not ReportedState.NONE
         why = ""
         if event.to == NODE_STATE_ACTIVE:
-            word = Word.UP
+            word = ReportedState.UP
         elif event.to == NODE_STATE_RECOVERING:
-            word = Word.DEGRADED if was in (Word.UP, Word.DEGRADED) and not restarted else _repaired(was)
+            word = (
+                ReportedState.DEGRADED
+                if was in (ReportedState.UP, ReportedState.DEGRADED) and not restarted
+                else _repaired(was)
+            )
             why = RESTARTED
         elif event.to == NODE_STATE_INACTIVE:
-            word, why = Word.STOPPED, STOPPED
+            word, why = ReportedState.STOPPED, STOPPED
         elif event.to == NODE_STATE_FAILED:
-            word, why = Word.FAILED, event.why
+            word, why = ReportedState.FAILED, event.why
             at_ms = max(at_ms - event.silent_ms, said[-1].at_ms if said else 0, self._found.lives[-1].from_ms)
         else:
             return
         if not never_heard:
             self._said[event.node] = event.incarnation
-        said.append(Statement(at_ms, word, why))
+        said.append(StateChange(at_ms, word, why))
 
     def _begin_life(self, event: cluster_pb2.NodeEvent, at_ms: int) -> int:
         lives = self._found.lives
@@ -157,11 +167,11 @@ class _Reader:
                 # It ran at least until its last record. Without a later sign of life it may have run until just now.
                 ended_ms = max(before.to_ms, event.last_alive_ms or at_ms - 1)
                 before.to_ms = max(before.from_ms, min(ended_ms, at_ms - 1))
-                self._found.of_itself.append(Statement(before.to_ms, Word.FAILED, DIED))
+                self._found.of_itself.append(StateChange(before.to_ms, ReportedState.FAILED, DIED))
             for said in self._found.of_others.values():
-                said.append(Statement(max(before.to_ms, said[-1].at_ms), Word.NONE))
+                said.append(StateChange(max(before.to_ms, said[-1].at_ms), ReportedState.NONE))
             at_ms = max(at_ms, before.to_ms + 1)
-        lives.append(Life(event.incarnation, at_ms, at_ms))
+        lives.append(Incarnation(event.incarnation, at_ms, at_ms))
         return at_ms
 
     def _note_incarnation(self, event: cluster_pb2.NodeEvent, at_ms: int) -> None:
@@ -170,6 +180,6 @@ class _Reader:
             known.append((at_ms, event.incarnation))
 
 
-def _repaired(was: Word) -> Word:
+def _repaired(was: ReportedState) -> ReportedState:
     """Who runs and does not serve yet: after an outage that is a part of it; where nothing is known, it says nothing."""
-    return Word.REPAIR if was is not Word.NONE else Word.NONE
+    return ReportedState.REPAIR if was is not ReportedState.NONE else ReportedState.NONE

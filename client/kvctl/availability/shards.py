@@ -11,10 +11,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2
-from kvctl.availability.intervals import Span, Spans, shared_by, united, without
+from kvctl.availability.intervals import Interval, Spans, shared_by, united, without
 from kvctl.availability.model import Election, Outage
 from kvctl.availability.nodes import MARGIN_MS, NodeHistory
-from kvctl.availability.observers import Word
+from kvctl.availability.observers import ReportedState
 
 PREFIX = "LEADERSHIP_CAUSE_"
 UNKNOWN = "UNSPECIFIED"
@@ -26,7 +26,7 @@ class ShardHistory:
 
     shard: int
     observed: Spans
-    led: tuple[tuple[str, Span], ...]
+    led: tuple[tuple[str, Interval], ...]
     elections: tuple[Election, ...]
     outages: tuple[Outage, ...]
 
@@ -90,7 +90,7 @@ def _history(
 ) -> ShardHistory:
     if not elections:
         return ShardHistory(shard, (), (), (), ())
-    led: list[tuple[str, Span]] = []
+    led: list[tuple[str, Interval]] = []
     no_majority = _no_majority(replicas, nodes)
     for number, election in enumerate(elections):
         following = elections[number + 1] if number + 1 < len(elections) else None
@@ -100,9 +100,9 @@ def _history(
             until = end_ms if leaderless_since is None else leaderless_since
         until = _end_of_process(nodes.get(election.leader), election.at_ms, until)
         dead = nodes[election.leader].dead if election.leader in nodes else ()
-        for span in without(united([Span(election.at_ms, until)]), united([*dead, *no_majority])):
+        for span in without(united([Interval(election.at_ms, until)]), united([*dead, *no_majority])):
             led.append((election.leader, span))
-    observed = united([Span(elections[0].at_ms, end_ms)])
+    observed = united([Interval(elections[0].at_ms, end_ms)])
     gaps = without(observed, united(span for _, span in led))
     outages = tuple(_outage(gap, elections, replicas, nodes) for gap in gaps)
     return ShardHistory(shard, observed, tuple(led), tuple(elections), outages)
@@ -119,12 +119,12 @@ def _end_of_process(leader: NodeHistory | None, from_ms: int, to_ms: int) -> int
     return max(from_ms, min([*ended, start]))
 
 
-def _outage(gap: Span, elections: Sequence[Election], replicas: Sequence[str], nodes: Mapping[str, NodeHistory]) -> Outage:
+def _outage(gap: Interval, elections: Sequence[Election], replicas: Sequence[str], nodes: Mapping[str, NodeHistory]) -> Outage:
     """Why it was without a leader: what the next leader says; where the old one came back, how that was."""
     before = max((election for election in elections if election.at_ms <= gap.from_ms), key=lambda election: election.term)
     after = next((election for election in elections if gap.from_ms < election.at_ms <= gap.to_ms), None)
     missed = [nodes[name].word_at(gap.from_ms) for name in sorted({before.leader, *replicas}) if name in nodes]
-    stopped = any(word.dead for word in missed) and Word.FAILED not in missed
+    stopped = any(word.dead for word in missed) and ReportedState.FAILED not in missed
     if after is None:
         return Outage(gap, stopped, f"{before.leader} was not there")
     planned = after.cause == "TRANSFER" or (after.cause in ("START", UNKNOWN) and stopped)

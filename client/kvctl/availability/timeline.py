@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from enum import IntEnum
 from typing import NamedTuple
 
-from kvctl.availability.intervals import Span, Spans
+from kvctl.availability.intervals import Interval, Spans
 from kvctl.availability.model import Availability, NodeAvailability, Outage, ShardAvailability
 from kvctl.cli.format import time_text
 
@@ -60,23 +60,23 @@ def lines(found: Availability, width: int) -> list[Line]:
     ]
 
 
-def axis(window: Span, width: int) -> str:
+def axis(window: Interval, width: int) -> str:
     """Begin and end of the window, at both ends of a line."""
     begin, end = time_text(window.from_ms), time_text(window.to_ms)
     return begin + end.rjust(max(width - len(begin), len(end) + 1))
 
 
-def _of_node(window: Span, width: int, node: NodeAvailability) -> tuple[Cell, ...]:
+def _of_node(window: Interval, width: int, node: NodeAvailability) -> tuple[Cell, ...]:
     return _drawn(window, width, node.observed, node.outages, [(Cell.RECOVERING, span) for span in node.recovering])
 
 
-def _of_shard(window: Span, width: int, shard: ShardAvailability) -> tuple[Cell, ...]:
-    elections = [(Cell.ELECTION, Span(election.at_ms, election.at_ms)) for election in shard.elections]
+def _of_shard(window: Interval, width: int, shard: ShardAvailability) -> tuple[Cell, ...]:
+    elections = [(Cell.ELECTION, Interval(election.at_ms, election.at_ms)) for election in shard.elections]
     return _drawn(window, width, shard.observed, shard.outages, elections)
 
 
 def _drawn(
-    window: Span, width: int, observed: Spans, outages: Iterable[Outage], more: Iterable[tuple[Cell, Span]] = ()
+    window: Interval, width: int, observed: Spans, outages: Iterable[Outage], more: Iterable[tuple[Cell, Interval]] = ()
 ) -> tuple[Cell, ...]:
     cells = [Cell.UNKNOWN] * width
     marks = [(Cell.UP, span) for span in observed]
@@ -87,5 +87,5 @@ def _drawn(
     return tuple(cells)
 
 
-def _place(at_ms: int, window: Span, width: int) -> int:
+def _place(at_ms: int, window: Interval, width: int) -> int:
     return min(max((at_ms - window.from_ms) * width // max(window.ms, 1), 0), width - 1)

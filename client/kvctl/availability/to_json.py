@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvctl.availability.intervals import Span, Spans
+from kvctl.availability.intervals import Interval, Spans
 from kvctl.availability.model import Availability, Election, Figures, Outage, SuccessRate
 from kvctl.cli.format import time_text
 
@@ -42,7 +42,7 @@ def _moment(at_ms: int) -> dict[str, Any]:
     return {"time": time_text(at_ms), "at_ms": at_ms}
 
 
-def _span(span: Span) -> dict[str, Any]:
+def _span(span: Interval) -> dict[str, Any]:
     return {
         "from": time_text(span.from_ms),
         "to": time_text(span.to_ms),

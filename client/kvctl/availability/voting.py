@@ -8,20 +8,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from kvctl.availability.observers import Word
+from kvctl.availability.observers import ReportedState
 
 
 class Verdict(NamedTuple):
     """What is believed of a node, and the words of who said so."""
 
-    word: Word
+    word: ReportedState
     why: str = ""
 
 
-NOTHING = Verdict(Word.NONE)
+NOTHING = Verdict(ReportedState.NONE)
 
 
-class Panel:
+class ObserverVotes:
     """Nodes and observers by their numbers; an observer is one of the nodes, or -1 where it is none of those asked about."""
 
     def __init__(self, nodes: int, observers: Sequence[int]) -> None:
@@ -33,7 +33,7 @@ class Panel:
     def say(self, observer: int, node: int, verdict: Verdict) -> None:
         """From now on the observer says this of a node."""
         self._said[node].pop(observer, None)
-        if verdict.word is not Word.NONE:
+        if verdict.word is not ReportedState.NONE:
             self._said[node][observer] = verdict
 
     def distrust(self, observer: int, step: int) -> None:
@@ -80,7 +80,7 @@ def _share_dead(said: Sequence[Verdict]) -> float:
 def _of_living(said: Iterable[Verdict]) -> Verdict:
     """Of a node that is not dead: in repair, or degraded, if at least half say that, or worse; they have it from itself."""
     words = [verdict.word for verdict in said if not verdict.word.dead]
-    for word in (Word.REPAIR, Word.DEGRADED):
+    for word in (ReportedState.REPAIR, ReportedState.DEGRADED):
         if words and 2 * sum(one >= word for one in words) >= len(words):
             return Verdict(word)
-    return Verdict(Word.UP) if words else NOTHING
+    return Verdict(ReportedState.UP) if words else NOTHING

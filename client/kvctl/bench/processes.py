@@ -18,7 +18,7 @@ from typing import Any
 from kvctl.bench.plan import Plan
 from kvctl.bench.samples import Failed, Message, Ready
 from kvctl.bench.worker import Go, Stop, work
-from kvctl.cli.errors import ExitCode, Failure, by_reason
+from kvctl.cli.errors import CliError, ExitCode, by_reason
 
 BEGIN_IN_S = 0.05
 """From the order to begin to the beginning: every process has heard of it by then."""
@@ -117,9 +117,9 @@ def _receive(end: Connection[Any, Any]) -> Message:
     return message
 
 
-def _died() -> Failure:
+def _died() -> CliError:
     hint = "is there enough memory? See the kernel's log"
-    return Failure(ExitCode.INTERNAL, "GENERATOR_DIED", "a process of the load generator died", hint)
+    return CliError(ExitCode.INTERNAL, "GENERATOR_DIED", "a process of the load generator died", hint)
 
 
 @contextmanager

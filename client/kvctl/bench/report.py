@@ -29,7 +29,7 @@ from kvctl.bench.results import OUTCOME_UNKNOWN, KindResult, Recorder
 from kvctl.bench.samples import CUT_SHORT, microseconds
 from kvctl.cli.errors import CODES_BY_REASON, ExitCode
 from kvctl.cli.format import count_text, time_text
-from kvctl.cli.output import Answer, Drawing, Part
+from kvctl.cli.output import Part, Renderable, Result
 from kvctl.cli.table import Table
 
 KEPT_UP_SHARE = 0.95
@@ -69,9 +69,9 @@ class Report:
             return CODES_BY_REASON.get(self.total.errors.most_common(1)[0][0], ExitCode.INTERNAL)
         return ExitCode.OK
 
-    def answer(self, *, timeline: bool = False) -> Answer:
+    def answer(self, *, timeline: bool = False) -> Result:
         """All of it; the time line only as JSON."""
-        return Answer(self.json(timeline=timeline), self._parts(), self.exit_code)
+        return Result(self.json(timeline=timeline), self._parts(), self.exit_code)
 
     # For people.
 
@@ -83,7 +83,7 @@ class Report:
             start = "was due" if self.plan.rate is not None else "began"
             remark = f"Latencies in ms, from the moment when an operation {start}; those of failed operations count, too."
             parts += [Table(headers, rows, right=" ".join(headers[1:])), "", remark]
-        return [*parts, *(Drawing(partial(_filled, sentence), WIDTH_MAX) for sentence in self.sentences())]
+        return [*parts, *(Renderable(partial(_filled, sentence), WIDTH_MAX) for sentence in self.sentences())]
 
     def _rows(self) -> list[list[str]]:
         kinds = self.recorder.kinds

@@ -18,7 +18,7 @@ from kvctl.bench.processes import BEGIN_IN_S, Processes
 from kvctl.bench.report import Report
 from kvctl.bench.results import Recorder
 from kvctl.bench.samples import Message, Progress
-from kvctl.cli.errors import Failure
+from kvctl.cli.errors import CliError
 from kvctl.cli.format import count_text
 from kvctl.remote.connection_errors import NOT_THERE, nobody_answers
 
@@ -32,7 +32,7 @@ def run(plan: Plan, hdr: Path | None) -> Iterator[Report]:
             display.phase("Connecting", None)
             try:
                 processes.connect()
-            except Failure as failure:
+            except CliError as failure:
                 if failure.reason not in NOT_THERE:
                     raise
                 raise nobody_answers(plan.endpoints, failure.message, failure.reason) from None

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from kvclient import KvError
 from kvctl.bench.operations import Perform, Target
 from kvctl.bench.samples import CUT_SHORT, Notes
-from kvctl.bench.schedule import Turns
+from kvctl.bench.schedule import ArrivalSchedule
 
 DRAIN_S_MAX = 1.0
 """How long Ctrl-C waits for operations under way."""
@@ -22,10 +22,10 @@ class Runner:
 
     def __init__(self, targets: Sequence[Target], next_kind: Callable[[], str], perform: Mapping[str, Perform]) -> None:
         self._targets, self._next_kind, self._perform = targets, next_kind, perform
-        self._turns: Turns | None = None
+        self._turns: ArrivalSchedule | None = None
         self._callers: list[asyncio.Task[None]] = []
 
-    async def run(self, turns: Turns, notes: Notes) -> None:
+    async def run(self, turns: ArrivalSchedule, notes: Notes) -> None:
         """Take turns until there are no more, and wait for the operations under way. A defect ends it at once."""
         self._turns = turns
         self._callers = [asyncio.create_task(self._call(target, turns, notes)) for target in self._targets]
@@ -47,7 +47,7 @@ class Runner:
         for caller in self._callers:
             caller.cancel()
 
-    async def _call(self, target: Target, turns: Turns, notes: Notes) -> None:
+    async def _call(self, target: Target, turns: ArrivalSchedule, notes: Notes) -> None:
         now, take, next_kind, perform = asyncio.get_running_loop().time, turns.take, self._next_kind, self._perform
         latencies, services, is_open = notes.latencies, notes.services, turns.is_open
         while (due := await take()) is not None:

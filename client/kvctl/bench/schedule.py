@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from typing import ClassVar
 
 
-class Turns(ABC):
+class ArrivalSchedule(ABC):
     """Tells callers when to begin."""
 
     is_open: ClassVar[bool]
@@ -35,7 +35,7 @@ class Turns(ABC):
         """No more turns from now on."""
 
 
-class ClosedLoop(Turns):
+class ClosedLoop(ArrivalSchedule):
     """A turn for whoever asks, until the time is over or so many were given."""
 
     is_open = False
@@ -45,7 +45,7 @@ class ClosedLoop(Turns):
         self._left = math.inf if operations is None else operations
 
     async def take(self) -> float | None:
-        """See `Turns`."""
+        """See `ArrivalSchedule`."""
         now = self._now()
         if now >= self._until or self._left <= 0:
             return None
@@ -53,11 +53,11 @@ class ClosedLoop(Turns):
         return now
 
     def stop(self) -> None:
-        """See `Turns`."""
+        """See `ArrivalSchedule`."""
         self._until = -math.inf
 
 
-class OpenLoop(Turns):
+class OpenLoop(ArrivalSchedule):
     """Turns at the times of `arrivals`, in their order.
 
     Invariant: a turn whose time has come goes to a caller at once, or, while all are busy, to the first that is free again;
@@ -76,7 +76,7 @@ class OpenLoop(Turns):
         """How late this process woke up for turns that callers were waiting for: its own fault, not the cluster's."""
 
     async def take(self) -> float | None:
-        """See `Turns`."""
+        """See `ArrivalSchedule`."""
         now, due = self._loop.time(), self._due
         if due >= self._until or now >= self._until:
             return None
@@ -110,7 +110,7 @@ class OpenLoop(Turns):
                 turn.set_result(None)
 
     def stop(self) -> None:
-        """See `Turns`."""
+        """See `ArrivalSchedule`."""
         self._until = min(self._until, self._loop.time())
         if self._timer is not None:
             self._timer.cancel()

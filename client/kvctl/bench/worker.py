@@ -27,7 +27,7 @@ from kvctl.bench.plan import Plan
 from kvctl.bench.precise_loop import precise_loop
 from kvctl.bench.runner import Runner
 from kvctl.bench.samples import LATENCY_CODE, Failed, Finished, Message, Notes, Progress, Ready, Sample
-from kvctl.bench.schedule import ClosedLoop, OpenLoop, Turns, even, poisson
+from kvctl.bench.schedule import ArrivalSchedule, ClosedLoop, OpenLoop, even, poisson
 from kvctl.bench.workload import Workload
 from kvctl.cli.interrupts import TERMINATION_SIGNALS
 
@@ -122,7 +122,7 @@ class Worker:
 
     # The load.
 
-    def _turns(self, begin: float, until: float, operations: int | None) -> Turns:
+    def _turns(self, begin: float, until: float, operations: int | None) -> ArrivalSchedule:
         plan, loop = self.plan, asyncio.get_running_loop()
         if plan.rate is None:
             return ClosedLoop(loop, until, operations)

@@ -12,7 +12,7 @@ from typing import Any
 
 import typer
 
-from kvctl.cli.options import Call
+from kvctl.cli.options import Context
 
 ANSWER_TIMEOUT_S = 0.4
 
@@ -53,7 +53,7 @@ def _in_playground(directory: Path) -> tuple[list[str], int]:
     return list(record.nodes), record.shards
 
 
-def _asked(call: Call) -> tuple[list[str], int]:
+def _asked(call: Context) -> tuple[list[str], int]:
     from kvctl.remote.admin import Admin
 
     with Admin(call.endpoints, ANSWER_TIMEOUT_S) as admin:
@@ -61,7 +61,7 @@ def _asked(call: Call) -> tuple[list[str], int]:
     return [member.name for member in shape.members], len(shape.shards)
 
 
-def _call(context: typer.Context) -> Call:
+def _call(context: typer.Context) -> Context:
     """The common options so far: of the command, else of the program."""
     above = context.find_root().params
 
@@ -69,4 +69,4 @@ def _call(context: typer.Context) -> Call:
         return context.params.get(name) or above.get(name)
 
     directory = option("directory")
-    return Call(option("endpoints"), None if directory is None else Path(directory))
+    return Context(option("endpoints"), None if directory is None else Path(directory))

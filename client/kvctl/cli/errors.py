@@ -151,7 +151,7 @@ def printable(text: str, keep: str = "") -> str:
 
 
 @dataclass
-class Failure(Exception):
+class CliError(Exception):
     """A failure on its way to the user."""
 
     code: ExitCode
@@ -202,9 +202,9 @@ class Failure(Exception):
             print(wrapped(f"hint: {printable(self.hint)}", sys.stderr), file=sys.stderr)
 
 
-def usage(message: str, hint: str = "") -> Failure:
+def usage(message: str, hint: str = "") -> CliError:
     """Wrong arguments."""
-    return Failure(ExitCode.USAGE, "USAGE", message, hint)
+    return CliError(ExitCode.USAGE, "USAGE", message, hint)
 
 
 def check_name(what: str, name: str, known: Iterable[str]) -> None:
@@ -213,7 +213,7 @@ def check_name(what: str, name: str, known: Iterable[str]) -> None:
         raise usage(f"there is no {what} {name}", f"the {what}s are {', '.join(names)}")
 
 
-def not_installed(error: ModuleNotFoundError) -> Failure | None:
+def not_installed(error: ModuleNotFoundError) -> CliError | None:
     """A package is missing that is not ours, and so comes with the extra `cli`."""
     package = (error.name or "").partition(".")[0]
     if not package or package.startswith("kv"):
@@ -222,17 +222,17 @@ def not_installed(error: ModuleNotFoundError) -> Failure | None:
     return usage(f"kvctl needs {package}, which is not installed; {advice}")
 
 
-def by_reason(reason: str, message: str, metadata: Mapping[str, str] | None = None) -> Failure:
+def by_reason(reason: str, message: str, metadata: Mapping[str, str] | None = None) -> CliError:
     """A failure that a node reported."""
     from kvclient.errors import TLS_ADVICE
 
     metadata = metadata or {}
     code = CODES_BY_REASON.get(reason, ExitCode.INTERNAL)
     hint = HINTS.get(reason) or (HINTS["UNAVAILABLE"] if code is ExitCode.UNAVAILABLE else "")
-    return Failure(code, reason, message, metadata.get(TLS_ADVICE, hint), metadata)
+    return CliError(code, reason, message, metadata.get(TLS_ADVICE, hint), metadata)
 
 
-def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -> Failure:
+def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -> CliError:
     """Return the failure that a failed call means. `channel` carried the call to the node at `address`."""
     from google.rpc import error_details_pb2, status_pb2
 

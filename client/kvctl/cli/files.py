@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from kvctl.atomic_write import descriptor_named, replaced
+from kvctl.atomic_write import atomic_write, descriptor_named
 from kvctl.cli.stdio import OUTPUT_FD, standard_input
 
 
@@ -24,7 +24,7 @@ def output_name(file: str) -> str:
 def writing(file: str, mode: int = 0o666) -> Iterator[BinaryIO]:
     """A file appears when all of it is written."""
     if file != "-":
-        with replaced(Path(file), mode) as target:
+        with atomic_write(Path(file), mode) as target:
             yield target
         return
     sys.stdout.flush()

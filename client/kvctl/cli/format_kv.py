@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from kvctl.cli.format import duration_text, hlc_time
-from kvctl.cli.options import Call
+from kvctl.cli.options import Context
 
 if TYPE_CHECKING:
     from kvclient import KeyValue, Served
@@ -32,7 +32,7 @@ def served_text(served: Served) -> str:
     return f"{level}, by {served.node} ({served.role.name.lower()}), shard {served.shard}{staleness}"
 
 
-def item_json(call: Call, key: bytes, item: Any) -> dict[str, Any]:
+def item_json(call: Context, key: bytes, item: Any) -> dict[str, Any]:
     """A key and what it holds, for programs."""
     return {
         **call.encoding.json_field("key", key),
@@ -48,7 +48,7 @@ def item_json(call: Call, key: bytes, item: Any) -> dict[str, Any]:
     }
 
 
-def items_json(call: Call, items: Iterable[KeyValue], *, keys_only: bool) -> list[dict[str, Any]]:
+def items_json(call: Context, items: Iterable[KeyValue], *, keys_only: bool) -> list[dict[str, Any]]:
     """What a range found, for programs."""
     plain = [item_json(call, item.key, item) for item in items]
     return [{name: value for name, value in item.items() if not (keys_only and name.startswith("value"))} for item in plain]

@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from kvctl.cli.errors import NO_ANSWER, Failure
+from kvctl.cli.errors import NO_ANSWER, CliError
 from kvctl.cli.format import as_plain, enum_name, size_text
-from kvctl.cli.output import Note
+from kvctl.cli.output import Notice
 
 if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
 
 
 def status_json(
-    name: str, address: str, answer: cluster_pb2.StatusResponse | Failure, *, wire_names: bool = False
+    name: str, address: str, answer: cluster_pb2.StatusResponse | CliError, *, wire_names: bool = False
 ) -> dict[str, Any]:
     """One node's status for programs; state hashes in hexadecimal. `wire_names`: as for `as_plain`."""
-    if isinstance(answer, Failure):
+    if isinstance(answer, CliError):
         return {"name": name, "address": address, "answers": False, "error": answer.message}
     plain = as_plain(answer, wire_names=wire_names)
     for shard in plain["shards"]:
@@ -25,12 +25,12 @@ def status_json(
     return {"name": name, "address": address, "answers": True, **plain}
 
 
-def failure_notes(answers: Mapping[str, object]) -> list[Note]:
+def failure_notes(answers: Mapping[str, object]) -> list[Notice]:
     """Explain, by node name, the failures that a table can only label: denied access and failures of TLS."""
     return [
-        Note(f"{name}: {answer.message}; {answer.hint}")
+        Notice(f"{name}: {answer.message}; {answer.hint}")
         for name, answer in answers.items()
-        if isinstance(answer, Failure) and answer.label != NO_ANSWER
+        if isinstance(answer, CliError) and answer.label != NO_ANSWER
     ]
 
 

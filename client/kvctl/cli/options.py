@@ -1,6 +1,6 @@
 """What all commands share: the common options, where the cluster is, and how failures end.
 
-`command` turns a function that takes a `Call` first into a typer command with the common options, so that they can stand
+`command` turns a function that takes a `Context` first into a typer command with the common options, so that they can stand
 after the command's name; the same options before it count too.
 """
 
@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Annotated, Any, get_type_hints
 
 import typer
 
-from kvctl.cli.errors import ExitCode, Failure, not_installed, usage
-from kvctl.cli.output import Answer, Encoding, Output, everything, show
+from kvctl.cli.errors import CliError, ExitCode, not_installed, usage
+from kvctl.cli.output import Encoding, Output, Result, everything, show
 from kvctl.cli.stdio import STANDARD_OUTPUT, discard_output
 from kvctl.cli.usage_errors import Command, Program
 from kvctl.playground.current import last_playground, playground_endpoints
@@ -101,7 +101,7 @@ HexOption = Annotated[bool, typer.Option("--hex", help="Keys and values are hexa
 Base64Option = Annotated[bool, typer.Option("--base64", help="Keys and values are base64.", rich_help_panel=OPTIONS)]
 
 
-Answers = Generator[Answer, None, None]
+Answers = Generator[Result, None, None]
 """What a command returns that has one thing after the other to show."""
 
 
@@ -113,7 +113,7 @@ class Transport(StrEnum):
 
 
 @dataclass
-class Call:
+class Context:
     """One command's common options."""
 
     endpoints_given: str | None = None
@@ -159,26 +159,26 @@ class Call:
 
 def parse_endpoints(text: str, source: str) -> list[str]:
     """ "host:port,host:port", also with kv:// in front. Raises a usage failure."""
-    from kvcommon.addresses import WrongAddress, host_and_port, reject_password
+    from kvcommon.addresses import InvalidAddress, host_and_port, reject_password
 
     endpoints = [part.strip() for part in text.removeprefix("kv://").split(",") if part.strip()]
     try:
         reject_password(text)
         endpoints = [host_and_port(part) for part in endpoints]
-    except WrongAddress as wrong:
+    except InvalidAddress as wrong:
         raise usage(f"{source}: {wrong.why}", wrong.instead) from None
     if not endpoints:
         raise usage(f"{source} names no endpoint", "for example --endpoints 127.0.0.1:7401,127.0.0.1:7402")
     return endpoints
 
 
-def merge(before: Call | None, options: dict[str, Any]) -> Call:
+def merge(before: Context | None, options: dict[str, Any]) -> Context:
     """The options after the command's name, over those before it."""
     if options.get("hex_") and options.get("base64_"):
         raise usage("--hex and --base64 cannot be combined")
-    call = before or Call()
+    call = before or Context()
     encoding = Encoding.HEX if options.get("hex_") else Encoding.BASE64 if options.get("base64_") else call.encoding
-    return Call(
+    return Context(
         endpoints_given=options["endpoints"] or call.endpoints_given,
         directory=options["directory"] or call.directory,
         output=options.get("output") or call.output,
@@ -205,13 +205,13 @@ def command(
     panel: str | None = None,
     timeout: Any = TimeoutOption,
 ) -> Callable[..., Any]:
-    """Register a function as a command. Its first parameter gets the `Call`, the others are typer's; common options are
+    """Register a function as a command. Its first parameter gets the `Context`, the others are typer's; common options are
     added, except those that it has itself, with a meaning of its own; the answer that it returns, or each of several as it
     comes, is printed; failures end the process with their exit code.
     `timeout`: that option, where it is not for the whole command. Help does not list synonyms.
     """
 
-    def register(function: Callable[..., Answer | Answers]) -> Callable[..., Answer | Answers]:
+    def register(function: Callable[..., Result | Answers]) -> Callable[..., Result | Answers]:
         hints = get_type_hints(function, include_extras=True)
         own = list(inspect.signature(function).parameters.values())[1:]
         possible = _COMMON | {"timeout": timeout} | (_BYTES if takes_bytes else {})
@@ -226,9 +226,9 @@ def command(
 
         @functools.wraps(function)
         def run(**given: Any) -> None:
-            before: Call | None = given.pop("context").obj
+            before: Context | None = given.pop("context").obj
             options = {option: given.pop(option) for option in common}
-            call = before or Call()
+            call = before or Context()
             try:
                 call = merge(before, options)
                 everything.set(call.output is Output.WIDE)
@@ -254,9 +254,9 @@ def command(
     return register
 
 
-def _show_all(answers: Answer | Answers, output: Output) -> ExitCode:
+def _show_all(answers: Result | Answers, output: Output) -> ExitCode:
     """Print what a command returns, as it comes. Returns the first exit code that is not 0."""
-    if isinstance(answers, Answer):
+    if isinstance(answers, Result):
         show(answers, output)
         return answers.exit_code
     code = ExitCode.OK
@@ -279,19 +279,19 @@ def report(error: BaseException, as_json: bool) -> ExitCode:
     if isinstance(error, OSError) and error.filename == STANDARD_OUTPUT:
         discard_output()
         why = (error.strerror or str(error)).lower()
-        error = Failure(ExitCode.OUTPUT, "OUTPUT", f"the answer cannot be written to standard output: {why}")
+        error = CliError(ExitCode.OUTPUT, "OUTPUT", f"the answer cannot be written to standard output: {why}")
     if isinstance(error, PlaygroundError):
         code = ExitCode.USAGE if error.usage else ExitCode.PLAYGROUND
-        error = Failure(code, code.name, error.message, error.hint, log_tail=error.log_tail)
+        error = CliError(code, code.name, error.message, error.hint, log_tail=error.log_tail)
     if isinstance(error, OSError) and error.filename is not None:  # a file that the user named
         message = f"{error.filename}: {(error.strerror or str(error)).lower()}"
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-        error = Failure(ExitCode.OUTPUT, "OUTPUT", message) if is_full else usage(message)
+        error = CliError(ExitCode.OUTPUT, "OUTPUT", message) if is_full else usage(message)
     if isinstance(error, ModuleNotFoundError):
         error = not_installed(error) or error
-    if not isinstance(error, Failure):
+    if not isinstance(error, CliError):
         trace = "".join(traceback.format_exception(error))
-        error = Failure(ExitCode.INTERNAL, "DEFECT", f"kvctl failed: {error!r}", "please report this", log_tail=trace)
+        error = CliError(ExitCode.INTERNAL, "DEFECT", f"kvctl failed: {error!r}", "please report this", log_tail=trace)
     error.print(as_json)
     return error.code
 

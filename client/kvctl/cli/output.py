@@ -1,6 +1,6 @@
 """What commands print: text, tables, JSON.
 
-A command returns what it has to show (`Answer`): values for programs, tables and lines for people. This module prints it, and
+A command returns what it has to show (`Result`): values for programs, tables and lines for people. This module prints it, and
 nothing else does. Owns the forms of bytes (text, hex, base64) too; how a table looks is `kvctl.cli.table`'s. Invariant: what comes
 from the store reaches a terminal, or a table, only with its control characters escaped.
 """
@@ -75,7 +75,7 @@ class Encoding(Enum):
             return text
         return f"{text[: LINE_PART_WIDTH_MAX - 12]}{ELLIPSIS} {size_text(len(data))}"
 
-    def alone(self, data: bytes) -> bytes | Drawing:
+    def alone(self, data: bytes) -> bytes | Renderable:
         """A value with nothing beside it. A program gets the exact bytes and a newline; on a terminal, control characters
         other than newline and tab are escaped.
         """
@@ -98,7 +98,7 @@ class Encoding(Enum):
 
 
 @dataclass(frozen=True)
-class Note:
+class Notice:
     """Something for a person, on standard error: out of the way of programs that read the output."""
 
     text: str
@@ -107,7 +107,7 @@ class Note:
 
 
 @dataclass(frozen=True)
-class Drawing:
+class Renderable:
     """A text with its own lines and colours, made for a width in characters."""
 
     draw: Callable[[int], str]
@@ -115,17 +115,17 @@ class Drawing:
     """Where there is no terminal."""
 
 
-def as_it_is(text: str) -> Drawing:
+def as_it_is(text: str) -> Renderable:
     """A text whose lines stay as they are, however wide the terminal is."""
-    return Drawing(lambda width: text)
+    return Renderable(lambda width: text)
 
 
-Part = Table | str | bytes | Drawing | Note
+Part = Table | str | bytes | Renderable | Notice
 """What people see: a table; sentences; bytes as they are; a drawing; a note."""
 
 
 @dataclass(frozen=True)
-class Answer:
+class Result:
     """What a command has to show."""
 
     data: Any = None
@@ -137,7 +137,7 @@ class Answer:
     """It takes the place of the answer before: a line of JSON, or the whole screen."""
 
 
-def show(answer: Answer, output: Output) -> None:
+def show(answer: Result, output: Output) -> None:
     """Print an answer in the form that was asked for."""
     if answer.data is not None and output is Output.JSON:
         print(json.dumps(answer.data, indent=None if answer.refreshes else 2))
@@ -152,7 +152,7 @@ def show(answer: Answer, output: Output) -> None:
 def _print(part: Part) -> None:
     if isinstance(part, Table):
         _print_table(part)
-    elif isinstance(part, Drawing):
+    elif isinstance(part, Renderable):
         print(part.draw(shutil.get_terminal_size((part.width, 0)).columns))
     elif isinstance(part, bytes):
         sys.stdout.flush()

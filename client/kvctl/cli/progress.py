@@ -12,7 +12,7 @@ from kvctl.cli.output import note, spinner
 SHOWN_EVERY_S = 0.1
 
 
-class Pace:
+class Progress:
     """Of work that is counted."""
 
     def __init__(self, doing: str, noun: str, show: Callable[[str], None]) -> None:
@@ -37,10 +37,10 @@ class Pace:
 
 
 @contextmanager
-def pace(doing: str, noun: str, quiet: bool) -> Iterator[Pace]:
+def pace(doing: str, noun: str, quiet: bool) -> Iterator[Progress]:
     """For work that lasts as long as the `with`: "Deleting", "key". Where it fails, people learn how far it was."""
     with spinner(f"{doing} …", quiet) as show:
-        done = Pace(doing, noun, show)
+        done = Progress(doing, noun, show)
         try:
             yield done
         except BaseException:

@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.options import Answers
-from kvctl.cli.output import Answer
+from kvctl.cli.output import Result
 
 INTERVAL_S = 2.0
 
@@ -20,14 +20,14 @@ EveryOption = Annotated[
 ]
 
 
-def watched(look: Callable[[], Answer], every_s: float | None) -> Answers:
+def watched(look: Callable[[], Result], every_s: float | None) -> Answers:
     """What `look` returns, until somebody ends it. A cluster that does not answer is something to see, too."""
     while True:
         try:
             answer = look()
-        except Failure as failure:
+        except CliError as failure:
             if failure.code is not ExitCode.UNAVAILABLE:
                 raise
-            answer = Answer({"error": failure.message}, [failure.message])
+            answer = Result({"error": failure.message}, [failure.message])
         yield replace(answer, refreshes=True)
         time.sleep(every_s or INTERVAL_S)

@@ -18,8 +18,8 @@ import typer
 from kvctl.availability.timeline import SIGNS, WORDS, Cell, axis, lines
 from kvctl.cli.errors import printable, usage
 from kvctl.cli.format import duration_text, time_text
-from kvctl.cli.options import CLUSTER, Call, app, command
-from kvctl.cli.output import Answer, Drawing, Note, Part, note
+from kvctl.cli.options import CLUSTER, Context, app, command
+from kvctl.cli.output import Notice, Part, Renderable, Result, note
 from kvctl.cli.stdio import painted
 from kvctl.cli.table import Table
 from kvctl.cli.time_args import moment_ms
@@ -55,12 +55,12 @@ OutagesOption = Annotated[bool, typer.Option("--outages", help="List each outage
 
 @command(app, "availability", panel=CLUSTER)
 def show(
-    call: Call,
+    call: Context,
     from_: FromOption = "",
     to: ToOption = "",
     traces: TracesOption = None,
     outages: OutagesOption = False,
-) -> Answer:
+) -> Result:
     """Show how available the cluster was: uptime, failures, MTTF, MTTR, time without leaders, answered requests."""
     from kvctl.availability.fetch import collect
     from kvctl.availability.merge import availability
@@ -76,7 +76,7 @@ def show(
         raise usage(
             f"nothing is recorded of a time before {time_text(found.window.to_ms)}", "leave --to away, or make it later"
         )
-    return Answer(as_json(found), [*map(Note, notes(found)), *parts_of(found, outages)])
+    return Result(as_json(found), [*map(Notice, notes(found)), *parts_of(found, outages)])
 
 
 def _window(from_: str, to: str) -> tuple[int | None, int | None]:
@@ -125,7 +125,7 @@ def parts_of(found: Availability, outages: bool) -> list[Part]:
     numbers = f"shard {RIGHT} leaderless elections"
     parts: list[Part] = [
         f"{times}, as {observers} saw it\n",
-        Drawing(lambda width: drawn(found, width) + "\n"),
+        Renderable(lambda width: drawn(found, width) + "\n"),
         Table(["node", "state", *HEADERS], rows, right=RIGHT, wide="stopped"),
         "",
         Table(["shard", "leader", *SHARD_HEADERS], shard_rows, right=numbers, wide="leaderless"),

@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.errors import ExitCode, Failure, usage
+from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.files import output_name, reading, sync, writing
 from kvctl.cli.format import count_text, duration_text, size_text, time_text
-from kvctl.cli.options import CLUSTER, OPTIONS, Call, app, command
-from kvctl.cli.output import Answer, Note
-from kvctl.cli.progress import Pace, pace
+from kvctl.cli.options import CLUSTER, OPTIONS, Context, app, command
+from kvctl.cli.output import Notice, Result
+from kvctl.cli.progress import Progress, pace
 
 if TYPE_CHECKING:
     from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
@@ -30,14 +30,14 @@ StepTimeout = Annotated[
 
 @command(app, "backup", panel=CLUSTER, timeout=StepTimeout)
 def backup(
-    call: Call,
+    call: Context,
     words: Annotated[list[str], typer.Argument(metavar="[verify] FILE", help="- is standard output, or input.")],
     rate: Annotated[float, typer.Option("--rate", min=0.01, metavar="MIB", help="At most so many MiB a second.")] = 16,
     hold_ms: Annotated[int, typer.Option("--hold-ms", min=1, max=300, help="How long writes may wait for the cut.")] = 50,
     max_age: Annotated[
         float | None, typer.Option("--max-age", min=0, metavar="HOURS", help="With verify: exit code 1 if it is older.")
     ] = None,
-) -> Answer:
+) -> Result:
     """Write all keys, users and roles of one moment into a file, while the cluster runs. kvnode restore brings it back.
 
     FILE appears when all of it is on the disk. With verify: read all of it, and say what is in it; exit code 7 if it is
@@ -50,16 +50,16 @@ def backup(
     return _save(call, output_name(words[0]), rate, hold_ms)
 
 
-def _save(call: Call, file: str, rate: float, hold_ms: int) -> Answer:
+def _save(call: Context, file: str, rate: float, hold_ms: int) -> Result:
     from kvcommon.backup_format import encoded
-    from kvctl.remote.backup_stream import Cut
+    from kvctl.remote.backup_stream import BackupStream
 
     if file == "-" and sys.stdout.isatty():
         raise usage("a backup is not for a terminal", "name a FILE, or give a pipe")
     size = 0
     with (
         writing(file, 0o600) as target,
-        Cut(call, b"", rate * 1024 * 1024, hold_ms) as cut,
+        BackupStream(call, b"", rate * 1024 * 1024, hold_ms) as cut,
         pace("Saving", "key", call.as_json) as done,
     ):
         cut.begun.header.taken_ms = int(time.time() * 1000)  # This host usually verifies the age, too.
@@ -71,36 +71,36 @@ def _save(call: Call, file: str, rate: float, hold_ms: int) -> Answer:
     header, held_ms = cut.begun.header, cut.begun.held_us / 1000
     lines = [f"saved  {done}; {size_text(size)}; writes waited {held_ms:.1f} ms", *_described(header)]
     if file == "-":
-        return Answer(parts=[Note(line) for line in lines])
-    return Answer({**_facts(file, header, done.number, size), "held_ms": held_ms}, lines)
+        return Result(parts=[Notice(line) for line in lines])
+    return Result({**_facts(file, header, done.number, size), "held_ms": held_ms}, lines)
 
 
-def _verify(call: Call, file: str, max_age: float | None) -> Answer:
-    from kvcommon.backup_format import BackupFile, BadBackup
+def _verify(call: Context, file: str, max_age: float | None) -> Result:
+    from kvcommon.backup_format import BackupFile, InvalidBackup
 
     try:
         with reading(file) as source, pace("Reading", "key", call.as_json) as done:
             found = BackupFile(source)
             expiring = sum(sum(map(bool, chunk.ttls_ms)) for chunk in _counted(found, done))
-    except BadBackup as bad:
+    except InvalidBackup as bad:
         name = "the input" if file == "-" else file
-        raise Failure(ExitCode.INTERNAL, "CORRUPT", f"{name} {bad}", "it cannot be restored; take another one") from None
+        raise CliError(ExitCode.INTERNAL, "CORRUPT", f"{name} {bad}", "it cannot be restored; take another one") from None
     age_s = time.time() - found.header.taken_ms / 1000
     if max_age is not None and age_s < -CLOCK_TOLERANCE_S:
         ahead = f"{file} is whole, but its age is unknown: its date is {duration_text(-age_s)} ahead of this host's clock"
-        raise Failure(ExitCode.NOT_FOUND, "AGE_UNKNOWN", ahead, "check the clocks of this host and of the one that took it")
+        raise CliError(ExitCode.NOT_FOUND, "AGE_UNKNOWN", ahead, "check the clocks of this host and of the one that took it")
     age_s = max(0.0, age_s)
     if max_age is not None and age_s > max_age * 3600:
-        raise Failure(
+        raise CliError(
             ExitCode.NOT_FOUND, "TOO_OLD", f"{file} is whole, and {duration_text(age_s)} old", "do backups still run?"
         )
     keys = f"{count_text(found.keys, 'key')}, {expiring:,} with a ttl"
     said = f"whole  {keys}; {size_text(found.size_bytes)}; {duration_text(age_s)} old"
     facts = _facts(file, found.header, found.keys, found.size_bytes) | {"expiring_keys": expiring, "age_s": round(age_s, 3)}
-    return Answer(facts, [said, *_described(found.header)])
+    return Result(facts, [said, *_described(found.header)])
 
 
-def _counted(chunks: Iterable[BackupChunk], done: Pace) -> Iterator[BackupChunk]:
+def _counted(chunks: Iterable[BackupChunk], done: Progress) -> Iterator[BackupChunk]:
     for chunk in chunks:
         done.reach(done.number + len(chunk.keys))
         yield chunk

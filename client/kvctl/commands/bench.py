@@ -18,7 +18,7 @@ from kvctl.cli.options import (
     CLUSTER,
     TIMEOUT_S,
     Answers,
-    Call,
+    Context,
     OperationTimeout,
     ReadConsistency,
     Transport,
@@ -26,7 +26,7 @@ from kvctl.cli.options import (
     app,
     command,
 )
-from kvctl.cli.output import Answer, Note
+from kvctl.cli.output import Notice, Result
 
 CALLERS = 64
 """Of a closed loop, where nothing is said."""
@@ -58,7 +58,7 @@ LOAD, WORK, LEVELS, GENERATOR, RESULTS = "The load", "Keys and values", "Consist
 
 @command(app, "bench", panel=CLUSTER, timeout=OperationTimeout)
 def bench(
-    call: Call,
+    call: Context,
     rate: Annotated[
         float | None,
         typer.Option(
@@ -227,4 +227,4 @@ def bench(
     if not clean and (load or was_measured):
         given = f" --keys {keys}" * (keys != KEYS) + f" --prefix {shlex.quote(prefix)}" * (prefix != PREFIX)
         remark = f"the keys {prefix}… stay; delete them: kvctl bench --clean --no-load --operations 0{given}"
-        yield Answer(parts=[Note(remark, aside=True)])
+        yield Result(parts=[Notice(remark, aside=True)])

@@ -15,13 +15,13 @@ import typer
 
 from kvctl.cli.errors import check_name, usage
 from kvctl.cli.interrupts import uninterrupted
-from kvctl.cli.options import SECURITY, Call, app, command, parse_endpoints
-from kvctl.cli.output import Answer, Note
+from kvctl.cli.options import SECURITY, Context, app, command, parse_endpoints
+from kvctl.cli.output import Notice, Result
 from kvctl.cli.table import Table
 from kvctl.node_config import config_of
 
 if TYPE_CHECKING:
-    from kvctl.ca import Authority
+    from kvctl.ca import CertificateAuthority
 
 Place = Annotated[Path, typer.Argument(metavar="CLUSTER", help="The directory of its certificates, named as the cluster.")]
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Who it is for.")]
@@ -55,13 +55,13 @@ class Step(StrEnum):
     RETIRE = "retire"
 
 
-def _open(place: Path) -> Authority:
-    from kvctl.ca import Authority
+def _open(place: Path) -> CertificateAuthority:
+    from kvctl.ca import CertificateAuthority
 
-    return Authority(place)
+    return CertificateAuthority(place)
 
 
-def _listed(authority: Authority, names: list[str] | None, *notes: str) -> Answer:
+def _listed(authority: CertificateAuthority, names: list[str] | None, *notes: str) -> Result:
     from kvcommon.credential_expiry import DAY_S, most_urgent
 
     now = time.time()
@@ -81,22 +81,22 @@ def _listed(authority: Authority, names: list[str] | None, *notes: str) -> Answe
         cure = f"replace it in time: kvctl cert rotate {authority.directory} trust"
         notes = (f"shortened to the end of the authority's chain: {', '.join(authority.shortened)}; {cure}", *notes)
     table = Table(["name", "kind", "validity", "state", "directory"], rows)
-    return Answer({"certificates": data, "shortened": authority.shortened}, [table, *map(Note, notes)])
+    return Result({"certificates": data, "shortened": authority.shortened}, [table, *map(Notice, notes)])
 
 
 @command(group, "new")
 def new(
-    call: Call,
+    call: Context,
     place: Place,
     nodes: Annotated[list[str], typer.Argument(metavar="NODE=HOST:PORT...", help="Each node, and where it listens.")],
     hosts: Hosts = None,
     shards: Annotated[int, typer.Option("--shards", min=1, max=1024, help="For the nodes' configurations.")] = 8,
     issuer: IssuerFile = None,
     trust_domain: TrustDomain = "",
-) -> Answer:
+) -> Result:
     """Write all that a secure cluster needs: an authority, the user admin, and each node's configuration and certificate."""
     from kvcommon.addresses import is_loopback
-    from kvctl.ca import Authority, alternative_names
+    from kvctl.ca import CertificateAuthority, alternative_names
 
     cluster_id, members = place.resolve().name, dict[str, str]()
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", cluster_id):
@@ -109,7 +109,7 @@ def new(
     # A cluster on loopback addresses runs on this machine only, so its files are used where they are written.
     home = place.resolve() if all(map(is_loopback, members.values())) else None
     with uninterrupted(), _emptied_on_error(place):
-        authority = Authority.create(place, issuer, trust_domain)
+        authority = CertificateAuthority.create(place, issuer, trust_domain)
         for name, address in members.items():
             authority.issue("node", name, [address.rpartition(":")[0], *(hosts or ())])
             config = config_of(name, cluster_id, shards, members, has_tls=True, home=home, trust_domain=trust_domain)
@@ -129,14 +129,14 @@ def new(
 
 
 @command(group, "node")
-def node(call: Call, place: Place, name: Name, hosts: Hosts = None, days: Days = 0) -> Answer:
+def node(call: Context, place: Place, name: Name, hosts: Hosts = None, days: Days = 0) -> Result:
     """Write the certificate of one more node."""
     (authority := _open(place)).issue("node", name, hosts or (), days)
     return _listed(authority, [name], f"to take it in: kvctl node add {name}=HOST:PORT --config {place / name}.toml")
 
 
 @command(group, "user")
-def user(call: Call, place: Place, name: Name, days: Days = 0) -> Answer:
+def user(call: Context, place: Place, name: Name, days: Days = 0) -> Result:
     """Write a user's certificate."""
     (authority := _open(place)).issue("user", name, days=days)
     return _listed(authority, [name], f"it counts while the cluster knows the user: kvctl user set {name} ROLE")
@@ -144,12 +144,12 @@ def user(call: Call, place: Place, name: Name, days: Days = 0) -> Answer:
 
 @command(group, "renew")
 def renew(
-    call: Call,
+    call: Context,
     place: Place,
     names: Annotated[list[str] | None, typer.Argument(metavar="[NAME]...", help="Whose; by default everybody's.")] = None,
     days: Days = 0,
     trust_domain: TrustDomain = "",
-) -> Answer:
+) -> Result:
     """Write new certificates, with new keys. The old ones count until their end."""
     issued = (authority := _open(place)).issued
     for name in names or ():
@@ -163,8 +163,8 @@ def renew(
 
 @command(group, "rotate")
 def rotate(
-    call: Call, place: Place, step: Annotated[Step, typer.Argument(help="In this order.")], issuer: IssuerFile = None
-) -> Answer:
+    call: Context, place: Place, step: Annotated[Step, typer.Argument(help="In this order.")], issuer: IssuerFile = None
+) -> Result:
     """Replace the authority, in three steps. Everybody must have the files of one before the next."""
     if issuer and step is not Step.TRUST:
         raise usage(f"--issuer does not apply to the step {step}", f"kvctl cert rotate {place} trust --issuer {issuer}")
@@ -180,7 +180,7 @@ def rotate(
 
 
 @command(group, "list", "ls")
-def list_(call: Call, place: Place) -> Answer:
+def list_(call: Context, place: Place) -> Result:
     """Show the certificates in the directory, and how long they last."""
     return _listed(_open(place), None)
 

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvctl.cli.completion import complete_node
-from kvctl.cli.errors import NO_ANSWER, Failure, usage
+from kvctl.cli.errors import NO_ANSWER, CliError, usage
 from kvctl.cli.format import as_plain
 from kvctl.cli.format_faults import ends_in, fault_text
-from kvctl.cli.options import CLUSTER, Call, app, command
-from kvctl.cli.output import Answer, Note
+from kvctl.cli.options import CLUSTER, Context, app, command
+from kvctl.cli.output import Notice, Result
 from kvctl.cli.table import Table
 
 if TYPE_CHECKING:
@@ -54,7 +54,7 @@ class Nodes:
 
     client: FaultClient
     addresses: dict[str, str]
-    silent: dict[str, Failure] = field(default_factory=dict)
+    silent: dict[str, CliError] = field(default_factory=dict)
 
     def address(self, name: str) -> str:
         """Raises a usage failure for an unknown name."""
@@ -68,7 +68,7 @@ class Nodes:
 
         try:
             return call(self.address(name))
-        except Failure as failure:
+        except CliError as failure:
             if failure.reason not in MOVES_ON:
                 raise
             self.silent[name] = failure
@@ -106,7 +106,7 @@ class Nodes:
 
 
 @contextmanager
-def nodes_of(call: Call) -> Iterator[Nodes]:
+def nodes_of(call: Context) -> Iterator[Nodes]:
     """The nodes of the cluster that the options name."""
     from kvctl.remote.faults import FaultClient
 
@@ -123,7 +123,7 @@ app.add_typer(group, name="fault", rich_help_panel=CLUSTER)
 
 @command(group, "link")
 def link(
-    call: Call,
+    call: Context,
     node: NodeArgument,
     peer: Annotated[
         str, typer.Argument(metavar="[PEER]", help="The other end; default: all other nodes.", autocompletion=complete_node)
@@ -136,7 +136,7 @@ def link(
     ] = 0,
     direction: Annotated[Way, typer.Option("--direction", help="Only what NODE sends, or only what it gets.")] = Way.BOTH,
     for_: ForOption = FOR_S_DEFAULT,
-) -> Answer:
+) -> Result:
     """Hurt the link between two nodes: requests get lost, or come late. Clients' own connections are left alone.
 
     kvctl fault link n1 n2 --cut --for 30
@@ -171,11 +171,11 @@ def link(
 
 @command(group, "partition")
 def partition(
-    call: Call,
+    call: Context,
     one: Annotated[str, typer.Argument(metavar="NODE,...", help="One side.")],
     other: Annotated[str, typer.Argument(metavar="[NODE,...]", help="The other side; default: all others.")] = "",
     for_: ForOption = FOR_S_DEFAULT,
-) -> Answer:
+) -> Result:
     """Cut every link between two groups of nodes, at both ends. A node in neither group still reaches both.
 
     kvctl fault partition n1,n2 n3 --for 30
@@ -205,13 +205,13 @@ def _group(text: str, nodes: Nodes) -> list[str]:
 
 @command(group, "disk")
 def disk(
-    call: Call,
+    call: Context,
     node: NodeArgument,
     delay: DelayOption = 0,
     full: Annotated[bool, typer.Option("--full", help="Writes are refused for want of space.")] = False,
     fail: Annotated[bool, typer.Option("--fail", help="The next sync fails, which stops the node.")] = False,
     for_: ForOption = FOR_S_DEFAULT,
-) -> Answer:
+) -> Result:
     """Make a node's log disk slow (each write and each sync by --delay), full, or broken.
 
     kvctl fault disk n1 --delay 200 --for 30
@@ -227,12 +227,12 @@ def disk(
 
 @command(group, "clock")
 def clock(
-    call: Call,
+    call: Context,
     node: NodeArgument,
     offset: Annotated[int, typer.Option("--offset", metavar="MS", help="How far the clock is ahead; negative: behind.")] = 0,
     rate: Annotated[float, typer.Option("--rate", min=0.5, max=2, help="Speed of the clock: 1.01 gains 10 ms a second.")] = 1.0,
     for_: ForOption = FOR_S_DEFAULT,
-) -> Answer:
+) -> Result:
     """Make a node's wall clock wrong. What it stamped with a clock ahead stays ahead when the fault ends.
 
     kvctl fault clock n1 --offset 5000
@@ -246,14 +246,14 @@ def clock(
     return _inject_one(call, node, clock_fault(offset_ms=offset, rate=rate), for_)
 
 
-def _inject_one(call: Call, node: str, fault: fault_pb2.InjectedFault, for_s: float) -> Answer:
+def _inject_one(call: Context, node: str, fault: fault_pb2.InjectedFault, for_s: float) -> Result:
     with nodes_of(call) as nodes:
         nodes.reached([node])
         return begun(nodes, nodes.inject(node, fault, for_s))
 
 
 @command(group, "list")
-def list_(call: Call) -> Answer:
+def list_(call: Context) -> Result:
     """Show what is injected, at every node. A node that serves no faults, or does not answer, is shown as such."""
     with nodes_of(call) as nodes:
         rows, without = _each(nodes, list(nodes.addresses), nodes.client.active)
@@ -262,12 +262,12 @@ def list_(call: Call) -> Answer:
 
 @command(group, "heal")
 def heal(
-    call: Call,
+    call: Context,
     node: Annotated[
         str, typer.Argument(metavar="[NODE]", help="Only there; default: at every node.", autocompletion=complete_node)
     ] = "",
     fault_id: Annotated[str, typer.Option("--id", help="Only this fault of NODE, as list shows it.")] = "",
-) -> Answer:
+) -> Result:
     """End faults before their time: all of them, those of a node, or one.
 
     kvctl fault heal
@@ -284,9 +284,9 @@ def heal(
     missing = not_asked(nodes, without)
     healed = [f"healed  {name}  {fault.id}  {fault_text(fault)}" for name, fault in rows]
     nothing = "there was nothing to heal" + (" where somebody answered" if nodes.silent else "")
-    notes = [Note(f"{name}: {why}", aside=True) for name, why in missing.items()]
+    notes = [Notice(f"{name}: {why}", aside=True) for name, why in missing.items()]
     data = {"healed": [fault_json(name, fault) for name, fault in rows], "not_asked": missing}
-    return Answer(data, [*(healed or [nothing]), *notes])
+    return Result(data, [*(healed or [nothing]), *notes])
 
 
 def _each(nodes: Nodes, names: list[str], call: Callable[[str], Any]) -> tuple[list[tuple[str, Any]], list[str]]:
@@ -294,11 +294,11 @@ def _each(nodes: Nodes, names: list[str], call: Callable[[str], Any]) -> tuple[l
     from kvctl.remote.faults import DISABLED
 
     rows, without = [], []
-    last: Failure | None = None
+    last: CliError | None = None
     for name in names:
         try:
             rows += [(name, fault) for fault in nodes.ask(name, call) or ()]
-        except Failure as failure:
+        except CliError as failure:
             if failure.reason != DISABLED:
                 raise
             last = failure
@@ -326,16 +326,16 @@ def fault_json(node: str, fault: fault_pb2.InjectedFault) -> dict[str, Any]:
     return {"node": node, "id": fault.id, "kind": kind, **what, **times}
 
 
-def begun(nodes: Nodes, rows: list[tuple[str, Any]]) -> Answer:
+def begun(nodes: Nodes, rows: list[tuple[str, Any]]) -> Result:
     """What has begun. Raises if nothing has, because nobody answered."""
     if not rows:
         raise next(iter(nodes.silent.values()))
     return faults_answer(rows, not_asked(nodes))
 
 
-def faults_answer(rows: list[tuple[str, Any]], missing: dict[str, str]) -> Answer:
+def faults_answer(rows: list[tuple[str, Any]], missing: dict[str, str]) -> Result:
     """Faults, and who could not be asked."""
     table: list[list[object]] = [[name, fault.id, fault_text(fault), ends_in(fault)] for name, fault in rows]
     table += [[name, "", why, ""] for name, why in missing.items()]
     data = {"faults": [fault_json(name, fault) for name, fault in rows], "not_asked": missing}
-    return Answer(data, [Table(["node", "id", "fault", "ends in"], table)])
+    return Result(data, [Table(["node", "id", "fault", "ends in"], table)])

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
 
 import typer
 
-from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.format import enum_name, numbers_text
 from kvctl.cli.format_status import used_text
-from kvctl.cli.options import CLUSTER, Call, app, command
-from kvctl.cli.output import Answer, Part, spinner
+from kvctl.cli.options import CLUSTER, Context, app, command
+from kvctl.cli.output import Part, Result, spinner
 from kvctl.cli.table import Table
 
 if TYPE_CHECKING:
@@ -44,9 +44,9 @@ class Health(NamedTuple):
 
 @command(app, "health", panel=CLUSTER)
 def health(
-    call: Call,
+    call: Context,
     wait: Annotated[float, typer.Option("--wait", min=0, metavar="SECONDS", help="Wait for it, up to this long.")] = 0.0,
-) -> Answer:
+) -> Result:
     """Say whether all nodes are ACTIVE, all shards led, and all replicas caught up. Exit code 4 if not.
 
     While it is so, one node may be stopped without an outage: ask before each step of a rolling restart.
@@ -59,17 +59,17 @@ def health(
                 time.sleep(POLL_INTERVAL_S)
                 found = ask(call)
     data = {"healthy": not found.problems, "problems": found.problems, "warnings": list(found.warnings), "nodes": found.nodes}
-    return Answer(data, parts_of(found), ExitCode.UNAVAILABLE if found.problems else ExitCode.OK)
+    return Result(data, parts_of(found), ExitCode.UNAVAILABLE if found.problems else ExitCode.OK)
 
 
-def ask(call: Call) -> Health:
+def ask(call: Context) -> Health:
     """Ask every node about itself, and judge. Nobody's answer is a finding, too."""
     from kvapi.v1 import cluster_pb2
 
     with call.admin() as admin:
         try:
             shape = admin.topology()
-        except Failure as failure:
+        except CliError as failure:
             if failure.code is not ExitCode.UNAVAILABLE:
                 raise
             return Health([], [failure.message])
@@ -78,19 +78,19 @@ def ask(call: Call) -> Health:
     return judge(shape, {member.name: answer for member, answer in answers.items()})
 
 
-def _own(name: str, answer: cluster_pb2.StatusResponse | Failure) -> cluster_pb2.StatusResponse | Failure:
+def _own(name: str, answer: cluster_pb2.StatusResponse | CliError) -> cluster_pb2.StatusResponse | CliError:
     """A lost node's successor answers at its address, but not for it."""
-    if isinstance(answer, Failure) or answer.node.name in ("", name):
+    if isinstance(answer, CliError) or answer.node.name in ("", name):
         return answer
     if answer.node.name.partition("~")[0] != name.partition("~")[0]:
         told = f"{answer.node.name} answers at its address in the cluster map: kvctl node list"
-        return Failure(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", told)
+        return CliError(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", told)
     told = f"is lost, and {answer.node.name} is taking its place: kvctl node list"
-    return Failure(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", told)
+    return CliError(ExitCode.UNAVAILABLE, "NOT_A_MEMBER", told)
 
 
 def _address_problems(
-    shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2.StatusResponse | Failure]
+    shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2.StatusResponse | CliError]
 ) -> list[str]:
     """Describe the members whose address in the map is outdated, and those that call their peers but cannot be called."""
     problems = [
@@ -101,7 +101,7 @@ def _address_problems(
     ]
     callers: dict[tuple[str, str], list[str]] = {}
     for name, answer in answers.items():
-        for peer in () if isinstance(answer, Failure) else sorted(answer.unreachable_peers.items()):
+        for peer in () if isinstance(answer, CliError) else sorted(answer.unreachable_peers.items()):
             callers.setdefault(peer, []).append(name)
     for (name, address), names in callers.items():
         problems.append(
@@ -111,7 +111,7 @@ def _address_problems(
     return problems
 
 
-def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2.StatusResponse | Failure]) -> Health:
+def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2.StatusResponse | CliError]) -> Health:
     """What is wrong, by the word of each node about itself and of each leader about its followers."""
     from kvapi.v1 import kv_pb2, message_pb2
 
@@ -119,7 +119,7 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
     answers = {name: _own(name, answer) for name, answer in answers.items()}
     leaders: dict[int, tuple[int, str, Mapping[str, int]]] = {}
     for name, answer in answers.items():
-        for shard in () if isinstance(answer, Failure) else answer.shards:
+        for shard in () if isinstance(answer, CliError) else answer.shards:
             # (A leader that was cut off may still think that it leads: the later term counts.)
             if shard.role == kv_pb2.ROLE_LEADER and shard.term >= leaders.get(shard.shard, (0, "", {}))[0]:
                 leaders[shard.shard] = (shard.term, name, shard.lag)
@@ -130,7 +130,7 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
         lags = {number: lag[name] for number, (_, _, lag) in leaders.items() if name in lag}
         row = {"name": name, "address": addresses[name], "state": "", "leads": 0, "shards": 0}
         nodes.append(row | {"behind": max(lags.values(), default=0)})
-        if isinstance(answer, Failure):
+        if isinstance(answer, CliError):
             problems.append(f"{name}: {answer.message}")
             nodes[-1]["failure"] = answer.label
             continue
@@ -160,7 +160,7 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
         for number, lag in lags.items():
             if lag > LAG_ENTRIES_MAX:
                 problems.append(f"{name} is {lag:,} entries behind the leader of shard {number}")
-    statuses = [answer for answer in answers.values() if not isinstance(answer, Failure)]
+    statuses = [answer for answer in answers.values() if not isinstance(answer, CliError)]
     if split := next((status.split_restore for status in statuses if status.split_restore), ""):
         problems = [split]  # The nodes' answers are about different clusters, so the other findings would mislead.
     elif any(status.restoring for status in statuses):

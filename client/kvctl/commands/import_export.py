@@ -13,14 +13,14 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.errors import ExitCode, Failure, usage
+from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.files import output_name, reading, writing
 from kvctl.cli.format import count_text
-from kvctl.cli.options import KEYS, Call, OperationTimeout, app, command
-from kvctl.cli.output import Answer, Note, note
+from kvctl.cli.options import KEYS, Context, OperationTimeout, app, command
+from kvctl.cli.output import Notice, Result, note
 from kvctl.cli.progress import pace
 from kvctl.formats.etcd_import import lines_of_etcd
-from kvctl.formats.jsonl import Item, Lines, WrongLine, encoded, is_coordination_key
+from kvctl.formats.jsonl import InvalidLine, Item, Lines, encoded, is_coordination_key
 from kvctl.remote.store import failure_of, open_client
 
 WITHOUT_CUT = {"PERMISSION_DENIED": "a role that reads all keys"} | dict.fromkeys(
@@ -33,11 +33,11 @@ PART_KEYS, PART_SIZE_BYTES = 1_000, 8 * 1024 * 1024
 
 @command(app, "export", panel=KEYS, timeout=OperationTimeout)
 def export(
-    call: Call,
+    call: Context,
     prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin with it; '' for all.")] = "",
     file: Annotated[str, typer.Argument(metavar="[FILE]", help="Where to; - is standard output.")] = "-",
     hold_ms: Annotated[int, typer.Option("--hold-ms", min=1, max=300, help="How long writes may wait for the cut.")] = 50,
-) -> Answer:
+) -> Result:
     """Write keys and their values as lines of JSON, one a key, in byte order.
 
     They are of one moment, as in a backup. Keys of leases, locks and barriers are left out and counted. FILE
@@ -55,19 +55,19 @@ def export(
                 done.reach(done.number + 1)
     said = [f"left out: {count_text(left_out, 'key')} of leases, locks or barriers"] if left_out else []
     if file != "-":
-        return Answer({"keys": done.number, "left_out": left_out, "file": file}, [*said, f"exported  {done}"])
+        return Result({"keys": done.number, "left_out": left_out, "file": file}, [*said, f"exported  {done}"])
     if prefix and not done.number and not left_out:
-        return Answer(parts=[Note(f"no key begins with '{prefix}'; all keys into a file: kvctl export '' FILE")])
-    return Answer(parts=[*map(Note, said), Note(f"exported  {done}", aside=True)])
+        return Result(parts=[Notice(f"no key begins with '{prefix}'; all keys into a file: kvctl export '' FILE")])
+    return Result(parts=[*map(Notice, said), Notice(f"exported  {done}", aside=True)])
 
 
-def _items(call: Call, prefix: bytes, hold_ms: int) -> Generator[tuple[Item, int], None, None]:
+def _items(call: Context, prefix: bytes, hold_ms: int) -> Generator[tuple[Item, int], None, None]:
     """Yield the keys in order, each with its lease or 0."""
-    from kvctl.remote.backup_stream import Cut
+    from kvctl.remote.backup_stream import BackupStream
 
     try:
-        cut = Cut(call, prefix, hold_ms=hold_ms)
-    except Failure as failure:
+        cut = BackupStream(call, prefix, hold_ms=hold_ms)
+    except CliError as failure:
         if failure.reason not in WITHOUT_CUT:
             raise
         with open_client(call) as client:
@@ -86,12 +86,12 @@ def _items(call: Call, prefix: bytes, hold_ms: int) -> Generator[tuple[Item, int
 
 @command(app, "import", panel=KEYS, timeout=OperationTimeout)
 def import_(
-    call: Call,
+    call: Context,
     file: Annotated[str, typer.Argument(metavar="FILE", help="Lines as kvctl export writes them; - reads standard input.")],
     from_line: Annotated[int, typer.Option("--from-line", min=1, metavar="N", help="Go on there; the first line is 1.")] = 1,
     etcd: Annotated[bool, typer.Option("--etcd", help="FILE is from etcdctl get -w json; each key counts as a line.")] = False,
     keep_ttl: Annotated[bool, typer.Option("--keep-ttl", help="Keys that exist keep their TTL or lease.")] = False,
-) -> Answer:
+) -> Result:
     """Write the keys of a file, a line of JSON for each. Keys that exist are written over; the last line of a key wins.
 
     It stops at a line that is wrong, or cannot be written, and names it. Everything before that line is written then.
@@ -108,7 +108,7 @@ def import_(
             while written := client.put_many(_next_part(items), keep_ttl=keep_ttl):
                 lines.settle()
                 done.reach(done.number + written)
-        except WrongLine as wrong:
+        except InvalidLine as wrong:
             raise _stopped(usage(f"line {lines.number} {wrong}"), lines.number) from None
         except KvError as error:
             line = lines.line_of(error.position or 0)
@@ -119,7 +119,7 @@ def import_(
             note(_going_on(lines.settled + 1))
             raise
     said = [f"left out: {count_text(lines.left_out, 'key')} of locks or barriers"] if lines.left_out else []
-    return Answer({"keys": done.number, "left_out": lines.left_out}, [*said, f"imported  {done}"])
+    return Result({"keys": done.number, "left_out": lines.left_out}, [*said, f"imported  {done}"])
 
 
 def _next_part(items: Iterator[Item]) -> Iterator[Item]:
@@ -132,7 +132,7 @@ def _next_part(items: Iterator[Item]) -> Iterator[Item]:
             return
 
 
-def _stopped(failure: Failure, line: int) -> Failure:
+def _stopped(failure: CliError, line: int) -> CliError:
     """The same failure, with where to go on. (To write a key again whose outcome is unknown does no harm here.)"""
     advice = "" if failure.code is ExitCode.OUTCOME_UNKNOWN else failure.hint
     failure.hint = "; ".join(filter(None, (advice, _going_on(line))))

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvctl.cli.completion import complete_node, complete_shard
-from kvctl.cli.errors import Failure, check_name, usage
+from kvctl.cli.errors import CliError, check_name, usage
 from kvctl.cli.format import as_plain, duration_text, enum_name, hlc_time, time_text
-from kvctl.cli.options import CLUSTER, Call, LimitOption, app, command
-from kvctl.cli.output import Answer, note
+from kvctl.cli.options import CLUSTER, Context, LimitOption, app, command
+from kvctl.cli.output import Result, note
 from kvctl.cli.table import Table
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ def _lead_first(admin: Admin, shape: cluster_pb2.TopologyResponse, shard: int) -
 
 
 @command(app, "locate", takes_bytes=True, panel=CLUSTER)
-def locate(call: Call, key: KeyArgument) -> Answer:
+def locate(call: Context, key: KeyArgument) -> Result:
     """Show where a key lives: its shard, the shard's leader, the replicas."""
     from kvapi.v1 import cluster_pb2
 
@@ -44,11 +44,11 @@ def locate(call: Call, key: KeyArgument) -> Answer:
     rows = [[shown, answer.shard, answer.leader or "none", ", ".join(answer.replicas), answer.epoch]]
     headers = ["key", "shard", "leader", "replicas", "epoch"]
     table = Table(headers, rows, right="shard epoch", wide="epoch", data="key")
-    return Answer(call.encoding.json_field("key", request.key) | as_plain(answer), [table])
+    return Result(call.encoding.json_field("key", request.key) | as_plain(answer), [table])
 
 
 @command(app, "members", panel=CLUSTER)
-def members(call: Call) -> Answer:
+def members(call: Context) -> Result:
     """Show the members, as one node sees them."""
     from kvapi.v1 import message_pb2
 
@@ -64,11 +64,11 @@ def members(call: Call) -> Answer:
     headers = ["node", "address", "state", "incarnation", "phi", "last heard", "uid"]
     title = f"As {address} sees it, epoch {answer.epoch}"
     table = Table(headers, rows, title, right="incarnation phi last heard", wide="uid")
-    return Answer({"as_seen_by": address, **as_plain(answer)}, [table])
+    return Result({"as_seen_by": address, **as_plain(answer)}, [table])
 
 
 @command(app, "topology", panel=CLUSTER)
-def topology(call: Call) -> Answer:
+def topology(call: Context) -> Result:
     """Show the shard map: each shard's leader, term and replicas."""
     with call.admin() as admin:
         answer = admin.topology()
@@ -77,12 +77,12 @@ def topology(call: Call) -> Answer:
         for shard in sorted(answer.shards, key=lambda shard: shard.shard)
     ]
     title = f"Cluster {answer.cluster_id}, epoch {answer.epoch}, hash {answer.key_hash}"
-    return Answer(as_plain(answer), [Table(["shard", "leader", "term", "replicas"], rows, title, right="shard term")])
+    return Result(as_plain(answer), [Table(["shard", "leader", "term", "replicas"], rows, title, right="shard term")])
 
 
 @command(app, "transfer", panel=CLUSTER)
 def transfer(
-    call: Call,
+    call: Context,
     shard: Annotated[int, typer.Argument(min=0, metavar="SHARD", help="The shard.", autocompletion=complete_shard)],
     to: Annotated[
         str,
@@ -90,7 +90,7 @@ def transfer(
             metavar="[NODE]", help="The new leader; default: the most advanced follower.", autocompletion=complete_node
         ),
     ] = "",
-) -> Answer:
+) -> Result:
     """Hand a shard's leadership to another node."""
     from kvapi.v1 import cluster_pb2
 
@@ -105,15 +105,15 @@ def transfer(
     text = f"{answer.leader} leads shard {shard} in term {answer.term}"
     if leads_already:
         text = f"{answer.leader} leads it already: shard {shard}, term {answer.term}"
-    return Answer({"shard": shard, **as_plain(answer), "led_already": leads_already}, [text])
+    return Result({"shard": shard, **as_plain(answer), "led_already": leads_already}, [text])
 
 
 @command(app, "superseded", takes_bytes=True, panel=CLUSTER)
 def superseded(
-    call: Call,
+    call: Context,
     shard: Annotated[int | None, typer.Option("--shard", min=0, help="Only this shard.", autocompletion=complete_shard)] = None,
     limit: LimitOption = 100,
-) -> Answer:
+) -> Result:
     """List eventual writes that took no effect: which, why, and what won."""
     from kvapi.v1 import cluster_pb2, kv_pb2
 
@@ -144,15 +144,15 @@ def superseded(
     headers = ["written", "shard", "key", "operation", "revision", "reason", "superseded by"]
     title = f"{total} superseded since the shards were created"
     right, wide = "shard revision superseded by", "shard operation revision"
-    return Answer({"total": total, "writes": plain}, [Table(headers, rows, title, right=right, wide=wide, data="key")])
+    return Result({"total": total, "writes": plain}, [Table(headers, rows, title, right=right, wide=wide, data="key")])
 
 
 @command(app, "events", panel=CLUSTER)
 def events(
-    call: Call,
+    call: Context,
     node: Annotated[str, typer.Option("--node", help="Only of this node.", autocompletion=complete_node)] = "",
     limit: LimitOption = 100,
-) -> Answer:
+) -> Result:
     """Show who changed state, when and why: the failure detectors' durable records."""
     from kvapi.v1 import cluster_pb2, message_pb2
 
@@ -161,10 +161,13 @@ def events(
         answers = admin.every(lambda stub, timeout_s: stub.Events.future(request, timeout=timeout_s))
     check_name("node", node, [member.name for member in answers])
     for member, answer in answers.items():
-        if isinstance(answer, Failure):
+        if isinstance(answer, CliError):
             note(f"without {member.name}'s own record: {answer.message}")
     seen = [
-        (event, member.name) for member, answer in answers.items() if not isinstance(answer, Failure) for event in answer.events
+        (event, member.name)
+        for member, answer in answers.items()
+        if not isinstance(answer, CliError)
+        for event in answer.events
     ]
     seen = sorted(seen, key=lambda row: -row[0].at_ms)[:limit]
     plain = [{"observer": observer, "time": time_text(event.at_ms), **as_plain(event)} for event, observer in seen]
@@ -177,4 +180,4 @@ def events(
         for event, observer in seen
     ]
     headers = ["when", "node", "from", "to", "seen by", "incarnation", "why"]
-    return Answer({"events": plain}, [Table(headers, rows, right="incarnation", wide="from incarnation")])
+    return Result({"events": plain}, [Table(headers, rows, right="incarnation", wide="from incarnation")])

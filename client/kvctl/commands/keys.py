@@ -14,12 +14,12 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.atomic_write import replaced
-from kvctl.cli.errors import ExitCode, Failure, usage
+from kvctl.atomic_write import atomic_write
+from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.format import count_text, duration_text, hlc_time, size_text
 from kvctl.cli.format_kv import item_json, items_json, served_json, served_text
-from kvctl.cli.options import KEYS, Answers, Call, ReadConsistency, WriteConsistency, app, command
-from kvctl.cli.output import Answer, Note, Part, as_it_is, note
+from kvctl.cli.options import KEYS, Answers, Context, ReadConsistency, WriteConsistency, app, command
+from kvctl.cli.output import Notice, Part, Result, as_it_is, note
 from kvctl.cli.progress import pace
 from kvctl.cli.stdio import read_input
 from kvctl.cli.table import Table
@@ -71,15 +71,15 @@ def _session(client: Client, path: Path | None) -> Iterator[Client | Session]:
         return
     session = client.session(path.read_bytes() if path.exists() else b"")
     yield session
-    with replaced(path) as file:
+    with atomic_write(path) as file:
         file.write(session.token)
 
 
-def _value(call: Call, text: str) -> bytes:
+def _value(call: Context, text: str) -> bytes:
     return read_input() if text == "-" else call.encoding.decode(text, "VALUE")
 
 
-def _written(call: Call, key: bytes, result: Any, **more: Any) -> Answer:
+def _written(call: Context, key: bytes, result: Any, **more: Any) -> Result:
     """The outcome of a put, a delete or an increment."""
     if result.operation_id:
         text = f"accepted  operation {result.operation_id}  acks {result.acks}"
@@ -97,12 +97,12 @@ def _written(call: Call, key: bytes, result: Any, **more: Any) -> Answer:
         "acks": result.acks,
         "served": served_json(result.served),
     }
-    return Answer(data, [text, Note(served_text(result.served), aside=True)])
+    return Result(data, [text, Notice(served_text(result.served), aside=True)])
 
 
 @command(app, "put", "set", takes_bytes=True, panel=KEYS)
 def put(
-    call: Call,
+    call: Context,
     key: KeyArgument,
     value: ValueArgument,
     ttl: TtlOption = None,
@@ -111,7 +111,7 @@ def put(
     acks: AcksOption = None,
     if_revision: RevisionOption = None,
     session: SessionOption = None,
-) -> Answer:
+) -> Result:
     """Write a key."""
     name, data = call.encoding.decode(key, "KEY"), _value(call, value)
     with open_client(call) as client, _session(client, session) as target:
@@ -123,13 +123,13 @@ def put(
 
 @command(app, "get", takes_bytes=True, panel=KEYS)
 def get(
-    call: Call,
+    call: Context,
     key: KeyArgument,
     consistency: ReadLevel = ReadConsistency.STRONG,
     max_staleness: StalenessOption = None,
     session: SessionOption = None,
     raw: Annotated[bool, typer.Option("--raw", "-r", help="The value's bytes and nothing else, no newline either.")] = False,
-) -> Answer:
+) -> Result:
     """Read a key: its value on standard output. Exit code 1 if it does not exist."""
     name = call.encoding.decode(key, "KEY")
     with open_client(call) as client, _session(client, session) as target:
@@ -138,20 +138,20 @@ def get(
     key_json, served_data = call.encoding.json_field("key", name), served_json(answer.served)
     if found is None:
         if call.as_json:
-            return Answer({**key_json, "found": False, "served": served_data}, exit_code=ExitCode.NOT_FOUND)
-        raise Failure(ExitCode.NOT_FOUND, "NOT_FOUND", f"key '{call.encoding.encode(name)}' does not exist ({served})")
+            return Result({**key_json, "found": False, "served": served_data}, exit_code=ExitCode.NOT_FOUND)
+        raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"key '{call.encoding.encode(name)}' does not exist ({served})")
     tentative = "TENTATIVE: may still be superseded; " if found.tentative else ""
     left = "" if found.ttl is None else f", {duration_text(found.ttl)} left" + f" of lease {found.lease}" * bool(found.lease)
     remark = f"{tentative}revision {found.revision}, version {found.version}{left}; {served}"
-    return Answer(
+    return Result(
         {**key_json, "found": True, **item_json(call, name, found), "served": served_data},
-        [found.value if raw else call.encoding.alone(found.value), Note(remark, aside=True)],
+        [found.value if raw else call.encoding.alone(found.value), Notice(remark, aside=True)],
     )
 
 
 @command(app, "del", "delete", "rm", takes_bytes=True, panel=KEYS)
 def delete(
-    call: Call,
+    call: Context,
     key: Annotated[str, typer.Argument(metavar="[KEY]", help="The key; or give --prefix.", show_default=False)] = "",
     prefix: Annotated[str | None, typer.Option("--prefix", help="Delete all keys that begin with it.")] = None,
     yes: Annotated[bool, typer.Option("--yes", "-y", help="With --prefix: do not ask. Scripts need it.")] = False,
@@ -159,7 +159,7 @@ def delete(
     acks: AcksOption = None,
     if_revision: RevisionOption = None,
     session: SessionOption = None,
-) -> Answer:
+) -> Result:
     """Delete a key, or all keys with a prefix. Deleting a key that does not exist succeeds.
 
     With --prefix it first shows which keys would go, and asks. --timeout is for each request then.
@@ -176,7 +176,7 @@ def delete(
     return _written(call, name, result, found=result.found)
 
 
-def _delete_all(call: Call, prefix: bytes, yes: bool) -> Answer:
+def _delete_all(call: Context, prefix: bytes, yes: bool) -> Result:
     """Delete all keys with a prefix, if that is what the caller means."""
     if yes and not prefix:
         raise usage("--prefix is empty, which means every key, and --yes would not ask", "say it at a terminal, without --yes")
@@ -189,23 +189,23 @@ def _delete_all(call: Call, prefix: bytes, yes: bool) -> Answer:
                 raise usage(f"this would delete {which}", "nothing was deleted; to do it: --yes")
             note(which)
             if not typer.confirm("Delete them?", err=True):
-                return Answer({**plain, "deleted": 0}, ["nothing was deleted"])
+                return Result({**plain, "deleted": 0}, ["nothing was deleted"])
         with pace("Deleting", "key", call.as_json) as done:
             for deleted in delete_all(client, prefix):
                 done.reach(deleted, count)
-    return Answer({**plain, "deleted": done.number}, [f"deleted  {done}" if done.number else "there were none"])
+    return Result({**plain, "deleted": done.number}, [f"deleted  {done}" if done.number else "there were none"])
 
 
 @command(app, "cas", takes_bytes=True, panel=KEYS)
 def cas(
-    call: Call,
+    call: Context,
     key: KeyArgument,
     value: ValueArgument,
     if_revision: RevisionOption = None,
     absent: Annotated[bool, typer.Option("--absent", help="Only if the key does not exist.")] = False,
     ttl: TtlOption = None,
     keep_ttl: KeepTtlOption = None,
-) -> Answer:
+) -> Result:
     """Compare and set: write a key only if its revision is the expected one. Exit code 3 if it is not."""
     if absent is (if_revision is not None):
         raise usage("give exactly one of --if-revision and --absent", "kvctl get KEY -o json shows the revision")
@@ -213,7 +213,7 @@ def cas(
     try:
         with open_client(call) as client:
             result = client.put(name, data, ttl=ttl, keep_ttl=keep_ttl, if_revision=0 if absent else if_revision)
-    except Failure as failure:
+    except CliError as failure:
         if absent and failure.reason == "COMPARE_FAILED":
             revision = failure.metadata.get("revision", "unknown")
             failure.message = f"key '{call.encoding.encode(name)}' already exists (revision {revision})"
@@ -224,7 +224,7 @@ def cas(
 
 @command(app, "incr", "increment", takes_bytes=True, panel=KEYS)
 def incr(
-    call: Call,
+    call: Context,
     key: KeyArgument,
     by: Annotated[int, typer.Argument(metavar="[BY]", help="What to add; -1 takes one away.", show_default=False)] = 1,
     low: Annotated[int | None, typer.Option("--min", help="Add only if the sum is not below this.")] = None,
@@ -233,7 +233,7 @@ def incr(
     keep_ttl: KeepTtlOption = None,
     consistency: WriteLevel = WriteConsistency.STRONG,
     acks: AcksOption = None,
-) -> Answer:
+) -> Result:
     """Add 1, or BY, to the number that a key holds, and print the sum. A key that does not exist counts as 0.
 
     Exit code 3 if a bound is in the way: nothing is added then. A key that expires already keeps its time.
@@ -248,7 +248,7 @@ def incr(
     return _written(call, name, result, number=result.value)
 
 
-def _out_of_bounds(key: str, number: int, by: int, low: int | None, high: int | None) -> Failure:
+def _out_of_bounds(key: str, number: int, by: int, low: int | None, high: int | None) -> CliError:
     """Nothing was added; which bound was in the way."""
     limit, hint = "beyond the numbers that a key can hold", "they go from -2^63 to 2^63 - 1"
     if low is not None and number + by < low:
@@ -256,12 +256,12 @@ def _out_of_bounds(key: str, number: int, by: int, low: int | None, high: int | 
     elif high is not None and number + by > high:
         limit, hint = f"above {high}", "add less, or give another --max"
     message = f"{key} holds {number}; with {by:+} it would be {limit}, so nothing was added"
-    return Failure(ExitCode.COMPARE_FAILED, "COMPARE_FAILED", message, hint, {"number": str(number)})
+    return CliError(ExitCode.COMPARE_FAILED, "COMPARE_FAILED", message, hint, {"number": str(number)})
 
 
 @command(app, "range", "ls", takes_bytes=True, panel=KEYS)
 def range_(
-    call: Call,
+    call: Context,
     prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin with it.")] = "",
     start: Annotated[str, typer.Option("--start", help="First key, inclusive.")] = "",
     end: Annotated[str, typer.Option("--end", help="Last key, exclusive.")] = "",
@@ -273,7 +273,7 @@ def range_(
     keys_only: Annotated[bool, typer.Option("--keys-only", "-k", help="Without the values.")] = False,
     count: Annotated[bool, typer.Option("--count", help="Only their number.")] = False,
     page: Annotated[str, typer.Option("--page", metavar="TOKEN", help="Continue after the previous page.")] = "",
-) -> Answer:
+) -> Result:
     """Read keys in byte order: those with a prefix, or between two keys."""
     decode = call.encoding.decode
     where: dict[str, Any] = {
@@ -286,7 +286,7 @@ def range_(
     with open_client(call) as client:
         if count:
             number = client.count(**where)
-            return Answer({"count": number}, [str(number)])
+            return Result({"count": number}, [str(number)])
         token = _page_token(page)
         items: list[KeyValue] = []
         while True:
@@ -306,7 +306,7 @@ def _page_token(text: str) -> bytes:
         raise usage(f"--page {text!r} is not a page token", "copy it from the previous page unchanged") from None
 
 
-def _range_answer(call: Call, items: list[KeyValue], token: bytes, keys_only: bool) -> Answer:
+def _range_answer(call: Context, items: list[KeyValue], token: bytes, keys_only: bool) -> Result:
     encode = call.encoding.encode
     parts: list[Part]
     if keys_only:
@@ -322,13 +322,13 @@ def _range_answer(call: Call, items: list[KeyValue], token: bytes, keys_only: bo
         headers = ["key", "value", "revision", "version", "", "size", "written"]
         parts = [Table(headers, rows, right="revision version size", wide="size written", data="key value")]
     if token:
-        parts.append(Note(f"there is more: --page {token.hex()} (or --all)"))
-    return Answer({"items": items_json(call, items, keys_only=keys_only), "next_page": token.hex()}, parts)
+        parts.append(Notice(f"there is more: --page {token.hex()} (or --all)"))
+    return Result({"items": items_json(call, items, keys_only=keys_only), "next_page": token.hex()}, parts)
 
 
 @command(app, "operation", takes_bytes=True, panel=KEYS)
 def operation(
-    call: Call,
+    call: Context,
     operation_id: Annotated[str, typer.Argument(metavar="ID", help="The operation id that an eventual put or del returned.")],
     wait: Annotated[bool, typer.Option("--wait", "-w", help="Wait until the write is in the log, or the time is up.")] = False,
 ) -> Answers:
@@ -343,7 +343,7 @@ def operation(
             result = client.operation(operation_id)
     is_known = result.state is not OperationState.UNKNOWN
     if not is_known and not call.as_json:
-        raise Failure(ExitCode.NOT_FOUND, "NOT_FOUND", f"unknown operation {operation_id}")
+        raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"unknown operation {operation_id}")
     why = ""
     if result.state is OperationState.SUPERSEDED:
         winner = f"revision {result.superseded_by}" if result.superseded_by else "a write no longer known"
@@ -358,10 +358,10 @@ def operation(
         **call.encoding.json_field("key", result.key),
         "served": served_json(result.served),
     }
-    parts: list[Part] = [f"{result.state.name.lower()}{place}{why}", Note(served_text(result.served), aside=True)]
-    yield Answer(data, parts, ExitCode.OK if is_known else ExitCode.NOT_FOUND)
+    parts: list[Part] = [f"{result.state.name.lower()}{place}{why}", Notice(served_text(result.served), aside=True)]
+    yield Result(data, parts, ExitCode.OK if is_known else ExitCode.NOT_FOUND)
     if wait and result.state is OperationState.PENDING:
-        raise Failure(
+        raise CliError(
             ExitCode.UNAVAILABLE, "PENDING", f"operation {operation_id} still waits for its place in the log",
             "its shard has no leader, or cannot hear the node that took the write: see kvctl topology",
         )  # fmt: skip

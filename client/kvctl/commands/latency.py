@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from kvctl.cli.errors import ExitCode, Failure, check_name, usage
+from kvctl.cli.errors import CliError, ExitCode, check_name, usage
 from kvctl.cli.format import duration_text, time_text
-from kvctl.cli.options import CLUSTER, Answers, Call, app, command
-from kvctl.cli.output import Answer, Note, Part
+from kvctl.cli.options import CLUSTER, Answers, Context, app, command
+from kvctl.cli.output import Notice, Part, Result
 from kvctl.cli.refresh import INTERVAL_S, EveryOption
 from kvctl.cli.table import Table
 from kvctl.trace_sources import FilesArgument, Kept, opened
@@ -30,14 +30,14 @@ ABOUT_THE_SAME = 0.9
 
 @command(app, "latency", panel=CLUSTER)
 def latency(
-    call: Call,
+    call: Context,
     files: FilesArgument = None,
     operation: Annotated[str, typer.Option("--operation", metavar="NAME", help="put, get, txn, cluster, ...")] = "",
     stages: Annotated[bool, typer.Option("--stages/--no-stages", help="Also each stage, not only the whole.")] = True,
     kept: Annotated[Kept | None, typer.Option("--kept", help="Of files: requests that left spans because of that.")] = None,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh, with the figures of each interval.")] = False,
     every: EveryOption = None,
-) -> Answer | Answers:
+) -> Result | Answers:
     """Show how long requests take, by operation, consistency and stage: count, average, least, most, percentiles.
 
     From all nodes since their start, or from files of traces.
@@ -56,9 +56,9 @@ def latency(
     if kept and not files:
         raise usage("--kept is for files of traces: nodes count all requests")
 
-    def answer(snapshot: Snapshot, *, refreshes: bool = False) -> Answer:
+    def answer(snapshot: Snapshot, *, refreshes: bool = False) -> Result:
         rows = wanted(snapshot.rows())
-        return Answer(_json(snapshot, rows), _parts(_title(snapshot), rows), refreshes=refreshes)
+        return Result(_json(snapshot, rows), _parts(_title(snapshot), rows), refreshes=refreshes)
 
     if files:
         return _of_files(call, [Path(file) for file in files], kept or "", wanted)
@@ -76,7 +76,7 @@ def _is_of(name: str, operation: str) -> bool:
     return name.lower() == operation.lower() or name.lower().startswith((f"{operation.lower()}.", f"{operation.lower()}/"))
 
 
-def _of_files(call: Call, paths: list[Path], kept: str, wanted: Any) -> Answer:
+def _of_files(call: Context, paths: list[Path], kept: str, wanted: Any) -> Result:
     from kvctl.traces.latency import latency_of_traces
 
     with opened(call, paths) as store:
@@ -86,22 +86,22 @@ def _of_files(call: Call, paths: list[Path], kept: str, wanted: Any) -> Answer:
     parts = _parts(f"{total:,} requests", rows)
     if unsampled and not kept:
         why = "were kept because they were slow, failed or superseded: percentiles lean to them"
-        parts.append(Note(f"{unsampled:,} of {total:,} {why}; without them: --kept sampled"))
-    return Answer({"requests": total, "unsampled": unsampled, "series": [_row_json(row) for row in rows]}, parts)
+        parts.append(Notice(f"{unsampled:,} of {total:,} {why}; without them: --kept sampled"))
+    return Result({"requests": total, "unsampled": unsampled, "series": [_row_json(row) for row in rows]}, parts)
 
 
-def _ask(call: Call) -> Snapshot:
+def _ask(call: Context) -> Snapshot:
     from kvctl.traces.latency import read_latency
 
     with call.admin() as admin:
         snapshot = read_latency(admin)
     if not snapshot.nodes:
         why = "; ".join(snapshot.silent.values())
-        raise Failure(ExitCode.UNAVAILABLE, "UNAVAILABLE", "no node tells its latency", why)
+        raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "no node tells its latency", why)
     return snapshot
 
 
-def _intervals(call: Call, every_s: float) -> Iterator[Snapshot]:
+def _intervals(call: Context, every_s: float) -> Iterator[Snapshot]:
     """What nodes counted in each interval, without end. While no node answers, nothing was counted."""
     from kvctl.traces.latency import Snapshot
 
@@ -110,7 +110,7 @@ def _intervals(call: Call, every_s: float) -> Iterator[Snapshot]:
         time.sleep(every_s)
         try:
             now = _ask(call)
-        except Failure as failure:
+        except CliError as failure:
             if failure.is_denial:
                 raise
             yield Snapshot(silent=dict.fromkeys(earlier.nodes, failure.message))

@@ -7,10 +7,10 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.format import duration_text
-from kvctl.cli.options import KEYS, Call, OperationTimeout, app, command
-from kvctl.cli.output import Answer, Note, Part
+from kvctl.cli.options import KEYS, Context, OperationTimeout, app, command
+from kvctl.cli.output import Notice, Part, Result
 from kvctl.cli.table import Table
 from kvctl.remote.store import open_client
 
@@ -22,8 +22,8 @@ app.add_typer(group, name="lease", rich_help_panel=KEYS)
 
 @command(group, "list", "ls", takes_bytes=True, timeout=OperationTimeout)
 def list_(
-    call: Call, limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Show at most this many.")] = 100
-) -> Answer:
+    call: Context, limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Show at most this many.")] = 100
+) -> Result:
     """Show the leases that live, with what is left of their time, and their first keys."""
     with open_client(call) as client:
         found = list(islice(client.leases(), limit + 1))
@@ -35,17 +35,19 @@ def list_(
         rows.append([str(one.id), duration_text(one.ttl), duration_text(one.left), shown])
     parts: list[Part] = [Table(["lease", "ttl", "left", "keys"], rows, right="ttl left", data="keys") if rows else "no leases"]
     if len(found) > limit:
-        parts.append(Note("there are more: give a greater --limit; kvctl stats counts them"))
-    return Answer({"leases": data, "more": len(found) > limit}, parts)
+        parts.append(Notice("there are more: give a greater --limit; kvctl stats counts them"))
+    return Result({"leases": data, "more": len(found) > limit}, parts)
 
 
 @command(group, "revoke")
-def revoke(call: Call, lease: Annotated[int, typer.Argument(metavar="LEASE", help="As kvctl lease list shows it.")]) -> Answer:
+def revoke(
+    call: Context, lease: Annotated[int, typer.Argument(metavar="LEASE", help="As kvctl lease list shows it.")]
+) -> Result:
     """End a lease, and delete its keys. Exit code 1 if it had ended.
 
     Its holder hears of it only with its next renewal: until then a lock may have two holders. End the process first.
     """
     with open_client(call) as client:
         if not client.revoke(lease):
-            raise Failure(ExitCode.NOT_FOUND, "NOT_FOUND", f"lease {lease} has ended, or never was", "see kvctl lease list")
-    return Answer({"lease": str(lease), "revoked": True}, ["revoked"])
+            raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"lease {lease} has ended, or never was", "see kvctl lease list")
+    return Result({"lease": str(lease), "revoked": True}, ["revoked"])

@@ -10,9 +10,9 @@ from typing import Annotated
 
 import typer
 
-from kvctl.cli.errors import ExitCode, Failure, by_reason
-from kvctl.cli.options import KEYS, Call, OperationTimeout, app, command
-from kvctl.cli.output import Answer, note
+from kvctl.cli.errors import CliError, ExitCode, by_reason
+from kvctl.cli.options import KEYS, Context, OperationTimeout, app, command
+from kvctl.cli.output import Result, note
 from kvctl.remote.store import open_client
 
 GRACE_S = 2.0
@@ -21,7 +21,7 @@ GRACE_S = 2.0
 
 @command(app, "lock", panel=KEYS, timeout=OperationTimeout)
 def lock(
-    call: Call,
+    call: Context,
     name: Annotated[str, typer.Argument(metavar="NAME", help="The lock.")],
     words: Annotated[list[str], typer.Argument(metavar="-- COMMAND...", help="What is run, with its arguments.")],
     ttl: Annotated[float, typer.Option("--ttl", min=5, metavar="SECONDS", help="Lost when not renewed for so long.")] = 15,
@@ -29,7 +29,7 @@ def lock(
         float | None, typer.Option("--wait", "-w", min=0, metavar="SECONDS", help="Give up then; 0: at once (default: never).")
     ] = None,
     limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="So many may hold it at once.")] = 1,
-) -> Answer:
+) -> Result:
     """Run a command under a lock, and answer its exit code. It finds the fencing token in KVCTL_LOCK_TOKEN.
 
     Exit code 75 if the lock was not free in time. If it is lost, the command and its children are ended: exit code 76.
@@ -39,10 +39,10 @@ def lock(
 
     path = shutil.which(words[0])
     if path is None and os.sep in words[0] and os.path.exists(words[0]):
-        raise Failure(ExitCode.NOT_EXECUTABLE, "NOT_EXECUTABLE", f"{words[0]!r} is not an executable file", "check its mode")
+        raise CliError(ExitCode.NOT_EXECUTABLE, "NOT_EXECUTABLE", f"{words[0]!r} is not an executable file", "check its mode")
     if path is None:
         hint = "for a line of the shell: kvctl lock NAME -- sh -c '...'"
-        raise Failure(ExitCode.COMMAND_NOT_FOUND, "COMMAND_NOT_FOUND", f"the program {words[0]!r} was not found", hint)
+        raise CliError(ExitCode.COMMAND_NOT_FOUND, "COMMAND_NOT_FOUND", f"the program {words[0]!r} was not found", hint)
     program = inherited(path, words)
     if credentials := os.environb.get(b"KVCLIENT_CREDENTIALS"):  # --credentials also applies to the command.
         program.environment[b"KVCLIENT_CREDENTIALS"] = credentials

@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvctl.cli.completion import complete_node
-from kvctl.cli.errors import ExitCode, Failure, usage
+from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.cli.format import as_plain, enum_name, size_text
-from kvctl.cli.options import CLUSTER, Answers, Call, app, command, parse_endpoints
-from kvctl.cli.output import Answer, Note, spinner
+from kvctl.cli.options import CLUSTER, Answers, Context, app, command, parse_endpoints
+from kvctl.cli.output import Notice, Result, spinner
 from kvctl.cli.table import Table
 from kvctl.node_config import config_of
 
@@ -36,7 +36,7 @@ group = typer.Typer(no_args_is_help=True, help="Take nodes in, replace them, and
 app.add_typer(group, name="node", rich_help_panel=CLUSTER)
 
 
-def _nodes(call: Call) -> cluster_pb2.NodesResponse:
+def _nodes(call: Context) -> cluster_pb2.NodesResponse:
     """As the leader of shard 0 knows it, or any node if that one does not answer."""
     from kvapi.v1 import cluster_pb2
 
@@ -53,7 +53,7 @@ def _numbers(shards: list[int]) -> str:
     return ",".join(map(str, shards)) or "-"
 
 
-def _table(answer: cluster_pb2.NodesResponse) -> Answer:
+def _table(answer: cluster_pb2.NodesResponse) -> Result:
     from kvapi.v1 import message_pb2
 
     rows = []
@@ -71,22 +71,24 @@ def _table(answer: cluster_pb2.NodesResponse) -> Answer:
     title = f"Epoch {answer.epoch}, {answer.copies} copies wanted"
     under_way = f"{answer.moving} shards are moving" if answer.moving > 1 else "one shard is moving"
     title += f", {under_way}" if answer.moving else ", nothing moves"
-    notes = [Note(answer.waits_for)] if answer.waits_for else []
+    notes = [Notice(answer.waits_for)] if answer.waits_for else []
     if answer.level < answer.level_max:
-        notes.append(Note("an upgrade is not finished: once all nodes run the new release for good, kvctl node finish-upgrade"))
+        notes.append(
+            Notice("an upgrade is not finished: once all nodes run the new release for good, kvctl node finish-upgrade")
+        )
     wide = "" if any(node.zone for node in answer.nodes) else "zone"
-    return Answer(as_plain(answer), [Table(headers, rows, title, wide=wide), *notes])
+    return Result(as_plain(answer), [Table(headers, rows, title, wide=wide), *notes])
 
 
 @command(group, "list")
-def list_nodes(call: Call) -> Answer:
+def list_nodes(call: Context) -> Result:
     """Show the nodes: what each holds and leads, what moves, and what that waits for."""
     answer = _nodes(call)
     _fill_leads(call, answer)
     return _table(answer)
 
 
-def _fill_leads(call: Call, answer: cluster_pb2.NodesResponse) -> None:
+def _fill_leads(call: Context, answer: cluster_pb2.NodesResponse) -> None:
     """By each node's own word: nobody knows who leads a shard that he does not hold."""
     from kvapi.v1 import cluster_pb2, kv_pb2
 
@@ -97,17 +99,17 @@ def _fill_leads(call: Call, answer: cluster_pb2.NodesResponse) -> None:
     leads = {
         status.node.name: [shard.shard for shard in status.shards if shard.role == kv_pb2.ROLE_LEADER]
         for status in statuses.values()
-        if not isinstance(status, Failure)
+        if not isinstance(status, CliError)
     }
     for node in answer.nodes:
         node.leads[:] = leads.get(node.member.name, [])
 
 
-def _change(call: Call, request: cluster_pb2.ChangeMembersRequest, wait: bool, is_done: Callable[..., bool]) -> Answers:
+def _change(call: Context, request: cluster_pb2.ChangeMembersRequest, wait: bool, is_done: Callable[..., bool]) -> Answers:
     """Have it decided, then show how far it is."""
     with call.admin() as admin:
         _, answer = admin.any(lambda stub, timeout_s: stub.ChangeMembers(request, timeout=timeout_s))
-    yield Answer(as_plain(answer), [answer.decided, *map(Note, answer.warnings)])
+    yield Result(as_plain(answer), [answer.decided, *map(Notice, answer.warnings)])
     if not wait:
         return
     began, told = time.monotonic(), ""
@@ -118,14 +120,14 @@ def _change(call: Call, request: cluster_pb2.ChangeMembersRequest, wait: bool, i
             progress = "; ".join([*on_its_way, *leaving]) or now.waits_for
             if progress != told and not call.as_json:
                 told = progress
-                yield Answer(parts=[Note(f"{time.monotonic() - began:5.1f} s  {progress}")]) if progress else Answer(parts=[])
+                yield Result(parts=[Notice(f"{time.monotonic() - began:5.1f} s  {progress}")]) if progress else Result(parts=[])
             if call.timeout_given_s and time.monotonic() - began > call.timeout_given_s:
-                raise Failure(
+                raise CliError(
                     ExitCode.UNAVAILABLE, "DEADLINE_EXCEEDED", f"not done after {call.timeout_given_s:g} s: {progress}",
                     "it goes on by itself: kvctl node list",
                 )  # fmt: skip
             time.sleep(POLL_INTERVAL_S)
-    yield Answer(parts=[Note(f"done after {time.monotonic() - began:.1f} s")])
+    yield Result(parts=[Notice(f"done after {time.monotonic() - began:.1f} s")])
 
 
 def _is_settled(name: str) -> Callable[[cluster_pb2.NodesResponse], bool]:
@@ -151,7 +153,7 @@ def _is_replaced(name: str, by: str) -> Callable[[cluster_pb2.NodesResponse], bo
 
 @command(group, "add")
 def add(
-    call: Call,
+    call: Context,
     node: Annotated[str, typer.Argument(metavar="NODE=HOST:PORT", help="Its name, and where the others reach it.")],
     config: Annotated[Path | None, typer.Option("--config", help="Write the new node's configuration to this file.")] = None,
     wait: WaitOption = False,
@@ -186,7 +188,7 @@ def add(
 
 @command(group, "replace")
 def replace(
-    call: Call,
+    call: Context,
     node: NodeArgument,
     by: Annotated[str, typer.Option("--by", metavar="NODE", help="Another node, instead of one with the same name.")] = "",
     wait: WaitOption = False,
@@ -202,7 +204,7 @@ def replace(
 
 
 @command(group, "drain")
-def drain(call: Call, node: NodeArgument, copies: CopiesOption = 0, wait: WaitOption = False) -> Answers:
+def drain(call: Context, node: NodeArgument, copies: CopiesOption = 0, wait: WaitOption = False) -> Answers:
     """Move everything off a node that lives. It stays a member; `kvctl node add` gives it shards again."""
     from kvapi.v1 import cluster_pb2
 
@@ -211,7 +213,7 @@ def drain(call: Call, node: NodeArgument, copies: CopiesOption = 0, wait: WaitOp
 
 
 @command(group, "remove")
-def remove(call: Call, node: NodeArgument, copies: CopiesOption = 0, wait: WaitOption = False) -> Answers:
+def remove(call: Context, node: NodeArgument, copies: CopiesOption = 0, wait: WaitOption = False) -> Answers:
     """Move everything off a node, dead or alive, and forget it. One that lives stops by itself."""
     from kvapi.v1 import cluster_pb2
 
@@ -221,7 +223,7 @@ def remove(call: Call, node: NodeArgument, copies: CopiesOption = 0, wait: WaitO
 
 @command(group, "compact")
 def compact(
-    call: Call,
+    call: Context,
     node: Annotated[
         str, typer.Argument(metavar="[NODE]", help="The node's name. Default: all nodes.", autocompletion=complete_node)
     ] = "",
@@ -245,15 +247,15 @@ def compact(
                 if not progress.running:
                     sizes = {"before_bytes": progress.before_bytes, "after_bytes": status.store_size_bytes}
                     change = " to ".join(map(size_text, sizes.values()))
-                    yield Answer({"node": member.name, **sizes}, [f"{member.name}: compacted from {change}"])
+                    yield Result({"node": member.name, **sizes}, [f"{member.name}: compacted from {change}"])
                 elif not call.as_json and time.monotonic() >= shown_at + PROGRESS_INTERVAL_S:
                     shown_at = time.monotonic()
                     copied = f"{size_text(progress.copied_bytes)} of {size_text(progress.total_bytes)}"
-                    yield Answer(parts=[Note(f"{member.name}: copied {copied}")])
+                    yield Result(parts=[Notice(f"{member.name}: copied {copied}")])
 
 
 @command(group, "finish-upgrade")
-def finish_upgrade(call: Call) -> Answers:
+def finish_upgrade(call: Context) -> Answers:
     """Say that all nodes run the new release for good: they write what only it understands from now on.
 
     Until then each node can go back to the release before. Afterwards none can.
@@ -266,7 +268,7 @@ def finish_upgrade(call: Call) -> Answers:
 
 @command(group, "copies")
 def copies(
-    call: Call,
+    call: Context,
     count: Annotated[int, typer.Argument(min=1, max=7, metavar="COPIES", help="Copies of each shard.")],
     wait: WaitOption = False,
 ) -> Answers:

@@ -17,8 +17,8 @@ from kvctl.cli.completion import complete_daemon
 from kvctl.cli.errors import ExitCode
 from kvctl.cli.format import duration_text
 from kvctl.cli.format_status import failure_notes
-from kvctl.cli.options import PLAYGROUND, Answers, Call, Transport, app, command
-from kvctl.cli.output import Answer, Note, note, spinner
+from kvctl.cli.options import PLAYGROUND, Answers, Context, Transport, app, command
+from kvctl.cli.output import Notice, Result, note, spinner
 from kvctl.cli.table import Table
 from kvctl.playground.current import directory_of, forget_playground, remember_playground
 from kvctl.playground.logs import LogFile, in_order
@@ -39,7 +39,7 @@ LOG_LINES = 20
 LOG_POLL_INTERVAL_S = 0.2
 
 
-def open_playground(call: Call) -> Playground:
+def open_playground(call: Context) -> Playground:
     """The playground that the options mean. Raises PlaygroundError if there is none."""
     from kvctl.playground.cluster import Playground, PlaygroundError
 
@@ -73,7 +73,7 @@ app.add_typer(group, name="cluster", rich_help_panel=PLAYGROUND)
 
 @command(group, "up")
 def up(
-    call: Call,
+    call: Context,
     nodes: Annotated[int | None, typer.Option("--nodes", min=1, max=9, help="Number of nodes (default: 3).")] = None,
     base_port: Annotated[
         int | None, typer.Option("--base-port", min=1, max=65535, help="Node i listens on this + i - 1 (default: 7401).")
@@ -87,7 +87,7 @@ def up(
         list[str] | None,
         typer.Option("--set", metavar="SECTION.FIELD=VALUE", help="Configuration of all nodes; no VALUE takes it back."),
     ] = None,
-) -> Answer:
+) -> Result:
     """Start a cluster of daemons on this machine, and wait until it serves.
 
     On an existing directory it starts the same cluster again: same identity, same data.
@@ -125,7 +125,7 @@ def up(
     if (added or transport) and len(started) < len(playground.names):
         told.append("nodes that ran already take new settings at their next start: kvctl cluster restart")
     told.append(f"try: kvctl put greeting hello    stop it: kvctl cluster down --dir {shown(playground.directory)}")
-    return Answer(data, [",".join(playground.endpoints), *map(Note, told)])
+    return Result(data, [",".join(playground.endpoints), *map(Notice, told)])
 
 
 def shown(directory: Path) -> str:
@@ -134,7 +134,7 @@ def shown(directory: Path) -> str:
     return relative if len(relative) < len(str(directory)) else str(directory)
 
 
-def _each(call: Call, playground: Playground, names: Iterable[str], act: Callable[[str], tuple[str, float]]) -> Answers:
+def _each(call: Context, playground: Playground, names: Iterable[str], act: Callable[[str], tuple[str, float]]) -> Answers:
     """Do something to one node after another; each answers what it was, and the seconds. People are told as it happens."""
     names = list(dict.fromkeys(names))
     for name in names:
@@ -143,9 +143,9 @@ def _each(call: Call, playground: Playground, names: Iterable[str], act: Callabl
     for name in names:
         text, seconds = act(name)
         if not call.as_json:
-            yield Answer(parts=[text])
+            yield Result(parts=[text])
         done.append({**node_json(playground.node(name)), "seconds": round(seconds, 3)})
-    yield Answer(done[0] if len(names) == 1 else {"nodes": done})
+    yield Result(done[0] if len(names) == 1 else {"nodes": done})
 
 
 def _living(playground: Playground, names: list[str]) -> dict[str, bool]:
@@ -155,11 +155,11 @@ def _living(playground: Playground, names: list[str]) -> dict[str, bool]:
 
 @command(group, "add")
 def add(
-    call: Call,
+    call: Context,
     zone: Annotated[
         str | None, typer.Option("--zone", metavar="NAME", help="Where it stands (default: the zone with the fewest nodes).")
     ] = None,
-) -> Answer:
+) -> Result:
     """Start one more node, and take it in; shards move to it by themselves."""
     from kvapi.v1 import cluster_pb2
 
@@ -174,13 +174,13 @@ def add(
         playground.start(name, call.timeout_given_s or SERVE_TIMEOUT_S, is_invited=True)
     seconds = time.monotonic() - began
     told = f"{name} joined after {duration_text(seconds)}; watch its shards arrive: kvctl node list"
-    return Answer({**node_json(playground.node(name)), "seconds": round(seconds, 3)}, [name, Note(told)])
+    return Result({**node_json(playground.node(name)), "seconds": round(seconds, 3)}, [name, Notice(told)])
 
 
 @command(group, "remove")
 def remove(
-    call: Call, name: Annotated[str, typer.Argument(metavar="NAME", help="The node.", autocompletion=complete_daemon)]
-) -> Answer:
+    call: Context, name: Annotated[str, typer.Argument(metavar="NAME", help="The node.", autocompletion=complete_daemon)]
+) -> Result:
     """Move everything off a node, let the cluster forget it, and end it."""
     from kvapi.v1 import cluster_pb2
 
@@ -193,11 +193,11 @@ def remove(
         playground.wait_removed(name, call.timeout_given_s or REMOVE_TIMEOUT_S)
         playground.forget(name)
     seconds = time.monotonic() - began
-    return Answer({"name": name, "seconds": round(seconds, 3)}, [f"{name} is gone after {duration_text(seconds)}"])
+    return Result({"name": name, "seconds": round(seconds, 3)}, [f"{name} is gone after {duration_text(seconds)}"])
 
 
 @command(group, "start")
-def start(call: Call, names: NamesArgument) -> Answers:
+def start(call: Context, names: NamesArgument) -> Answers:
     """Start nodes, and wait until they answer."""
     playground = open_playground(call)
 
@@ -214,7 +214,7 @@ def start(call: Call, names: NamesArgument) -> Answers:
 
 
 @command(group, "stop")
-def stop(call: Call, names: NamesArgument) -> Answers:
+def stop(call: Context, names: NamesArgument) -> Answers:
     """Stop nodes gracefully, all at once: each hands its leaderships over (SIGTERM)."""
     from kvctl.playground.daemons import STOP_TIMEOUT_S
 
@@ -231,7 +231,7 @@ def stop(call: Call, names: NamesArgument) -> Answers:
 
 
 @command(group, "restart")
-def restart(call: Call, names: OptionalNamesArgument = None) -> Answers:
+def restart(call: Context, names: OptionalNamesArgument = None) -> Answers:
     """Restart nodes, one after the other: each hands its leaderships over, and answers before the next one's turn."""
     playground = open_playground(call)
     timeout_s = call.timeout_given_s or SERVE_TIMEOUT_S
@@ -251,7 +251,7 @@ def restart(call: Call, names: OptionalNamesArgument = None) -> Answers:
 
 
 @command(group, "kill")
-def kill(call: Call, names: NamesArgument) -> Answers:
+def kill(call: Context, names: NamesArgument) -> Answers:
     """End nodes at once, as a crash would (SIGKILL)."""
     playground = open_playground(call)
     living = _living(playground, names)
@@ -264,7 +264,7 @@ def kill(call: Call, names: NamesArgument) -> Answers:
 
 
 @command(group, "pause")
-def pause(call: Call, names: NamesArgument) -> Answers:
+def pause(call: Context, names: NamesArgument) -> Answers:
     """Freeze nodes: they keep their connections and say nothing (SIGSTOP)."""
     playground = open_playground(call)
 
@@ -276,7 +276,7 @@ def pause(call: Call, names: NamesArgument) -> Answers:
 
 
 @command(group, "resume")
-def resume(call: Call, names: NamesArgument) -> Answers:
+def resume(call: Context, names: NamesArgument) -> Answers:
     """Let frozen nodes go on (SIGCONT)."""
     playground = open_playground(call)
 
@@ -289,7 +289,7 @@ def resume(call: Call, names: NamesArgument) -> Answers:
 
 
 @command(group, "status")
-def status(call: Call) -> Answer:
+def status(call: Context) -> Result:
     """Show the playground's processes, and what the nodes say about themselves."""
     playground = open_playground(call)
     statuses = playground.status(min(call.timeout_s, 2.0))
@@ -302,7 +302,7 @@ def status(call: Call) -> Answer:
     }
     notes = failure_notes({one.node.name: one.failure for one in statuses})
     is_denied = any(one.failure and one.failure.is_denial for one in statuses)
-    return Answer(data, [processes_table(playground, statuses), *notes], ExitCode.REFUSED if is_denied else ExitCode.OK)
+    return Result(data, [processes_table(playground, statuses), *notes], ExitCode.REFUSED if is_denied else ExitCode.OK)
 
 
 def _status_json(one: NodeStatus) -> dict[str, Any]:
@@ -333,7 +333,9 @@ def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table
 
 
 @command(group, "down")
-def down(call: Call, purge: Annotated[bool, typer.Option("--purge", help="Also remove the data, for good.")] = False) -> Answer:
+def down(
+    call: Context, purge: Annotated[bool, typer.Option("--purge", help="Also remove the data, for good.")] = False
+) -> Result:
     """Stop all nodes. The data stay: `up` starts the same cluster again."""
     from kvctl.playground.daemons import STOP_TIMEOUT_S
 
@@ -345,12 +347,12 @@ def down(call: Call, purge: Annotated[bool, typer.Option("--purge", help="Also r
     longest = max(seconds.values(), default=0.0)
     rest = "removed" if purge else f"kept in {shown(playground.directory)}"
     data = {"directory": str(playground.directory), "purged": purge, "seconds": {k: round(v, 3) for k, v in seconds.items()}}
-    return Answer(data, [f"all nodes are down after {duration_text(longest)}; the data are {rest}"])
+    return Result(data, [f"all nodes are down after {duration_text(longest)}; the data are {rest}"])
 
 
 @command(group, "logs")
 def logs(
-    call: Call,
+    call: Context,
     names: OptionalNamesArgument = None,
     follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines, until Ctrl-C.")] = False,
     lines: Annotated[int, typer.Option("--lines", "-n", min=0, help="Show this many lines of each node first.")] = LOG_LINES,
@@ -358,7 +360,7 @@ def logs(
     """Show the nodes' logs: of all, or of those named. In a pipe, the lines are as they were written: JSON."""
     playground = open_playground(call)
     files = [LogFile(playground.node(name).log_path) for name in names or playground.names]
-    yield Answer(parts=in_order(line for file in files for line in file.last(lines)))
+    yield Result(parts=in_order(line for file in files for line in file.last(lines)))
     while follow:
         time.sleep(LOG_POLL_INTERVAL_S)
-        yield Answer(parts=in_order(line for file in files for line in file.more()))
+        yield Result(parts=in_order(line for file in files for line in file.more()))

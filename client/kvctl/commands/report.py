@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.cli.errors import Failure, usage
+from kvctl.cli.errors import CliError, usage
 from kvctl.cli.files import output_name, writing
 from kvctl.cli.format import size_text
-from kvctl.cli.options import CLUSTER, Call, app, command
-from kvctl.cli.output import Answer, note
+from kvctl.cli.options import CLUSTER, Context, app, command
+from kvctl.cli.output import Result, note
 from kvctl.trace_sources import notes
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ STDOUT = "-"
 
 @command(app, "report", panel=CLUSTER)
 def report(
-    call: Call,
+    call: Context,
     files: Annotated[
         list[Path] | None,
         typer.Argument(metavar="[FILE]...", help="Files of traces, or directories with such. Default: ask the cluster."),
@@ -42,7 +42,7 @@ def report(
             "--slowest", "-n", min=1, max=500, metavar="N", help="Draw the slowest N requests, and some of each kind."
         ),
     ] = 20,
-) -> Answer:
+) -> Result:
     """Make one HTML page: latency, stages over time, the slowest requests, availability, outcomes.
 
     It needs no network to be looked at. With files the cluster is asked, too, if --endpoints or --dir name it.
@@ -54,14 +54,14 @@ def report(
     found = _collect(call, files or [], slowest)
     content = page(found).encode("utf-8", "backslashreplace")
     if output_name(output) == STDOUT:
-        return Answer(parts=[content])
+        return Result(parts=[content])
     with writing(output) as target:
         target.write(content)
     data = {"file": output, "size_bytes": len(content), "requests": found.sources.requests}
-    return Answer(data, [f"{output}: {size_text(len(content))}"])
+    return Result(data, [f"{output}: {size_text(len(content))}"])
 
 
-def _collect(call: Call, files: list[Path], limit: int) -> Report:
+def _collect(call: Context, files: list[Path], limit: int) -> Report:
     """All that can be known; what is missing is told on standard error, and in the page."""
     from kvctl.report.fetch import Live, ask
     from kvctl.report.gather import make
@@ -82,7 +82,7 @@ def _collect(call: Call, files: list[Path], limit: int) -> Report:
                 live = ask(sources.asked, call.timeout_given_s or TIMEOUT_S, store)
                 sources.silent = live.silent
                 sources.denied = live.denied
-            except Failure as failure:
+            except CliError as failure:
                 if not files:
                     raise
                 (sources.denied if failure.is_denial else sources.silent)["the cluster"] = failure.message

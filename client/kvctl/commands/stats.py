@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvctl.cli.completion import complete_node
-from kvctl.cli.errors import ExitCode, Failure, check_name, printable
+from kvctl.cli.errors import CliError, ExitCode, check_name, printable
 from kvctl.cli.format import duration_text, size_text
-from kvctl.cli.options import CLUSTER, Call, app, command
-from kvctl.cli.output import Answer, as_it_is
+from kvctl.cli.options import CLUSTER, Context, app, command
+from kvctl.cli.output import Result, as_it_is
 from kvctl.cli.table import Table
 
 if TYPE_CHECKING:
@@ -35,15 +35,15 @@ Show = Callable[["NodeStats", float], str]
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class NodeSample:
     """What one node tells, or will: both questions are asked at once."""
 
     stats: Any
     latency: Any
 
-    def result(self) -> Told:
+    def result(self) -> NodeSample:
         """The answers, when they are there."""
-        return Told(self.stats.result(), self.latency.result())
+        return NodeSample(self.stats.result(), self.latency.result())
 
     def read(self) -> NodeStats:
         """Raises ValueError for metrics that cannot be read."""
@@ -52,22 +52,22 @@ class Told:
         return NodeStats(self.stats, self.latency)
 
 
-Nodes = Mapping["Member", Told | Failure]
+Nodes = Mapping["Member", NodeSample | CliError]
 """By a node's name and address."""
 
 
 @command(app, "stats", panel=CLUSTER)
 def stats(
-    call: Call,
+    call: Context,
     node: Annotated[str, typer.Option("--node", metavar="NAME", help="Only this node.", autocompletion=complete_node)] = "",
     over: Annotated[
         float, typer.Option("--over", min=0, max=OVER_MAX_S, metavar="SECONDS", help="Only of the next SECONDS.")
     ] = 0.0,
     raw: Annotated[bool, typer.Option("--raw", help="One node's metrics as Prometheus gets them.")] = False,
-) -> Answer:
+) -> Result:
     """Show the most important metrics of every node: since its start, or of the next seconds."""
     if raw:
-        return Answer(parts=[as_it_is(printable(_text_of_one(call, node), keep="\n").removesuffix("\n"))])
+        return Result(parts=[as_it_is(printable(_text_of_one(call, node), keep="\n").removesuffix("\n"))])
     before: Nodes = {}
     answers = _ask(call, node)
     if over:
@@ -76,15 +76,15 @@ def stats(
         answers = _ask(call, node)
     found = {where: _parsed(answer, before.get(where)) for where, answer in answers.items()}
     data = {"nodes": [node_json(*where, answer) for where, answer in found.items()]}
-    return Answer(data, [stats_table({name: answer for (name, _), answer in found.items()}, over)])
+    return Result(data, [stats_table({name: answer for (name, _), answer in found.items()}, over)])
 
 
-def _ask(call: Call, node: str) -> Nodes:
+def _ask(call: Context, node: str) -> Nodes:
     from kvapi.v1 import observability_pb2
 
-    def ask(stub: cluster_pb2_grpc.ClusterStub, timeout_s: float) -> Told:
+    def ask(stub: cluster_pb2_grpc.ClusterStub, timeout_s: float) -> NodeSample:
         stats = stub.Stats.future(observability_pb2.StatsRequest(), timeout=timeout_s)
-        return Told(stats, stub.Latency.future(observability_pb2.LatencyRequest(), timeout=timeout_s))
+        return NodeSample(stats, stub.Latency.future(observability_pb2.LatencyRequest(), timeout=timeout_s))
 
     with call.admin() as admin:
         _, known = admin.members()
@@ -92,13 +92,13 @@ def _ask(call: Call, node: str) -> Nodes:
         return admin.every(ask, [member for member in known.members if node in ("", member.name)])
 
 
-def _text_of_one(call: Call, node: str) -> str:
+def _text_of_one(call: Context, node: str) -> str:
     """Of the node, or of the first one that answers."""
     from kvapi.v1 import observability_pb2
 
     if node:
         (answer,) = _ask(call, node).values()
-        if isinstance(answer, Failure):
+        if isinstance(answer, CliError):
             raise answer
         return str(answer.stats.metrics)
     request = observability_pb2.StatsRequest()
@@ -106,25 +106,25 @@ def _text_of_one(call: Call, node: str) -> str:
         return admin.any(lambda stub, timeout_s: stub.Stats(request, timeout=timeout_s))[1].metrics
 
 
-def _parsed(answer: Told | Failure, before: Told | Failure | None) -> NodeStats | Failure:
-    if isinstance(answer, Failure):
+def _parsed(answer: NodeSample | CliError, before: NodeSample | CliError | None) -> NodeStats | CliError:
+    if isinstance(answer, CliError):
         return answer
     try:
-        return answer.read().since(before.read() if isinstance(before, Told) else None)
+        return answer.read().since(before.read() if isinstance(before, NodeSample) else None)
     except ValueError as error:
-        return Failure(
+        return CliError(
             ExitCode.INTERNAL, "INTERNAL", f"its metrics cannot be read: {error}", "are kvctl and the node of one release?"
         )
 
 
-def node_json(name: str, address: str, answer: NodeStats | Failure) -> dict[str, Any]:
+def node_json(name: str, address: str, answer: NodeStats | CliError) -> dict[str, Any]:
     """One node's metrics for programs."""
-    if isinstance(answer, Failure):
+    if isinstance(answer, CliError):
         return {"name": name, "address": address, "answers": False, "error": answer.message}
     return {"name": name, "address": address, "answers": True, "metrics": answer.plain()}
 
 
-def stats_table(nodes: Mapping[str, NodeStats | Failure], over: float = 0.0) -> Table:
+def stats_table(nodes: Mapping[str, NodeStats | CliError], over: float = 0.0) -> Table:
     """A row a metric, a column a node."""
     rows = [
         [title, *(_cell(show, answer, over, first=number == 0) for answer in nodes.values())]
@@ -135,8 +135,8 @@ def stats_table(nodes: Mapping[str, NodeStats | Failure], over: float = 0.0) -> 
     return Table(headers, rows, title, right=" ".join(nodes), names=" ".join(nodes))
 
 
-def _cell(show: Show, answer: NodeStats | Failure, over: float, *, first: bool) -> str:
-    if isinstance(answer, Failure):
+def _cell(show: Show, answer: NodeStats | CliError, over: float, *, first: bool) -> str:
+    if isinstance(answer, CliError):
         return answer.label if first else ""
     return show(answer, over)
 

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvctl.cli.errors import Failure
+from kvctl.cli.errors import CliError
 from kvctl.cli.format import duration_text, enum_name, size_text
 from kvctl.cli.format_status import failure_notes, leads_text, state_text, status_json, used_text
-from kvctl.cli.options import CLUSTER, Answers, Call, app, command
-from kvctl.cli.output import Answer, Part
+from kvctl.cli.options import CLUSTER, Answers, Context, app, command
+from kvctl.cli.output import Part, Result
 from kvctl.cli.refresh import EveryOption, watched
 from kvctl.cli.table import Table
 
@@ -22,29 +22,29 @@ if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
     from kvctl.remote.admin import Member
 
-    Nodes = Mapping[Member, cluster_pb2.StatusResponse | Failure]
+    Nodes = Mapping[Member, cluster_pb2.StatusResponse | CliError]
     """What each node says about itself, by its name and address."""
 
 
 @command(app, "status", panel=CLUSTER)
 def status(
-    call: Call,
+    call: Context,
     shards: Annotated[bool, typer.Option("--shards", "-s", help="Also each node's part in each shard.")] = False,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh, until Ctrl-C.")] = False,
     every: EveryOption = None,
-) -> Answer | Answers:
+) -> Result | Answers:
     """Show every node: state, leads, memory, space. Nodes that do not answer are shown as such."""
 
-    def look() -> Answer:
+    def look() -> Result:
         nodes = ask(call)
         data = {"nodes": [status_json(*where, answer) for where, answer in nodes.items()]}
         parts: list[Part] = [nodes_table(nodes), *failure_notes({member.name: answer for member, answer in nodes.items()})]
-        return Answer(data, [*parts, "", shards_table(nodes)] if shards else parts)
+        return Result(data, [*parts, "", shards_table(nodes)] if shards else parts)
 
     return watched(look, every) if watch or every else look()
 
 
-def ask(call: Call) -> Nodes:
+def ask(call: Context) -> Nodes:
     """Every member's status, or why there is none."""
     from kvapi.v1 import cluster_pb2
 
@@ -56,7 +56,7 @@ def nodes_table(nodes: Nodes) -> Table:
     """One row a node."""
     rows: list[list[object]] = []
     for (name, address), answer in nodes.items():
-        if isinstance(answer, Failure):
+        if isinstance(answer, CliError):
             rows.append([name, address, answer.label, *[""] * 11])
             continue
         sizes = (answer.free_bytes, answer.log_size_bytes, answer.store_size_bytes)
@@ -79,7 +79,7 @@ def shards_table(nodes: Nodes) -> Table:
     from kvapi.v1 import kv_pb2
 
     rows: list[list[object]] = []
-    answers = [answer for answer in nodes.values() if not isinstance(answer, Failure)]
+    answers = [answer for answer in nodes.values() if not isinstance(answer, CliError)]
     for shard, node in sorted(
         ((shard, answer.node.name) for answer in answers for shard in answer.shards), key=lambda row: (row[0].shard, row[1])
     ):

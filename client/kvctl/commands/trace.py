@@ -12,8 +12,8 @@ import typer
 
 from kvctl.cli.completion import complete_node
 from kvctl.cli.errors import usage
-from kvctl.cli.options import CLUSTER, Call, app, command
-from kvctl.cli.output import Answer, Note
+from kvctl.cli.options import CLUSTER, Context, app, command
+from kvctl.cli.output import Notice, Result
 from kvctl.cli.table import Table
 from kvctl.trace_sources import FilesArgument, Kept, filter_of, none_found, opened, split
 
@@ -42,7 +42,7 @@ app.add_typer(group, name="trace", rich_help_panel=CLUSTER)
 
 @command(group, "list")
 def list_(
-    call: Call,
+    call: Context,
     files: FilesArgument = None,
     limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Show at most this many, the slowest first.")] = 20,
     operation: OperationOption = "",
@@ -53,7 +53,7 @@ def list_(
     node: NodeOption = "",
     where: WhereOption = "",
     background: Annotated[bool, typer.Option("--background", help="Work that nobody asked for: elections, stalls.")] = False,
-) -> Answer:
+) -> Result:
     """List requests, the slowest first, with what each waited longest for."""
     from kvctl.traces import tables
 
@@ -71,13 +71,13 @@ def list_(
         found = store.requests(chosen.where, chosen.parameters, limit=limit)
         total = store.count(chosen.where, chosen.parameters)
         remark = f"{len(found)} of {total:,}; more with --limit" if found else none_found(store, errors=errors)
-    notes = [Note(remark)] if total > len(found) or not found else []
+    notes = [Notice(remark)] if total > len(found) or not found else []
     table = [tables.requests_table(found)] if found else []
-    return Answer({"total": total, "requests": [tables.request_json(request) for request in found]}, [*table, *notes])
+    return Result({"total": total, "requests": [tables.request_json(request) for request in found]}, [*table, *notes])
 
 
 @command(group, "show")
-def show(call: Call, words: TraceArgument) -> Answer:
+def show(call: Context, words: TraceArgument) -> Result:
     """Draw a trace: its spans over all nodes, nested, with bars; bright bars are on the critical path."""
     from kvctl.traces import tables
 
@@ -87,12 +87,12 @@ def show(call: Call, words: TraceArgument) -> Answer:
     with opened(call, paths) as store:
         trace = store.trace(ids[0])
         explanations = [store.explain(trace, request) for request in trace.requests()[:1]]
-    return Answer(tables.trace_json(trace, explanations), tables.trace_parts(trace, explanations))
+    return Result(tables.trace_json(trace, explanations), tables.trace_parts(trace, explanations))
 
 
 @command(group, "explain")
 def explain(
-    call: Call,
+    call: Context,
     words: WordsArgument = None,
     slowest: Annotated[int | None, typer.Option("--slowest", min=1, metavar="N", help="The N slowest (default: 3).")] = None,
     operation: OperationOption = "",
@@ -101,7 +101,7 @@ def explain(
     errors: ErrorsOption = False,
     node: NodeOption = "",
     where: WhereOption = "",
-) -> Answer:
+) -> Result:
     """Say in a sentence why a request was slow, or failed: one, by its trace id, or the slowest."""
     from kvctl.traces import tables
 
@@ -115,14 +115,14 @@ def explain(
         else:
             wanted = store.slowest(chosen.where, chosen.parameters, slowest or 3)
         found = [store.explain(trace, request) for trace, request in wanted]
-        nothing = [] if found else [Note(none_found(store, errors=errors))]
+        nothing = [] if found else [Notice(none_found(store, errors=errors))]
     sentences = [f"{one.trace_id[: tables.ID_SHOWN]}  {one.text}" for one in found]
-    return Answer({"explanations": [tables.explanation_json(one) for one in found]}, [*sentences, *nothing])
+    return Result({"explanations": [tables.explanation_json(one) for one in found]}, [*sentences, *nothing])
 
 
 @command(group, "critical-path")
 def critical_path(
-    call: Call,
+    call: Context,
     words: WordsArgument = None,
     operation: OperationOption = "",
     kept: KeptOption = None,
@@ -130,7 +130,7 @@ def critical_path(
     since: SinceOption = "",
     node: NodeOption = "",
     where: WhereOption = "",
-) -> Answer:
+) -> Result:
     """Show what a request waited for, step by step; without a trace id: what all requests waited for, by stage and node."""
     from kvctl.traces import tables
     from kvctl.traces.critical_path import critical_path as path_of
@@ -142,23 +142,23 @@ def critical_path(
     with opened(call, paths, operation=operation, node=node) as store:
         if not ids:
             parts = store.paths(chosen.where, chosen.parameters)
-            return Answer(tables.paths_json(parts), [tables.paths_table(parts) if parts else Note(none_found(store))])
+            return Result(tables.paths_json(parts), [tables.paths_table(parts) if parts else Notice(none_found(store))])
         trace = store.trace(ids[0])
     if not (requests := trace.requests()):
         raise usage(f"trace {trace.trace_id} has no request of the store", "kvctl trace show draws it")
     steps = path_of(requests[0])
-    return Answer(tables.path_json(trace, requests[0], steps), [tables.path_table(trace, requests[0], steps)])
+    return Result(tables.path_json(trace, requests[0], steps), [tables.path_table(trace, requests[0], steps)])
 
 
 @command(group, "diff")
 def diff(
-    call: Call,
+    call: Context,
     files: Annotated[list[str] | None, typer.Argument(metavar="[A B]", help="Two files or directories of traces.")] = None,
     a: Annotated[str, typer.Option("--a", metavar="CONDITION", help="The first set, of all: node=n1, or SQL.")] = "",
     b: Annotated[str, typer.Option("--b", metavar="CONDITION", help="The second set, of all.")] = "",
     operation: OperationOption = "",
     kept: KeptOption = None,
-) -> Answer:
+) -> Result:
     """Compare two sets of requests, stage by stage: before and after, or with --a and --b, leader and leader.
 
     What chance may have made is said to be noise.
@@ -180,16 +180,16 @@ def diff(
                 chosen = filter_of(operation=operation, kept=kept or "", where=condition)
                 samples.append(store.samples(chosen.where, chosen.parameters))
     found = compare(samples[0], samples[1])
-    parts = tables.difference_parts(found) or [Note("the two sets have no kind of request in common")]
-    return Answer({"differences": [tables.difference_json(one) for one in found]}, parts)
+    parts = tables.difference_parts(found) or [Notice("the two sets have no kind of request in common")]
+    return Result({"differences": [tables.difference_json(one) for one in found]}, parts)
 
 
 @command(group, "sql")
 def sql(
-    call: Call,
+    call: Context,
     query: Annotated[str, typer.Argument(metavar="QUERY", help="SQL over spans, requests, steps and waits.")],
     files: FilesArgument = None,
-) -> Answer:
+) -> Result:
     """Ask your own questions, in SQL (DuckDB): `describe requests` shows a table's columns."""
     from kvctl.traces.tables import plain_value
 
@@ -197,7 +197,7 @@ def sql(
         rows = store.query(query)
     cells = [["" if value is None else value for value in row.values()] for row in rows]
     plain = [{name: plain_value(value) for name, value in row.items()} for row in rows]
-    return Answer(plain, [Table(list(rows[0]), cells)] if rows else [])
+    return Result(plain, [Table(list(rows[0]), cells)] if rows else [])
 
 
 def _paths(files: list[str] | None) -> list[Path]:

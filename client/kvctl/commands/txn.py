@@ -15,12 +15,12 @@ import typer
 from typer.core import TyperGroup
 
 from kvctl.cli.completion import complete_shard
-from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.format import as_plain, count_text, duration_text, hlc_time
 from kvctl.cli.format_kv import item_json, items_json, served_json, served_text
 from kvctl.cli.format_status import failure_notes
-from kvctl.cli.options import KEYS, Call, LimitOption, app, command
-from kvctl.cli.output import Answer, Note, Part, note
+from kvctl.cli.options import KEYS, Context, LimitOption, app, command
+from kvctl.cli.output import Notice, Part, Result, note
 from kvctl.cli.stdio import read_input
 from kvctl.cli.table import Table
 from kvctl.formats.txn_file import Comparison, Operation, parse_transaction
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from kvapi.v1 import cluster_pb2
     from kvclient import TxnResult
     from kvctl.remote.admin import Admin
-    from kvctl.txn_report import Sighting
+    from kvctl.txn_report import ReplicaTxnStatus
 
 COMPARATORS: dict[str, Callable[[Any, Any], Any]] = {
     "=": operator.eq,
@@ -60,9 +60,9 @@ app.add_typer(group, name="txn", rich_help_panel=KEYS)
 
 @command(group, "run", takes_bytes=True)
 def run(
-    call: Call,
+    call: Context,
     file: Annotated[str, typer.Argument(metavar="FILE", help="The transaction; - reads standard input.")],
-) -> Answer:
+) -> Result:
     """Run a transaction: if all comparisons hold then some operations, else others.
 
     Its lines: if value KEY = VALUE; if number KEY = NUMBER; if revision KEY = NUMBER (all three also with != < >); if exists
@@ -82,7 +82,7 @@ def run(
         )
     operations = transaction.then if result.succeeded else transaction.otherwise
     if not result.succeeded and not operations:
-        raise Failure(
+        raise CliError(
             ExitCode.COMPARE_FAILED, "COMPARE_FAILED",
             "a comparison or a bound does not hold, and there is no else: nothing was done",
             "see what the keys hold now: kvctl get KEY -o json, or a line such as: else get KEY",
@@ -94,7 +94,7 @@ def run(
         "transaction_id": result.transaction_id,
         "served": [served_json(served) for served in result.served],
     }
-    return Answer(plain, _result_parts(call, operations, result))
+    return Result(plain, _result_parts(call, operations, result))
 
 
 def _compare(comparison: Comparison) -> Any:
@@ -125,7 +125,7 @@ def _operation(operation: Operation) -> Any:
     return kvclient.Range(prefix=operation.key, keys_only=operation.keys_only, **limit)
 
 
-def _result_parts(call: Call, operations: Sequence[Operation], result: TxnResult) -> list[Part]:
+def _result_parts(call: Context, operations: Sequence[Operation], result: TxnResult) -> list[Part]:
     """The branch, and a line for each operation; the keys of a range follow it, indented."""
     from kvclient import RangePage
 
@@ -139,10 +139,10 @@ def _result_parts(call: Call, operations: Sequence[Operation], result: TxnResult
             value = "" if operation.keys_only else f"  {shorten(item.value)}"
             parts.append(f"  {shorten(item.key)}{value}  revision {item.revision}")
     name = f"transaction {result.transaction_id}; " if result.transaction_id else ""
-    return [*parts, Note(name + "; ".join(map(served_text, result.served)), aside=True)]
+    return [*parts, Notice(name + "; ".join(map(served_text, result.served)), aside=True)]
 
 
-def _outcome_text(call: Call, operation: Operation, outcome: Any) -> str:
+def _outcome_text(call: Context, operation: Operation, outcome: Any) -> str:
     if operation.verb == "put":
         return f"ok  revision {outcome.revision}"
     if operation.verb == "delete":
@@ -154,7 +154,7 @@ def _outcome_text(call: Call, operation: Operation, outcome: Any) -> str:
     return count_text(len(outcome.items), "key") + (", and there are more" if outcome.next_page_token else "")
 
 
-def _outcome_json(call: Call, operation: Operation, outcome: Any) -> dict[str, Any]:
+def _outcome_json(call: Context, operation: Operation, outcome: Any) -> dict[str, Any]:
     key = call.encoding.json_field("prefix" if operation.verb == "range" else "key", operation.key)
     plain: dict[str, Any] = {"operation": operation.verb, **key}
     if operation.verb == "put":
@@ -175,7 +175,7 @@ def _outcome_json(call: Call, operation: Operation, outcome: Any) -> dict[str, A
 class Known(NamedTuple):
     """What all nodes know of transactions."""
 
-    sightings: list[Sighting]
+    sightings: list[ReplicaTxnStatus]
     leaders: dict[int, str]
     """Shard -> its leader; only those that answered."""
     addresses: dict[str, str]
@@ -188,23 +188,23 @@ class Known(NamedTuple):
 
 def _ask_all(admin: Admin, request: cluster_pb2.TransactionsRequest) -> Known:
     """Every node's answer. Raises Failure if there is none."""
-    from kvctl.txn_report import Sighting, in_order
+    from kvctl.txn_report import ReplicaTxnStatus, in_order
 
     shape = admin.topology()
     answers = admin.every(lambda stub, timeout_s: stub.Transactions.future(request, timeout=timeout_s), shape.members)
-    failures = {member.name: answer for member, answer in answers.items() if isinstance(answer, Failure)}
+    failures = {member.name: answer for member, answer in answers.items() if isinstance(answer, CliError)}
     if len(failures) == len(answers):
         raise next(iter(failures.values()))
     for explained in failure_notes(failures):
         note(explained.text)
     sightings = [
-        Sighting(member.name, info)
+        ReplicaTxnStatus(member.name, info)
         for member, answer in answers.items()
-        if not isinstance(answer, Failure)
+        if not isinstance(answer, CliError)
         for info in answer.transactions
     ]
     leaders = {place.shard: place.leader for place in shape.shards if place.leader and place.leader not in failures}
-    hot_keys = [hot for answer in answers.values() if not isinstance(answer, Failure) for hot in answer.hot_keys]
+    hot_keys = [hot for answer in answers.values() if not isinstance(answer, CliError) for hot in answer.hot_keys]
     hot_keys.sort(key=lambda hot: -(hot.in_line + hot.for_locks))
     addresses = {member.name: member.address for member in answers}
     return Known(in_order(sightings), leaders, addresses, sorted(failures), hot_keys)
@@ -217,27 +217,27 @@ def _ask_about(admin: Admin, transaction_id: str) -> Known:
     known = _ask_all(admin, cluster_pb2.TransactionsRequest(transaction_id=transaction_id, ended=True))
     if not known.sightings:
         silent = f"; {', '.join(known.silent)} did not answer" if known.silent else ""
-        raise Failure(
+        raise CliError(
             ExitCode.NOT_FOUND, "NOT_FOUND", f"unknown transaction {transaction_id}{silent}",
             "it never existed, or it ended long ago; kvctl txn list --ended shows those that are known",
         )  # fmt: skip
     return known
 
 
-def _sighting_json(call: Call, sighting: Sighting) -> dict[str, Any]:
+def _sighting_json(call: Context, sighting: ReplicaTxnStatus) -> dict[str, Any]:
     info = sighting.info
     fields = (("write_keys", "key"), ("read_keys", "key"), ("read_prefixes", "prefix"))
     keys = {field: [call.encoding.json_field(name, key) for key in getattr(info, field)] for field, name in fields}
     return {"node": sighting.node, **as_plain(info), **keys}
 
 
-def _silence(silent: Sequence[str]) -> list[Note]:
-    return [Note(f"no answer from {', '.join(silent)}: what only they know is missing")] if silent else []
+def _silence(silent: Sequence[str]) -> list[Notice]:
+    return [Notice(f"no answer from {', '.join(silent)}: what only they know is missing")] if silent else []
 
 
 @command(group, "list", takes_bytes=True)
 def list_(
-    call: Call,
+    call: Context,
     shard: Annotated[
         int | None, typer.Option("--shard", min=0, help="Only of this shard.", autocompletion=complete_shard)
     ] = None,
@@ -246,7 +246,7 @@ def list_(
         bool, typer.Option("--all-replicas", help="Each replica's word; else that of each shard's leader.")
     ] = False,
     limit: LimitOption = 100,
-) -> Answer:
+) -> Result:
     """List transactions over several shards, those under way, the oldest first; and the keys that transactions wait for."""
     from kvapi.v1 import cluster_pb2
     from kvctl.txn_report import keys_text, one_per_shard, state_name
@@ -268,10 +268,10 @@ def list_(
         "hot_keys": [{**as_plain(hot), **call.encoding.json_field("key", hot.key)} for hot in known.hot_keys],
         "no_answer": known.silent,
     }
-    return Answer(data, [table, *_hot_keys(call, known.hot_keys), *_silence(known.silent)])
+    return Result(data, [table, *_hot_keys(call, known.hot_keys), *_silence(known.silent)])
 
 
-def _hot_keys(call: Call, hot_keys: Sequence[cluster_pb2.HotKey]) -> list[Table]:
+def _hot_keys(call: Context, hot_keys: Sequence[cluster_pb2.HotKey]) -> list[Table]:
     """Who waits for which key; nothing where nobody waits."""
     rows = [
         [call.encoding.shorten(hot.key), hot.shard, hot.in_line, f"{hot.turn_ms} ms" if hot.turn_ms else "", hot.for_locks]
@@ -282,7 +282,7 @@ def _hot_keys(call: Call, hot_keys: Sequence[cluster_pb2.HotKey]) -> list[Table]
 
 
 @command(group, "show", takes_bytes=True)
-def show(call: Call, transaction_id: IdArgument) -> Answer:
+def show(call: Context, transaction_id: IdArgument) -> Result:
     """Show all that the nodes know of one transaction, and what it waits for. Exit code 1 if nobody knows it."""
     from kvctl.txn_report import anchor_of, keys_text, standing, started, state_name
 
@@ -309,11 +309,11 @@ def show(call: Call, transaction_id: IdArgument) -> Answer:
     decides = "" if anchor is None else f"; its anchor is shard {anchor}"
     sentences = f"{stands.sentence}\nStarted {hlc_time(started(transaction_id))}{decides}."
     headers = ["shard", "node", "role", "state", "vote", "age", "writes", "reads", "waiting"]
-    return Answer(data, [sentences, Table(headers, rows, right="shard vote waiting"), *_silence(known.silent)])
+    return Result(data, [sentences, Table(headers, rows, right="shard vote waiting"), *_silence(known.silent)])
 
 
 @command(group, "resolve")
-def resolve(call: Call, transaction_id: IdArgument) -> Answer:
+def resolve(call: Context, transaction_id: IdArgument) -> Result:
     """End a transaction that is under way as its anchor says: committed if that is decided, else aborted. It never guesses."""
     from kvapi.v1 import cluster_pb2
     from kvctl.txn_report import state_name
@@ -324,4 +324,4 @@ def resolve(call: Call, transaction_id: IdArgument) -> Answer:
         admin.endpoints = list(dict.fromkeys(known.addresses[node] for node, _ in known.sightings))  # the anchor's leader first
         _, answer = admin.any(lambda stub, timeout_s: stub.ResolveTransaction(request, timeout=timeout_s))
     outcome = state_name(answer.state).lower()
-    return Answer({"transaction_id": transaction_id, "outcome": outcome}, [outcome])
+    return Result({"transaction_id": transaction_id, "outcome": outcome}, [outcome])

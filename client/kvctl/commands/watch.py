@@ -12,8 +12,8 @@ import typer
 
 from kvctl.cli.errors import usage
 from kvctl.cli.format_kv import item_json
-from kvctl.cli.options import KEYS, Answers, Call, OperationTimeout, WriteConsistency, app, command
-from kvctl.cli.output import Answer, Note, as_it_is, note
+from kvctl.cli.options import KEYS, Answers, Context, OperationTimeout, WriteConsistency, app, command
+from kvctl.cli.output import Notice, Result, as_it_is, note
 from kvctl.remote.store import open_client
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ STALE_S = 5.0
 
 @command(app, "watch", takes_bytes=True, panel=KEYS, timeout=OperationTimeout)
 def watch(
-    call: Call,
+    call: Context,
     prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin with it.")] = "",
     exact: Annotated[bool, typer.Option("--exact", help="PREFIX is one key.")] = False,
     snapshot: Annotated[bool, typer.Option("--snapshot", "-s", help="What is there comes first.")] = False,
@@ -50,10 +50,10 @@ def watch(
     options |= {"snapshot": snapshot, "previous": previous, "superseded": superseded, "consistency": consistency.value}
     with open_client(call) as client, client.watch(**options) as changes:
         if not call.as_json:
-            yield Answer(parts=[Note("watching; Ctrl-C ends it", aside=True)])
+            yield Result(parts=[Notice("watching; Ctrl-C ends it", aside=True)])
         for change in itertools.islice(_each(changes), count):
             line = json.dumps(_data(call, change, changes.token, explain)) if call.as_json else _text(call, change, explain)
-            yield Answer(parts=[as_it_is(line)])
+            yield Result(parts=[as_it_is(line)])
 
 
 def _each(changes: Watch) -> Iterator[Change | Resync]:
@@ -77,7 +77,7 @@ def _each(changes: Watch) -> Iterator[Change | Resync]:
         signal.signal(signal.SIGINT, before)
 
 
-def _data(call: Call, change: Change | Resync, token: bytes, explain: bool) -> dict[str, Any]:
+def _data(call: Context, change: Change | Resync, token: bytes, explain: bool) -> dict[str, Any]:
     from kvclient import Resync
 
     if isinstance(change, Resync):
@@ -96,7 +96,7 @@ def _data(call: Call, change: Change | Resync, token: bytes, explain: bool) -> d
     return data | {"token": token.hex()}
 
 
-def _text(call: Call, change: Change | Resync, explain: bool) -> str:
+def _text(call: Context, change: Change | Resync, explain: bool) -> str:
     """Kind, key, value and remarks, with tabs between them."""
     from kvclient import Resync
 

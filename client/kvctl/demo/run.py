@@ -28,7 +28,7 @@ from rich.markup import escape
 import kvclient
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
 from kvcommon.transport import TRANSPORT_DEFAULT, async_channel
-from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.demo.checks import CONVERGENCE_TIMEOUT_S, NODE_TIMEOUT_S, Checks
 from kvctl.demo.load import BUSY_TAG, Load, longest_gap_s
 from kvctl.demo.narrator import Story, span
@@ -407,7 +407,7 @@ def run_demo(
             json_path.write_text(json.dumps(figures, indent=2) + "\n")
     story.end()
     if not story.held:
-        raise Failure(
+        raise CliError(
             ExitCode.PLAYGROUND, "CLAIM_FAILED", "the demo did not show what it claims", f"logs and data are in {place}"
         )
     if directory is None:

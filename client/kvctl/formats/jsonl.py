@@ -39,7 +39,7 @@ class Item(NamedTuple):
     ttl: float | None = None
 
 
-class WrongLine(Exception):
+class InvalidLine(Exception):
     """What is wrong with it, as the end of a sentence: "is not UTF-8"."""
 
 
@@ -79,7 +79,7 @@ class Lines:
         while line := self._file.readline(LINE_SIZE_BYTES_MAX):
             self.number += 1
             if _is_cut(line):
-                raise WrongLine(f"is longer than {size_text(LINE_SIZE_BYTES_MAX)}")
+                raise InvalidLine(f"is longer than {size_text(LINE_SIZE_BYTES_MAX)}")
             if line.isspace():
                 continue
             item = decoded(line)
@@ -101,20 +101,20 @@ def decoded(line: bytes) -> Item:
     try:
         fields = _DECODER.decode(line.decode("utf-8-sig"))
     except UnicodeDecodeError:
-        raise WrongLine("is not UTF-8") from None
+        raise InvalidLine("is not UTF-8") from None
     except json.JSONDecodeError as error:
-        raise WrongLine(f"is not JSON: {error.msg[:1].lower()}{error.msg[1:]}, at character {error.pos + 1}") from None
+        raise InvalidLine(f"is not JSON: {error.msg[:1].lower()}{error.msg[1:]}, at character {error.pos + 1}") from None
     except (ValueError, RecursionError) as error:
-        raise WrongLine(f"cannot be read: {error}") from None
+        raise InvalidLine(f"cannot be read: {error}") from None
     if not isinstance(fields, dict):
-        raise WrongLine("is not an object")
+        raise InvalidLine("is not an object")
     if "header" in fields:
-        raise WrongLine("looks like etcdctl's: give --etcd")
+        raise InvalidLine("looks like etcdctl's: give --etcd")
     ttl = fields.pop("ttl", None)
     if ttl is not None and (type(ttl) not in (int, float) or not 0 <= ttl < 1e10):
-        raise WrongLine("has something else than seconds as ttl")
+        raise InvalidLine("has something else than seconds as ttl")
     if unknown := fields.keys() - {*KEYS, *VALUES}:
-        raise WrongLine(f"has a field that is none of {', '.join((*KEYS, *VALUES))}, ttl: {min(unknown)}")
+        raise InvalidLine(f"has a field that is none of {', '.join((*KEYS, *VALUES))}, ttl: {min(unknown)}")
     return Item(_only(fields, KEYS), _only(fields, VALUES), ttl)
 
 
@@ -127,19 +127,19 @@ def _only(fields: dict[str, Any], names: Sequence[str]) -> bytes:
     """The one of these fields that is there."""
     given = [name for name in names if name in fields]
     if len(given) != 1:
-        raise WrongLine(f"has {' and '.join(given) or 'none'} of {', '.join(names)}; it needs one")
+        raise InvalidLine(f"has {' and '.join(given) or 'none'} of {', '.join(names)}; it needs one")
     (name,) = given
     content = fields[name]
     if name != "json" and not isinstance(content, str):
-        raise WrongLine(f"has something else than text as {name}; other values go into the field json")
+        raise InvalidLine(f"has something else than text as {name}; other values go into the field json")
     try:
         if name == "json":
             return json.dumps(content, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
         return base64.b64decode(content, validate=True) if name.endswith("_base64") else content.encode()
     except UnicodeEncodeError:
-        raise WrongLine(f"has half a character (a lone surrogate) in {name}") from None
+        raise InvalidLine(f"has half a character (a lone surrogate) in {name}") from None
     except ValueError as error:
-        raise WrongLine(f"has a wrong {name}: {error}") from None
+        raise InvalidLine(f"has a wrong {name}: {error}") from None
 
 
 def _unique(pairs: list[tuple[str, Any]]) -> dict[str, Any]:

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvctl.cli.errors import Failure, usage
+from kvctl.cli.errors import CliError, usage
 from kvctl.cli.output import Encoding
 
 KEY_SIZE_BYTES_MAX = 400
@@ -125,11 +125,11 @@ class _Line:
     def __init__(self, number: int, encoding: Encoding) -> None:
         self.number, self.encoding = number, encoding
 
-    def wrong(self, message: str, hint: str) -> Failure:
+    def wrong(self, message: str, hint: str) -> CliError:
         """What is wrong with this line, and what would be right."""
         return usage(f"line {self.number}: {message}", hint)
 
-    def unknown(self, word: str, known: Sequence[str], hint: str) -> Failure:
+    def unknown(self, word: str, known: Sequence[str], hint: str) -> CliError:
         """A word that is none of those that may stand there."""
         near = difflib.get_close_matches(word, known, 1)
         suggestion = f"; did you mean {near[0]}?" if near else ""
@@ -217,7 +217,7 @@ class _Line:
             bounds[option] = self.number_between(next(options, ""), NUMBER_MIN, NUMBER_MAX, form)
         return Operation("increment", self.key(key), by=by, low=bounds.get("min"), high=bounds.get("max"))
 
-    def choose(self, clause: str, word: str, known: Sequence[str], hint: str) -> Failure:
+    def choose(self, clause: str, word: str, known: Sequence[str], hint: str) -> CliError:
         """The second word of a line is missing, or none of those that may stand there."""
         return self.unknown(word, known, hint) if word else self.wrong(f"nothing follows {clause}", hint)
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
-from kvctl.cli.errors import NO_ANSWER, Failure
+from kvctl.cli.errors import NO_ANSWER, CliError
 from kvctl.playground import process
 from kvctl.playground.daemons import STOP_TIMEOUT_S, Daemons, check_config, free_base_port
 from kvctl.playground.files import (
@@ -72,7 +72,7 @@ class NodeStatus:
 
     node: Node
     answer: cluster_pb2.StatusResponse | None
-    failure: Failure | None = None
+    failure: CliError | None = None
     """The reason why a running node gave no answer."""
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from kvctl.cli.errors import printable
-from kvctl.cli.output import Drawing, as_it_is
+from kvctl.cli.output import Renderable, as_it_is
 from kvctl.cli.stdio import painted, wrapped
 
 STYLES = {"warning": "yellow", "error": "red", "critical": "red"}
@@ -44,7 +44,7 @@ class LogFile:
             return
 
 
-def in_order(lines: Iterable[str]) -> list[Drawing]:
+def in_order(lines: Iterable[str]) -> list[Renderable]:
     """In the order of time, over all nodes. What has no time comes first: a daemon's words before it logs."""
     read = [(_fields(line), line) for line in lines]
     read.sort(key=lambda one: str(one[0].get("timestamp", "")))

@@ -13,7 +13,7 @@ import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
 from kvclient.errors import TLS_ADVICE
-from kvctl.cli.errors import SILENT, Failure
+from kvctl.cli.errors import SILENT, CliError
 from kvctl.remote.channels import Channels
 from kvctl.remote.connection_errors import nobody_answers
 
@@ -53,7 +53,7 @@ class Admin(Channels):
 
         A node that does not answer is passed over; any other failure is final. Raises Failure.
         """
-        failure: Failure | None = None
+        failure: CliError | None = None
         for left, address in zip(range(len(self.endpoints), 0, -1), self.endpoints, strict=True):
             try:
                 return address, call(stub(self.channel(address)), self._attempt_timeout_s(left))
@@ -76,12 +76,12 @@ class Admin(Channels):
         there is asked at the endpoint that was given for it, if there is one.
         """
         answers = self._each({address: address for address in addresses}, call)
-        silent = {address for address, answer in answers.items() if isinstance(answer, Failure) and answer.reason in MOVES_ON}
+        silent = {address for address, answer in answers.items() if isinstance(answer, CliError) and answer.reason in MOVES_ON}
         given = [endpoint for endpoint in self.endpoints if endpoint not in answers]
         if silent and given:
             request = cluster_pb2.StatusRequest()
             found = self._each({way: way for way in given}, lambda stub, wait_s: stub.Status.future(request, timeout=wait_s))
-            ways = {status.node.address: way for way, status in found.items() if not isinstance(status, Failure)}
+            ways = {status.node.address: way for way, status in found.items() if not isinstance(status, CliError)}
             answers |= self._each({address: ways[address] for address in silent if address in ways}, call)
         return answers
 
@@ -98,7 +98,7 @@ class Admin(Channels):
         known = [Member(one.name, one.address) for one in members or self.members()[1].members]
         # (A lost node and its successor have one address.)
         answers = self.each(list(dict.fromkeys(member.address for member in known)), call)
-        failures = [answer for answer in answers.values() if isinstance(answer, Failure)]
+        failures = [answer for answer in answers.values() if isinstance(answer, CliError)]
         denials = [failure for failure in failures if failure.is_denial]
         if denials and len(failures) == len(answers):
             raise denials[0]

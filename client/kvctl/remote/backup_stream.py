@@ -14,8 +14,8 @@ import grpc
 
 from kvapi.v1 import backup_pb2, backup_pb2_grpc
 from kvcommon.backup_format import is_well_formed
-from kvctl.cli.errors import ExitCode, Failure
-from kvctl.cli.options import Call
+from kvctl.cli.errors import CliError, ExitCode
+from kvctl.cli.options import Context
 from kvctl.remote.channels import Channels
 
 PATIENCE_S = 30.0
@@ -25,10 +25,10 @@ SHARDS_AT_ONCE = 2
 HEARTBEAT_INTERVAL_S = 1.0
 
 
-class Cut(Channels):
-    """For a `with`. Everything raises `Failure`."""
+class BackupStream(Channels):
+    """For a `with`. Everything raises `CliError`."""
 
-    def __init__(self, call: Call, prefix: bytes = b"", bytes_per_s: float = 16 * 1024 * 1024, hold_ms: int = 0) -> None:
+    def __init__(self, call: Context, prefix: bytes = b"", bytes_per_s: float = 16 * 1024 * 1024, hold_ms: int = 0) -> None:
         super().__init__()
         self._patience_s, self._bytes_per_s, self._due = call.timeout_given_s or PATIENCE_S, bytes_per_s, time.monotonic()
         with call.admin() as admin:
@@ -36,7 +36,7 @@ class Cut(Channels):
             self._addresses = cycle([first, *(address for address in admin.endpoints if address != first)])
         try:
             self.begun = self._ask(self._begin_at_next_node, backup_pb2.BeginBackupRequest(prefix=prefix, hold_ms=hold_ms))
-        except Failure as failure:
+        except CliError as failure:
             super().close()
             if failure.code is ExitCode.UNAVAILABLE:
                 failure.hint = "see kvctl health; nodes that are far apart, or very busy, need a longer --hold-ms"
@@ -86,7 +86,7 @@ class Cut(Channels):
             response = self._ask(self._stub.ReadBackup, request) if future.exception() else future.result()
             if not is_well_formed(response.chunk):  # A backup with it could not be restored, and an export would lack keys.
                 message = f"shard {request.shard} sent a chunk whose columns differ in length; upgrade the nodes and try again"
-                raise Failure(ExitCode.INTERNAL, "INTERNAL", message)
+                raise CliError(ExitCode.INTERNAL, "INTERNAL", message)
             if not response.done:
                 request.number += 1
                 waiting.appendleft(request)
@@ -102,7 +102,7 @@ class Cut(Channels):
             except grpc.RpcError as error:
                 failure = self.failure_of(error, self._address)
             if failure.metadata.get("field") == "backup":  # A node has lost it: no fault of the arguments.
-                raise Failure(ExitCode.UNAVAILABLE, "UNAVAILABLE", failure.message)
+                raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", failure.message)
             if failure.code is not ExitCode.UNAVAILABLE or time.monotonic() + PAUSE_S >= until:
                 raise failure
             time.sleep(PAUSE_S)

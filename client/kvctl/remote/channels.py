@@ -12,7 +12,7 @@ from kvclient._auth_channel import authenticated
 from kvclient.errors import InvalidArgument
 from kvcommon.credentials import Credentials
 from kvcommon.transport import blocking_channel
-from kvctl.cli.errors import Failure, from_rpc_error, usage
+from kvctl.cli.errors import CliError, from_rpc_error, usage
 
 OPTIONS: list[tuple[str, Any]] = [
     ("grpc.initial_reconnect_backoff_ms", 50),
@@ -42,7 +42,7 @@ class Channels:
             channel.close()
         self._channels.clear()
 
-    def failure_of(self, error: grpc.RpcError, address: str) -> Failure:
+    def failure_of(self, error: grpc.RpcError, address: str) -> CliError:
         """Return the failure that a failed call to the node at `address` means."""
         return from_rpc_error(error, address, self._channels.get(address))
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import grpc
 
 from kvapi.v1 import cluster_pb2
-from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.errors import CliError, ExitCode
 
 if TYPE_CHECKING:
     from kvctl.remote.admin import Admin, Member
@@ -32,7 +32,7 @@ def compact(admin: Admin, member: Member) -> Iterator[cluster_pb2.StatusResponse
             error = status.compaction.error if status.node.incarnation == started.incarnation else "the node has restarted"
             if error:
                 hint = f"no data was lost; run kvctl node compact {member.name} again"
-                raise Failure(ExitCode.UNAVAILABLE, "UNAVAILABLE", f"{member.name}: {error}", hint)
+                raise CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", f"{member.name}: {error}", hint)
             yield status
             if not status.compaction.running:
                 return

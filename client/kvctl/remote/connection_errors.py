@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from kvcommon.credentials import Credentials, node_dns_name
 from kvcommon.tls_errors import CLOSED_AFTER_HANDSHAKE, NO_TLS, TlsProblem, explain_tls_failure
-from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.errors import CliError, ExitCode
 
 NOT_THERE = ("CONNECT_FAILED", "CONNECTION_LOST", "UNAVAILABLE", "DEADLINE_EXCEEDED")
 """Why an SDK could not even learn the cluster's map: reasons to look at the addresses."""
@@ -43,7 +43,7 @@ ADVICE = {
 STARTED = "start a playground: kvctl cluster up; see what runs: kvctl cluster status; name other nodes: --endpoints"
 
 
-def nobody_answers(endpoints: Sequence[str], why: str, reason: str = "UNAVAILABLE", tls_advice: str = "") -> Failure:
+def nobody_answers(endpoints: Sequence[str], why: str, reason: str = "UNAVAILABLE", tls_advice: str = "") -> CliError:
     """Return the failure for a command that could reach none of its nodes.
 
     `why` is the transport's explanation, which is shown for an address where nothing else is found. `tls_advice` is set if
@@ -60,7 +60,7 @@ def nobody_answers(endpoints: Sequence[str], why: str, reason: str = "UNAVAILABL
         each = (f"at {endpoint} {cause}" for endpoint, cause in zip(endpoints, causes, strict=True))
         message = f"no node answers: {'; '.join(each)}"
     hints = (found.advice if isinstance(found, TlsProblem) else ADVICE.get(found) for found in findings)
-    return Failure(ExitCode.UNAVAILABLE, reason, message, next(filter(None, hints), STARTED))
+    return CliError(ExitCode.UNAVAILABLE, reason, message, next(filter(None, hints), STARTED))
 
 
 def look_at(endpoint: str) -> str | TlsProblem:

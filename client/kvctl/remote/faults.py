@@ -13,7 +13,7 @@ from typing import Literal, TypeVar
 import grpc
 
 from kvapi.v1 import fault_pb2, fault_pb2_grpc
-from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.remote.channels import Channels
 
 Answer = TypeVar("Answer")
@@ -58,7 +58,7 @@ def clock_fault(*, offset_ms: int = 0, rate: float = 1.0) -> fault_pb2.InjectedF
 class FaultClient(Channels):
     """Conversations with nodes, by "host:port"; closes its connections at the end of a `with`.
 
-    Every call raises `kvctl.cli.errors.Failure`: INVALID_ARGUMENT, UNAVAILABLE, DEADLINE_EXCEEDED, FAULTS_DISABLED.
+    Every call raises `kvctl.cli.errors.CliError`: INVALID_ARGUMENT, UNAVAILABLE, DEADLINE_EXCEEDED, FAULTS_DISABLED.
     """
 
     def __init__(self, timeout_s: float = CALL_TIMEOUT_S) -> None:
@@ -95,6 +95,6 @@ class FaultClient(Channels):
             raise failure from None
 
 
-def disabled(address: str) -> Failure:
+def disabled(address: str) -> CliError:
     """The node at `address` does not serve faults."""
-    return Failure(ExitCode.REFUSED, DISABLED, f"{address} injects no faults: it runs without faults.enabled", DISABLED_HINT)
+    return CliError(ExitCode.REFUSED, DISABLED, f"{address} injects no faults: it runs without faults.enabled", DISABLED_HINT)

@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
-from kvctl.cli.errors import Failure
+from kvctl.cli.errors import CliError
 from kvctl.remote.channels import Channels
 
 
@@ -22,7 +22,7 @@ class ClusterProbe(Channels):
         """`addresses`: node name -> "host:port"."""
         super().__init__()
         self.addresses = dict(addresses)
-        self.failures: dict[str, Failure] = {}
+        self.failures: dict[str, CliError] = {}
         """By node name, why the last call to the node failed."""
 
     def status(self, names: Iterable[str], timeout_s: float = 1.0) -> dict[str, cluster_pb2.StatusResponse]:

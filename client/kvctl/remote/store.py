@@ -10,8 +10,8 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
-from kvctl.cli.errors import Failure, by_reason
-from kvctl.cli.options import Call
+from kvctl.cli.errors import CliError, by_reason
+from kvctl.cli.options import Context
 
 if TYPE_CHECKING:
     from kvclient import Client, KvError
@@ -21,7 +21,7 @@ _KEY_IN_PYTHON = re.compile(r"\bkey b(['\"])")
 
 
 @contextmanager
-def open_client(call: Call, *, waits_for_cluster: bool = False) -> Iterator[Client]:
+def open_client(call: Context, *, waits_for_cluster: bool = False) -> Iterator[Client]:
     """Yield a client of the SDK, and turn its errors into failures.
 
     With `waits_for_cluster`, it is no failure yet that the nodes are down. The caller's own operation keeps trying.
@@ -52,7 +52,7 @@ def open_client(call: Call, *, waits_for_cluster: bool = False) -> Iterator[Clie
         raise failure_of(error, call) from None
 
 
-def failure_of(error: KvError, call: Call) -> Failure:
+def failure_of(error: KvError, call: Context) -> CliError:
     """What an exception of the SDK means."""
     message, about = error.message.rstrip("."), []
     if error.key is not None:

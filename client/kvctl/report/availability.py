@@ -11,7 +11,7 @@ from kvctl.availability.model import Availability, Election, Figures, Outage
 from kvctl.report import charts, timeline
 from kvctl.report.format import NONE, count, plural, share_text, span_text
 from kvctl.report.markup import NOTHING, Markup, join, tag
-from kvctl.report.model import Happening, Report
+from kvctl.report.model import Event, Report
 from kvctl.report.sections import at, missing, section
 from kvctl.report.tables import table
 from kvctl.traces.format import duration_words
@@ -135,7 +135,7 @@ def _doubts(found: Availability) -> Markup:
     return tag("p", join(words, " "), class_="remark")
 
 
-def _happenings(found: Iterable[Happening]) -> Markup:
+def _happenings(found: Iterable[Event]) -> Markup:
     rows = [
         [
             at(one.at_ms),

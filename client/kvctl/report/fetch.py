@@ -14,7 +14,7 @@ from kvapi.v1 import cluster_pb2, message_pb2
 from kvctl.availability.fetch import collect
 from kvctl.availability.merge import availability
 from kvctl.availability.model import Availability
-from kvctl.cli.errors import Failure
+from kvctl.cli.errors import CliError
 from kvctl.remote.admin import Admin
 from kvctl.report.model import Member
 from kvctl.traces.latency import Snapshot, read_latency
@@ -46,7 +46,7 @@ def ask(endpoints: Sequence[str], timeout_s: float, store: TraceStore) -> Live:
         shape = admin.topology()
     live.cluster_id, live.members = shape.cluster_id, _members(shape)
     addresses = [member.address for member in shape.members]
-    denials: dict[str, Failure] = {}
+    denials: dict[str, CliError] = {}
     with Admin(endpoints, each_s) as admin, _record_denial(denials, "availability"):
         live.availability = _availability(admin, live.silent)
     with Admin(addresses, each_s) as admin, _record_denial(denials, "latency"):
@@ -62,11 +62,11 @@ def ask(endpoints: Sequence[str], timeout_s: float, store: TraceStore) -> Live:
 
 
 @contextmanager
-def _record_denial(denials: dict[str, Failure], part: str) -> Iterator[None]:
+def _record_denial(denials: dict[str, CliError], part: str) -> Iterator[None]:
     """Continue without a part of the report that the user may not see: the parts need different permissions."""
     try:
         yield
-    except Failure as failure:
+    except CliError as failure:
         if not failure.is_denial:
             raise
         denials[part] = failure
@@ -90,7 +90,7 @@ def _availability(admin: Admin, silent: dict[str, str]) -> Availability | None:
     """None: nobody told a record."""
     try:
         told = collect(admin)
-    except Failure as failure:
+    except CliError as failure:
         if failure.is_denial:
             raise
         return None  # whoever answers nothing is named by the other questions

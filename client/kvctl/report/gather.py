@@ -15,7 +15,7 @@ from kvctl.availability.clients import of_clients
 from kvctl.availability.model import Availability, SuccessRate
 from kvctl.availability.outcomes import success_rates
 from kvctl.report.fetch import Live
-from kvctl.report.model import Happening, Interval, Kind, Latency, Member, OverTime, Report, Slow, Sources
+from kvctl.report.model import Event, Kind, Latency, LatencyBucket, Member, OverTime, Report, Slow, Sources
 from kvctl.report.scales import time_step_ms
 from kvctl.traces.critical_path import by_part, critical_path
 from kvctl.traces.latency import CONSISTENCIES, Snapshot, latency_of_traces
@@ -118,7 +118,7 @@ def _over_time(store: TraceStore, kind: Kind, window: tuple[int, int], kept: Map
     ):
         sums[row["place"]][row["stage"]] = row["ns"]
     intervals = [
-        Interval(begin_ms + place * step_ms, n, {stage: ns / n for stage, ns in sums[place].items()})
+        LatencyBucket(begin_ms + place * step_ms, n, {stage: ns / n for stage, ns in sums[place].items()})
         for place, n in sorted(counts.items())
     ]
     return OverTime(step_ms, begin_ms, max(window[1], intervals[-1].start_ms + step_ms), intervals, kept)
@@ -169,7 +169,7 @@ def most_telling(every: Sequence[Row], rows_max: int) -> list[Row]:
     return [every[place] for place in sorted(kept)]
 
 
-def happenings(store: TraceStore) -> list[Happening]:
+def happenings(store: TraceStore) -> list[Event]:
     """Elections, snapshots and stalls that left spans; the latest, by time."""
     names = ", ".join(f"'{name}'" for name in HAPPENINGS)
     found = store.query(
@@ -178,7 +178,7 @@ def happenings(store: TraceStore) -> list[Happening]:
         where r.background and r.operation in ({names}) order by r.start_ns desc limit {HAPPENINGS_MAX}"""
     )
     return [
-        Happening(row["at_ms"], row["duration_ns"], row["operation"], row["node"], row["shard"], _cause(row["attributes"]))
+        Event(row["at_ms"], row["duration_ns"], row["operation"], row["node"], row["shard"], _cause(row["attributes"]))
         for row in reversed(found)
     ]
 

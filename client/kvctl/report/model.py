@@ -52,7 +52,7 @@ class Latency:
 
 
 @dataclass(frozen=True, slots=True)
-class Interval:
+class LatencyBucket:
     """What requests of one kind waited for, of those that began in it."""
 
     start_ms: int
@@ -68,7 +68,7 @@ class OverTime:
     step_ms: int
     from_ms: int
     to_ms: int
-    intervals: Sequence[Interval]
+    intervals: Sequence[LatencyBucket]
     """Only those with requests; by start."""
     kept: Mapping[str, int]
     """How many requests left spans because they were sampled, slow, failed or superseded."""
@@ -88,7 +88,7 @@ class Slow:
 
 
 @dataclass(frozen=True, slots=True)
-class Happening:
+class Event:
     """Something that nobody asked for: an election, a snapshot, a stalled disk."""
 
     at_ms: int
@@ -145,7 +145,7 @@ class Report:
     """The slowest of all first, then those of each kind."""
     slowest_of_all: int = 0
     """So many of them are the slowest of all."""
-    happenings: Sequence[Happening] = ()
+    happenings: Sequence[Event] = ()
     availability: Availability | None = None
     outcomes: Sequence[SuccessRate] = ()
     """As nodes answered: all requests."""

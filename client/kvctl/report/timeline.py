@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from kvctl.availability.intervals import Span, without
+from kvctl.availability.intervals import Interval, without
 from kvctl.availability.model import Availability, Election, NodeAvailability, Outage, ShardAvailability, SystemAvailability
 from kvctl.report import palette
 from kvctl.report.format import clock, moment, plural, span_text
@@ -25,7 +25,7 @@ CAUSES = {
 }
 
 
-def node_line(node: NodeAvailability, window: Span) -> Markup:
+def node_line(node: NodeAvailability, window: Interval) -> Markup:
     """Up, down (failed or by plan), recovering; a mark at each start."""
     across = Linear(window.from_ms, window.to_ms)
     up = without(node.observed, [outage.span for outage in sorted(node.outages, key=lambda outage: outage.span)])
@@ -38,7 +38,7 @@ def node_line(node: NodeAvailability, window: Span) -> Markup:
     return _line(drawn, f"{node.name}, {_sum(node.outages)}")
 
 
-def shard_line(shard: ShardAvailability, window: Span, names: list[str]) -> Markup:
+def shard_line(shard: ShardAvailability, window: Interval, names: list[str]) -> Markup:
     """Who led it when; gaps are outages, marks are elections."""
     across = Linear(window.from_ms, window.to_ms)
     name = f"shard {shard.shard}"
@@ -50,7 +50,7 @@ def shard_line(shard: ShardAvailability, window: Span, names: list[str]) -> Mark
     return _line(drawn, f"{name}, {_sum(shard.outages)}, {plural(len(shard.elections), 'election')}")
 
 
-def system_line(system: SystemAvailability, window: Span) -> Markup:
+def system_line(system: SystemAvailability, window: Interval) -> Markup:
     """When all shards were there."""
     across = Linear(window.from_ms, window.to_ms)
     up = without(system.observed, [outage.span for outage in sorted(system.outages, key=lambda outage: outage.span)])
@@ -65,7 +65,7 @@ def events_strip(found: Availability | None, from_ms: int, to_ms: int) -> Markup
     """Above a picture over time: when nodes were down, and elections; empty where nothing is known or nothing was."""
     if found is None:
         return NOTHING
-    across, window = Linear(from_ms, to_ms), Span(from_ms, to_ms)
+    across, window = Linear(from_ms, to_ms), Interval(from_ms, to_ms)
     drawn = [
         _outage(across, outage, node.name)
         for node in found.nodes
@@ -90,7 +90,7 @@ def _line(drawn: Iterable[str], label: str) -> Markup:
     return tag("svg", ground, join(drawn), class_="lane", height=HEIGHT, role="img", aria_label=label)
 
 
-def _block(across: Linear, span: Span, class_: str, words: str) -> Markup:
+def _block(across: Linear, span: Interval, class_: str, words: str) -> Markup:
     begin, end = across.share(span.from_ms), across.share(span.to_ms)
     return tag("rect", class_=class_, x=percent(begin), width=percent(end - begin), y="3", height=HEIGHT - 6, data_tip=words)
 
@@ -102,7 +102,7 @@ def _outage(across: Linear, outage: Outage, name: str) -> Markup:
     return _block(across, outage.span, "planned" if outage.planned else "failed", words)
 
 
-def _led(across: Linear, leader: str, span: Span, name: str, names: list[str]) -> Iterator[Markup]:
+def _led(across: Linear, leader: str, span: Interval, name: str, names: list[str]) -> Iterator[Markup]:
     """The time of one leader, with its name if there is room."""
     yield _block(across, span, f"led {palette.node_class(names, leader)}", tip(f"{leader} led {name}", [_when(span)]))
     begin, end = across.share(span.from_ms), across.share(span.to_ms)
@@ -131,7 +131,7 @@ def _mark(across: Linear, at_ms: int, class_: str, words: str, middle: float = H
     return tag("svg", shape, class_=f"mark {class_}", x=percent(across.share(at_ms)), y=middle, data_tip=words)
 
 
-def _when(span: Span) -> tuple[str, str, str]:
+def _when(span: Interval) -> tuple[str, str, str]:
     return "", f"{clock(span.from_ms)} – {clock(span.to_ms)}", span_text(span.ms)
 
 

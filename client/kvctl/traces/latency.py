@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from kvcommon.histogram import Histogram, SeriesKey, Summary, merged, series_from_pb, summarize
-from kvctl.cli.errors import Failure
+from kvctl.cli.errors import CliError
 
 if TYPE_CHECKING:
     from kvapi.v1 import observability_pb2
@@ -100,7 +100,7 @@ def read_latency(admin: Admin) -> Snapshot:
     answers = admin.every(lambda stub, timeout_s: stub.Latency.future(request, timeout=timeout_s))
     snapshot = Snapshot()
     for member, answer in answers.items():
-        if isinstance(answer, Failure):
+        if isinstance(answer, CliError):
             snapshot.silent[member.name] = answer.message
         else:
             snapshot.nodes[member.name] = NodeLatency.of(answer)

@@ -94,12 +94,12 @@ def decode(lines: Iterable[str | bytes], reading: Reading) -> Iterator[Span]:
 def read_live(admin: Admin, reading: Reading) -> Iterator[Span]:
     """What all nodes of the cluster keep in memory. Fills `reading`; raises Failure when no node answers."""
     from kvapi.v1 import observability_pb2
-    from kvctl.cli.errors import Failure
+    from kvctl.cli.errors import CliError
 
     request = observability_pb2.TracesRequest(limit=LIVE_SPANS_MAX)
     answers = admin.every(lambda stub, timeout_s: stub.Traces.future(request, timeout=timeout_s))
     for member, answer in answers.items():
-        if isinstance(answer, Failure):
+        if isinstance(answer, CliError):
             reading.silent[member.name] = answer.message
             continue
         reading.nodes.append(member.name)

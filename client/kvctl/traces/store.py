@@ -17,7 +17,7 @@ from typing import Any, Self
 
 import duckdb
 
-from kvctl.cli.errors import ExitCode, Failure, usage
+from kvctl.cli.errors import CliError, ExitCode, usage
 from kvctl.traces.critical_path import by_part, critical_path
 from kvctl.traces.diff import Kind, Samples
 from kvctl.traces.explain import Explanation, Typical, explain
@@ -114,7 +114,7 @@ class TraceStore:
         found = self._rows("select distinct trace_id from spans where starts_with(trace_id, ?) order by 1 limit 4", [wanted])
         if not found or not wanted:
             hint = "kvctl trace list shows those that are known"
-            raise Failure(ExitCode.NOT_FOUND, "NOT_FOUND", f"no trace begins with {wanted!r}", hint)
+            raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"no trace begins with {wanted!r}", hint)
         if len(found) > 1:
             few = ", ".join(row[0][: len(wanted) + 6] for row in found[:3])
             raise usage(f"several traces begin with {wanted!r}: {few}{', …' if len(found) > 3 else ''}", "give more of the id")

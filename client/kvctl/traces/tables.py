@@ -11,7 +11,7 @@ from typing import Any
 from rich.console import Console
 
 from kvctl.cli.format import time_text
-from kvctl.cli.output import Drawing, Part
+from kvctl.cli.output import Part, Renderable
 from kvctl.cli.table import Table
 from kvctl.traces.critical_path import Step
 from kvctl.traces.diff import Change, Difference, Figures
@@ -98,7 +98,7 @@ def trace_parts(trace: Trace, explanations: Sequence[Explanation]) -> list[Part]
         return drawn.get().removesuffix("\n")
 
     title = f"trace {trace.trace_id}, begun {time_text(trace.roots[0].start_ns // MS)}"
-    parts: list[Part] = [title, Drawing(waterfall, width=100), *(f"\n{explanation.text}" for explanation in explanations)]
+    parts: list[Part] = [title, Renderable(waterfall, width=100), *(f"\n{explanation.text}" for explanation in explanations)]
     return [*parts, "", _related_table(trace)] if trace.related else parts
 
 

@@ -15,7 +15,7 @@ from kvwire.core import compression, frames, limits
 from kvwire.core.codes import INTERNAL, OK, RESOURCE_EXHAUSTED, UNIMPLEMENTED
 from kvwire.core.frames import DATA, END_HEADERS, END_STREAM, HEADERS
 from kvwire.core.headers import ResponseHead
-from kvwire.core.message_queue import Inbox
+from kvwire.core.message_queue import MessageQueue
 from kvwire.core.stream import PREFIX_SIZE, MessageRefused, framed
 
 if TYPE_CHECKING:
@@ -275,7 +275,7 @@ class _ManyResponses(Call):
     """A call whose responses are read one by one, or iterated over."""
 
     is_cancelled_when_forgotten = True
-    _inbox: Inbox | None = None
+    _inbox: MessageQueue | None = None
     _late: Status | None = None
     """How the call ended at the server, while responses were still unread."""
     _iterator: AsyncIterator[Any] | None = None
@@ -301,7 +301,7 @@ class _ManyResponses(Call):
 
     def _open(self, connection: ClientConnection) -> ClientStream:
         stream = super()._open(connection)
-        self._inbox = Inbox(stream)
+        self._inbox = MessageQueue(stream)
         return stream
 
     def on_message(self, compressed: int, message: bytes) -> None:

@@ -10,7 +10,7 @@ from kvwire.core.connection import Connection
 from kvwire.core.frames import PREFACE
 from kvwire.core.headers import ResponseHead
 from kvwire.core.hpack import Field, HeadersTooLarge
-from kvwire.core.memory_quota import Memory
+from kvwire.core.memory_quota import MemoryQuota
 
 if TYPE_CHECKING:
     from kvwire.client.stream import ClientStream
@@ -29,7 +29,7 @@ class ClientConnection(Connection["ClientStream"]):
         """What the server said when it went away."""
         self.has_answered = False
         """Whether the server has answered any call."""
-        super().__init__(Memory(1 << 62, ()), metadata_size_max, ((frames.ENABLE_PUSH, 0),))
+        super().__init__(MemoryQuota(1 << 62, ()), metadata_size_max, ((frames.ENABLE_PUSH, 0),))
 
     def _begin(self, announced: tuple[tuple[int, int], ...]) -> None:
         self.put(PREFACE)

@@ -25,7 +25,7 @@ from kvwire.client.happy_eyeballs import first_success
 from kvwire.core.addresses import Address, resolve
 from kvwire.core.credentials import ALPN, ChannelCredentials
 from kvwire.core.options import Options
-from kvwire.core.protocol import Link
+from kvwire.core.protocol import H2Protocol
 from kvwire.core.tls import Tls
 
 logger = logging.getLogger(__name__)
@@ -42,7 +42,7 @@ CLOSED_AFTER_HANDSHAKE = "the server closed the connection after the TLS handsha
 BACKOFF_FACTOR, BACKOFF_JITTER = 1.6, 0.2
 
 
-class ClientLink(Link):
+class ClientLink(H2Protocol):
     """A connection of a client, from the attempt to make it."""
 
     connection: ClientConnection

@@ -39,7 +39,7 @@ from kvwire.core.frames import (
 )
 from kvwire.core.hpack import BLOCK_WORK, Field, HeaderDecoder, HeadersTooLarge
 from kvwire.core.large_messages import LargeMessages
-from kvwire.core.memory_quota import Memory
+from kvwire.core.memory_quota import MemoryQuota
 from kvwire.core.output import Output
 from kvwire.core.rate_limits import RateLimits
 from kvwire.core.scheduler import Scheduler
@@ -54,7 +54,7 @@ WORK_OF_BYTES: Final = 9
 class Connection(Output, Generic[AnyStream]):
     """One connection, of either role."""
 
-    def __init__(self, memory: Memory, metadata_size_max: int, announced: tuple[tuple[int, int], ...]) -> None:
+    def __init__(self, memory: MemoryQuota, metadata_size_max: int, announced: tuple[tuple[int, int], ...]) -> None:
         """`announced`: settings of the role, beside those that are always the same."""
         super().__init__()
         self.streams: dict[int, AnyStream] = {}

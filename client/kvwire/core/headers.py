@@ -45,7 +45,7 @@ def _content_length(value: bytes, before: int | None) -> int:
     return length if before in (None, length) else -1
 
 
-class RequestHead:
+class RequestHeaders:
     """The beginning of a call, at the server."""
 
     __slots__ = (
@@ -65,7 +65,7 @@ class RequestHead:
         "timeout_is_bad",
     )
 
-    def __init__(self, fields: list[Field], begun: RequestHead | None = None) -> None:
+    def __init__(self, fields: list[Field], begun: RequestHeaders | None = None) -> None:
         """`begun`: what stands before these fields; it has all of the pseudo-headers."""
         self.refusal: Any = None
         self.is_judged = False  # For whoever admits requests.

@@ -68,7 +68,7 @@ def list_size(fields: list[Field]) -> int:
     return sum(len(name) + len(value) + 32 for name, value in fields)
 
 
-class Head(Protocol):
+class Headers(Protocol):
     """What the owner of a decoder makes of a header list."""
 
     fields: list[Field]
@@ -81,17 +81,17 @@ class HeaderDecoder:
 
     __slots__ = ("_beginnings", "_fields", "_limit", "_make", "_new_at", "_sizes", "_stateful", "blocks")
 
-    def __init__(self, list_size_bytes_max: int, make: Callable[[list[Field], Any], Head]) -> None:
+    def __init__(self, list_size_bytes_max: int, make: Callable[[list[Field], Any], Headers]) -> None:
         """`make(fields, begun)`: what the owner makes of a list, or of the rest of one behind the fields of `begun`."""
         self._limit, self._make = list_size_bytes_max, make
         # A list somewhat too large is refused by its call alone, which the library's limit would not permit.
         self._stateful: Decoder | None = Decoder(max_header_list_size=list_size_bytes_max * 4)
         self._fields: dict[bytes, Field] = {}
-        self._beginnings: dict[bytes, Head] = {}
+        self._beginnings: dict[bytes, Headers] = {}
         self._sizes: list[int] = []
         self._new_at: tuple[int, int] | None = None
         """Of the block decoded last: bytes and fields before the first field that had not been seen; None: all had been."""
-        self.blocks: dict[bytes, Head] = {}
+        self.blocks: dict[bytes, Headers] = {}
         """What was made of whole blocks that came before."""
 
     def forget_table(self) -> None:
@@ -105,7 +105,7 @@ class HeaderDecoder:
         self._beginnings.clear()
         self._sizes.clear()
 
-    def read(self, block: bytes) -> tuple[Head, int]:
+    def read(self, block: bytes) -> tuple[Headers, int]:
         """What is made of a block that is not among `blocks`, and what that cost, in work. What it begins with may be
         remembered, where fields differ each time (a time-out, a trace). Raises as `decode`."""
         begun, known = self._beginning(block)
@@ -124,7 +124,7 @@ class HeaderDecoder:
                     self._remember_beginning(block[:start], beginning)
         return made, cost
 
-    def _beginning(self, block: bytes) -> tuple[Head | None, int]:
+    def _beginning(self, block: bytes) -> tuple[Headers | None, int]:
         """What was made of the fields that a block begins with, and their size in bytes. Without a table each field stands
         alone: bytes that were whole fields once are the same fields again."""
         for size in self._sizes:
@@ -133,13 +133,13 @@ class HeaderDecoder:
                 return made, size
         return None, 0
 
-    def _remember(self, block: bytes, made: Head) -> None:
+    def _remember(self, block: bytes, made: Headers) -> None:
         if len(made.fields) <= limits.HEADER_MEMO_FIELDS_MAX:
             if len(self.blocks) >= limits.HEADER_MEMO_ENTRIES_MAX:
                 self.blocks.clear()
             self.blocks[block] = made
 
-    def _remember_beginning(self, beginning: bytes, made: Head) -> None:
+    def _remember_beginning(self, beginning: bytes, made: Headers) -> None:
         size = len(beginning)
         is_full = len(self._beginnings) >= limits.HEADER_MEMO_FIELDS_MAX
         if is_full or (size not in self._sizes and len(self._sizes) >= limits.HEADER_MEMO_BEGINNINGS_MAX):

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 
-class Holder(Protocol):
+class QuotaUser(Protocol):
     """A connection, as far as its memory is concerned."""
 
     held: int
@@ -16,13 +16,13 @@ class Holder(Protocol):
         ...
 
 
-class Memory:
+class MemoryQuota:
     """The sum over all connections of one server. Invariant: `held` <= `limit` after each `add`, as long as there is somebody
     to close: the connection that holds most goes first, so that who fills the memory pays for it."""
 
     __slots__ = ("_holders", "held", "limit")
 
-    def __init__(self, limit: int, holders: Iterable[Holder]) -> None:
+    def __init__(self, limit: int, holders: Iterable[QuotaUser]) -> None:
         """`holders`: looked at only when the limit is passed."""
         self.limit, self._holders, self.held = limit, holders, 0
 

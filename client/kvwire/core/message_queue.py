@@ -10,7 +10,7 @@ from kvwire.core import limits
 from kvwire.core.stream import PREFIX_SIZE, Stream
 
 
-class Inbox:
+class MessageQueue:
     """Holds a stream's messages until they are read."""
 
     __slots__ = ("_ended", "_messages", "_read_in_turn", "_stream", "_waiter")

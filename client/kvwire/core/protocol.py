@@ -20,7 +20,7 @@ LAST_WORDS_SECONDS = 1.0
 """What a peer that broke the protocol gets to read why."""
 
 
-class Link(asyncio.Protocol):
+class H2Protocol(asyncio.Protocol):
     """One connection's socket."""
 
     reads_to_the_end = True
@@ -30,8 +30,8 @@ class Link(asyncio.Protocol):
         self,
         loop: asyncio.AbstractEventLoop,
         connection: Connection[Any],
-        on_made: Callable[[Link], None],
-        on_lost: Callable[[Link], None],
+        on_made: Callable[[H2Protocol], None],
+        on_lost: Callable[[H2Protocol], None],
     ) -> None:
         self.connection, self._loop, self._on_made, self._on_lost = connection, loop, on_made, on_lost
         self.transport: asyncio.Transport | None = None

@@ -26,12 +26,12 @@ from kvwire.core.codes import (
     UNKNOWN,
 )
 from kvwire.core.frames import END_STREAM
-from kvwire.core.headers import RequestHead
+from kvwire.core.headers import RequestHeaders
 from kvwire.core.hpack import HeadersTooLarge, encode
-from kvwire.core.message_queue import Inbox
+from kvwire.core.message_queue import MessageQueue
 from kvwire.core.stream import PREFIX_SIZE, MessageRefused, Stream
 from kvwire.server import handler
-from kvwire.server.request_validation import LIMIT_EXCEEDED, Refusal, refusal
+from kvwire.server.request_validation import LIMIT_EXCEEDED, Rejection, refusal
 from kvwire.server.responses import RESPONSE, Refused, Shedding, of_server, trailers, whole_answer
 from kvwire.server.servicer_context import ServicerContext
 
@@ -77,7 +77,7 @@ class ServerCall(Stream["ServerConnection"]):
         self.next_is_plain = False
         self.written_in_turn = self.unpacked_size = 0
         self.is_over = self.is_cancelled = self.headers_sent = self._is_settled = False
-        self.inbox: Inbox | None = None
+        self.inbox: MessageQueue | None = None
         self.message: tuple[int, bytes] | None = None
         self.task: asyncio.Task[None] | None = None
         self.callbacks: list[Callable[[Any], None]] | None = None
@@ -91,7 +91,7 @@ class ServerCall(Stream["ServerConnection"]):
 
     # ---- what the connection tells -----------------------------------------------------------------------------------
 
-    def on_request(self, head: RequestHead, ended: bool) -> None:
+    def on_request(self, head: RequestHeaders, ended: bool) -> None:
         """The call begins."""
         self.head, self.remote_ended = head, ended
         self.hold(limits.CALL_OVERHEAD_BYTES + 3 * head.size)
@@ -122,7 +122,7 @@ class ServerCall(Stream["ServerConnection"]):
             self.finish(UNKNOWN, f"Unexpected {type(error)}: {error}")
             return
         if method is None:
-            self.inbox = Inbox(self)
+            self.inbox = MessageQueue(self)
             if ended:
                 self._refuse_method()
             else:
@@ -130,7 +130,7 @@ class ServerCall(Stream["ServerConnection"]):
             return
         self.method = method
         if method.request_streaming and method.prompt is None:
-            self.inbox = Inbox(self)
+            self.inbox = MessageQueue(self)
             if ended:
                 self.inbox.end()
             self._start()
@@ -145,7 +145,7 @@ class ServerCall(Stream["ServerConnection"]):
     def _refuse_method(self) -> None:
         self.finish(UNIMPLEMENTED, "Method not found!")
 
-    def _refuse(self, refusal: Refusal) -> None:
+    def _refuse(self, refusal: Rejection) -> None:
         if not refusal.http_status:
             self.initial_metadata = refusal.fields
             self.finish(refusal.code, refusal.details)

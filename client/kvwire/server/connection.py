@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any, Final
 from kvwire.core import frames, limits
 from kvwire.core.connection import Connection
 from kvwire.core.frames import PREFACE, ProtocolError
-from kvwire.core.headers import RequestHead
+from kvwire.core.headers import RequestHeaders
 from kvwire.core.hpack import Field, HeadersTooLarge
-from kvwire.core.memory_quota import Memory
+from kvwire.core.memory_quota import MemoryQuota
 from kvwire.core.stream import CONTENT_OF_WRONG_LENGTH
 from kvwire.server.responses import Shedding
 
@@ -41,7 +41,7 @@ class ServerConnection(Connection["ServerCall"]):
 
     def __init__(
         self,
-        memory: Memory,
+        memory: MemoryQuota,
         metadata_size_max: int,
         streams_max: int,
         ping_interval_s_min: float,
@@ -93,13 +93,13 @@ class ServerConnection(Connection["ServerCall"]):
             self.work -= FLOOD_WORK
         super()._frames(data, position)
 
-    def _read_fields(self, fields: list[Field], begun: RequestHead | None) -> RequestHead:
-        return RequestHead(fields, begun)
+    def _read_fields(self, fields: list[Field], begun: RequestHeaders | None) -> RequestHeaders:
+        return RequestHeaders(fields, begun)
 
     def _is_idle(self, stream_id: int) -> bool:
         return stream_id > self.last_stream or not stream_id & 1
 
-    def _on_headers(self, stream_id: int, made: RequestHead, ended: bool) -> None:
+    def _on_headers(self, stream_id: int, made: RequestHeaders, ended: bool) -> None:
         stream = self.streams.get(stream_id)
         if stream is not None:
             if not ended or stream.remote_ended:

@@ -10,7 +10,7 @@ import grpc
 if TYPE_CHECKING:
     from kvwire.server.call import ServerCall
 
-Prompt = Callable[["ServerCall", bytes], bool]
+InlineHandler = Callable[["ServerCall", bytes], bool]
 """Serves a message in the very turn of the event loop that brought it, without a task: `prompt(call, message)` answers with
 `call.respond` (the one response of a call) or `call.post` (one of a stream's), now or later, and says True. False: it did
 nothing, and the method's handler serves the call. (Of a stream of requests a prompt takes every message.)"""
@@ -22,7 +22,7 @@ class Method:
     __slots__ = ("behaviour", "deserialize", "prompt", "request_streaming", "response_streaming", "serialize")
 
     def __init__(self, handler: grpc.RpcMethodHandler[Any, Any]) -> None:
-        self.prompt: Prompt | None = None
+        self.prompt: InlineHandler | None = None
         self.request_streaming, self.response_streaming = bool(handler.request_streaming), bool(handler.response_streaming)
         self.deserialize: Callable[[bytes], Any] | None = handler.request_deserializer
         self.serialize: Callable[[Any], bytes] | None = handler.response_serializer

@@ -23,15 +23,15 @@ import grpc.aio
 
 from kvwire.core import addresses, compression, limits
 from kvwire.core.credentials import ALPN, ServerCredentials, auth_context
-from kvwire.core.headers import RequestHead
-from kvwire.core.memory_quota import Memory
+from kvwire.core.headers import RequestHeaders
+from kvwire.core.memory_quota import MemoryQuota
 from kvwire.core.metadata import Metadatum
 from kvwire.core.options import Options
-from kvwire.core.protocol import Link
+from kvwire.core.protocol import H2Protocol
 from kvwire.server.call import ServerCall
 from kvwire.server.connection import ServerConnection
 from kvwire.server.listener import Listener
-from kvwire.server.method import Method, Prompt
+from kvwire.server.method import InlineHandler, Method
 from kvwire.server.throttled_log import ThrottledLog
 
 logger = logging.getLogger(__name__)
@@ -52,7 +52,7 @@ class CallDetails(NamedTuple):
 grpc.HandlerCallDetails.register(CallDetails)
 
 
-class ServerLink(Link):
+class ServerLink(H2Protocol):
     """A connection of a server, with what is known about its peer."""
 
     connection: ServerConnection
@@ -95,7 +95,7 @@ class Server(grpc.aio.Server):
         self._broken = ThrottledLog()
         self._paths: list[str] = []
         self._links: dict[ServerLink, None] = {}
-        self._memory = Memory(limits.BUFFERED_BYTES_MAX, _Connections(self._links))
+        self._memory = MemoryQuota(limits.BUFFERED_BYTES_MAX, _Connections(self._links))
         self._unwinding: set[asyncio.Task[None]] = set()
         self._idle: asyncio.Event | None = None
         self._stopped: asyncio.Event = asyncio.Event()
@@ -122,12 +122,12 @@ class Server(grpc.aio.Server):
         for name, handler in method_handlers.items():
             self._registered[f"/{service_name}/{name}".encode()] = Method(handler)
 
-    def add_prompts(self, service_name: str, prompts: Mapping[str, Prompt]) -> None:
-        """Lets methods that are registered by name be served without a task where that is possible; see `method.Prompt`."""
+    def add_prompts(self, service_name: str, prompts: Mapping[str, InlineHandler]) -> None:
+        """Lets methods that are registered by name be served without a task where that is possible; see `method.InlineHandler`."""
         for name, prompt in prompts.items():
             self._registered[f"/{service_name}/{name}".encode()].prompt = prompt
 
-    def find(self, head: RequestHead) -> Method | None:
+    def find(self, head: RequestHeaders) -> Method | None:
         """The method that a call names."""
         method = self._registered.get(head.path)
         if method is not None or not self._generic:

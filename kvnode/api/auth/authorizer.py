@@ -9,15 +9,15 @@ import kvwire
 from kvapi.v1 import kv_pb2, members_pb2
 from kvnode import limits
 from kvnode.api.auth import policy
-from kvnode.api.auth.policy import NOBODY, TABLE
-from kvnode.api.validation.malformed import Unreadable
+from kvnode.api.auth.policy import DENY_ALL, POLICIES
+from kvnode.api.validation.malformed import MalformedRequest
 from kvnode.codec import kv
 from kvnode.errors import KvnodeError, OutcomeUnknown, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.grpc_status import finish
 from kvnode.security.active_calls import ActiveCalls
 from kvnode.security.audit import CHANGE, REFUSED, WRITE
-from kvnode.security.authenticator import Guard
-from kvnode.security.principal import ANYBODY, Caller
+from kvnode.security.authenticator import Authenticator
+from kvnode.security.principal import ANONYMOUS, Principal
 
 Prompt = Callable[..., bool]
 """Takes the call and a message's bytes. That of a stream also takes a parsed request. That of a unary method takes the name of
@@ -28,45 +28,45 @@ STRANGER_SIZE_BYTES_MAX: Final = 1_024
 """Of a message that anybody may send."""
 
 
-class Judge:
+class MethodAuthorizer:
     """Of one method; `handler` is its `grpc.RpcMethodHandler`."""
 
-    def __init__(self, guard: Guard, path: str, handler: Any) -> None:
-        self._guard, self.path, self.row = guard, path, TABLE.get(path, NOBODY)
+    def __init__(self, guard: Authenticator, path: str, handler: Any) -> None:
+        self._guard, self.path, self.row = guard, path, POLICIES.get(path, DENY_ALL)
         self._parse = handler.request_deserializer
         self._is_stream: bool = handler.request_streaming
         self.runs_to_completion = bool(self.row.right) and self.row.audited == CHANGE
         """Operators' changes are not authorized again. Their answers hold no data, and an admin may revoke its own token."""
-        self._last: tuple[object, object, float, object, Caller] = (None, None, 0.0, None, ANYBODY)
+        self._last: tuple[object, object, float, object, Principal] = (None, None, 0.0, None, ANONYMOUS)
 
-    def admit(self, connection: Any, metadata: Any, peer: str) -> Caller:
-        """Who calls. Raises as `Guard.identify`, and for who lacks the method's right."""
+    def admit(self, connection: Any, metadata: Any, peer: str) -> Principal:
+        """Who calls. Raises as `Authenticator.identify`, and for who lacks the method's right."""
         caller, right = self._guard.identify(connection, metadata, peer), self.row.right
         if right and not getattr(caller.rights, right, False):
             raise policy.denied(caller, f"call {self.path[1:]}: {policy.LACKS[right]}")
         return caller
 
-    def caller_of(self, call: kvwire.ServerCall) -> Caller:
+    def caller_of(self, call: kvwire.ServerCall) -> Principal:
         """As `admit`. What one read of a connection brings with equal metadata is judged once, unless the rules change."""
         link, metadata, read_at, rules = call.link, call.head.metadata, call.connection.received_at, self._guard.map
         last = self._last
         if link is last[0] and metadata == last[1] and read_at == last[2] and rules is last[3]:
             return last[4]
         caller = self.admit(link.auth_context, metadata, link.peer)
-        if caller is not ANYBODY:  # (Those are counted.)
+        if caller is not ANONYMOUS:  # (Those are counted.)
             self._last = link, metadata, read_at, rules, caller
         return caller
 
-    def check(self, caller: Caller, request: Any) -> None:
+    def check(self, caller: Principal, request: Any) -> None:
         """Raises for a request that the caller may not make."""
-        if caller is ANYBODY or self.row.rule is None or type(request) is Unreadable:
+        if caller is ANONYMOUS or self.row.rule is None or type(request) is MalformedRequest:
             return
         self.row.rule(caller, request)
         if type(request) is members_pb2.IntroduceRequest and self._guard.is_removed(caller.name):
             if request.map.epoch > self._guard.map.epoch or request.prepare_level:
                 raise PermissionDenied(f"{caller} is no member, and may not say who is a member")
 
-    def readmit(self, before: Caller, connection: Any, metadata: Any, peer: str, request: Any) -> Caller:
+    def readmit(self, before: Principal, connection: Any, metadata: Any, peer: str, request: Any) -> Principal:
         """Authorize a call in flight again, and return its caller with the current rights. Raises the error that ends the call.
 
         `before` is the caller as it was last admitted. `request` is the parsed request or its bytes, or None for a stream.
@@ -93,29 +93,29 @@ class Judge:
             self._guard.audit.note(REFUSED, method=self.path, peer=peer, why=error.message, **error.metadata)
         return error
 
-    def is_audited(self, caller: Caller) -> bool:
+    def is_audited(self, caller: Principal) -> bool:
         """Whether its calls get a line."""
         if self.row.audited == WRITE:
             return self._guard.settings.audit_writes and caller.kind != "node"
-        return self.row.audited == CHANGE and (caller is not ANYBODY or self._guard.tls is not None)
+        return self.row.audited == CHANGE and (caller is not ANONYMOUS or self._guard.tls is not None)
 
-    def _is_plainly_allowed(self, caller: Caller, message: bytes) -> bool:
+    def _is_plainly_allowed(self, caller: Principal, message: bytes) -> bool:
         """Whether it is a plain put or get of a key of the caller's: their rules ask nothing else."""
         if self.path == PUT:
-            return (put := kv.put(message)) is not None and put.key.startswith(caller.rights.write)
-        return self.path == GET and (get := kv.get(message)) is not None and get.key.startswith(caller.rights.read)
+            return (put := kv.decode_put(message)) is not None and put.key.startswith(caller.rights.write)
+        return self.path == GET and (get := kv.decode_get(message)) is not None and get.key.startswith(caller.rights.read)
 
     def prompt(self, inner: Prompt, call: kvwire.ServerCall, message: bytes) -> bool:
         """Has `inner` serve what is allowed, and needs no line."""
         passed: Any = message
         try:
             caller = self.caller_of(call)
-            if caller is not ANYBODY and not caller.rights.admin and not self._is_plainly_allowed(caller, message):
+            if caller is not ANONYMOUS and not caller.rights.admin and not self._is_plainly_allowed(caller, message):
                 request = self._parse(message)
                 self.check(caller, request)
                 if type(request) is kv_pb2.BatchRequest:  # (Its parts are served as the rules have left them.)
                     passed = request.SerializeToString()
-                elif self._is_stream and type(request) is not Unreadable:
+                elif self._is_stream and type(request) is not MalformedRequest:
                     passed = request
         except KvnodeError as error:
             if self._is_stream:
@@ -137,7 +137,9 @@ class Judge:
 class _PromptedCall:
     """An `ActiveCall` on the fast path. Once the call is finished, the fast path drops its answer and begins no more work."""
 
-    def __init__(self, judge: Judge, calls: ActiveCalls, caller: Caller, call: kvwire.ServerCall, message: bytes) -> None:
+    def __init__(
+        self, judge: MethodAuthorizer, calls: ActiveCalls, caller: Principal, call: kvwire.ServerCall, message: bytes
+    ) -> None:
         self.expires = caller.expires
         self._judge = judge
         self._calls = calls
@@ -172,11 +174,11 @@ def _interruption(refusal: KvnodeError, request: Any) -> KvnodeError:
     return refusal
 
 
-def gate(judges: dict[str, Judge], call: kvwire.ServerCall) -> bool:
+def gate(judges: dict[str, MethodAuthorizer], call: kvwire.ServerCall) -> bool:
     """For `kvwire.Server.gate`: a caller is judged by the headers first, so that nothing is kept for strangers."""
     link = call.link
     judge = judges.get(call.path)
-    if judge is None or judge.path == policy.OPEN:
+    if judge is None or judge.path == policy.UNAUTHENTICATED_METHOD:
         call.message_size_max = STRANGER_SIZE_BYTES_MAX
         return True
     try:

@@ -20,26 +20,26 @@ from kvcommon.addresses import redact_message
 from kvcommon.credentials import TOKEN_FORM
 from kvnode import limits
 from kvnode.api.auth import policy
-from kvnode.api.auth.authorizer import Judge, Prompt, gate
+from kvnode.api.auth.authorizer import MethodAuthorizer, Prompt, gate
 from kvnode.api.auth.policy import key_of
 from kvnode.api.validation import kv
-from kvnode.api.validation.malformed import Behavior, Unreadable
+from kvnode.api.validation.malformed import Behavior, MalformedRequest
 from kvnode.api.watch_handler import RefusedWatch
 from kvnode.errors import KvnodeError
 from kvnode.grpc_status import abort, to_operation_error
-from kvnode.security.authenticator import Guard
-from kvnode.security.principal import ANYBODY, CALLER, Caller
+from kvnode.security.authenticator import Authenticator
+from kvnode.security.principal import ANONYMOUS, CALLER, Principal
 
 AUDITED_SIZE_MAX = 4_096
 """Characters of a request in a line."""
 
 
-class Door:
+class AuthInterceptor:
     """Stands between services' registration and a server with grpc.aio's interface."""
 
-    def __init__(self, server: Any, guard: Guard) -> None:
+    def __init__(self, server: Any, guard: Authenticator) -> None:
         self._server, self._guard = server, guard
-        self._judges: dict[str, Judge] = {}
+        self._judges: dict[str, MethodAuthorizer] = {}
         self.gate = partial(gate, self._judges)
 
     def add_generic_rpc_handlers(self, handlers: Iterable[grpc.GenericRpcHandler]) -> None:
@@ -50,8 +50,8 @@ class Door:
         guarded = {}
         for name, handler in handlers.items():
             path = f"/{service}/{name}"
-            judge = self._judges[path] = Judge(self._guard, path, handler)
-            guarded[name] = handler if path == policy.OPEN else _Method(self._guard, judge, handler).handler()
+            judge = self._judges[path] = MethodAuthorizer(self._guard, path, handler)
+            guarded[name] = handler if path == policy.UNAUTHENTICATED_METHOD else _Method(self._guard, judge, handler).handler()
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, guarded),))
         self._server.add_registered_method_handlers(service, guarded)
 
@@ -63,7 +63,7 @@ class Door:
 
 
 class _Method:
-    def __init__(self, guard: Guard, judge: Judge, inner: Any) -> None:
+    def __init__(self, guard: Authenticator, judge: MethodAuthorizer, inner: Any) -> None:
         self._guard, self._judge, self._inner = guard, judge, inner
         self._shape = "_".join(
             "stream" if streams else "unary" for streams in (inner.request_streaming, inner.response_streaming)
@@ -94,7 +94,7 @@ class _Method:
                 raise policy.denied(caller, "ask about this operation, which is of another's key")
             if (
                 type(response) is members_pb2.IntroduceResponse
-                and caller is not ANYBODY
+                and caller is not ANONYMOUS
                 and self._guard.is_removed(caller.name)
             ):
                 response.map.ClearField("access")
@@ -102,7 +102,7 @@ class _Method:
         except KvnodeError as error:
             await abort(context, self._judge.refused(error, peer))
 
-    async def _unary(self, caller: Caller, request: Any, context: Any) -> Any:
+    async def _unary(self, caller: Principal, request: Any, context: Any) -> Any:
         if type(request) is kv_pb2.BatchRequest:
             return await self._batch(caller, request, context)
         if type(request) is kv_pb2.RenewRequest and len(request.leases) <= limits.RENEW_LEASES_MAX:
@@ -110,10 +110,10 @@ class _Method:
         self._judge.check(caller, request)
         return await self._audited(caller, request, context)
 
-    async def _batch(self, caller: Caller, request: kv_pb2.BatchRequest, context: Any) -> Any:
+    async def _batch(self, caller: Principal, request: kv_pb2.BatchRequest, context: Any) -> Any:
         """Each operation by itself: an SDK puts those of many callers into one."""
         refusals: dict[int, KvnodeError] = {}
-        if caller is not ANYBODY:
+        if caller is not ANONYMOUS:
             kv.check_batch(request)
             for number, operation in enumerate(request.operations):
                 try:
@@ -127,7 +127,7 @@ class _Method:
             response.results.insert(number, kv_pb2.BatchResult(error=to_operation_error(refusal)))
         return response
 
-    async def _renew(self, caller: Caller, request: kv_pb2.RenewRequest, context: Any) -> Any:
+    async def _renew(self, caller: Principal, request: kv_pb2.RenewRequest, context: Any) -> Any:
         """Renew the leases that the caller may use, and report the others. The SDK renews unrelated leases in one call."""
         denied = [lease for lease in request.leases if not policy.may_use_lease(caller, lease)]
         if 0 < len(denied) < len(request.leases):
@@ -138,8 +138,8 @@ class _Method:
         response.denied.extend(denied)
         return response
 
-    async def _audited(self, caller: Caller, request: Any, context: Any) -> Any:
-        what = _described(request) if self._judge.is_audited(caller) and type(request) is not Unreadable else None
+    async def _audited(self, caller: Principal, request: Any, context: Any) -> Any:
+        what = _described(request) if self._judge.is_audited(caller) and type(request) is not MalformedRequest else None
         if what is None:
             return await self._serve(request, context)
         outcome, peer = "CANCELLED", context.peer()
@@ -176,7 +176,7 @@ class _Method:
         except KvnodeError as error:
             await abort(context, self._judge.refused(error, peer))
 
-    async def _checked(self, requests: AsyncIterator[Any], admit: Callable[[], Caller], peer: str) -> AsyncIterator[Any]:
+    async def _checked(self, requests: AsyncIterator[Any], admit: Callable[[], Principal], peer: str) -> AsyncIterator[Any]:
         async for request in requests:
             caller = admit()
             try:
@@ -196,7 +196,7 @@ class _TaskCall:
     for a stream.
     """
 
-    def __init__(self, guard: Guard, judge: Judge, caller: Caller, context: Any, request: Any) -> None:
+    def __init__(self, guard: Authenticator, judge: MethodAuthorizer, caller: Principal, context: Any, request: Any) -> None:
         self.caller = caller
         self.expires = caller.expires
         self._guard = guard
@@ -225,7 +225,7 @@ class _TaskCall:
         elif kind is None or (self._is_cancelled and kind is asyncio.CancelledError):
             self._check_if_outdated()
 
-    def check(self) -> Caller:
+    def check(self) -> Principal:
         """Return the caller with its current rights. Raises the error that ends the call."""
         self.reauthorize()
         if self._error is not None:

@@ -19,9 +19,9 @@ from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.protocol.placement.cluster_map import node_of
 from kvnode.routing.ranges import range_bounds
 from kvnode.security.audit import CHANGE, WRITE
-from kvnode.security.principal import Caller
+from kvnode.security.principal import Principal
 
-Rule = Callable[[Caller, Any], None]
+Rule = Callable[[Principal, Any], None]
 """Raises `PermissionDenied`."""
 WRITES = ("put", "delete", "increment")
 WRITE_REQUESTS = (
@@ -31,11 +31,11 @@ WRITE_REQUESTS = (
 SHOWN_SIZE_BYTES_MAX = limits.KEY_SIZE_BYTES_MAX
 
 
-class Row(NamedTuple):
+class MethodPolicy(NamedTuple):
     """Of one method."""
 
     right: str = ""
-    """The field of `Rights` that it takes; empty: whoever is known may call it."""
+    """The field of `Permissions` that it takes; empty: whoever is known may call it."""
     rule: Rule | None = None
     """What is asked of each request besides."""
     audited: str = ""
@@ -48,37 +48,37 @@ def key_of(request: Any, field: str = "key") -> bytes:
     return key
 
 
-def denied(caller: Caller, what: str) -> PermissionDenied | Unavailable:
+def denied(caller: Principal, what: str) -> PermissionDenied | Unavailable:
     """The error for what the caller may not do."""
     if caller.kind == "node" and not caller.rights.read:  # (Its clients shall go elsewhere.)
         return Unavailable(f"{caller.name} is no member of the cluster, as far as is known here; use another node")
     return PermissionDenied(f"{caller} may not {what}", caller=caller, credential=caller.credential)
 
 
-def _read(caller: Caller, request: Any) -> None:
+def _read(caller: Principal, request: Any) -> None:
     if not (key := key_of(request)).startswith(caller.rights.read):
         raise denied(caller, f"read key {key[:SHOWN_SIZE_BYTES_MAX]!r}")
 
 
-def _write(caller: Caller, request: Any) -> None:
+def _write(caller: Principal, request: Any) -> None:
     if not (key := key_of(request)).startswith(caller.rights.write):
         raise denied(caller, f"write key {key[:SHOWN_SIZE_BYTES_MAX]!r}")
 
 
-def _get(caller: Caller, request: kv_pb2.GetRequest) -> None:
+def _get(caller: Principal, request: kv_pb2.GetRequest) -> None:
     _read(caller, request)
     if request.HasField("turn") and not request.turn.over and not key_of(request).startswith(caller.rights.write):
         request.ClearField("turn")  # Who cannot write the key keeps nobody waiting who can.
 
 
-def _put(caller: Caller, request: kv_pb2.PutRequest) -> None:
+def _put(caller: Principal, request: kv_pb2.PutRequest) -> None:
     _write(caller, request)
     # `keep_ttl` may keep another user's lease on the key: it neither extends that lease nor attaches another key to it.
     if request.lease:
         _own(caller, [request.lease])
 
 
-def _range(caller: Caller, request: Any) -> None:
+def _range(caller: Principal, request: Any) -> None:
     """(A page's token can only narrow it.)"""
     bounds = kv_pb2.RangeRequest(prefix=key_of(request, "prefix"), start=key_of(request, "start"), end=key_of(request, "end"))
     start, end = range_bounds(bounds)
@@ -87,7 +87,7 @@ def _range(caller: Caller, request: Any) -> None:
         raise denied(caller, f"read all keys from {start[:SHOWN_SIZE_BYTES_MAX]!r} {until}; ask for one prefix of its roles")
 
 
-def operation(caller: Caller, one: kv_pb2.BatchOperation) -> None:
+def operation(caller: Principal, one: kv_pb2.BatchOperation) -> None:
     """The rule of a part of a batch or a transaction."""
     if (which := one.WhichOneof("operation")) is not None:
         OPERATIONS[which](caller, getattr(one, which))
@@ -102,13 +102,13 @@ def may_write(request: Any) -> bool:
     return isinstance(request, WRITE_REQUESTS)
 
 
-def _batch(caller: Caller, request: kv_pb2.BatchRequest) -> None:
+def _batch(caller: Principal, request: kv_pb2.BatchRequest) -> None:
     kv.check_batch(request)
     for one in request.operations:
         operation(caller, one)
 
 
-def _txn(caller: Caller, request: kv_pb2.TxnRequest) -> None:
+def _txn(caller: Principal, request: kv_pb2.TxnRequest) -> None:
     txn.check_size(request)
     for compare in request.compare:
         _read(caller, compare)
@@ -116,76 +116,81 @@ def _txn(caller: Caller, request: kv_pb2.TxnRequest) -> None:
         operation(caller, one)
 
 
-def _watch(caller: Caller, request: kv_pb2.WatchRequest) -> None:
+def _watch(caller: Principal, request: kv_pb2.WatchRequest) -> None:
     if not (request.stop or request.grant):
         (_read if key_of(request) else _range)(caller, request)
 
 
-def _grant(caller: Caller, request: kv_pb2.GrantRequest) -> None:
+def _grant(caller: Principal, request: kv_pb2.GrantRequest) -> None:
     _write(caller, request)
     if caller.kind == "user":
         request.owner = caller.number
 
 
-def may_use_lease(caller: Caller, lease: int) -> bool:
+def may_use_lease(caller: Principal, lease: int) -> bool:
     """Return True if the caller owns the lease and may still write, or may write every key."""
     return b"" in caller.rights.write or (bool(caller.rights.write) and lease >> OWNER_SHIFT == caller.number)
 
 
-def _own(caller: Caller, leases: Sequence[int]) -> None:
+def _own(caller: Principal, leases: Sequence[int]) -> None:
     for lease in leases[: limits.RENEW_LEASES_MAX]:  # Validation refuses a longer list.
         if not may_use_lease(caller, lease):
             raise denied(caller, f"use lease {lease}: that takes its owner, with the right to write")
 
 
-def _read_all(caller: Caller, request: Any) -> None:
+def _read_all(caller: Principal, request: Any) -> None:
     if b"" not in caller.rights.read:
         raise denied(caller, "see this, which shows everybody's keys: that takes a role with --read ''")
 
 
-def _sender(caller: Caller, request: Any) -> None:
+def _sender(caller: Principal, request: Any) -> None:
     if node_of(request.message.from_node) != caller.name:
         raise PermissionDenied(f"{caller} may not speak as {request.message.from_node[:64]!r}")
 
 
-def _service(name: str, **rows: Row) -> dict[str, Row]:
+def _service(name: str, **rows: MethodPolicy) -> dict[str, MethodPolicy]:
     return {f"/{name}/{method}": row for method, row in rows.items()}
 
 
 OPERATIONS: Mapping[str, Rule] = {"put": _put, "get": _get, "delete": _write, "increment": _write, "range": _range}
-OPEN = "/grpc.health.v1.Health/Check"
+UNAUTHENTICATED_METHOD = "/grpc.health.v1.Health/Check"
 """The one method for which nobody is asked who they are."""
-KNOWN, OPERATE, READ_ALL, ADMINISTER = Row(), Row("operate"), Row(rule=_read_all), Row("admin", audited=CHANGE)
-NOBODY = Row("nobody")
-TABLE: Mapping[str, Row] = {
+KNOWN, OPERATE, READ_ALL, ADMINISTER = (
+    MethodPolicy(),
+    MethodPolicy("operate"),
+    MethodPolicy(rule=_read_all),
+    MethodPolicy("admin", audited=CHANGE),
+)
+DENY_ALL = MethodPolicy("nobody")
+POLICIES: Mapping[str, MethodPolicy] = {
     **_service(
         "kvapi.v1.KV",
-        Put=Row(rule=_put, audited=WRITE),
-        Get=Row(rule=_get),
-        Delete=Row(rule=_write, audited=WRITE),
-        Increment=Row(rule=_write, audited=WRITE),
-        Range=Row(rule=_range),
-        Batch=Row(rule=_batch, audited=WRITE),
-        Txn=Row(rule=_txn, audited=WRITE),
-        Operation=Row("write"),
-        Watch=Row(rule=_watch),
-        Grant=Row(rule=_grant),
-        Renew=Row(rule=lambda caller, request: _own(caller, request.leases)),
-        Revoke=Row(rule=lambda caller, request: _own(caller, [request.lease]), audited=WRITE),
+        Put=MethodPolicy(rule=_put, audited=WRITE),
+        Get=MethodPolicy(rule=_get),
+        Delete=MethodPolicy(rule=_write, audited=WRITE),
+        Increment=MethodPolicy(rule=_write, audited=WRITE),
+        Range=MethodPolicy(rule=_range),
+        Batch=MethodPolicy(rule=_batch, audited=WRITE),
+        Txn=MethodPolicy(rule=_txn, audited=WRITE),
+        Operation=MethodPolicy("write"),
+        Watch=MethodPolicy(rule=_watch),
+        Grant=MethodPolicy(rule=_grant),
+        Renew=MethodPolicy(rule=lambda caller, request: _own(caller, request.leases)),
+        Revoke=MethodPolicy(rule=lambda caller, request: _own(caller, [request.lease]), audited=WRITE),
         Leases=READ_ALL,
     ),
     **_service(
         "kvapi.v1.Cluster",
         **dict.fromkeys(("Locate", "Topology", "Members"), KNOWN),
         **dict.fromkeys(("Status", "Events", "Stats", "Latency", "Availability", "Nodes"), OPERATE),
-        **dict.fromkeys(("TransferLeadership", "ResolveTransaction", "Compact"), Row("operate", audited=CHANGE)),
+        **dict.fromkeys(("TransferLeadership", "ResolveTransaction", "Compact"), MethodPolicy("operate", audited=CHANGE)),
         **dict.fromkeys(("Superseded", "Transactions", "Traces"), READ_ALL),
         ChangeMembers=ADMINISTER,
     ),
-    **_service("kvapi.v1.Access", WhoAmI=KNOWN, ListAccess=Row("admin"), ChangeAccess=ADMINISTER),
+    **_service("kvapi.v1.Access", WhoAmI=KNOWN, ListAccess=MethodPolicy("admin"), ChangeAccess=ADMINISTER),
     **_service(
         "kvapi.v1.Backup",
-        BeginBackup=Row(rule=_read_all, audited=CHANGE),
+        BeginBackup=MethodPolicy(rule=_read_all, audited=CHANGE),
         ReadBackup=READ_ALL,
         KeepBackup=READ_ALL,
         EndBackup=READ_ALL,
@@ -193,7 +198,7 @@ TABLE: Mapping[str, Row] = {
     **_service("kvapi.v1.Fault", InjectFault=ADMINISTER, Heal=ADMINISTER, ListFaults=OPERATE),
     **_service("grpc.health.v1.Health", Watch=KNOWN, List=KNOWN),
     **_service("grpc.reflection.v1alpha.ServerReflection", ServerReflectionInfo=KNOWN),
-    **{f"/{rpc.service}/{rpc.name}": Row("peer", _sender) for rpc in PEER_RPCS.values()},
+    **{f"/{rpc.service}/{rpc.name}": MethodPolicy("peer", _sender) for rpc in PEER_RPCS.values()},
 }
 LACKS = {
     "write": "that takes a role that writes",

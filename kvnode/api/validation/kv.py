@@ -23,16 +23,16 @@ READ_LEVELS: Final = (STRONG, EVENTUAL, kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSI
 
 def check_put(request: kv_pb2.PutRequest) -> None:
     """Raises `InvalidRequest`; afterwards `key`, `value` and `consistency` are set."""
-    take_text(request, "key", "key_text")
-    take_text(request, "value", "value_text")
+    decode_text_fields(request, "key", "key_text")
+    decode_text_fields(request, "value", "value_text")
     check_key(request.key)
     check_value(request.value)
     _check_level(request, WRITE_LEVELS)
     _check_write(request)
 
 
-def check_plain(request: kv.Request) -> None:
-    """The same of a plain put or get, but for its session, which `LocalShards.check_generation` reads."""
+def check_plain(request: kv.SimpleRequest) -> None:
+    """The same of a plain put or get, but for its session, which `LocalReplicas.check_generation` reads."""
     check_key(request.key)
     check_value(request.value)
     if request.request is not None:
@@ -43,7 +43,7 @@ def check_plain(request: kv.Request) -> None:
 
 def check_delete(request: kv_pb2.DeleteRequest) -> None:
     """As `check_put`."""
-    take_text(request, "key", "key_text")
+    decode_text_fields(request, "key", "key_text")
     check_key(request.key)
     _check_level(request, WRITE_LEVELS)
     _check_write(request)
@@ -51,7 +51,7 @@ def check_delete(request: kv_pb2.DeleteRequest) -> None:
 
 def check_increment(request: kv_pb2.IncrementRequest) -> None:
     """As `check_put`."""
-    take_text(request, "key", "key_text")
+    decode_text_fields(request, "key", "key_text")
     check_key(request.key)
     _check_level(request, WRITE_LEVELS)
     _check_write(request)
@@ -68,7 +68,7 @@ def check_bounds(request: kv_pb2.IncrementRequest) -> None:
 
 def check_get(request: kv_pb2.GetRequest) -> None:
     """As `check_put`."""
-    take_text(request, "key", "key_text")
+    decode_text_fields(request, "key", "key_text")
     check_key(request.key)
     _check_level(request, READ_LEVELS)
     _check_staleness(request)
@@ -87,7 +87,7 @@ def check_turn(transaction: bytes, path: str) -> None:
 def check_range(request: kv_pb2.RangeRequest, shards: int) -> None:
     """As `check_put`, for a range."""
     for name in ("prefix", "start", "end"):
-        take_text(request, name, f"{name}_text")
+        decode_text_fields(request, name, f"{name}_text")
     check_range_limits(request)
     _check_place(request, shards)
     if len(request.page_token) > limits.KEY_SIZE_BYTES_MAX:
@@ -111,7 +111,7 @@ def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
     if request.shards not in (0, shards):
         raise SessionLost(f"the cluster was restored with {shards} shards instead of {request.shards}: begin the watch anew")
     for name in ("key", "prefix", "start", "end"):
-        take_text(request, name, f"{name}_text")
+        decode_text_fields(request, name, f"{name}_text")
     _check_lengths(request)
     _check_place(request, shards)
     if request.key:
@@ -158,13 +158,13 @@ def check_batch(request: kv_pb2.BatchRequest) -> None:
         raise InvalidRequest("operations", f"{request.ByteSize()} bytes, a request has at most {limits.REQUEST_SIZE_BYTES_MAX}")
 
 
-def show_text(response: kv_pb2.GetResponse | kv_pb2.KeyValue, key: bytes) -> None:
+def encode_text_fields(response: kv_pb2.GetResponse | kv_pb2.KeyValue, key: bytes) -> None:
     """Adds key and value as text, bytes that are not UTF-8 replaced."""
     response.key_text = key.decode(errors="replace")
     response.value_text = response.value.decode(errors="replace")
 
 
-def take_text(request: object, name: str, text_name: str) -> None:
+def decode_text_fields(request: object, name: str, text_name: str) -> None:
     """Moves a text field into its bytes field."""
     text = getattr(request, text_name)
     if text:

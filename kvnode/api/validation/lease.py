@@ -9,7 +9,7 @@ from kvcommon.hashing import hashed_part
 from kvcommon.lease_ids import shard_of_lease
 from kvnode import cluster_version, limits
 from kvnode.api.validation import kv
-from kvnode.api.validation.txn import inside
+from kvnode.api.validation.txn import field_path
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.sequences import sequential_key
@@ -48,7 +48,7 @@ def check_txn(request: kv_pb2.TxnRequest | two_phase_commit_pb2.TransactionPart,
     """As `check_put`."""
     for name, branch in (("then", request.then), ("else", request.otherwise)):
         for number, operation in enumerate(branch):
-            with inside(f"{name}[{number}].{operation.WhichOneof('operation')}"):
+            with field_path(f"{name}[{number}].{operation.WhichOneof('operation')}"):
                 check_put(operation.put, shard_map)
                 check_increment(operation.increment, shard_map)
 
@@ -56,7 +56,7 @@ def check_txn(request: kv_pb2.TxnRequest | two_phase_commit_pb2.TransactionPart,
 def check_grant(request: kv_pb2.GrantRequest, shard_map: ShardMap) -> None:
     """As `check_put`; afterwards `key` and `ttl_ms` are set."""
     _check_level(shard_map)
-    kv.take_text(request, "key", "key_text")
+    kv.decode_text_fields(request, "key", "key_text")
     if not request.key:
         raise InvalidRequest("key", "empty; a lease belongs to one shard: name a key that it is for")
     request.ttl_ms = request.ttl_ms or limits.LEASE_TTL_MS_DEFAULT

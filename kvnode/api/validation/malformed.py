@@ -18,7 +18,7 @@ from kvnode.grpc_status import abort
 Behavior = Callable[[Any, Any], Any]
 
 
-class Unreadable(NamedTuple):
+class MalformedRequest(NamedTuple):
     """In place of a request that could not be read."""
 
     why: str
@@ -78,7 +78,7 @@ def _deserializer(inner: Callable[[bytes], Any]) -> Callable[[bytes], Any]:
         try:
             return inner(data)
         except DecodeError as error:
-            return Unreadable(str(error))
+            return MalformedRequest(str(error))
 
     return deserialize
 
@@ -88,20 +88,20 @@ def _serializer(inner: Callable[[Any], bytes]) -> Callable[[Any], bytes]:
     return lambda response: response if type(response) is bytes else inner(response)
 
 
-def _unreadable(request: Unreadable) -> InvalidRequest:
+def _unreadable(request: MalformedRequest) -> InvalidRequest:
     return InvalidRequest("request", f"cannot be parsed: {request.why}")
 
 
 async def _readable(requests: AsyncIterator[Any]) -> AsyncIterator[Any]:
     async for request in requests:
-        if type(request) is Unreadable:
+        if type(request) is MalformedRequest:
             raise _unreadable(request)
         yield request
 
 
 def _unary_unary(inner: Behavior) -> Behavior:
     async def behavior(request: Any, context: Any) -> Any:
-        if type(request) is Unreadable:
+        if type(request) is MalformedRequest:
             await abort(context, _unreadable(request))
         return await inner(request, context)
 
@@ -110,7 +110,7 @@ def _unary_unary(inner: Behavior) -> Behavior:
 
 def _unary_stream(inner: Behavior) -> Behavior:
     async def behavior(request: Any, context: Any) -> AsyncIterator[Any]:
-        if type(request) is Unreadable:
+        if type(request) is MalformedRequest:
             await abort(context, _unreadable(request))
         async for response in inner(request, context):
             yield response

@@ -11,11 +11,11 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, replication_pb2, two_phase_commit_pb2
-from kvcommon.addresses import WrongAddress, host_and_port
+from kvcommon.addresses import InvalidAddress, host_and_port
 from kvnode import limits
 from kvnode.api.validation import kv, lease, txn
 from kvnode.errors import InvalidRequest, StaleShardMap
-from kvnode.protocol.placement.cluster_map import why_not_map
+from kvnode.protocol.placement.cluster_map import validate_map
 from kvnode.protocol.raft import validation
 from kvnode.protocol.raft.validation import NUMBER_MAX
 from kvnode.routing.shard_map import ShardMap
@@ -26,7 +26,7 @@ NAME_SIZE_MAX: Final = 80
 """Characters of a member's name: a node's, and the number of its data directory."""
 
 
-class PeerChecks:
+class PeerValidator:
     """Of one node: what its shards and their replicas make of a request."""
 
     def __init__(self, me: NodeName, shard_map: ShardMap, replicas: dict[Shard, Replica]) -> None:
@@ -70,7 +70,7 @@ class PeerChecks:
     def _check_term(self, field: str, shard: Shard, term: int) -> None:
         replica = self._replicas.get(shard)
         if replica is not None:
-            _refuse(field, validation.why_not_term(replica.raft, term))
+            _refuse(field, validation.validate_term(replica.raft, term))
 
     def _vote(self, request: election_pb2.RequestVoteRequest) -> None:
         self._check_term("term", request.shard, request.term)
@@ -85,7 +85,7 @@ class PeerChecks:
             _check_address("address", request.address)
         for number, lead in enumerate(request.leads[:]):
             replica = self._replicas.get(lead.shard)
-            if replica is not None and (why := validation.why_not_leader(replica.raft, sender, lead.term)):
+            if replica is not None and (why := validation.validate_leader(replica.raft, sender, lead.term)):
                 raise InvalidRequest(f"leads[{number}].term", why)
 
     def _append(self, request: replication_pb2.AppendRequest) -> None:
@@ -95,15 +95,15 @@ class PeerChecks:
             if replica is None:
                 self._check_shard(append.shard)
                 continue
-            if why := validation.why_not_leader(replica.raft, sender, append.term):
+            if why := validation.validate_leader(replica.raft, sender, append.term):
                 raise InvalidRequest(f"appends[{number}].term", why)
-            if why := validation.why_not_append(replica.raft, append):
+            if why := validation.validate_append(replica.raft, append):
                 raise InvalidRequest(f"appends[{number}].entries", why)
 
     def _snapshot(self, request: replication_pb2.InstallSnapshotRequest) -> None:
         replica = self._replicas.get(request.shard)
         if replica is not None:
-            _refuse("term", validation.why_not_leader(replica.raft, request.message.from_node, request.term))
+            _refuse("term", validation.validate_leader(replica.raft, request.message.from_node, request.term))
         if not 0 < request.last_index <= NUMBER_MAX or not 0 < request.last_term <= request.term:
             raise InvalidRequest(
                 "last_index", f"no snapshot of term {request.term} ends at {request.last_index}, term {request.last_term}"
@@ -114,9 +114,9 @@ class PeerChecks:
             _check_address("address", answer.address)
         for number, ack in enumerate(answer.acks[:]):
             replica = self._replicas.get(ack.shard)
-            if replica is not None and (why := validation.why_not_term(replica.raft, ack.term)):
+            if replica is not None and (why := validation.validate_term(replica.raft, ack.term)):
                 raise InvalidRequest(f"acks[{number}].term", why)
-        if answer.HasField("map") and (why := why_not_map(answer.map, self._map.shards)):
+        if answer.HasField("map") and (why := validate_map(answer.map, self._map.shards)):
             raise InvalidRequest("map", why)
 
     def _appended(self, answer: replication_pb2.AppendResponse) -> None:
@@ -125,7 +125,7 @@ class PeerChecks:
             if replica is None:
                 self._check_answered(f"results[{number}]", result.shard)
                 continue
-            if why := validation.why_not_term(replica.raft, result.term):
+            if why := validation.validate_term(replica.raft, result.term):
                 raise InvalidRequest(f"results[{number}].term", why)
             if result.index > NUMBER_MAX:
                 raise InvalidRequest(f"results[{number}].index", f"a log cannot have an entry {result.index}")
@@ -134,7 +134,7 @@ class PeerChecks:
 
     def _introduction(self, message: members_pb2.IntroduceRequest | members_pb2.IntroduceResponse) -> None:
         if message.HasField("map"):
-            if why := why_not_map(message.map, self._map.shards):
+            if why := validate_map(message.map, self._map.shards):
                 raise InvalidRequest("map", why)
         elif max(len(message.message.from_node), len(message.zone)) > NAME_SIZE_MAX:
             raise InvalidRequest("message.from_node", "no node has such a name")
@@ -175,7 +175,7 @@ class PeerChecks:
             raise InvalidRequest(
                 f"{path}.sequence", f"no write can have number {write.sequence}, clock {write.hlc}, base {write.base}"
             )
-        with txn.inside(path):
+        with txn.field_path(path):
             self._check_key(batch.shard, write.key)
             kv.check_value(write.value)
             lease.check_ttl(write.ttl_ms)
@@ -212,7 +212,7 @@ class PeerChecks:
         self._check_part(request.shard, request.part)
 
     def _check_part(self, shard: Shard, part: two_phase_commit_pb2.TransactionPart) -> None:
-        with txn.inside("part"):
+        with txn.field_path("part"):
             count = len(part.compare) + len(part.then) + len(part.otherwise)
             if count > limits.TRANSACTION_OPERATIONS_MAX:
                 raise InvalidRequest(
@@ -253,5 +253,5 @@ def _check_start(transaction: two_phase_commit_pb2.TransactionId) -> None:
 def _check_address(field: str, address: str) -> None:
     try:
         host_and_port(address)
-    except WrongAddress as error:
+    except InvalidAddress as error:
         raise InvalidRequest(field, str(error)) from error

@@ -78,8 +78,8 @@ def _check_compare(path: str, compare: kv_pb2.Compare) -> None:
         raise InvalidRequest(path, "nothing to compare with; give value, number, revision or exists")
     if compare.operator not in kv_pb2.CompareOperator.values():
         raise InvalidRequest(f"{path}.operator", f"{compare.operator} is not a comparison")
-    with inside(path):
-        kv.take_text(compare, "key", "key_text")
+    with field_path(path):
+        kv.decode_text_fields(compare, "key", "key_text")
         if compare.WhichOneof("operand") == "value_text":
             compare.value = compare.value_text.encode()
         kv.check_key(compare.key)
@@ -101,22 +101,22 @@ def _check_operation(path: str, operation: kv_pb2.BatchOperation) -> bytes | Non
         strong = name == "consistency" and one.consistency == kv_pb2.CONSISTENCY_STRONG
         if is_set and not strong:
             raise InvalidRequest(f"{path}.{which}.{name}", "does not apply inside a transaction")
-    with inside(f"{path}.{which}"):
+    with field_path(f"{path}.{which}"):
         if which == "range":
             _check_range(one)
             return None
-        kv.take_text(one, "key", "key_text")
+        kv.decode_text_fields(one, "key", "key_text")
         kv.check_key(one.key)
         if which == "increment":
             kv.check_bounds(one)
         if which == "put":
-            kv.take_text(one, "value", "value_text")
+            kv.decode_text_fields(one, "value", "value_text")
             kv.check_value(one.value)
     return bytes(one.key)
 
 
 def _check_range(request: kv_pb2.RangeRequest) -> None:
-    kv.take_text(request, "prefix", "prefix_text")
+    kv.decode_text_fields(request, "prefix", "prefix_text")
     if not request.prefix:
         raise InvalidRequest("prefix", "empty; a range in a transaction needs a prefix")
     for name in ("count_only", "reverse", "start_text", "end_text"):
@@ -125,7 +125,7 @@ def _check_range(request: kv_pb2.RangeRequest) -> None:
     kv.check_range_limits(request)
 
 
-class inside:
+class field_path:
     """Puts the path of a part in front of the fields of its errors."""
 
     def __init__(self, path: str) -> None:
@@ -143,6 +143,6 @@ def show_text(request: kv_pb2.TxnRequest, response: kv_pb2.TxnResponse) -> None:
     """Adds keys and values as text to what was read."""
     for operation, result in zip(request.then if response.succeeded else request.otherwise, response.results, strict=False):
         if result.WhichOneof("result") == "get":
-            kv.show_text(result.get, operation.get.key)
+            kv.encode_text_fields(result.get, operation.get.key)
         for item in result.range.items if result.WhichOneof("result") == "range" else ():
-            kv.show_text(item, item.key)
+            kv.encode_text_fields(item, item.key)

@@ -24,13 +24,13 @@ from kvnode.protocol.clock import physical_ms
 
 if TYPE_CHECKING:
     from kvnode.node import Node
-    from kvnode.security.authenticator import Guard
+    from kvnode.security.authenticator import Authenticator
 
 CONSISTENCIES = {number: name.removeprefix("CONSISTENCY_").lower() for name, number in kv_pb2.Consistency.items()}
 STATES = {number: name.removeprefix("NODE_STATE_") for name, number in message_pb2.NodeState.items() if number}
 
 
-class Reading(NamedTuple):
+class Sample(NamedTuple):
     """One value of a family. A histogram is a copy."""
 
     family: Family
@@ -93,10 +93,10 @@ class Sources:
     wire: WireServer | None = None
     loop_lag: LoopLag | None = None
     gc_pauses: GcPauses | None = None
-    guard: Guard | None = None
+    guard: Authenticator | None = None
 
 
-def read_all(sources: Sources) -> Iterator[Reading]:
+def read_all(sources: Sources) -> Iterator[Sample]:
     """Everything, in the families' order."""
     node = sources.node
     yield from _node(node)
@@ -115,39 +115,39 @@ def read_all(sources: Sources) -> Iterator[Reading]:
         yield from _security(sources.guard)
     yield from _storage(node)
     if sources.loop_lag is not None:
-        yield Reading(families.LOOP_LAG, (), sources.loop_lag.lags.copy())
-        yield Reading(families.LOOP_LAG_RECENT, (), sources.loop_lag.greatest)
+        yield Sample(families.LOOP_LAG, (), sources.loop_lag.lags.copy())
+        yield Sample(families.LOOP_LAG_RECENT, (), sources.loop_lag.greatest)
     if sources.gc_pauses is not None:
-        yield Reading(families.GC_PAUSE, (), sources.gc_pauses.pauses.copy())
+        yield Sample(families.GC_PAUSE, (), sources.gc_pauses.pauses.copy())
 
 
-def _node(node: Node) -> Iterator[Reading]:
-    yield Reading(families.BUILD, (__version__, platform.python_version(), node.config.node.transport), 1)
-    yield Reading(families.NODE, (node.me.node, node.config.cluster.id), 1)
-    yield Reading(families.INCARNATION, (), node.me.incarnation)
+def _node(node: Node) -> Iterator[Sample]:
+    yield Sample(families.BUILD, (__version__, platform.python_version(), node.config.node.transport), 1)
+    yield Sample(families.NODE, (node.me.node, node.config.cluster.id), 1)
+    yield Sample(families.INCARNATION, (), node.me.incarnation)
     state = node.state
     for number, name in STATES.items():
-        yield Reading(families.STATE, (name,), state == number)
+        yield Sample(families.STATE, (name,), state == number)
 
 
-def _requests(node: Node, recorder: Recorder | None) -> Iterator[Reading]:
-    yield Reading(families.IN_FLIGHT, (), node.kv.in_flight)
+def _requests(node: Node, recorder: Recorder | None) -> Iterator[Sample]:
+    yield Sample(families.IN_FLIGHT, (), node.kv.in_flight)
     if recorder is None:
         return
     outcomes = Counter[tuple[str, str, str]]()
     for (operation, number, outcome), count in recorder.outcomes.items():
         outcomes[operation, _consistency(number), outcome] += count
     for labels, count in outcomes.items():
-        yield Reading(families.REQUESTS, labels, count)
+        yield Sample(families.REQUESTS, labels, count)
     durations: dict[tuple[str, str, str], Histogram] = {}
     for (operation, number, stage), histogram in recorder.latency.items():
         labels = (operation, _consistency(number), stage)
         durations[labels] = merged((durations[labels], histogram)) if labels in durations else histogram.copy()
     for labels, histogram in durations.items():
         if labels[2]:
-            yield Reading(families.STAGE_DURATION, labels, histogram)
+            yield Sample(families.STAGE_DURATION, labels, histogram)
         else:
-            yield Reading(families.REQUEST_DURATION, labels[:2], histogram)
+            yield Sample(families.REQUEST_DURATION, labels[:2], histogram)
 
 
 def _consistency(number: int) -> str:
@@ -155,7 +155,7 @@ def _consistency(number: int) -> str:
     return CONSISTENCIES.get(number, CONSISTENCIES[0])
 
 
-def _queues(node: Node) -> Iterator[Reading]:
+def _queues(node: Node) -> Iterator[Sample]:
     replicas, locks, coordinators = list(node.replicas.values()), node.local.locks, node.two_phase.coordinators
     yield from _queue("proposals", [len(replica.waiting) for replica in replicas], limits.PROPOSALS_PER_SHARD_MAX)
     yield from _queue("reads", [len(replica.raft.reads) for replica in replicas], limits.READS_PER_SHARD_MAX)
@@ -165,130 +165,130 @@ def _queues(node: Node) -> Iterator[Reading]:
     yield from _queue("leader", [node.router.leader_waits], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("transactions", [coordinators.under_way], limits.TRANSACTIONS_COORDINATED_MAX)
     proposed = node.local.intake.proposed_size_bytes
-    yield Reading(families.PROPOSED_BYTES, (), proposed)
-    yield Reading(families.QUEUE_FILL, ("proposed_bytes",), proposed / limits.PROPOSED_SIZE_BYTES_MAX)
+    yield Sample(families.PROPOSED_BYTES, (), proposed)
+    yield Sample(families.QUEUE_FILL, ("proposed_bytes",), proposed / limits.PROPOSED_SIZE_BYTES_MAX)
 
 
-def _queue(name: str, lengths: Sequence[int], limit: int) -> Iterator[Reading]:
-    yield Reading(families.QUEUE_LENGTH, (name,), sum(lengths))
-    yield Reading(families.QUEUE_FILL, (name,), max(lengths, default=0) / limit)
+def _queue(name: str, lengths: Sequence[int], limit: int) -> Iterator[Sample]:
+    yield Sample(families.QUEUE_LENGTH, (name,), sum(lengths))
+    yield Sample(families.QUEUE_FILL, (name,), max(lengths, default=0) / limit)
 
 
-def _wire(server: WireServer) -> Iterator[Reading]:
-    yield Reading(families.CONNECTIONS, (), server.connections)
-    yield Reading(families.CONNECTIONS_OPENED, (), server.connections_opened)
-    yield Reading(families.CALLS_IN_FLIGHT, (), server.in_flight)
-    yield Reading(families.CALLS, (), server.calls)
+def _wire(server: WireServer) -> Iterator[Sample]:
+    yield Sample(families.CONNECTIONS, (), server.connections)
+    yield Sample(families.CONNECTIONS_OPENED, (), server.connections_opened)
+    yield Sample(families.CALLS_IN_FLIGHT, (), server.in_flight)
+    yield Sample(families.CALLS, (), server.calls)
     for limit, count in server.refusals.items():
-        yield Reading(families.REFUSALS, (limit,), count)
-    yield Reading(families.BUFFERED, (), server.buffered_bytes)
+        yield Sample(families.REFUSALS, (limit,), count)
+    yield Sample(families.BUFFERED, (), server.buffered_bytes)
 
 
-def _log(node: Node, times: LogTimes | None) -> Iterator[Reading]:
-    yield Reading(families.LOG_BATCHES, (), node.driver.batches_written)
-    yield Reading(families.LOG_WAIT, (), node.driver.disk_wait)
+def _log(node: Node, times: LogTimes | None) -> Iterator[Sample]:
+    yield Sample(families.LOG_BATCHES, (), node.driver.batches_written)
+    yield Sample(families.LOG_WAIT, (), node.driver.disk_wait)
     if times is not None:
-        yield Reading(families.LOG_RECORDS, (), times.batch_sizes.sum_us)
-        yield Reading(families.LOG_BATCH_RECORDS, (), times.batch_sizes.copy())
-        yield Reading(families.LOG_WRITE, (), times.write_durations.copy())
-        yield Reading(families.LOG_FSYNC, (), times.fsync_durations.copy())
+        yield Sample(families.LOG_RECORDS, (), times.batch_sizes.sum_us)
+        yield Sample(families.LOG_BATCH_RECORDS, (), times.batch_sizes.copy())
+        yield Sample(families.LOG_WRITE, (), times.write_durations.copy())
+        yield Sample(families.LOG_FSYNC, (), times.fsync_durations.copy())
 
 
-def _shards(node: Node) -> Iterator[Reading]:
+def _shards(node: Node) -> Iterator[Sample]:
     now = node.loop.time()
     for shard, replica in node.replicas.items():
         raft, machine, labels = replica.raft, replica.machine, (str(shard),)
-        yield Reading(families.SHARD_LEADER, labels, replica.is_leader)
-        yield Reading(families.SHARD_LEADER_KNOWN, labels, bool(raft.leader))
-        yield Reading(families.SHARD_TERM, labels, raft.term)
-        yield Reading(families.ELECTIONS_STARTED, labels, raft.campaigns)
-        yield Reading(families.ELECTIONS_WON, labels, raft.wins)
-        yield Reading(families.COMMIT_INDEX, labels, raft.commit)
-        yield Reading(families.APPLY_LAG, labels, raft.commit - machine.applied)
+        yield Sample(families.SHARD_LEADER, labels, replica.is_leader)
+        yield Sample(families.SHARD_LEADER_KNOWN, labels, bool(raft.leader))
+        yield Sample(families.SHARD_TERM, labels, raft.term)
+        yield Sample(families.ELECTIONS_STARTED, labels, raft.campaigns)
+        yield Sample(families.ELECTIONS_WON, labels, raft.wins)
+        yield Sample(families.COMMIT_INDEX, labels, raft.commit)
+        yield Sample(families.APPLY_LAG, labels, raft.commit - machine.applied)
         staleness = replica.staleness(now)
         if staleness is not None:
-            yield Reading(families.STALENESS, labels, staleness)
+            yield Sample(families.STALENESS, labels, staleness)
         for peer, progress in raft.progress.items():
-            yield Reading(families.REPLICATION_LAG, (*labels, peer), raft.log.last_index - progress.match)
-        yield Reading(families.SUPERSEDED, labels, machine.superseded_total)
-        yield Reading(families.SHARD_KEYS, labels, machine.keys)
+            yield Sample(families.REPLICATION_LAG, (*labels, peer), raft.log.last_index - progress.match)
+        yield Sample(families.SUPERSEDED, labels, machine.superseded_total)
+        yield Sample(families.SHARD_KEYS, labels, machine.keys)
     snapshots = node.snapshots
-    yield Reading(families.SNAPSHOTS_SENT, ("ok",), snapshots.sent)
-    yield Reading(families.SNAPSHOTS_SENT, ("failed",), snapshots.not_sent)
-    yield Reading(families.SNAPSHOTS_INSTALLED, ("ok",), snapshots.installed)
-    yield Reading(families.SNAPSHOTS_INSTALLED, ("failed",), snapshots.not_installed)
+    yield Sample(families.SNAPSHOTS_SENT, ("ok",), snapshots.sent)
+    yield Sample(families.SNAPSHOTS_SENT, ("failed",), snapshots.not_sent)
+    yield Sample(families.SNAPSHOTS_INSTALLED, ("ok",), snapshots.installed)
+    yield Sample(families.SNAPSHOTS_INSTALLED, ("failed",), snapshots.not_installed)
 
 
-def _peers(node: Node) -> Iterator[Reading]:
+def _peers(node: Node) -> Iterator[Sample]:
     now = node.loop.time()
     for peer in node.membership.detector.snapshot(now):
         for number, name in STATES.items():
-            yield Reading(families.PEER_STATE, (peer.node, name), peer.state == number)
-        yield Reading(families.PEER_PHI, (peer.node,), peer.phi)
-        yield Reading(families.PEER_SUSPECTED, (peer.node,), peer.suspected)
+            yield Sample(families.PEER_STATE, (peer.node, name), peer.state == number)
+        yield Sample(families.PEER_PHI, (peer.node,), peer.phi)
+        yield Sample(families.PEER_SUSPECTED, (peer.node,), peer.suspected)
         if peer.last_heard is not None:
-            yield Reading(families.PEER_SILENCE, (peer.node,), max(0.0, now - peer.last_heard))
+            yield Sample(families.PEER_SILENCE, (peer.node,), max(0.0, now - peer.last_heard))
 
 
-def _clock(node: Node) -> Iterator[Reading]:
+def _clock(node: Node) -> Iterator[Sample]:
     clock = node.clock
-    yield Reading(families.CLOCK_AHEAD, (), max(0, physical_ms(clock.last) - node.ports.wall_ms()) / 1000)
-    yield Reading(families.CLOCK_SKEW_MAX, (), clock.ahead_ms_max / 1000)
-    yield Reading(families.CLOCK_REFUSALS, (), clock.refusals)
+    yield Sample(families.CLOCK_AHEAD, (), max(0, physical_ms(clock.last) - node.ports.wall_ms()) / 1000)
+    yield Sample(families.CLOCK_SKEW_MAX, (), clock.ahead_ms_max / 1000)
+    yield Sample(families.CLOCK_REFUSALS, (), clock.refusals)
 
 
-def _transactions(node: Node) -> Iterator[Reading]:
+def _transactions(node: Node) -> Iterator[Sample]:
     pushes = node.two_phase.pushes
     led = {shard: replica.machine.transactions for shard, replica in node.replicas.items() if replica.is_leader}
     ages = (pushes.known_for(shard, txn) for shard, transactions in led.items() for txn in transactions.prepared)
-    yield Reading(families.PREPARED, (), sum(len(transactions.prepared) for transactions in led.values()))
-    yield Reading(families.OLDEST_TRANSACTION, (), max(ages, default=0.0))
-    yield Reading(families.LOCKS, (), sum(transactions.locks.count for transactions in led.values()))
+    yield Sample(families.PREPARED, (), sum(len(transactions.prepared) for transactions in led.values()))
+    yield Sample(families.OLDEST_TRANSACTION, (), max(ages, default=0.0))
+    yield Sample(families.LOCKS, (), sum(transactions.locks.count for transactions in led.values()))
 
 
-def _watches(node: Node) -> Iterator[Reading]:
+def _watches(node: Node) -> Iterator[Sample]:
     watches = node.watches
-    yield Reading(families.WATCHES, (), watches.count)
-    yield Reading(families.WATCH_STREAMS, (), len(watches.streams))
-    yield Reading(families.WATCH_EVENTS, (), watches.events_sent)
-    yield Reading(families.WATCH_DELAY, (), watches.delays.copy())
-    yield Reading(families.WATCH_RESYNCS, (), watches.resyncs)
+    yield Sample(families.WATCHES, (), watches.count)
+    yield Sample(families.WATCH_STREAMS, (), len(watches.streams))
+    yield Sample(families.WATCH_EVENTS, (), watches.events_sent)
+    yield Sample(families.WATCH_DELAY, (), watches.delays.copy())
+    yield Sample(families.WATCH_RESYNCS, (), watches.resyncs)
     for reason, count in {"COMPACTED": 0, **watches.ended}.items():
-        yield Reading(families.WATCH_ENDS, (reason,), count)
-    yield Reading(families.WATCH_HISTORY, (), watches.history_size_bytes)
+        yield Sample(families.WATCH_ENDS, (reason,), count)
+    yield Sample(families.WATCH_HISTORY, (), watches.history_size_bytes)
 
 
-def _expiry(node: Node) -> Iterator[Reading]:
+def _expiry(node: Node) -> Iterator[Sample]:
     led = [replica.machine.expiry for replica in node.replicas.values() if replica.is_leader]
-    yield Reading(families.LEASES, (), sum(len(expiry.leases.living) for expiry in led))
-    yield Reading(families.EXPIRING, (), sum(expiry.keys for expiry in led))
+    yield Sample(families.LEASES, (), sum(len(expiry.leases.living) for expiry in led))
+    yield Sample(families.EXPIRING, (), sum(expiry.keys for expiry in led))
     for shard, replica in node.replicas.items():
-        yield Reading(families.EXPIRED, (str(shard),), replica.machine.expiry.expired_total)
-    yield Reading(families.TOMBSTONES, (), sum(replica.machine.tombstones for replica in node.replicas.values()))
+        yield Sample(families.EXPIRED, (str(shard),), replica.machine.expiry.expired_total)
+    yield Sample(families.TOMBSTONES, (), sum(replica.machine.tombstones for replica in node.replicas.values()))
 
 
-def _security(guard: Guard) -> Iterator[Reading]:
+def _security(guard: Authenticator) -> Iterator[Sample]:
     now = time.time()
     for whose, expiry in guard.expiries(now).items():
-        yield Reading(families.CERTIFICATE_EXPIRES, whose, expiry.ends - now)
-        yield Reading(families.CERTIFICATE_WARNING, whose, expiry.warning_s)
-    yield Reading(families.PLAIN_CALLS, (), guard.plain_calls)
+        yield Sample(families.CERTIFICATE_EXPIRES, whose, expiry.ends - now)
+        yield Sample(families.CERTIFICATE_WARNING, whose, expiry.warning_s)
+    yield Sample(families.PLAIN_CALLS, (), guard.plain_calls)
     for family, counts in ((families.AUDIT, guard.audit.counts), (families.AUDIT_LOST, guard.audit.lost)):
         for event, count in counts.items():
-            yield Reading(family, (event,), count)
+            yield Sample(family, (event,), count)
 
 
-def _storage(node: Node) -> Iterator[Reading]:
-    yield Reading(families.LOG_SIZE, (), node.log.size_bytes)
-    yield Reading(families.STORE_SIZE, (), node.store.size_bytes)
-    yield Reading(families.STORE_USED, (), node.space.used_bytes)
-    yield Reading(families.STORE_LIMIT, (), node.space.capacity.limit_bytes)
-    yield Reading(families.STORE_FULL, (), not node.space.has_room(node.me.node))
-    yield Reading(families.DISK_FREE, (), node.disk.free_bytes())
-    yield Reading(families.OUT_OF_SPACE, (), node.driver.out_of_space)
-    yield Reading(families.MEMTABLE_SIZE, (), sum(table.size_bytes for table in node.tables.values()))
-    yield Reading(families.SCRUBBED, (), node.repairs.scrubbed_bytes)
-    yield Reading(families.DAMAGED, (), len(node.repairs.damaged))
-    yield Reading(families.REPAIRS, (), node.repairs.repaired)
-    yield Reading(families.CUTS, (), len(node.backups.cuts))
-    yield Reading(families.FLUSH, (), node.flusher.durations.copy())
+def _storage(node: Node) -> Iterator[Sample]:
+    yield Sample(families.LOG_SIZE, (), node.log.size_bytes)
+    yield Sample(families.STORE_SIZE, (), node.store.size_bytes)
+    yield Sample(families.STORE_USED, (), node.space.used_bytes)
+    yield Sample(families.STORE_LIMIT, (), node.space.capacity.limit_bytes)
+    yield Sample(families.STORE_FULL, (), not node.space.has_room(node.me.node))
+    yield Sample(families.DISK_FREE, (), node.disk.free_bytes())
+    yield Sample(families.OUT_OF_SPACE, (), node.driver.out_of_space)
+    yield Sample(families.MEMTABLE_SIZE, (), sum(table.size_bytes for table in node.tables.values()))
+    yield Sample(families.SCRUBBED, (), node.repairs.scrubbed_bytes)
+    yield Sample(families.DAMAGED, (), len(node.repairs.damaged))
+    yield Sample(families.REPAIRS, (), node.repairs.repaired)
+    yield Sample(families.CUTS, (), len(node.backups.cuts))
+    yield Sample(families.FLUSH, (), node.flusher.durations.copy())

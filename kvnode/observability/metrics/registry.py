@@ -18,7 +18,7 @@ from prometheus_client.exposition import choose_encoder
 
 from kvcommon.histogram import Histogram
 from kvnode.observability.metrics import definitions as families
-from kvnode.observability.metrics.collectors import LogTimes, Reading, Recorder, Sources, read_all
+from kvnode.observability.metrics.collectors import LogTimes, Recorder, Sample, Sources, read_all
 from kvnode.observability.metrics.definitions import FAMILIES, Family
 
 if TYPE_CHECKING:
@@ -31,11 +31,11 @@ class Metrics:
     def __init__(self, node: Node, recorder: Recorder | None = None, log_times: LogTimes | None = None) -> None:
         self.sources = Sources(node, recorder, log_times)
 
-    def read(self) -> list[Reading]:
+    def read(self) -> list[Sample]:
         """All values as they are now. Call it on the node's event loop."""
         began = time.perf_counter()
         readings = list(read_all(self.sources))
-        readings.append(Reading(families.READ, (), time.perf_counter() - began))
+        readings.append(Sample(families.READ, (), time.perf_counter() - began))
         return readings
 
     async def text(self) -> str:
@@ -43,7 +43,7 @@ class Metrics:
         return await asyncio.get_running_loop().run_in_executor(None, as_text, self.read())
 
 
-def as_text(readings: Iterable[Reading]) -> str:
+def as_text(readings: Iterable[Sample]) -> str:
     """OpenMetrics; some hundredths of a second of work."""
     encode, _ = choose_encoder("application/openmetrics-text; version=1.0.0")
     return encode(Exposition(readings).registry).decode()
@@ -52,7 +52,7 @@ def as_text(readings: Iterable[Reading]) -> str:
 class Exposition:
     """Readings as Prometheus's library wants them; and what it knows itself of the process."""
 
-    def __init__(self, readings: Iterable[Reading] = ()) -> None:
+    def __init__(self, readings: Iterable[Sample] = ()) -> None:
         self.readings = readings
         """To be replaced before each use."""
         self.registry = CollectorRegistry(auto_describe=True)
@@ -66,13 +66,13 @@ class Exposition:
 
     def collect(self) -> Iterator[Metric]:
         """All families that have values, in order."""
-        by_family: dict[Family, list[Reading]] = {}
+        by_family: dict[Family, list[Sample]] = {}
         for reading in self.readings:
             by_family.setdefault(reading.family, []).append(reading)
         return (_metric(family, by_family[family]) for family in FAMILIES if family in by_family)
 
 
-def _metric(family: Family, readings: Iterable[Reading]) -> Metric:
+def _metric(family: Family, readings: Iterable[Sample]) -> Metric:
     name, text, labels, unit = family.name, family.help, family.labels, family.unit
     if family.kind == "info":
         info = InfoMetricFamily(name, text)

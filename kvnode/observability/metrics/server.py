@@ -20,7 +20,7 @@ from prometheus_client import make_wsgi_app
 
 from kvcommon.addresses import as_target
 from kvnode.limits import METRICS_CONNECTIONS_MAX as CONNECTIONS_MAX
-from kvnode.observability.metrics.collectors import Reading
+from kvnode.observability.metrics.collectors import Sample
 from kvnode.observability.metrics.registry import Exposition, Metrics
 from kvnode.process.startup_errors import cannot_listen
 from kvnode.types import Seconds
@@ -173,13 +173,13 @@ class MetricsServer:
         )
         return Response(sent[0], sent[1], b"".join(body))
 
-    async def _read(self) -> list[Reading]:
+    async def _read(self) -> list[Sample]:
         """What the node's loop answers, if it does."""
-        answer: Future[list[Reading]] = Future()
+        answer: Future[list[Sample]] = Future()
         self._node_loop.call_soon_threadsafe(self._fill, answer)
         return await asyncio.wrap_future(answer)
 
-    def _fill(self, answer: Future[list[Reading]]) -> None:
+    def _fill(self, answer: Future[list[Sample]]) -> None:
         """On the node's loop."""
         if not answer.set_running_or_notify_cancel():
             return  # Nobody waits for it any more.

@@ -46,7 +46,7 @@ class Superseded(NamedTuple):
     """Log index of what won; 0 where that is not remembered."""
 
 
-def verdict(stamp: Stamp, base: Index, current: Current | None, horizon: Index) -> Superseded | None:
+def resolve_conflict(stamp: Stamp, base: Index, current: Current | None, horizon: Index) -> Superseded | None:
     """None: the write takes effect (docs/protocols/eventual.md).
 
     `base` is the log index that the accepting replica had applied, `horizon` the index up to which deletions are forgotten.

@@ -55,7 +55,7 @@ class _Queue:
         return bisect_right(self.writes, sequence, key=_SEQUENCE)
 
 
-class Holder:
+class PendingWrites:
     """All held writes of a shard, by origin and by key."""
 
     def __init__(self, shard: Shard, me: Origin, held_max: int, relay_after: Seconds) -> None:

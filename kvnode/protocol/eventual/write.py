@@ -84,20 +84,20 @@ class Write(Value):
     def encode(self) -> bytes:
         """For the disk and for peers."""
         out, change = BytesWriter(), self.change
-        protobuf.blob(out, 1, self.origin.node.encode())
-        protobuf.number(out, 2, self.origin.incarnation)
-        protobuf.number(out, 3, self.sequence)
+        protobuf.write_bytes(out, 1, self.origin.node.encode())
+        protobuf.write_varint(out, 2, self.origin.incarnation)
+        protobuf.write_varint(out, 3, self.sequence)
         protobuf.fixed(out, 4, self.hlc)
-        protobuf.number(out, 5, self.base)
-        protobuf.blob(out, 6, self.key)
-        protobuf.blob(out, 7, self.value)
+        protobuf.write_varint(out, 5, self.base)
+        protobuf.write_bytes(out, 6, self.key)
+        protobuf.write_bytes(out, 7, self.value)
         if not isinstance(change, bytes) or self.traceparent:
             by = change if isinstance(change, int) else None
             rest = replication_pb2.EventualWrite(deletion=change is None, traceparent=self.traceparent, increment=by)
             out.write(rest.SerializeToString())
-        protobuf.number(out, 11, self.ttl_ms)
+        protobuf.write_varint(out, 11, self.ttl_ms)
         if self.keep_ttl != self.adds:
-            protobuf.number(out, 12, int(self.keep_ttl), optional=True)
+            protobuf.write_varint(out, 12, int(self.keep_ttl), optional=True)
         return out.getvalue()
 
 
@@ -131,10 +131,10 @@ class Sequencing:
         """The entry."""
         out, operation = BytesWriter(), BytesWriter()
         for write in self.writes:
-            protobuf.nested(operation, 1, write.encode())
+            protobuf.write_message(operation, 1, write.encode())
         protobuf.fixed(out, 1, self.hlc)
-        protobuf.nested(out, 5, operation.getvalue())
-        protobuf.number(out, 21, self.age_ms)
+        protobuf.write_message(out, 5, operation.getvalue())
+        protobuf.write_varint(out, 21, self.age_ms)
         return out.getvalue()
 
 

@@ -14,14 +14,14 @@ import xxhash
 from kvnode.types import NodeName, Shard
 
 
-class Copies(NamedTuple):
+class ReplicationFactor(NamedTuple):
     """How many replicas a shard has."""
 
     voters: int
     followers: int
 
 
-def copies(nodes: int, wanted: int) -> Copies:
+def copies(nodes: int, wanted: int) -> ReplicationFactor:
     """What so many nodes can give a shard that shall have `wanted` copies.
 
     With fewer nodes than that the number of voters is odd: of two, either one that is down would stop the shard. The second
@@ -29,7 +29,7 @@ def copies(nodes: int, wanted: int) -> Copies:
     """
     held = min(nodes, wanted)
     voters = held if held == wanted else held - (held + 1) % 2
-    return Copies(voters, held - voters)
+    return ReplicationFactor(voters, held - voters)
 
 
 def weight(shard: Shard, name: NodeName) -> int:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from kvapi.v1 import cluster_pb2, members_pb2
-from kvcommon.addresses import WrongAddress, host_and_port
+from kvcommon.addresses import InvalidAddress, host_and_port
 from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest
 from kvnode.protocol.placement.allocator import copies
@@ -32,7 +32,7 @@ HOLDS, DRAIN = cluster_pb2.MEMBER_PLAN_UNSPECIFIED, cluster_pb2.MEMBER_PLAN_DRAI
 SALVAGE = "start the nodes that hold the others, or restore them from their disks"
 
 
-class Newcomer(NamedTuple):
+class JoinCandidate(NamedTuple):
     """A node with an empty data directory that waits to be taken in."""
 
     uid: str
@@ -40,18 +40,18 @@ class Newcomer(NamedTuple):
     zone: str = ""
 
 
-class View(NamedTuple):
+class LivenessView(NamedTuple):
     """What the leader of shard 0 knows of the nodes."""
 
     heard: frozenset[NodeName]
     """Members that answer, this one too."""
-    waiting: Mapping[str, Newcomer]
+    waiting: Mapping[str, JoinCandidate]
     """Nodes that wait, by their names."""
     level_max: int = 0
     """The latest level that all of them understand."""
 
 
-class Decision(NamedTuple):
+class MapUpdate(NamedTuple):
     """The next map (the same one: nothing had to change), and what to say about it."""
 
     map: ClusterMap
@@ -59,7 +59,7 @@ class Decision(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-def decide(cluster_map: ClusterMap, request: cluster_pb2.ChangeMembersRequest, view: View) -> Decision:
+def decide(cluster_map: ClusterMap, request: cluster_pb2.ChangeMembersRequest, view: LivenessView) -> MapUpdate:
     """An operator's wish. Raises `ChangeRefused`, `InvalidRequest`."""
     kind = request.WhichOneof("change")
     if kind == "add":
@@ -150,7 +150,7 @@ def departed(cluster_map: ClusterMap, name: NodeName) -> ClusterMap:
 # ---- an operator's wishes ---------------------------------------------------------------------------------------------------
 
 
-def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: View) -> Decision:
+def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: LivenessView) -> MapUpdate:
     member = member_of(cluster_map, add.name)
     if member is not None and member.plan != REMOVE:
         if add.address not in ("", member.address):
@@ -159,10 +159,10 @@ def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: View) -> Decis
                 "to add another node, choose another name"
             )
         if member.plan == HOLDS:
-            return Decision(cluster_map, f"{member.name} is a member already")
+            return MapUpdate(cluster_map, f"{member.name} is a member already")
         following = successor(cluster_map)
         next(one for one in following.members if one.name == member.name).plan = HOLDS
-        return Decision(following, f"{member.name} takes shards again")
+        return MapUpdate(following, f"{member.name} takes shards again")
     if not re.fullmatch(limits.NODE_NAME, add.name):
         raise InvalidRequest("add.name", f"{add.name[:64]!r} is no name that a node's configuration may have")
     waiting = view.waiting.get(add.name)
@@ -171,7 +171,7 @@ def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: View) -> Decis
         raise InvalidRequest("add.address", f'say where {add.name} will be reached: "host:port"')
     try:
         address = host_and_port(address)
-    except WrongAddress as error:
+    except InvalidAddress as error:
         raise InvalidRequest("add.address", str(error)) from error
     for one in cluster_map.members:
         if one.address == address and one.plan != REMOVE:
@@ -183,31 +183,31 @@ def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: View) -> Decis
     holders = sum(one.plan == HOLDS for one in following.members)
     shards = len(cluster_map.shards)
     few = (f"{holders} nodes, {shards} shards: {holders - shards} will lead nothing",) if holders > shards else ()
-    return Decision(following, said, few)
+    return MapUpdate(following, said, few)
 
 
-def _invite(cluster_map: ClusterMap, node: str, address: str, waiting: Newcomer | None) -> tuple[ClusterMap, NodeName]:
+def _invite(cluster_map: ClusterMap, node: str, address: str, waiting: JoinCandidate | None) -> tuple[ClusterMap, NodeName]:
     following = successor(cluster_map)
     name = next_name(following, node)
     take_name(following, name)
-    newcomer = waiting or Newcomer("", address)
+    newcomer = waiting or JoinCandidate("", address)
     following.members.add(name=name, address=address, uid=newcomer.uid, zone=newcomer.zone)
     return following, name
 
 
-def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: View) -> Decision:
+def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: LivenessView) -> MapUpdate:
     lost = _known(cluster_map, "replace.name", replace.name)
     former = [one for one in cluster_map.members if one.plan == REMOVE and node_of(one.name) == node_of(lost.name)]
     if lost.name in view.heard and former:
-        return Decision(cluster_map, f"{former[-1].name} is being replaced already")
+        return MapUpdate(cluster_map, f"{former[-1].name} is being replaced already")
     if lost.name in view.heard:
         raise ChangeRefused(f"{lost.name} answers and has its data: drain it instead")
     if lost.plan == REMOVE:
-        return Decision(cluster_map, f"{lost.name} is being replaced already")
+        return MapUpdate(cluster_map, f"{lost.name} is being replaced already")
     by = "" if replace.by == node_of(lost.name) else replace.by
     # (Unless that one is lost, too, before it got anything: another directory waits then.)
     if former and not held_by(cluster_map, lost.name) and not by and not (lost.uid and node_of(lost.name) in view.waiting):
-        return Decision(cluster_map, f"{former[-1].name} is being replaced already")
+        return MapUpdate(cluster_map, f"{former[-1].name} is being replaced already")
     _check_majorities(cluster_map, lost.name, view)
     if by and (taker := member_of(cluster_map, by)) is not None and taker.plan != REMOVE:
         following, said = successor(cluster_map), f"{taker.name} takes the place of {lost.name}"
@@ -222,14 +222,14 @@ def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: Vi
         if waiting is None:
             said += f": start {node} with an empty data directory"
     next(one for one in following.members if one.name == lost.name).plan = REMOVE
-    return Decision(following, said)
+    return MapUpdate(following, said)
 
 
-def _let_go(cluster_map: ClusterMap, name: str, wanted: int, plan: cluster_pb2.MemberPlan, view: View) -> Decision:
+def _let_go(cluster_map: ClusterMap, name: str, wanted: int, plan: cluster_pb2.MemberPlan, view: LivenessView) -> MapUpdate:
     member = _known(cluster_map, "name", name)
     if member.plan in (plan, REMOVE):
         what = "removed" if member.plan == REMOVE else "drained"
-        return Decision(
+        return MapUpdate(
             cluster_map,
             f"{member.name} is being {what} already" if held_by(cluster_map, member.name) else f"{member.name} is {what}",
         )
@@ -251,27 +251,27 @@ def _let_go(cluster_map: ClusterMap, name: str, wanted: int, plan: cluster_pb2.M
     changed = next(one for one in following.members if one.name == member.name)
     changed.plan = plan
     verb = "is removed" if plan == REMOVE else "is empty, and stays a member,"
-    return Decision(following, f"{member.name} {verb} as soon as its shards have moved")
+    return MapUpdate(following, f"{member.name} {verb} as soon as its shards have moved")
 
 
-def _keep_copies(cluster_map: ClusterMap, wanted: int) -> Decision:
+def _keep_copies(cluster_map: ClusterMap, wanted: int) -> MapUpdate:
     if not 1 <= wanted <= limits.ACKS_MAX:
         raise InvalidRequest("copies", f"{wanted}; a shard has 1 to {limits.ACKS_MAX}")
     if wanted == cluster_map.copies:
-        return Decision(cluster_map, f"each shard has {wanted} copies already, or as many as there are nodes for")
+        return MapUpdate(cluster_map, f"each shard has {wanted} copies already, or as many as there are nodes for")
     following = successor(cluster_map)
     following.copies = wanted
     holders = sum(one.plan == HOLDS and bool(one.uid) for one in following.members)
     few = (f"there are {holders} nodes: more copies come with more nodes",) if holders < wanted else ()
-    return Decision(following, f"each shard gets {wanted} {'copies' if wanted > 1 else 'copy'}", few)
+    return MapUpdate(following, f"each shard gets {wanted} {'copies' if wanted > 1 else 'copy'}", few)
 
 
-def _finish_upgrade(cluster_map: ClusterMap, level_max: int) -> Decision:
+def _finish_upgrade(cluster_map: ClusterMap, level_max: int) -> MapUpdate:
     if cluster_map.level >= level_max:
-        return Decision(cluster_map, f"there is no upgrade to finish: all is of level {cluster_map.level}")
+        return MapUpdate(cluster_map, f"there is no upgrade to finish: all is of level {cluster_map.level}")
     following = successor(cluster_map)
     following.level += 1
-    return Decision(
+    return MapUpdate(
         following, f"the cluster is of level {following.level} now: nodes with the release before cannot join any more"
     )
 
@@ -284,7 +284,7 @@ def _known(cluster_map: ClusterMap, field: str, name: str) -> members_pb2.MapMem
     return member
 
 
-def _check_majorities(cluster_map: ClusterMap, without: NodeName, view: View) -> None:
+def _check_majorities(cluster_map: ClusterMap, without: NodeName, view: LivenessView) -> None:
     """A shard decides by itself who leaves it: it needs its majority for that, and one afterwards."""
     stuck, missing = [], dict[NodeName, None]()
     for number in held_by(cluster_map, without):

@@ -16,7 +16,7 @@ LIFE = "~"
 """Between a node's name and the number of its data directory; no configuration can say it."""
 
 
-class Founder(NamedTuple):
+class InitialMember(NamedTuple):
     """A node that founds a cluster."""
 
     address: str
@@ -24,7 +24,7 @@ class Founder(NamedTuple):
     zone: str = ""
 
 
-def found(founders: Mapping[NodeName, Founder], shards: int, copies: int, history: int, level: int) -> ClusterMap:
+def found(founders: Mapping[NodeName, InitialMember], shards: int, copies: int, history: int, level: int) -> ClusterMap:
     """The first map. `history`: 64 random bits, which tell this cluster from any other one under its name."""
     first = ClusterMap(epoch=FIRST_EPOCH, history=history, copies=copies, level=level, taken=sorted(founders))
     for name, founder in sorted(founders.items()):
@@ -96,7 +96,7 @@ def successor(cluster_map: ClusterMap) -> ClusterMap:
     return following
 
 
-def why_not_map(cluster_map: ClusterMap, shards: int) -> str | None:
+def validate_map(cluster_map: ClusterMap, shards: int) -> str | None:
     """Why no cluster of so many shards can have this map; None: it can."""
     names = dict.fromkeys(member.name for member in cluster_map.members)
     if not 0 < cluster_map.epoch < 1 << 62 or not cluster_map.history or not cluster_map.copies:

@@ -23,14 +23,14 @@ TERMS_AHEAD_MAX: Final = 1 << 32
 """A term so far above this replica's has not come about by elections; adopting it could use up all terms there are."""
 
 
-def why_not_term(r: Raft, term: Term) -> str | None:
+def validate_term(r: Raft, term: Term) -> str | None:
     """Why nobody can be in this term; None: somebody can."""
     if term > r.term and term > min(r.term + TERMS_AHEAD_MAX, NUMBER_MAX):
         return f"{term} is out of reach of shard {r.shard}, which is in term {r.term}"
     return None
 
 
-def why_not_leader(r: Raft, sender: NodeName, term: Term) -> str | None:
+def validate_leader(r: Raft, sender: NodeName, term: Term) -> str | None:
     """Why the sender cannot be the leader of this term; None: it can, or the term is over."""
     if term < r.term or (term == r.term and sender == r.leader):
         return None
@@ -39,10 +39,10 @@ def why_not_leader(r: Raft, sender: NodeName, term: Term) -> str | None:
     other = r.me if r.role is Role.LEADER else r.leader
     if term == r.term and other not in ("", sender):
         return f"{other} leads shard {r.shard} in term {term}; a term has one leader"
-    return why_not_term(r, term)
+    return validate_term(r, term)
 
 
-def why_not_append(r: Raft, append: replication_pb2.ShardAppend) -> str | None:
+def validate_append(r: Raft, append: replication_pb2.ShardAppend) -> str | None:
     """Why no leader sends such entries; None: one may."""
     # Each field is read once: this is done for every entry on every follower.
     term, before, previous = append.term, append.previous_term, append.previous_index
@@ -66,7 +66,7 @@ def why_not_append(r: Raft, append: replication_pb2.ShardAppend) -> str | None:
 
 def _is_command(kind: int, data: bytes) -> bool:
     """Whether it is one, of the kind that it says: who votes is known from there on, before it is applied."""
-    if kv.command(data) is not None:
+    if kv.decode_command(data) is not None:
         return kind == ENTRY_COMMAND
     try:
         command = _parse(data)

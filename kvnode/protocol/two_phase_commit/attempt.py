@@ -17,9 +17,9 @@ from kvnode.protocol.two_phase_commit.messages import (
     COMMITTED,
     FAILED,
     PREPARED,
-    Ask,
     InDoubt,
-    NotAsked,
+    NotSent,
+    ShardRequest,
     forget,
     id_of,
     resolve,
@@ -61,11 +61,11 @@ class Attempt:
         self._votes: dict[Shard, PrepareResponse] = {}
         self._response = kv_pb2.TxnResponse()
 
-    def begin(self) -> tuple[Ask, ...]:
+    def begin(self) -> tuple[ShardRequest, ...]:
         """Phase one: every shard is asked for its vote."""
         return self._asks(self.machine.begin())
 
-    def on_answer(self, ask: Ask, answer: Any) -> tuple[Ask, ...]:
+    def on_answer(self, ask: ShardRequest, answer: Any) -> tuple[ShardRequest, ...]:
         """What a shard answered, or the error with which asking it ended."""
         if isinstance(ask.request, PrepareRequest):
             return self._on_vote(ask.shard, answer) if self.machine.state is State.PREPARING else ()
@@ -74,13 +74,13 @@ class Attempt:
         # (Who cannot be told the end asks for it, or is told later: see `push.py`.)
         return () if isinstance(answer, Exception) else self._asks(self.machine.on_resolved(ask.shard))
 
-    def give_up(self, why: str, outcome: Outcome | None = None) -> tuple[Ask, ...]:
+    def give_up(self, why: str, outcome: Outcome | None = None) -> tuple[ShardRequest, ...]:
         """No COMMIT can be in the anchor's log, and none will be."""
         self.outcome = outcome or Aborted(why)
         return self._asks(self.machine.on_out_of_time(why))
 
-    def _on_vote(self, shard: Shard, answer: PrepareResponse | KvnodeError | NotAsked) -> tuple[Ask, ...]:
-        if isinstance(answer, NotAsked):
+    def _on_vote(self, shard: Shard, answer: PrepareResponse | KvnodeError | NotSent) -> tuple[ShardRequest, ...]:
+        if isinstance(answer, NotSent):
             return self.give_up(f"not all votes came in time: {answer.why}")
         if isinstance(answer, KvnodeError):
             self.outcome = answer
@@ -94,14 +94,14 @@ class Attempt:
         except InvalidRequest as too_large:
             return self.give_up("its answer is too large", too_large)
 
-    def _on_decided(self, answer: DecideResponse | KvnodeError | NotAsked) -> tuple[Ask, ...]:
+    def _on_decided(self, answer: DecideResponse | KvnodeError | NotSent) -> tuple[ShardRequest, ...]:
         txn = self.machine.txn
         if isinstance(answer, InDoubt):
             return self._lose_decision(
                 f"transaction {txn}: its anchor was asked to commit and gave no answer in time ({answer.why}); it may or may "
                 "not take effect"
             )
-        if isinstance(answer, NotAsked):
+        if isinstance(answer, NotSent):
             late = f"transaction {txn}: the deadline passed before it was decided: {answer.why}"
             return self.give_up(answer.why, DeadlineExpired(late))
         if isinstance(answer, KvnodeError):
@@ -126,14 +126,14 @@ class Attempt:
             self.outcome = Aborted(why)
         return self._asks(self.machine.on_decided(committed, answer.committed_at, why))
 
-    def _lose_decision(self, why: str) -> tuple[Ask, ...]:
+    def _lose_decision(self, why: str) -> tuple[ShardRequest, ...]:
         self.outcome = OutcomeUnknown(why, transaction_id=self.machine.txn)
         return self._asks(self.machine.on_decision_lost())
 
-    def _asks(self, actions: Iterable[Action]) -> tuple[Ask, ...]:
+    def _asks(self, actions: Iterable[Action]) -> tuple[ShardRequest, ...]:
         return tuple(map(self._ask, actions))
 
-    def _ask(self, action: Action) -> Ask:
+    def _ask(self, action: Action) -> ShardRequest:
         txn, anchor = self.machine.txn, self.machine.anchor
         if isinstance(action, Prepare):
             prepare = PrepareRequest(
@@ -144,7 +144,7 @@ class Attempt:
                 part=self._parts[action.shard],
                 turn=self._turn,
             )
-            return Ask(action.shard, prepare)
+            return ShardRequest(action.shard, prepare)
         if isinstance(action, Decide):
             self._response = self._join(action.succeeded, self._votes)
             decide = DecideRequest(
@@ -155,9 +155,9 @@ class Attempt:
                 response=self._response,
                 request=self._client,
             )
-            return Ask(anchor, decide)
+            return ShardRequest(anchor, decide)
         if isinstance(action, Forget):
             return forget(txn, anchor)
         if action.shard == anchor:
-            return Ask(anchor, DecideRequest(transaction=id_of(txn), anchor=anchor, commit=False))
+            return ShardRequest(anchor, DecideRequest(transaction=id_of(txn), anchor=anchor, commit=False))
         return resolve(txn, *action)

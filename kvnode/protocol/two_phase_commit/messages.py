@@ -19,14 +19,14 @@ STATES: dict[State, two_phase_commit_pb2.TransactionState] = {
 """What a shard may know of a transaction."""
 
 
-class Ask(NamedTuple):
+class ShardRequest(NamedTuple):
     """A request to whoever leads the shard. It may be repeated, and is until it is answered or the time is over."""
 
     shard: Shard
     request: Any
 
 
-class NotAsked(Exception):
+class NotSent(Exception):
     """Time is over, and no attempt can have reached a log."""
 
     def __init__(self, why: str) -> None:
@@ -34,7 +34,7 @@ class NotAsked(Exception):
         self.why = why
 
 
-class InDoubt(NotAsked):
+class InDoubt(NotSent):
     """Time is over; an attempt may have reached a log, or may yet."""
 
 
@@ -48,15 +48,15 @@ def txn_of(pb: two_phase_commit_pb2.TransactionId) -> Txn:
     return Txn(pb.start, pb.id)
 
 
-def forget(txn: Txn, anchor: Shard) -> Ask:
+def forget(txn: Txn, anchor: Shard) -> ShardRequest:
     """Tells the anchor that every participant has applied its decision. Nobody waits for an answer: whoever leads the anchor
     finds out again if this gets lost."""
-    return Ask(anchor, replication_pb2.ForgetCommand(transactions=[id_of(txn)]))
+    return ShardRequest(anchor, replication_pb2.ForgetCommand(transactions=[id_of(txn)]))
 
 
-def resolve(txn: Txn, shard: Shard, commit: bool, succeeded: bool, committed_at: Hlc) -> Ask:
+def resolve(txn: Txn, shard: Shard, commit: bool, succeeded: bool, committed_at: Hlc) -> ShardRequest:
     """Tells a participant the end."""
-    return Ask(
+    return ShardRequest(
         shard,
         two_phase_commit_pb2.ResolveRequest(
             transaction=id_of(txn), shard=shard, commit=commit, succeeded=succeeded, committed_at=committed_at

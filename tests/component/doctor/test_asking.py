@@ -10,13 +10,13 @@ import pytest
 
 from kvapi.v1 import cluster_pb2
 from kvnode import __version__
-from kvnode.api.bootstrap_server import WaitingRoom
-from kvnode.api.listener import Port
+from kvnode.api.bootstrap_server import BootstrapServer
+from kvnode.api.listener import Listener
 from kvnode.config.settings import Security
 from kvnode.doctor import probe
-from kvnode.doctor.probe import Answer, Silence, ask
+from kvnode.doctor.probe import ProbeFailure, ProbeResult, ask
 from kvnode.security.audit import Audit
-from kvnode.security.authenticator import Guard
+from kvnode.security.authenticator import Authenticator
 from tests.support.doctor_subjects import MEMBERS, FakeNode, node_shards, serving
 
 
@@ -39,7 +39,7 @@ async def test_node_that_answers_tells_who_it_is_and_what_time_it_has(transport:
     """Over every pair of transports; the clock's distance is right but for half the round trip."""
     async with serving(FakeNode(ahead=3.0), served) as address:
         answer = await ask(address, transport)
-    assert isinstance(answer, Answer), answer
+    assert isinstance(answer, ProbeResult), answer
     told = (answer.cluster_id, answer.name, answer.version, answer.members, answer.shards, answer.uptime)
     assert told == ("orders", "n2", __version__, MEMBERS, 8, 90.0)
     assert answer.round_trip > 0
@@ -59,7 +59,7 @@ async def test_members_are_those_that_the_cluster_counts_on() -> None:
     ]
     async with serving(node) as address:
         answer = await ask(address, "kvwire")
-    assert isinstance(answer, Answer), answer
+    assert isinstance(answer, ProbeResult), answer
     assert answer.name == "n2"
     assert answer.members == {"n1": "10.0.0.1:7401", "n2": "10.0.0.2:7402", "n4": "10.0.0.4:7401"}
     assert answer.invited == {"n4"}
@@ -75,14 +75,14 @@ async def test_node_that_belongs_to_no_cluster_yet_says_what_it_waits_for(transp
     async def introduce(request: object) -> None:
         raise AssertionError("nobody introduces himself")
 
-    port = Port(transport, address, Guard(Security(), Audit(asyncio.get_running_loop())))
-    room = WaitingRoom(port, introduce, lambda: "n2 is no member yet")
+    port = Listener(transport, address, Authenticator(Security(), Audit(asyncio.get_running_loop())))
+    room = BootstrapServer(port, introduce, lambda: "n2 is no member yet")
     await port.start()
     try:
         answer = await ask(address, transport)
     finally:
         await room.stop()
-    assert answer == Silence("this node serves nothing yet: n2 is no member yet", is_new=True)
+    assert answer == ProbeFailure("this node serves nothing yet: n2 is no member yet", is_new=True)
 
 
 async def test_clock_that_jumps_between_question_and_answer_counts_for_half() -> None:
@@ -95,7 +95,7 @@ async def test_clock_that_jumps_between_question_and_answer_counts_for_half() ->
 
     async with serving(Frozen()) as address:
         answer = await ask(address, "kvwire", lambda: next(times))
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, ProbeResult)
     assert answer.round_trip == pytest.approx(0.4)
     assert answer.clock_ahead == pytest.approx(0.9995)
 
@@ -105,7 +105,7 @@ async def test_port_without_a_listener_is_refused() -> None:
     with socket.socket() as bound:
         bound.bind(("127.0.0.1", 0))
         answer = await ask(f"127.0.0.1:{bound.getsockname()[1]}", "kvwire")
-    assert answer == Silence("refuses connections: nothing listens there", is_refused=True)
+    assert answer == ProbeFailure("refuses connections: nothing listens there", is_refused=True)
 
 
 async def test_listener_that_says_nothing_is_given_up_in_time(
@@ -114,7 +114,7 @@ async def test_listener_that_says_nothing_is_given_up_in_time(
     """It is somebody, and no kvnode; the doctor does not hang."""
     monkeypatch.setattr(probe, "ASK_MAX", 0.2)
     answer = await ask(f"127.0.0.1:{listening.getsockname()[1]}", "kvwire")
-    assert isinstance(answer, Silence)
+    assert isinstance(answer, ProbeFailure)
     assert answer.reason.startswith("connected, but nothing of kvnode answers within")
     assert answer.is_other
 
@@ -123,7 +123,7 @@ async def test_server_of_something_else_is_said_to_be_that() -> None:
     """A gRPC server that does not know the service: the code is part of the reason."""
     async with serving(None) as address:
         answer = await ask(address, "kvwire")
-    assert isinstance(answer, Silence)
+    assert isinstance(answer, ProbeFailure)
     assert answer.reason.startswith("connected, but nothing of kvnode answers (UNIMPLEMENTED")
     assert answer.is_other
 
@@ -139,7 +139,7 @@ async def test_peer_that_speaks_no_grpc_is_said_to_be_something_else() -> None:
     server = await asyncio.start_server(answer_in_http, "127.0.0.1", 0)
     async with server:
         answer = await ask(f"127.0.0.1:{server.sockets[0].getsockname()[1]}", "kvwire")
-    assert isinstance(answer, Silence)
+    assert isinstance(answer, ProbeFailure)
     assert answer.is_other
     assert "nothing of kvnode answers (UNAVAILABLE" in answer.reason
 
@@ -152,12 +152,12 @@ async def test_name_that_does_not_resolve_is_named(monkeypatch: pytest.MonkeyPat
 
     monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", fail)
     answer = await ask("db7.example:7401", "kvwire")
-    assert answer == Silence("the name db7.example does not resolve: Name or service not known")
+    assert answer == ProbeFailure("the name db7.example does not resolve: Name or service not known")
 
 
 async def test_stranger_that_says_much_is_cut_short() -> None:
     """What somebody else says of itself is bounded."""
     async with serving(FakeNode(name="n" * 5000, cluster_id="c" * 5000)) as address:
         answer = await ask(address, "kvwire")
-    assert isinstance(answer, Answer)
+    assert isinstance(answer, ProbeResult)
     assert (len(answer.name), len(answer.cluster_id)) == (64, 64)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.doctor.filesystem import check_directory
-from kvnode.doctor.finding import Level
+from kvnode.doctor.finding import Severity
 from kvnode.doctor.settings import check_readable
 from kvnode.doctor.target import as_user
 from tests.support.doctor_subjects import make_subject
@@ -37,15 +37,15 @@ def test_directory_is_looked_at_as_the_service_sees_it(open_path: Path) -> None:
     """Root may do everything; what counts is what the service's user may."""
     missing = replace(make_subject(open_path / "n1"), uid=NOBODY)
     (found,) = check_directory(missing)
-    assert found.level == Level.WARNING
+    assert found.level == Severity.WARNING
     assert f"{open_path}/n1 is not there, and nobody may not make it in {open_path}" in found.found
     assert f"install -d -o nobody -m 700 {open_path}/n1" in found.advice
     (open_path / "n1").mkdir(mode=0o700)
     (found,) = check_directory(missing)
-    assert (found.level, "nobody may not write there" in found.found) == (Level.PROBLEM, True)
+    assert (found.level, "nobody may not write there" in found.found) == (Severity.PROBLEM, True)
     os.chown(open_path / "n1", NOBODY, NOBODY)
     (found,) = check_directory(missing)
-    assert found == ("data directory", Level.OK, f"{open_path}/n1 of user nobody, looked at by root, not in use", "")
+    assert found == ("data directory", Severity.OK, f"{open_path}/n1 of user nobody, looked at by root, not in use", "")
 
 
 @root_only
@@ -56,7 +56,7 @@ def test_configuration_that_the_service_cannot_read_is_a_problem(open_path: Path
     path.chmod(0o600)
     subject = replace(make_subject(open_path), config_path=str(path), uid=65534)
     (found,) = check_readable(subject)
-    assert found.level == Level.PROBLEM
+    assert found.level == Severity.PROBLEM
     assert f"{path} cannot be read by nobody" in found.found
     path.chmod(0o644)
     assert check_readable(subject) == []

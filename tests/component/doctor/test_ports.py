@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvnode import __version__
-from kvnode.doctor.finding import Level
+from kvnode.doctor.finding import Severity
 from kvnode.doctor.ports import (
     bind,
     check_port,
@@ -24,14 +24,14 @@ from kvnode.doctor.ports import (
     metrics_of,
     reachable,
 )
-from kvnode.doctor.probe import Answer, Silence
-from kvnode.doctor.target import Subject
+from kvnode.doctor.probe import ProbeFailure, ProbeResult
+from kvnode.doctor.target import Target
 from kvnode.observability.metrics.server import encode, page, plain
 from kvwire.core import addresses
 from tests.support.doctor_subjects import make_subject
 
-OWN = Answer("orders", "n1", __version__, {}, 8, 7200.0, 0.001, 0.0)
-SILENT = Silence("refuses connections", is_refused=True)
+OWN = ProbeResult("orders", "n1", __version__, {}, 8, 7200.0, 0.001, 0.0)
+SILENT = ProbeFailure("refuses connections", is_refused=True)
 
 
 @pytest.fixture
@@ -41,7 +41,7 @@ def taken() -> Iterator[str]:
         yield f"127.0.0.1:{sock.getsockname()[1]}"
 
 
-def subject_at(listen: str, path: Path, pid: int = 0, **settings: str) -> Subject:
+def subject_at(listen: str, path: Path, pid: int = 0, **settings: str) -> Target:
     """A node of its own cluster that listens there."""
     subject = make_subject(path, pid, **settings)
     return replace(
@@ -61,7 +61,7 @@ def test_port_that_is_free_is_fine_and_stays_free(tmp_path: Path) -> None:
     address = free_address()
     sockets = addresses.listen(addresses.parse(address), reuse_port=False)  # a node between bind and listen
     found = check_port(subject_at(address, tmp_path), SILENT)
-    assert (found.level, found.found) == (Level.OK, f"{address} is free")
+    assert (found.level, found.found) == (Severity.OK, f"{address} is free")
     for sock in sockets:
         sock.listen()
         sock.close()
@@ -70,14 +70,14 @@ def test_port_that_is_free_is_fine_and_stays_free(tmp_path: Path) -> None:
 def test_port_that_is_free_although_the_node_runs_is_warned_about(tmp_path: Path) -> None:
     """It starts just now, or listens where its old configuration said."""
     found = check_port(subject_at(free_address(), tmp_path, pid=17), SILENT)
-    assert found.level == Level.WARNING
+    assert found.level == Severity.WARNING
     assert "although process 17 has the data directory" in found.found
 
 
 def test_port_of_a_stranger_is_a_problem_and_names_the_process(taken: str, tmp_path: Path) -> None:
     """Who listens is found in /proc: here it is this very process."""
-    found = check_port(subject_at(taken, tmp_path), Silence("says nothing", is_other=True))
-    assert found.level == Level.PROBLEM
+    found = check_port(subject_at(taken, tmp_path), ProbeFailure("says nothing", is_other=True))
+    assert found.level == Severity.PROBLEM
     assert f"{taken} is taken by process {os.getpid()} (" in found.found
     assert holder_of_port(free_address()) == ""
     port = taken.rpartition(":")[2]
@@ -88,14 +88,14 @@ def test_port_of_a_stranger_is_a_problem_and_names_the_process(taken: str, tmp_p
 @pytest.mark.parametrize(
     ("answer", "level", "words"),
     [
-        (OWN, Level.OK, f"10.0.0.1:7401 is this node's: kvnode {__version__}, up for 2 h"),
-        (OWN._replace(name="n2"), Level.PROBLEM, "taken by process 5 (x): node n2 of cluster orders"),
-        (OWN._replace(cluster_id="play"), Level.PROBLEM, "taken by process 5 (x): node n1 of cluster play"),
-        (Silence("says nothing"), Level.PROBLEM, "taken by process 5 (x), and no kvnode answers there: says nothing"),
+        (OWN, Severity.OK, f"10.0.0.1:7401 is this node's: kvnode {__version__}, up for 2 h"),
+        (OWN._replace(name="n2"), Severity.PROBLEM, "taken by process 5 (x): node n2 of cluster orders"),
+        (OWN._replace(cluster_id="play"), Severity.PROBLEM, "taken by process 5 (x): node n1 of cluster play"),
+        (ProbeFailure("says nothing"), Severity.PROBLEM, "taken by process 5 (x), and no kvnode answers there: says nothing"),
     ],
 )
 def test_port_that_is_held_is_this_nodes_or_somebody_elses(
-    tmp_path: Path, answer: Answer | Silence, level: Level, words: str
+    tmp_path: Path, answer: ProbeResult | ProbeFailure, level: Severity, words: str
 ) -> None:
     """Only the node itself, of the same cluster, may have it."""
     found = judge_holder(make_subject(tmp_path).config, answer, "process 5 (x)")
@@ -104,22 +104,22 @@ def test_port_that_is_held_is_this_nodes_or_somebody_elses(
 
 def test_port_of_a_node_that_waits_to_be_taken_in_is_its_own(taken: str, tmp_path: Path) -> None:
     """It says so, and not which node it is: that it runs is known by its data directory."""
-    waits = Silence("this node serves nothing yet", is_new=True)
+    waits = ProbeFailure("this node serves nothing yet", is_new=True)
     levels = [check_port(subject_at(taken, tmp_path, pid), waits).level for pid in (17, 0)]
-    assert levels == [Level.OK, Level.PROBLEM]
+    assert levels == [Severity.OK, Severity.PROBLEM]
 
 
 def test_port_at_an_address_of_another_host_is_a_problem(tmp_path: Path) -> None:
     """192.0.2.0/24 is nobody's (RFC 5737)."""
     found = check_port(subject_at("192.0.2.1:7401", tmp_path), SILENT)
-    assert (found.level, found.found) == (Level.PROBLEM, "192.0.2.1:7401 is not an address of this host, now")
+    assert (found.level, found.found) == (Severity.PROBLEM, "192.0.2.1:7401 is not an address of this host, now")
 
 
 def test_port_for_root_only_is_a_problem_for_another_user(tmp_path: Path) -> None:
     """Root could bind it, the service cannot."""
     subject = replace(subject_at("127.0.0.1:7", tmp_path), uid=12345)
     found = check_port(subject, SILENT)
-    assert found.level == Level.PROBLEM
+    assert found.level == Severity.PROBLEM
     assert bind("127.0.0.1:7") is not None or "only root may listen there" in found.found
 
 
@@ -136,19 +136,19 @@ async def test_metrics_port_that_serves_this_nodes_metrics_is_fine(tmp_path: Pat
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         assert await metrics_of(address) == "n1"
         subject = subject_at(free_address(), tmp_path, metrics__listen=address)
-        assert (await check_ports(subject, SILENT))[1] == ("metrics port", Level.OK, f"{address} is this node's", "")
+        assert (await check_ports(subject, SILENT))[1] == ("metrics port", Severity.OK, f"{address} is this node's", "")
         other = replace(
             subject, config=subject.config.model_copy(update={"node": subject.config.node.model_copy(update={"name": "n2"})})
         )
         found = (await check_ports(other, SILENT))[1]
-        assert (found.level, f"{address} is taken by node n1" in found.found) == (Level.PROBLEM, True)
+        assert (found.level, f"{address} is taken by node n1" in found.found) == (Severity.PROBLEM, True)
 
 
 async def test_metrics_port_of_a_stranger_is_a_problem(taken: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """One that does not answer is given up in time."""
     monkeypatch.setattr("kvnode.doctor.ports.METRICS_MAX", 0.1)
     _, found = await check_ports(subject_at(free_address(), tmp_path, metrics__listen=taken), SILENT)
-    assert found.level == Level.PROBLEM
+    assert found.level == Severity.PROBLEM
     assert f"process {os.getpid()}" in found.found
 
 
@@ -156,7 +156,7 @@ async def test_metrics_port_that_is_free_or_any_is_fine(tmp_path: Path) -> None:
     """Port 0 is always free."""
     for listen in (free_address(), "127.0.0.1:0"):
         _, found = await check_ports(subject_at(free_address(), tmp_path, metrics__listen=listen), SILENT)
-        assert found.level == Level.OK
+        assert found.level == Severity.OK
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from opentelemetry.trace import NonRecordingSpan, SpanContext, SpanKind, StatusC
 import kvclient
 from kvclient import _requests, errors
 from kvclient._requests import VALUE_SIZE_BYTES_MAX
-from kvclient._tracing import LINKS_MAX, Place, Tracing
+from kvclient._tracing import LINKS_MAX, ServerAttributes, Tracing
 from kvclient.types import Consistency
 from tests.support.fake_cluster import NO_LEADER, FakeCluster, FakeNode, Fault, running_cluster
 from tests.support.fake_network import on_fake_network
@@ -498,7 +498,7 @@ def test_recording_an_answer_that_comes_too_late_changes_nothing(caplog: pytest.
     call = _requests.put_call("k", "v", Consistency.STRONG, None, None)
     recorded = Tracing(traced.provider).start(call)
     assert recorded is not None
-    place, late = Place("n1.example:7401"), errors.DeadlineExceeded("no answer in time")
+    place, late = ServerAttributes("n1.example:7401"), errors.DeadlineExceeded("no answer in time")
     recorded.begin(1, None)
     first = recorded.leave(call.started + 1, place, {})
     recorded.settle(late)

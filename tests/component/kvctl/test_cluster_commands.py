@@ -9,7 +9,7 @@ from rich.cells import cell_len
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
 from kvctl.cli import refresh
-from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.table import layout
 from kvctl.commands.status import nodes_table
 from tests.component.kvctl.admin_cluster import AdminCluster
@@ -70,7 +70,7 @@ def test_status_fits_80_columns_and_wide_has_the_rest() -> None:
     answer = cluster_pb2.StatusResponse(
         node=node, shards=shards, uptime_ms=47 * 3_600_000, memory_bytes=size, free_bytes=size, log_size_bytes=size
     )
-    table = nodes_table({("n1", "192.168.100.100:7401"): answer, ("n2", "192.168.100.101:7401"): Failure(ExitCode.OK, "", "")})
+    table = nodes_table({("n1", "192.168.100.100:7401"): answer, ("n2", "192.168.100.101:7401"): CliError(ExitCode.OK, "", "")})
     lines, _ = layout(table)
     assert max(map(len, lines)) <= 80
     assert "TRANSPORT" not in lines[0]

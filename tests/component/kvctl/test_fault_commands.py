@@ -8,7 +8,7 @@ from contextlib import contextmanager
 import pytest
 
 from kvapi.v1 import fault_pb2
-from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.format_faults import fault_text
 from kvctl.remote.faults import DISABLED, FaultClient, clock_fault, cut, disk_fault, link_fault
 from tests.component.kvctl.admin_cluster import serving
@@ -222,7 +222,7 @@ def test_fault_client_tells_failures_apart(monkeypatch: pytest.MonkeyPatch) -> N
         cluster.stop("n3")
         reasons = []
         for name in ("n1", "n2", "n3"):
-            with pytest.raises(Failure) as caught:
+            with pytest.raises(CliError) as caught:
                 client.inject(cluster.nodes[name].address, cut())
             reasons.append(caught.value.reason)
         assert reasons == ["INVALID_ARGUMENT", DISABLED, "UNAVAILABLE"]

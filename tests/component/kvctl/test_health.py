@@ -8,7 +8,7 @@ import grpc
 import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2, message_pb2
-from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.commands.health import LAG_ENTRIES_MAX, judge, parts_of
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.fake_cluster import Fault
@@ -16,7 +16,7 @@ from tests.support.fake_refusals import Refusal
 from tests.support.kvctl_runner import Run
 
 NAMES = ("n1", "n2", "n3")
-Answers = dict[str, cluster_pb2.StatusResponse | Failure]
+Answers = dict[str, cluster_pb2.StatusResponse | CliError]
 
 
 def shape(replicas: int = 3) -> cluster_pb2.TopologyResponse:
@@ -77,7 +77,7 @@ def test_health_with_a_lost_node_is_not_saved_by_its_successors_answer() -> None
 def test_health_with_a_silent_leader_names_node_and_shard() -> None:
     """Nobody else says that it leads shard 1."""
     answers = statuses()
-    answers["n2"] = Failure(ExitCode.UNAVAILABLE, "UNAVAILABLE", "connection refused")
+    answers["n2"] = CliError(ExitCode.UNAVAILABLE, "UNAVAILABLE", "connection refused")
     assert judge(shape(), answers).problems == [
         "n2: connection refused",
         "shard 1 has no leader",
@@ -183,7 +183,7 @@ def test_certificate_blocks_a_rolling_restart_only_when_it_is_critical(
     """The last two answers are those of an older release, which reports no lifetime and must still be upgradable."""
     answers = statuses()
     answer = answers["n2"]
-    assert not isinstance(answer, Failure)
+    assert not isinstance(answer, CliError)
     answer.MergeFrom(cluster_pb2.StatusResponse(**{"certificate_expires_s": 5 * 3600, **fields}))
     found = judge(shape(), answers)
     assert (found.problems, found.warnings) == (problems, warnings)

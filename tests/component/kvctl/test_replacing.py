@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from kvctl.atomic_write import replaced
+from kvctl.atomic_write import atomic_write
 
 ACL = "system.posix_acl_access"
 
@@ -35,7 +35,7 @@ def test_replaced_file_keeps_its_mode_and_owner(target: Path, mode: int) -> None
     before = target.stat()
     link = target.with_name("link")
     link.symlink_to(target.name)
-    with replaced(link, 0o644) as file:
+    with atomic_write(link, 0o644) as file:
         during = os.fstat(file.fileno())
         file.write(b"new")
     assert len({(one.st_mode, one.st_uid, one.st_gid) for one in (before, during, target.stat())}) == 1
@@ -64,14 +64,14 @@ def test_replaced_file_keeps_its_access_control_list(target: Path) -> None:
         os.setxattr(target, ACL, acl)
     except (AttributeError, OSError):
         pytest.skip("the file system has no POSIX ACLs")
-    with replaced(target):
+    with atomic_write(target):
         pass
     assert os.getxattr(target, ACL) == acl
 
 
 def test_interrupted_write_leaves_only_the_old_file(target: Path) -> None:
     """The temporary file is removed."""
-    with pytest.raises(KeyboardInterrupt), replaced(target):
+    with pytest.raises(KeyboardInterrupt), atomic_write(target):
         raise KeyboardInterrupt
     assert (list(target.parent.iterdir()), target.read_bytes()) == ([target], b"old")
 
@@ -80,7 +80,7 @@ def test_named_descriptor_is_written_at_its_position(tmp_path: Path) -> None:
     """`/dev/fd/3` with `3>>log` appends to the log."""
     path = tmp_path / "log"
     path.write_bytes(b"old ")
-    with path.open("ab") as log, replaced(Path(f"/dev/fd/{log.fileno()}")) as file:
+    with path.open("ab") as log, atomic_write(Path(f"/dev/fd/{log.fileno()}")) as file:
         file.write(b"new")
     assert path.read_bytes() == b"old new"
 
@@ -90,7 +90,7 @@ def test_fifo_is_written_and_stays_a_fifo(tmp_path: Path) -> None:
     path = tmp_path / "fifo"
     os.mkfifo(path)
     with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
-        with replaced(path) as file:
+        with atomic_write(path) as file:
             file.write(b"new")
         assert (reader.read(), path.is_fifo()) == (b"new", True)
 
@@ -98,6 +98,6 @@ def test_fifo_is_written_and_stays_a_fifo(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["missing/file", "/dev/full"])
 def test_write_error_names_the_target(tmp_path: Path, name: str) -> None:
     """kvctl reports an OSError without a file name as a defect of its own."""
-    with pytest.raises(OSError, match=name) as raised, replaced(tmp_path / name) as file:
+    with pytest.raises(OSError, match=name) as raised, atomic_write(tmp_path / name) as file:
         file.write(b"new")
     assert raised.value.filename == str(tmp_path / name)

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from kvctl.cli.options import DEFAULT_ENDPOINT, Call
-from kvctl.cli.output import Answer, Output, show
+from kvctl.cli.options import DEFAULT_ENDPOINT, Context
+from kvctl.cli.output import Output, Result, show
 from kvctl.cli.stdio import has_colours
 from kvctl.cli.table import Table
 from tests.component.kvctl.admin_cluster import AdminCluster
@@ -72,7 +72,7 @@ def test_any_locale_gets_an_answer(monkeypatch: pytest.MonkeyPatch, encoding: st
     screen = Screen(is_terminal=False)
     monkeypatch.setattr(sys, "stdout", screen)
     screen.reconfigure(encoding=encoding, errors="kvctl")
-    show(Answer(parts=[Table(["key", "revision"], [["café", 1], ["→ …", 2]], right="revision")]), Output.TABLE)
+    show(Result(parts=[Table(["key", "revision"], [["café", 1], ["→ …", 2]], right="revision")]), Output.TABLE)
     lines = screen.shown.decode(encoding).splitlines()
     assert lines[1].split() == [shown, "1"]
     assert len({len(line) for line in lines}) == 1
@@ -106,4 +106,4 @@ def test_user_without_a_home_can_do_without(run: Run, cluster: AdminCluster, mon
     result = run("cluster", "up")
     assert (result.code, result.err.splitlines()[1]) == (8, "hint: name a directory: --dir DIR")
     monkeypatch.delenv("KVCTL_ENDPOINTS")
-    assert Call().endpoints == [DEFAULT_ENDPOINT]
+    assert Context().endpoints == [DEFAULT_ENDPOINT]

@@ -13,7 +13,7 @@ import pytest
 
 from kvnode.observability.metrics import definitions as families
 from kvnode.observability.metrics import server
-from kvnode.observability.metrics.collectors import Reading
+from kvnode.observability.metrics.collectors import Sample
 from kvnode.observability.metrics.server import SCRAPES_MAX, MetricsServer, parse
 
 METRICS = b"GET /metrics HTTP/1.1\r\nHost: h\r\n\r\n"
@@ -53,12 +53,12 @@ class Values:
         self.error: Exception | None = None
         self.reads = 0
 
-    def read(self) -> list[Reading]:
+    def read(self) -> list[Sample]:
         """Counts how often."""
         self.reads += 1
         if self.error is not None:
             raise self.error
-        return [Reading(families.CALLS, (), 41.0 + self.reads), Reading(families.PEER_PHI, ("n2",), 0.5)]
+        return [Sample(families.CALLS, (), 41.0 + self.reads), Sample(families.PEER_PHI, ("n2",), 0.5)]
 
 
 class Served:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvctl.ca import Authority
+from kvctl.ca import CertificateAuthority
 from kvctl.playground.cluster import free_base_port
 from kvnode.process.command import main
 from kvnode.storage.directory import take
@@ -57,7 +57,7 @@ def test_check_names_what_would_stop_the_node(
     (tmp_path / "file").touch()
     (tmp_path / "newer").mkdir()
     (tmp_path / "newer/FORMAT").write_text("kvnode data format 999\n")
-    Authority.create(tmp_path / "authority").issue("node", "n2", [])
+    CertificateAuthority.create(tmp_path / "authority").issue("node", "n2", [])
     assert main([*check, *flags.split()]) == 1
     printed = capsys.readouterr()
     assert printed.out == ""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.process.sd_notify import ServiceManager
+from kvnode.process.sd_notify import SystemdNotifier
 
 
 class Listener:
@@ -38,8 +38,8 @@ def listener(tmp_path: Path) -> Iterator[Listener]:
     listener.socket.close()
 
 
-def manager_of(listener: Listener, **environ: str) -> ServiceManager:
-    return ServiceManager({"NOTIFY_SOCKET": listener.socket.getsockname(), **environ})
+def manager_of(listener: Listener, **environ: str) -> SystemdNotifier:
+    return SystemdNotifier({"NOTIFY_SOCKET": listener.socket.getsockname(), **environ})
 
 
 def test_manager_hears_each_word_of_the_protocol_in_order(listener: Listener) -> None:
@@ -84,7 +84,7 @@ def test_abstract_address_is_heard() -> None:
     """Within containers systemd listens on names without a file, written with "@"."""
     name = f"kvnode-test-{os.getpid()}"
     listener = Listener(f"\0{name}")
-    manager = ServiceManager({"NOTIFY_SOCKET": f"@{name}"})
+    manager = SystemdNotifier({"NOTIFY_SOCKET": f"@{name}"})
     manager.ready()
     assert listener.heard() == ["READY=1"]
     manager.close()
@@ -94,7 +94,7 @@ def test_abstract_address_is_heard() -> None:
 @pytest.mark.parametrize("environ", [{}, {"NOTIFY_SOCKET": ""}, {"NOTIFY_SOCKET": "vsock:2:1234", "WATCHDOG_USEC": "1000"}])
 def test_manager_without_a_socket_is_silent(environ: dict[str, str]) -> None:
     """Nobody asked to be told, or by means that Unix sockets are not."""
-    manager = ServiceManager(environ)
+    manager = SystemdNotifier(environ)
     manager.ready()
     manager.alive()
     assert not manager.listens

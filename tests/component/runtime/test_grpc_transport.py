@@ -23,7 +23,7 @@ from kvnode.grpc_status import abort
 from kvnode.observability.rpc import HOPS
 from kvnode.peer.grpc_transport import GrpcTransport
 from kvnode.peer.transport import PeerUnreachable
-from kvnode.runtime.pacer import Background
+from kvnode.runtime.pacer import Pacer
 
 SERVERS: dict[str, Any] = {"kvwire": kvwire.server, "grpcio": grpc.aio.server}
 PAIRS = list(itertools.product(TRANSPORTS, SERVERS))
@@ -117,7 +117,7 @@ async def test_peer_that_answers_is_heard_in_every_kind_of_call(pair: tuple[str,
         assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 60)).incarnation == 7
         rounds = await asyncio.gather(*(transport.call("n2", fd.HeartbeatRequest(round=n), 60) for n in range(50)))
         assert [answer.round for answer in rounds] == list(range(50))
-        parts = Background(float, int, 1).on_loop(replication_pb2.InstallSnapshotRequest(shard=n) for n in range(3))
+        parts = Pacer(float, int, 1).on_loop(replication_pb2.InstallSnapshotRequest(shard=n) for n in range(3))
         assert (await transport.install_snapshot("n2", parts, 5)).success
         assert (await transport.forward("n2", kv_pb2.GetRequest(key=b"k"), 5, hops=1)).value == b"k"
         assert it.peer.metadata[HOPS] == "1"

@@ -20,15 +20,15 @@ from kvclient import Credentials
 from kvcommon.credentials import ANY_NODE
 from kvcommon.tls_errors import explain_tls_failure
 from kvcommon.transport import TRANSPORTS, async_channel
-from kvctl.ca import Authority
+from kvctl.ca import CertificateAuthority
 from kvctl.remote.connection_errors import look_at
-from kvnode.api.listener import Port
+from kvnode.api.listener import Listener
 from kvnode.config.settings import Config, ConfigError
 from kvnode.doctor.certificates import check_certificates
 from kvnode.doctor.target import look
-from kvnode.process.cert_reloader import Certificates
+from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.security.audit import Audit
-from kvnode.security.authenticator import Guard
+from kvnode.security.authenticator import Authenticator
 from kvnode.security.principal import CALLER
 from tests.support.pki import DAY, Issued, bundle
 
@@ -47,8 +47,8 @@ class Served(NamedTuple):
     """The port of a node, which answers only who is calling."""
 
     address: str
-    certificates: Certificates
-    guard: Guard
+    certificates: CertificateReloader
+    guard: Authenticator
 
 
 def config_of(directory: Path, transport: str = "kvwire", **security: str) -> Config:
@@ -64,9 +64,9 @@ async def serving(config: Config) -> AsyncIterator[Served]:
     async def who_am_i(request: Any, context: Any) -> bytes:
         return str(CALLER.get()).encode()
 
-    guard = Guard(config.security, Audit(asyncio.get_running_loop()))
-    certificates = Certificates(config, guard, lambda: port.renew())
-    port = Port(config.node.transport, "127.0.0.1:0", guard)
+    guard = Authenticator(config.security, Audit(asyncio.get_running_loop()))
+    certificates = CertificateReloader(config, guard, lambda: port.renew())
+    port = Listener(config.node.transport, "127.0.0.1:0", guard)
     handler = grpc.unary_unary_rpc_method_handler(who_am_i, access_pb2.WhoAmIRequest.FromString)
     port.door.add_registered_method_handlers("kvapi.v1.Access", {"WhoAmI": handler})
     try:
@@ -233,7 +233,7 @@ async def test_node_without_a_trust_domain_refuses_certificates_that_name_one(tm
 
 async def test_trust_domain_is_adopted_without_refusing_a_member(tmp_path: Path) -> None:
     """After each step of docs/security.md, the node works with peers that have and have not taken that step."""
-    authority = Authority.create(tmp_path / "orders")
+    authority = CertificateAuthority.create(tmp_path / "orders")
     directory = authority.issue("node", "n1")
     adopting = config_of(directory, trust_domain="orders", trust_domain_required="false")
     required = config_of(directory, trust_domain="orders")

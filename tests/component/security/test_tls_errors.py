@@ -22,7 +22,7 @@ from kvclient._status import CONNECT_FAILED, error_from, failure_of_rpc_error
 from kvclient.errors import InvalidArgument
 from kvcommon.credentials import ANY_NODE, PLAIN
 from kvcommon.transport import TRANSPORTS, async_channel
-from kvnode.doctor.probe import Silence, ask
+from kvnode.doctor.probe import ProbeFailure, ask
 from tests.support.pki import DAY, Issued
 
 AUTHORITY = Issued("authority")
@@ -106,7 +106,7 @@ async def test_doctor_names_the_cause_of_a_failed_handshake_with_a_peer() -> Non
     """It used to report that no kvnode answers."""
     async with serving("kvwire", NODE) as address:
         answer = await ask(address, "kvwire", credentials=NODE.credentials(OTHER_AUTHORITY))
-    assert isinstance(answer, Silence)
+    assert isinstance(answer, ProbeFailure)
     assert "is not trusted" in answer.reason
     assert "ca.crt" in answer.advice
 

@@ -9,13 +9,13 @@ from collections.abc import Sequence
 
 from . import seeds
 from .catalog import MUTANTS, find
-from .runner import Hunt, Quarry
+from .runner import MutantRun, MutantRunner
 
 SHARE_MIN = 0.95
 """Of the mutants that must be caught."""
 
 
-def table(quarries: Sequence[Quarry]) -> str:
+def table(quarries: Sequence[MutantRun]) -> str:
     """What caught each, the survivors last."""
     rows = [("mutant", "caught by", "seeds", "first rule broken", "seconds")]
     for one in sorted(quarries, key=lambda one: (one.caught is None, one.tried)):
@@ -41,7 +41,7 @@ def main() -> int:
     except KeyError as error:
         parser.error(error.args[0])
     known = seeds.load()
-    hunt = Hunt(mutants, {} if arguments.fresh else known, seeds=arguments.seeds, first=arguments.first)
+    hunt = MutantRunner(mutants, {} if arguments.fresh else known, seeds=arguments.seeds, first=arguments.first)
     try:
         asyncio.run(hunt.run(arguments.jobs))
     except KeyboardInterrupt:

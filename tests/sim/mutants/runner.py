@@ -36,7 +36,7 @@ Workers = Callable[[str], AbstractAsyncContextManager[Ask]]
 
 
 @dataclass
-class Quarry:
+class MutantRun:
     """One mutant, and what has been found out about it."""
 
     mutant: Mutant
@@ -62,14 +62,14 @@ class Quarry:
         return Seed(scenarios[number % len(scenarios)], str(first + number))
 
 
-class Hunt:
+class MutantRunner:
     """All of them."""
 
     def __init__(
         self, mutants: Sequence[Mutant], kept: Mapping[str, Seed], *, seeds: int, first: int, workers: Workers | None = None
     ) -> None:
         """`seeds` for each at most, numbered from `first` on. `workers` runs them: processes, but for tests."""
-        self.quarries = [Quarry(mutant, kept.get(mutant.name)) for mutant in mutants]
+        self.quarries = [MutantRun(mutant, kept.get(mutant.name)) for mutant in mutants]
         self._seeds, self._first, self._open = seeds, first, workers or process
         self._waiting = deque(self.quarries)
         self._running = 0
@@ -95,7 +95,7 @@ class Hunt:
                 self._waiting.append(quarry)
             self._show(quarry)
 
-    async def _turn(self, quarry: Quarry) -> None:
+    async def _turn(self, quarry: MutantRun) -> None:
         started = time.perf_counter()
         async with self._open(quarry.mutant.name) as ask:
             for _ in range(min(SEEDS_A_TURN, quarry.tried + 1, self._seeds - quarry.tried)):
@@ -121,7 +121,7 @@ class Hunt:
                 self._healthy[seed] = await ask(seed) == []
         return self._healthy[seed]
 
-    def _show(self, quarry: Quarry) -> None:
+    def _show(self, quarry: MutantRun) -> None:
         caught = sum(one.caught is not None for one in self.quarries)
         seconds = time.perf_counter() - self._started
         what = f"caught after {quarry.tried}: {quarry.rule}" if quarry.caught else f"lives after {quarry.tried}"

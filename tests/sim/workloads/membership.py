@@ -14,7 +14,7 @@ from kvnode.errors import KvnodeError
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.placement.changes import DRAIN
 from kvnode.protocol.placement.cluster_map import ClusterMap, replicas_of
-from kvnode.protocol.two_phase_commit.messages import NotAsked
+from kvnode.protocol.two_phase_commit.messages import NotSent
 from tests.sim.named_crash_points import PowerCut
 from tests.sim.network import LinkQuality
 
@@ -68,7 +68,7 @@ class Operators:
         error = task.exception()
         if isinstance(error, InvariantViolated) and clock.bound == clock.last + 1:
             return False  # The node has sealed its clock: its server would have cancelled a real call before that.
-        if error is not None and not isinstance(error, (KvnodeError, NotAsked, PowerCut)):
+        if error is not None and not isinstance(error, (KvnodeError, NotSent, PowerCut)):
             world.violate("an operator is answered", repr(error), error)
         world.note("operator", f"{request.WhichOneof('change')}: {error or task.result().answer.decided}")
         if error is None:

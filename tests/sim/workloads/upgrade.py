@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from .membership import Operators
 
-NEXT = cluster_version.NEWEST + 1
+NEXT = cluster_version.MAX_SUPPORTED + 1
 FINISH = cluster_pb2.ChangeMembersRequest(finish_upgrade=cluster_pb2.FinishUpgrade())
 
 
@@ -30,7 +30,7 @@ class Releases:
 
     def __init__(self, world: World, operators: Operators) -> None:
         self._world, self._operators, self._rng = world, operators, world.loop.random("releases")
-        self._newest = dict.fromkeys(world.nodes, cluster_version.NEWEST)
+        self._newest = dict.fromkeys(world.nodes, cluster_version.MAX_SUPPORTED)
         self._tasks: list[asyncio.Task[None]] = []
         self._is_running = False
 
@@ -76,7 +76,7 @@ class Releases:
             if (old := self._old()) and self._rng.random() < 0.85:
                 await self._restart(self._rng.choice(old), NEXT)
             else:
-                await self._restart(self._rng.choice(list(self._world.nodes.values())), cluster_version.NEWEST)
+                await self._restart(self._rng.choice(list(self._world.nodes.values())), cluster_version.MAX_SUPPORTED)
             await self._world.sleep(self._rng.expovariate(1 / 0.7))
 
     async def _restart(self, sim: SimNode, newest: int) -> None:

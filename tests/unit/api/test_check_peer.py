@@ -15,7 +15,7 @@ from kvapi.v1 import (
     replication_pb2,
     two_phase_commit_pb2,
 )
-from kvnode.api.validation.peer import PeerChecks
+from kvnode.api.validation.peer import PeerValidator
 from kvnode.errors import InvalidRequest
 from kvnode.routing.shard_map import make_shard_map
 from kvnode.shard.replica import Replica
@@ -30,14 +30,14 @@ KEY, FOREIGN = (next(key for n in range(99) if MAP.shard_of(key := b"%d" % n) ==
 U64 = 2**64 - 1
 
 
-def checks() -> PeerChecks:
+def checks() -> PeerValidator:
     """Of n1, which holds shard 0 alone."""
     raft, table = follower(leader="n3"), Table(0, MemoryStore())
     replica = Replica(
         0, Origin("n1", 1), raft.voters, table, raft.log, HardState(), raft.settings, 1.0, 0.0, raft.rng, int, 0.0
     )
     replica.raft = raft
-    return PeerChecks("n1", MAP, {0: replica})
+    return PeerValidator("n1", MAP, {0: replica})
 
 
 def eventual(batch: dict[str, Any] | None = None, **write: Any) -> replication_pb2.ReplicateEventualRequest:

@@ -135,5 +135,5 @@ def test_text_fields_checked_become_bytes() -> None:
 def test_text_shown_of_undecodable_bytes_is_replaced() -> None:
     """For people; the bytes are there too."""
     response = kv_pb2.GetResponse(value=b"\xffv")
-    kv.show_text(response, b"k\xfe")
+    kv.encode_text_fields(response, b"k\xfe")
     assert (response.key_text, response.value_text) == ("k\ufffd", "\ufffdv")

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvapi.v1 import kv_pb2, kv_pb2_grpc
-from kvnode.api.validation.malformed import DecodingServer, Unreadable
+from kvnode.api.validation.malformed import DecodingServer, MalformedRequest
 
 
 def test_server_that_ignores_registered_handlers_gets_safe_generic_ones() -> None:
@@ -18,5 +18,5 @@ def test_server_that_ignores_registered_handlers_gets_safe_generic_ones() -> Non
     (generic,) = handlers
     deserialize = generic.service(SimpleNamespace(method="/kvapi.v1.KV/Get")).request_deserializer
     assert deserialize(kv_pb2.GetRequest(key=b"k").SerializeToString()).key == b"k"
-    assert isinstance(deserialize(b"\xff\xff"), Unreadable)
+    assert isinstance(deserialize(b"\xff\xff"), MalformedRequest)
     assert generic.service(SimpleNamespace(method="/kvapi.v1.KV/Unknown")) is None

@@ -24,9 +24,9 @@ from tests.support.hypothesis_profile import fuzz
 NAME = RequestId(session=bytes(16), sequence=300, acknowledged=2, started=(1 << 64) - 2)
 EDGES = [0, *((1 << bits) + off for bits in range(1, 64) for off in (-1, 0)), (1 << 64) - 1]
 SAMPLES: list[tuple[Callable[[bytes], Any], Any]] = [
-    (kv.put, PutRequest(key=b"k", value=b"value", consistency="CONSISTENCY_EVENTUAL", session=b"s", request=NAME)),
-    (kv.get, GetRequest(key=b"key", consistency="CONSISTENCY_STRONG", session=b"s")),
-    (kv.command, Command(hlc=1 << 63, put={"key": b"k", "value": b"v"}, request=NAME, age_ms=70_000)),
+    (kv.decode_put, PutRequest(key=b"k", value=b"value", consistency="CONSISTENCY_EVENTUAL", session=b"s", request=NAME)),
+    (kv.decode_get, GetRequest(key=b"key", consistency="CONSISTENCY_STRONG", session=b"s")),
+    (kv.decode_command, Command(hlc=1 << 63, put={"key": b"k", "value": b"v"}, request=NAME, age_ms=70_000)),
 ]
 
 
@@ -70,11 +70,11 @@ def test_whatever_is_read_as_plain_is_the_same_to_the_library(read: Callable[[by
 def test_entries_that_we_encode_are_the_librarys(key: bytes, value: bytes, number: int, text: str, is_named: bool) -> None:
     """Byte for byte."""
     name = NAME if is_named else None
-    request = kv.put(PutRequest(key=key, value=value, request=name).SerializeToString())
+    request = kv.decode_put(PutRequest(key=key, value=value, request=name).SerializeToString())
     assert request is not None
     command = Command(hlc=number, put={"key": key, "value": value}, request=name, traceparent=text, age_ms=number // 2)
     assert kv.encode_command(request, number, text, number // 2) == command.SerializeToString()
-    assert agree(kv.command, Command, command.SerializeToString()) == (not text)
+    assert agree(kv.decode_command, Command, command.SerializeToString()) == (not text)
     for change, field in (
         (value, {"value": value}),
         (None, {"deletion": True}),
@@ -123,9 +123,9 @@ def test_numbers_of_any_size_keep_their_bytes_on_wire_and_disk() -> None:
     """Compiled, those beyond a machine word go another way."""
     for number in EDGES:
         out = BytesWriter()
-        protobuf.number(out, 5, number)
+        protobuf.write_varint(out, 5, number)
         protobuf.fixed(out, 6, number)
-        protobuf.number(out, 7, number, optional=True)
+        protobuf.write_varint(out, 7, number, optional=True)
         assert out.getvalue() == Served(revision=number, hlc=number, staleness_ms=number).SerializeToString()
         version = Version(number, 2, 3, number ^ 1, 5, "n", 6, b"v", 0, number | 1)
         assert row_of(version) == struct.pack(">B6QBcQc", 4, number, 2, 3, number ^ 1, 5, 6, 1, b"n", number | 1, b"v")

@@ -11,7 +11,7 @@ import pytest
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from kvnode.api.standard import NOT_SERVING, SERVICE_UNKNOWN, SERVING, Health, Reflection
+from kvnode.api.standard import NOT_SERVING, SERVICE_UNKNOWN, SERVING, HealthService, Reflection
 
 
 class Aborted(Exception):
@@ -26,7 +26,7 @@ class Context:
         raise Aborted(code, details)
 
 
-async def watch(health: Health, service: str, told: list[Any]) -> None:
+async def watch(health: HealthService, service: str, told: list[Any]) -> None:
     """A caller that reads all it gets."""
     async for response in health.Watch(health_pb2.HealthCheckRequest(service=service), Context()):
         told.append(response.status)
@@ -40,7 +40,7 @@ async def turns(count: int = 5) -> None:
 
 async def test_check_tells_the_state_of_a_service_and_knows_no_others() -> None:
     """Each by its name."""
-    health = Health()
+    health = HealthService()
     health.set({"": True, "kv": False})
     for service, state in (("", SERVING), ("kv", NOT_SERVING)):
         answer = await health.Check(health_pb2.HealthCheckRequest(service=service), Context())
@@ -51,7 +51,7 @@ async def test_check_tells_the_state_of_a_service_and_knows_no_others() -> None:
 
 async def test_watch_tells_each_change_once() -> None:
     """Also of a service that comes later; what changes nothing is not told."""
-    health, told = Health(), []
+    health, told = HealthService(), []
     watching = asyncio.create_task(watch(health, "kv", told))
     for states in ({"": True}, {"kv": True}, {"kv": True}, {"kv": False, "": False}):
         await turns()
@@ -63,7 +63,7 @@ async def test_watch_tells_each_change_once() -> None:
 
 async def test_watch_that_ends_has_told_the_last_state() -> None:
     """Though both came in the same moment: who watches must not think that the node serves. One that begins later ends, too."""
-    health, told = Health(), []
+    health, told = HealthService(), []
     health.set({"": True})
     watching = asyncio.create_task(watch(health, "", told))
     await turns()
@@ -78,7 +78,7 @@ async def test_watch_that_ends_has_told_the_last_state() -> None:
 
 async def test_caller_that_does_not_read_keeps_nobody_waiting() -> None:
     """The node sets its health, and others hear it."""
-    health, told = Health(), []
+    health, told = HealthService(), []
     health.set({"": True})
     stuck = health.Watch(health_pb2.HealthCheckRequest(), Context())
     await anext(stuck)  # (Whoever does not ask for the next one leaves the handler where it is.)

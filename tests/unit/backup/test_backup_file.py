@@ -7,7 +7,7 @@ import io
 import pytest
 
 from kvapi.v1.backup_pb2 import BackupChunk, BackupHeader
-from kvcommon.backup_format import BackupFile, BadBackup, encoded
+from kvcommon.backup_format import BackupFile, InvalidBackup, encoded
 
 HEADER = BackupHeader(cluster_id="orders", cut=[7])
 CHUNKS = [
@@ -30,5 +30,5 @@ def test_file_cut_anywhere_or_with_any_bit_flipped_is_refused() -> None:
     flipped = [(int.from_bytes(WHOLE) ^ 1 << bit).to_bytes(len(WHOLE)) for bit in range(8 * len(WHOLE))]
     mixed = [b"".join(PARTS[int(at)] for at in order) for order in ("013", "0113", "0213", "01233")]
     for data in (*cut, *flipped, *mixed):
-        with pytest.raises(BadBackup):
+        with pytest.raises(InvalidBackup):
             list(BackupFile(io.BytesIO(data)))

@@ -11,8 +11,8 @@ import pytest
 
 from kvnode.doctor import data_dir
 from kvnode.doctor.data_dir import ReadOnlyDisk, check_contents
-from kvnode.doctor.finding import Level
-from kvnode.doctor.probe import Answer
+from kvnode.doctor.finding import Severity
+from kvnode.doctor.probe import ProbeResult
 from kvnode.runtime.wal_replay import MAP_RECORD, Identity
 from kvnode.shard.state import META
 from kvnode.storage.disk import Disk, claim
@@ -22,7 +22,7 @@ from tests.support.cluster_map import founded
 from tests.support.doctor_subjects import MEMBERS, alone, levels, make_config, make_subject, state_of, stopped_node
 
 ENTRIES = [EntryRecord(3, index, 1, 1, b"x" * 100) for index in range(1, 40)]
-FINE = [("data format", Level.OK), ("identity", Level.OK), ("log", Level.OK), ("store", Level.OK)]
+FINE = [("data format", Severity.OK), ("identity", Severity.OK), ("log", Severity.OK), ("store", Severity.OK)]
 
 
 def flip(path: Path, offset: int) -> None:
@@ -48,7 +48,7 @@ def test_contents_of_a_node_that_runs_are_not_read(tmp_path: Path) -> None:
     stopped_node(tmp_path, ENTRIES)
     flip(tmp_path / "log-0000000000000001", 600)
     found = check_contents(make_subject(tmp_path), is_running=True)
-    assert levels(found) == [("data format", Level.OK), ("log", Level.SKIPPED)]
+    assert levels(found) == [("data format", Severity.OK), ("log", Severity.SKIPPED)]
 
 
 def test_contents_of_a_node_that_is_started_meanwhile_are_not_judged(tmp_path: Path) -> None:
@@ -66,8 +66,8 @@ def test_contents_of_a_node_that_is_started_meanwhile_are_not_judged(tmp_path: P
         found = check_contents(make_subject(tmp_path), is_running=False, clock=clock)
     finally:
         os.close(started[0])
-    assert levels(found) == [("data format", Level.OK), ("log", Level.SKIPPED)]
-    assert Level.PROBLEM in [finding.level for finding in check_contents(make_subject(tmp_path), is_running=False)]
+    assert levels(found) == [("data format", Severity.OK), ("log", Severity.SKIPPED)]
+    assert Severity.PROBLEM in [finding.level for finding in check_contents(make_subject(tmp_path), is_running=False)]
 
 
 def test_contents_before_the_first_start_are_empty(tmp_path: Path) -> None:
@@ -79,7 +79,7 @@ def test_contents_before_the_first_start_are_empty(tmp_path: Path) -> None:
     ]
     assert not list(tmp_path.iterdir())
     (none,) = check_contents(make_subject(tmp_path / "n1"), is_running=False)
-    assert none.level == Level.SKIPPED
+    assert none.level == Severity.SKIPPED
     assert not list(tmp_path.iterdir())
 
 
@@ -88,7 +88,7 @@ def test_contents_of_a_newer_format_are_a_problem_and_not_read(tmp_path: Path) -
     stopped_node(tmp_path, ENTRIES)
     (tmp_path / "FORMAT").write_text("kvnode data format 9\nwritten by kvnode 9.9.9\n")
     (found,) = check_contents(make_subject(tmp_path), is_running=False)
-    assert (found.name, found.level) == ("data format", Level.PROBLEM)
+    assert (found.name, found.level) == ("data format", Severity.PROBLEM)
     assert "has data format 9" in found.found
     assert "Install kvnode 9.9.9" in found.advice
 
@@ -105,7 +105,7 @@ def test_contents_of_somebody_else_are_a_problem(tmp_path: Path, identity: Ident
     """The words of a start, the advice apart."""
     stopped_node(tmp_path, ENTRIES, identity)
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert levels(found) == [FINE[0], ("identity", Level.PROBLEM), *FINE[2:]]
+    assert levels(found) == [FINE[0], ("identity", Severity.PROBLEM), *FINE[2:]]
     assert words in found[1].found
     assert found[1].advice.startswith("Use another data directory")
 
@@ -116,10 +116,10 @@ def test_contents_of_a_node_that_no_cluster_has_taken_in_are_fine_and_its_member
     found = check_contents(make_subject(tmp_path), is_running=False)
     assert levels(found) == FINE
     assert found[1].found == "for n1 of cluster orders, which has not taken it in yet"
-    strangers = Answer("orders", "n2", "1", {"n2": MEMBERS["n2"]}, 8, 1.0, 0.0, 0.0)
+    strangers = ProbeResult("orders", "n2", "1", {"n2": MEMBERS["n2"]}, 8, 1.0, 0.0, 0.0)
     for path in (tmp_path, tmp_path / "none"):
         *_, last = check_contents(make_subject(path), is_running=False, cluster=strangers)
-        assert (last.name, last.level) == ("membership", Level.PROBLEM)
+        assert (last.name, last.level) == ("membership", Severity.PROBLEM)
         assert last.advice.endswith("kvctl node add n1=10.0.0.1:7401")
 
 
@@ -129,7 +129,7 @@ def test_contents_of_a_member_that_would_not_find_its_cluster_again_are_warned_a
     stopped_node(tmp_path, [stored])
     assert levels(check_contents(make_subject(tmp_path), is_running=False)) == FINE
     subject = replace(make_subject(tmp_path), config=alone(make_config(tmp_path)))
-    assert levels(check_contents(subject, is_running=False)) == [*FINE, ("membership", Level.WARNING)]
+    assert levels(check_contents(subject, is_running=False)) == [*FINE, ("membership", Severity.WARNING)]
 
 
 def test_log_that_is_damaged_is_a_problem_with_file_and_byte(tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ def test_log_that_is_damaged_is_a_problem_with_file_and_byte(tmp_path: Path) -> 
     flip(segment, 600)
     before = state_of(tmp_path)
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert levels(found) == [FINE[0], ("log", Level.PROBLEM)]
+    assert levels(found) == [FINE[0], ("log", Severity.PROBLEM)]
     assert "log file log-0000000000000001 is damaged at byte 512" in found[1].found
     assert "restore the whole data directory" in found[1].advice
     assert state_of(tmp_path) == before
@@ -161,7 +161,7 @@ def test_log_that_begins_behind_the_store_is_a_problem(tmp_path: Path) -> None:
     """A store from an older copy than the log: entries between are missing."""
     stopped_node(tmp_path, ENTRIES[10:])
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert levels(found) == [*FINE[:3], ("store", Level.PROBLEM)]
+    assert levels(found) == [*FINE[:3], ("store", Severity.PROBLEM)]
     assert found[3].found.endswith("the store ends at index 0, the log begins at 11: entries between are missing")
     assert found[3].advice.startswith("Restore the whole data directory")
     store = LmdbStore(tmp_path / "store", 1024**3)
@@ -175,7 +175,7 @@ def test_store_that_is_damaged_is_a_problem(tmp_path: Path) -> None:
     stopped_node(tmp_path, ENTRIES)
     (tmp_path / "store" / "data.mdb").write_bytes(b"nonsense" * 2048)
     found = check_contents(make_subject(tmp_path), is_running=False)
-    assert levels(found) == [*FINE[:3], ("store", Level.PROBLEM)]
+    assert levels(found) == [*FINE[:3], ("store", Severity.PROBLEM)]
     assert f"the store in {tmp_path}/store is damaged" in found[3].found
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.doctor import kernel_clock
-from kvnode.doctor.finding import Level
+from kvnode.doctor.finding import Severity
 from kvnode.doctor.kernel_clock import KernelClock, check_kernel_clock, decode, judge_kernel_clock, read_kernel_clock
 
 
@@ -21,12 +21,12 @@ def test_clock_by_the_kernels_words_is_synchronised_or_not(state: int, status: i
 @pytest.mark.parametrize(
     ("clock", "level", "words"),
     [
-        (KernelClock(True, 12.0), Level.OK, "kept by a time service, wrong by 12 ms at most"),
-        (KernelClock(True, 800.0), Level.WARNING, "wrong by up to 800 ms, and clock.max_clock_skew_ms is 500"),
-        (KernelClock(False, 16_000.0), Level.WARNING, "no time service keeps it"),
+        (KernelClock(True, 12.0), Severity.OK, "kept by a time service, wrong by 12 ms at most"),
+        (KernelClock(True, 800.0), Severity.WARNING, "wrong by up to 800 ms, and clock.max_clock_skew_ms is 500"),
+        (KernelClock(False, 16_000.0), Severity.WARNING, "no time service keeps it"),
     ],
 )
-def test_clock_by_its_error_is_judged(clock: KernelClock, level: Level, words: str) -> None:
+def test_clock_by_its_error_is_judged(clock: KernelClock, level: Severity, words: str) -> None:
     """A clock that nobody keeps, or not well enough, is warned about."""
     finding = judge_kernel_clock(clock, 500)
     assert (finding.level, words in finding.found) == (level, True)
@@ -50,5 +50,5 @@ def test_clock_that_may_not_be_asked_for_is_skipped(monkeypatch: pytest.MonkeyPa
 
     monkeypatch.setattr(kernel_clock, "read_kernel_clock", forbid)
     (found,) = check_kernel_clock(500)
-    assert found.level == Level.SKIPPED
+    assert found.level == Severity.SKIPPED
     assert "Operation not permitted" in found.found

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.doctor.dependencies import check_software, slow_libraries
-from kvnode.doctor.finding import Finding, Level, attempt, ok, problem, size_text, skipped, warning
+from kvnode.doctor.finding import Finding, Severity, attempt, ok, problem, size_text, skipped, warning
 from kvnode.doctor.report import as_json, lines, show
 from kvnode.process.command import main
 
@@ -107,7 +107,7 @@ def test_check_that_fails_unexpectedly_is_skipped_and_named() -> None:
         raise OSError(5, "Input/output error")
 
     (found,) = attempt("disk space", fail, None)
-    assert (found.name, found.level) == ("disk space", Level.SKIPPED)
+    assert (found.name, found.level) == ("disk space", Severity.SKIPPED)
     assert "Input/output error" in found.found
 
 
@@ -116,11 +116,11 @@ def test_software_without_compiled_code_is_named() -> None:
     assert slow_libraries("python", "python") == ["google-crc32c", "protobuf"]
     assert slow_libraries("c", "upb") == []
     (found,) = check_software("kvwire")
-    assert found.level in (Level.OK, Level.WARNING)
+    assert found.level in (Severity.OK, Severity.WARNING)
     assert "transport kvwire" in found.found
 
 
 def test_finding_of_each_level_has_its_name() -> None:
     """The words that programs read."""
     assert [finding.level.value for finding in FINDINGS] == ["ok", "warning", "problem", "skipped"]
-    assert Finding("a", Level.OK, "b").advice == ""
+    assert Finding("a", Severity.OK, "b").advice == ""

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.doctor.finding import Level
+from kvnode.doctor.finding import Severity
 from kvnode.doctor.resources import (
     check_files,
     check_memory,
@@ -45,9 +45,9 @@ def test_files_needed_follow_from_connections_and_members() -> None:
 
 @pytest.mark.parametrize(
     ("limit", "level"),
-    [(100, Level.PROBLEM), (135, Level.PROBLEM), (1024, Level.WARNING), (65536, Level.OK), (-1, Level.OK)],
+    [(100, Severity.PROBLEM), (135, Severity.PROBLEM), (1024, Severity.WARNING), (65536, Severity.OK), (-1, Severity.OK)],
 )
-def test_limit_of_open_files_is_judged(limit: int, level: Level) -> None:
+def test_limit_of_open_files_is_judged(limit: int, level: Severity) -> None:
     """Too few for the node alone, for all clients, or enough; -1 is not a limit."""
     assert judge_files(limit, "in this shell", *files_needed(make_config())).level == level
 
@@ -55,7 +55,7 @@ def test_limit_of_open_files_is_judged(limit: int, level: Level) -> None:
 def test_limit_of_a_node_that_runs_is_its_own(tmp_path: Path) -> None:
     """Not that of the shell that asks; the real list of this process has the same form."""
     (found,) = check_files(make_subject(tmp_path, pid=17), fake_proc(tmp_path / "proc", "17"))
-    assert (found.level, "at most 1024 (of process 17)" in found.found) == (Level.WARNING, True)
+    assert (found.level, "at most 1024 (of process 17)" in found.found) == (Severity.WARNING, True)
     (own,) = check_files(make_subject(tmp_path, pid=os.getpid()))
     assert f"(of process {os.getpid()})" in own.found
     assert soft_limit(LIMITS.format("unlimited")) == -1
@@ -74,8 +74,8 @@ def test_memory_needed_follows_from_tables_shards_and_queues() -> None:
     assert memory_needed(make_config(cluster__replication_factor="1"))[1] < most
 
 
-@pytest.mark.parametrize(("available", "level"), [(100, Level.PROBLEM), (200, Level.WARNING), (400, Level.OK)])
-def test_memory_available_is_judged(available: int, level: Level) -> None:
+@pytest.mark.parametrize(("available", "level"), [(100, Severity.PROBLEM), (200, Severity.WARNING), (400, Severity.OK)])
+def test_memory_available_is_judged(available: int, level: Severity) -> None:
     """Not enough for the tables, not enough for the worst, enough."""
     assert judge_memory(available * MIB, "of this host", *memory_needed(make_config())).level == level
 
@@ -98,12 +98,12 @@ def test_memory_of_a_control_group_bounds_what_is_available(tmp_path: Path) -> N
     proc = fake_proc(tmp_path / "proc", "17", group="0::/system.slice/kvnode@n1.service")
     (found,) = check_memory(make_subject(tmp_path, pid=17), proc, tmp_path / "cgroup")
     assert found.found.startswith("200 MiB of control group /system.slice/kvnode@n1.service available")
-    assert found.level == Level.WARNING
+    assert found.level == Severity.WARNING
 
 
 def test_memory_of_this_host_can_be_read(tmp_path: Path) -> None:
     """The real files have the form that is expected."""
     (found,) = check_memory(make_subject(tmp_path))
-    assert found.level != Level.SKIPPED
+    assert found.level != Severity.SKIPPED
     (unknown,) = check_memory(make_subject(tmp_path), tmp_path)
-    assert unknown.level == Level.SKIPPED
+    assert unknown.level == Severity.SKIPPED

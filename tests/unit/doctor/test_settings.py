@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.config.sources import ConfigError
-from kvnode.doctor.finding import Level
+from kvnode.doctor.finding import Severity
 from kvnode.doctor.settings import check_invalid, check_settings, is_loopback, is_open
 from tests.support.doctor_subjects import MEMBERS, make_config
 
@@ -15,33 +15,33 @@ LOCAL = {f"cluster__members.{name}": f"127.0.0.1:740{name[1]}" for name in MEMBE
 def test_settings_as_they_should_be_are_summed_up_and_nothing_else() -> None:
     """No warning for a cluster of three with the defaults."""
     (finding,) = check_settings(make_config(), "n1.toml")
-    assert finding == ("configuration", Level.OK, "n1.toml: node n1 of cluster orders, 3 members, 8 shards", "")
+    assert finding == ("configuration", Severity.OK, "n1.toml: node n1 of cluster orders, 3 members, 8 shards", "")
 
 
 @pytest.mark.parametrize(
     ("settings", "level", "words"),
     [
-        ({"cluster__replication_factor": "2"}, Level.WARNING, "is 2: it survives no more failures than 1 does"),
-        ({"cluster__replication_factor": "1"}, Level.WARNING, "each shard is on one node"),
-        ({"cluster__shards": "5"}, Level.WARNING, "cluster.shards is 5 for 3 nodes"),
-        ({"node__listen": "127.0.0.1:7401", "node__advertise": MEMBERS["n1"]}, Level.PROBLEM, "n2, n3 cannot reach"),
-        ({"node__listen": "[::1]:7401", "node__advertise": MEMBERS["n1"]}, Level.PROBLEM, "n2, n3 cannot reach"),
+        ({"cluster__replication_factor": "2"}, Severity.WARNING, "is 2: it survives no more failures than 1 does"),
+        ({"cluster__replication_factor": "1"}, Severity.WARNING, "each shard is on one node"),
+        ({"cluster__shards": "5"}, Severity.WARNING, "cluster.shards is 5 for 3 nodes"),
+        ({"node__listen": "127.0.0.1:7401", "node__advertise": MEMBERS["n1"]}, Severity.PROBLEM, "n2, n3 cannot reach"),
+        ({"node__listen": "[::1]:7401", "node__advertise": MEMBERS["n1"]}, Severity.PROBLEM, "n2, n3 cannot reach"),
         (
             {"node__advertise": "localhost:7401", "cluster__members.n1": "localhost:7401"},
-            Level.PROBLEM,
+            Severity.PROBLEM,
             "which means another host on n2, n3",
         ),
-        ({"cluster__members.n3": "127.0.0.1:7403"}, Level.WARNING, "n3 on this host's loopback, and this node at 10.0.0.1"),
-        ({"node__listen": "0.0.0.0:7401", "node__advertise": MEMBERS["n1"]}, Level.WARNING, "can read and write everything"),
-        ({"node__listen": "[::]:7401", "node__advertise": MEMBERS["n1"]}, Level.WARNING, "can read and write everything"),
-        ({"metrics__listen": "0.0.0.0:9100"}, Level.WARNING, "can read the metrics"),
-        ({"metrics__listen": "8.8.8.8:9100"}, Level.WARNING, "can read the metrics"),
-        ({"faults__enabled": "true"}, Level.WARNING, "faults.enabled is true"),
-        ({"log__level": "debug"}, Level.WARNING, "log.level is debug"),
-        ({"storage__ballast_size_bytes": "0"}, Level.WARNING, "storage.ballast_size_bytes is 0"),
+        ({"cluster__members.n3": "127.0.0.1:7403"}, Severity.WARNING, "n3 on this host's loopback, and this node at 10.0.0.1"),
+        ({"node__listen": "0.0.0.0:7401", "node__advertise": MEMBERS["n1"]}, Severity.WARNING, "can read and write everything"),
+        ({"node__listen": "[::]:7401", "node__advertise": MEMBERS["n1"]}, Severity.WARNING, "can read and write everything"),
+        ({"metrics__listen": "0.0.0.0:9100"}, Severity.WARNING, "can read the metrics"),
+        ({"metrics__listen": "8.8.8.8:9100"}, Severity.WARNING, "can read the metrics"),
+        ({"faults__enabled": "true"}, Severity.WARNING, "faults.enabled is true"),
+        ({"log__level": "debug"}, Severity.WARNING, "log.level is debug"),
+        ({"storage__ballast_size_bytes": "0"}, Severity.WARNING, "storage.ballast_size_bytes is 0"),
     ],
 )
-def test_setting_that_is_rarely_meant_is_pointed_out(settings: dict[str, str], level: Level, words: str) -> None:
+def test_setting_that_is_rarely_meant_is_pointed_out(settings: dict[str, str], level: Severity, words: str) -> None:
     """One finding beside the summary, with the setting's path and advice."""
     _, *found = check_settings(make_config(**settings), "")
     assert [finding.level for finding in found] == [level]
@@ -84,7 +84,7 @@ def test_configuration_with_mistakes_is_a_problem_for_each() -> None:
     with pytest.raises(ConfigError) as refused:
         make_config(cluster__replication_factor="0", log__levle="info")
     found = check_invalid(refused.value)
-    assert [finding.level for finding in found] == [Level.PROBLEM, Level.PROBLEM]
+    assert [finding.level for finding in found] == [Severity.PROBLEM, Severity.PROBLEM]
     assert "did you mean level?" in "".join(finding.found for finding in found)
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvnode.doctor import fsync_latency
-from kvnode.doctor.finding import Level
+from kvnode.doctor.finding import Severity
 from kvnode.doctor.fsync_latency import check_sync_time, check_sync_time_bounded, judge, measure, percentile
 from tests.support.doctor_subjects import make_subject
 from tests.support.harness import until
@@ -20,16 +20,16 @@ from tests.support.harness import until
 @pytest.mark.parametrize(
     ("durations", "level"),
     [
-        ([0.001] * 99 + [0.5], Level.OK),
-        ([0.001] * 98 + [0.011] * 2, Level.WARNING),
-        ([0.020] * 100, Level.WARNING),
-        ([0.001] * 98 + [0.2] * 2, Level.PROBLEM),
-        ([0.2] * 10, Level.PROBLEM),
-        ([0.050] * 19, Level.PROBLEM),
-        ([0.050] * 40, Level.WARNING),
+        ([0.001] * 99 + [0.5], Severity.OK),
+        ([0.001] * 98 + [0.011] * 2, Severity.WARNING),
+        ([0.020] * 100, Severity.WARNING),
+        ([0.001] * 98 + [0.2] * 2, Severity.PROBLEM),
+        ([0.2] * 10, Severity.PROBLEM),
+        ([0.050] * 19, Severity.PROBLEM),
+        ([0.050] * 40, Severity.WARNING),
     ],
 )
-def test_syncs_by_their_99th_percentile_are_judged(durations: Sequence[float], level: Level) -> None:
+def test_syncs_by_their_99th_percentile_are_judged(durations: Sequence[float], level: Severity) -> None:
     """One outlier in a hundred is forgiven; so few syncs in the whole time are not."""
     finding = judge(durations)
     assert finding.level == level
@@ -80,7 +80,7 @@ def test_probe_where_nobody_may_write_is_skipped(tmp_path: Path, monkeypatch: py
 
     monkeypatch.setattr(fsync_latency, "measure", refuse)
     (found,) = check_sync_time(make_subject(tmp_path))
-    assert found.level == Level.SKIPPED
+    assert found.level == Severity.SKIPPED
     assert f"cannot write a probe file in {tmp_path}: Permission denied" in found.found
 
 
@@ -99,6 +99,6 @@ async def test_probe_of_a_disk_that_hangs_is_given_up(tmp_path: Path, monkeypatc
         (found,) = await check_sync_time_bounded(make_subject(tmp_path))
     finally:
         hangs.set()
-    assert found.level == Level.PROBLEM
+    assert found.level == Severity.PROBLEM
     assert "The disk hangs" in found.advice
     assert until(lambda: seen, what="the probe's thread") == [True]

@@ -10,7 +10,7 @@ import pytest
 from kvapi.v1.cuts_pb2 import CutCommit
 from kvapi.v1.replication_pb2 import Command
 from kvnode import limits
-from kvnode.backup.shard_snapshot import View
+from kvnode.backup.shard_snapshot import ShardSnapshot
 from kvnode.errors import InvalidRequest, LeaseEnded
 from kvnode.shard.row_validation import checked
 from kvnode.shard.sequences import sequential_key
@@ -96,7 +96,7 @@ def test_prepared_write_keeps_the_expiry_through_a_restart_and_in_a_backup() -> 
     shard.prepare(then=[{"put": {"key": b"k", "value": b"new", "keep_ttl": True}}])
     shard.keys_at(400)
     shard.restart()
-    (chunk,) = View(shard.machine, shard.machine.table).slices([CutCommit(transaction=TXN, succeeded=True)])
+    (chunk,) = ShardSnapshot(shard.machine, shard.machine.table).slices([CutCommit(transaction=TXN, succeeded=True)])
     assert (chunk.values, chunk.ttls_ms) == ([b"new"], [600])
     shard.commit()
     assert shard.machine.version(b"k").value == b"new"

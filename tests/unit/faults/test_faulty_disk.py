@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvnode.faults.disk import DiskTrouble, FaultyDisk
+from kvnode.faults.disk import DiskFaults, FaultyDisk
 from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
 
 
@@ -41,14 +41,14 @@ def test_disk_without_trouble_is_the_disk_below(disk: FaultyDisk) -> None:
 @pytest.mark.parametrize("call", ["write", "sync"])
 def test_delay_blocks_the_calling_thread_until_it_is_over(disk: FaultyDisk, call: str) -> None:
     """A delay of a minute holds each write and each sync; when the fault ends, what is held goes on at once."""
-    disk.set(DiskTrouble(delay=60))
+    disk.set(DiskFaults(delay=60))
     work = {"write": lambda: disk.write("a", 0, b"late"), "sync": lambda: disk.sync("a")}[call]
     thread = threading.Thread(target=work)
     thread.start()
     thread.join(0.1)
     held = thread.is_alive()
     unwritten = disk.read("a", 0, 4)
-    disk.set(DiskTrouble())
+    disk.set(DiskFaults())
     thread.join(20)
     assert held
     assert unwritten == bytes(4)
@@ -58,32 +58,32 @@ def test_delay_blocks_the_calling_thread_until_it_is_over(disk: FaultyDisk, call
 
 def test_delay_of_a_moment_ends_by_itself(disk: FaultyDisk) -> None:
     """Nobody has to heal it for the write to happen."""
-    disk.set(DiskTrouble(delay=0.01))
+    disk.set(DiskFaults(delay=0.01))
     disk.write("a", 0, b"late")
     assert disk.read("a", 0, 4) == b"late"
 
 
 def test_full_disk_reserves_nothing_and_takes_what_is_reserved(disk: FaultyDisk) -> None:
     """As a real one: writes into reserved space succeed, and space is back when the fault ends."""
-    disk.set(DiskTrouble(full=True))
+    disk.set(DiskFaults(full=True))
     with pytest.raises(OutOfSpace):
         disk.preallocate("b", 10)
     assert disk.names() == ["a"]
     assert (disk.free_bytes(), disk.usage().free_bytes, disk.restore_ballast()) == (0, 0, False)
     disk.write("a", 0, b"fits")
     disk.sync("a")
-    disk.set(DiskTrouble())
+    disk.set(DiskFaults())
     disk.preallocate("b", 10)
     assert disk.free_bytes()
 
 
 def test_failed_sync_fails_everything_after_it_also_when_healed(disk: FaultyDisk) -> None:
     """Nobody knows what a disk holds whose sync failed: it is final, and reads stay possible."""
-    disk.set(DiskTrouble(fail=True))
+    disk.set(DiskFaults(fail=True))
     disk.write("a", 0, b"data")  # (only a sync fails)
     with pytest.raises(DiskFailed, match="injected"):
         disk.sync("a")
-    disk.set(DiskTrouble())
+    disk.set(DiskFaults())
     for work in (
         lambda: disk.write("a", 0, b"more"),
         lambda: disk.sync("a"),

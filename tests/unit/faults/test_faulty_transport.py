@@ -10,7 +10,7 @@ import pytest
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, fault_pb2, kv_pb2, replication_pb2
 from kvnode.errors import Conflict
-from kvnode.faults.links import GIVEN_UP_AFTER, Lanes, Links
+from kvnode.faults.links import GIVEN_UP_AFTER, Links, OrderedDelays
 from kvnode.faults.transport import FaultyTransport
 from kvnode.peer.transport import PeerUnreachable
 from tests.sim.loop import SimulatedLoop, run
@@ -190,7 +190,7 @@ def test_call_given_up_in_the_middle_of_a_lane_lets_nobody_overtake() -> None:
     """Of three the middle one leaves while the first is still held: the last one waits for the first."""
 
     async def main(loop: SimulatedLoop) -> None:
-        lanes = Lanes(loop)
+        lanes = OrderedDelays(loop)
         first, middle, last = (lanes.enter("lane") for _ in range(3))
         assert lanes.is_free("another")
         middle.leave()

@@ -14,7 +14,7 @@ from kvapi.v1 import fault_pb2
 from kvnode import limits
 from kvnode.errors import InvalidRequest, Overloaded
 from kvnode.faults.injector import Injector
-from kvnode.node import Ports
+from kvnode.node import Environment
 from kvnode.storage.disk import OutOfSpace, RealDisk
 from tests.sim.loop import SimulatedLoop, run
 
@@ -25,7 +25,7 @@ WALL_MS = 1_700_000_000_000
 def made(loop: SimulatedLoop, directory: Path) -> Injector:
     """Node n1's injector, over a real disk and a clock that starts at `WALL_MS`."""
     nothing: Any = None
-    ports = Ports(
+    ports = Environment(
         loop=loop,
         disk=RealDisk(directory),
         store=nothing,

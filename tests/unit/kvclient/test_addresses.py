@@ -9,8 +9,8 @@ from pydantic import TypeAdapter, ValidationError
 
 from kvclient.errors import InvalidArgument
 from kvclient.uri import parse_uri
-from kvcommon.addresses import WrongAddress, as_target, host_and_port
-from kvctl.cli.errors import Failure
+from kvcommon.addresses import InvalidAddress, as_target, host_and_port
+from kvctl.cli.errors import CliError
 from kvctl.cli.options import parse_endpoints
 from kvnode.config.fields import Address
 from kvwire.core import addresses
@@ -39,13 +39,13 @@ def test_address_is_the_same_for_nodes_the_sdk_and_kvctl(address: str) -> None:
 @pytest.mark.parametrize("text", BAD)
 def test_wrong_address_says_everywhere_how_it_is_right(text: str) -> None:
     """In the same words."""
-    with pytest.raises(WrongAddress) as caught:
+    with pytest.raises(InvalidAddress) as caught:
         host_and_port(text)
     with pytest.raises(ValidationError, match=re.escape(str(caught.value))):
         TypeAdapter(Address).validate_python(text)
     with pytest.raises(InvalidArgument, match=re.escape(str(caught.value))):
         parse_uri(f"kv://{text}")
-    with pytest.raises(Failure) as failure:
+    with pytest.raises(CliError) as failure:
         parse_endpoints(text, "--endpoints")
     assert (failure.value.message, failure.value.hint) == (f"--endpoints: {caught.value.why}", caught.value.instead)
 
@@ -72,7 +72,7 @@ def test_wrong_address_says_everywhere_how_it_is_right(text: str) -> None:
 )
 def test_wrong_address_says_what_is_wrong_and_what_to_write(text: str, said: str) -> None:
     """Before anything is connected; what to write instead is an address itself."""
-    with pytest.raises(WrongAddress) as caught:
+    with pytest.raises(InvalidAddress) as caught:
         host_and_port(text)
     assert str(caught.value).endswith(said)
     for instead in caught.value.instead.removeprefix("write ").split(","):

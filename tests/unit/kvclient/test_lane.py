@@ -5,21 +5,21 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvclient._batcher import OPERATIONS_MAX, QUEUED, RECLAIM_S, SENT, SIZE_BYTES_MAX, WITHDRAWN, Lane, Ticket
+from kvclient._batcher import OPERATIONS_MAX, QUEUED, RECLAIM_S, SENT, SIZE_BYTES_MAX, WITHDRAWN, Batcher, QueuedCall
 from kvclient._requests import get_call, put_call
 from kvclient.types import Consistency
 
 
-def ticket(size_bytes: int = 10) -> Ticket:
+def ticket(size_bytes: int = 10) -> QueuedCall:
     """A queued write of about that size."""
     call = put_call("k", b"", Consistency.STRONG, None, None)
     call.size_bytes = size_bytes
-    return Ticket(call)
+    return QueuedCall(call)
 
 
 def test_lane_slot_free_first_goes_out_alone_then_the_rest_together() -> None:
     """Two slots: two operations leave at once, the next ones wait and leave as one batch when a slot frees."""
-    lane = Lane(pipeline=2)
+    lane = Batcher(pipeline=2)
     tickets = [ticket() for _ in range(5)]
     assert [lane.offer([one]) for one in tickets] == [[[tickets[0]]], [[tickets[1]]], [], [], []]
     assert (lane.in_flight, lane.queued) == (2, 3)
@@ -33,12 +33,12 @@ def test_lane_slot_free_first_goes_out_alone_then_the_rest_together() -> None:
 def test_lane_many_offered_at_once_leave_together() -> None:
     """An explicit batch does not trickle out one by one."""
     tickets = [ticket() for _ in range(10)]
-    assert Lane(pipeline=2).offer(tickets) == [tickets]
+    assert Batcher(pipeline=2).offer(tickets) == [tickets]
 
 
 def test_lane_withdrawn_before_it_is_sent_never_leaves() -> None:
     """Who gives up while waiting takes nobody along; who was sent cannot be withdrawn."""
-    lane = Lane(pipeline=1)
+    lane = Batcher(pipeline=1)
     first, second, third = ticket(), ticket(), ticket()
     lane.offer([first])
     lane.offer([second])
@@ -51,9 +51,9 @@ def test_lane_withdrawn_before_it_is_sent_never_leaves() -> None:
 
 def test_lane_large_values_were_read_asks_for_fewer_at_a_time() -> None:
     """The expected answers of a batch stay near the bound, also when values turn out large; small ones restore it slowly."""
-    lane = Lane(pipeline=1)
+    lane = Batcher(pipeline=1)
     lane.on_value(1024 * 1024)
-    reads = [Ticket(get_call("k", Consistency.STRONG, None)) for _ in range(100)]
+    reads = [QueuedCall(get_call("k", Consistency.STRONG, None)) for _ in range(100)]
     assert [len(batch) for batch in lane.offer(reads)] == [3]
     for _ in range(1_000):
         lane.on_value(100)
@@ -62,7 +62,7 @@ def test_lane_large_values_were_read_asks_for_fewer_at_a_time() -> None:
 
 def test_lane_caller_interrupted_anywhere_costs_no_slot() -> None:
     """A signal handler may raise between any two steps: what was half taken in is withdrawn, what never came back reclaimed."""
-    lane = Lane(pipeline=1)
+    lane = Batcher(pipeline=1)
     lost, next_one = ticket(), ticket()
     lost.call.attempt_deadline = 5.0
     lane.offer([lost])
@@ -88,12 +88,12 @@ def test_lane_caller_interrupted_anywhere_costs_no_slot() -> None:
 )
 def test_lane_any_history_sends_each_once_in_order_within_bounds(pipeline: int, steps: list[tuple[str, list[int]]]) -> None:
     """Whatever callers do: bounds hold, order holds, nothing is sent twice or forgotten, no slot idles while work waits."""
-    lane = Lane(pipeline)
-    offered: list[Ticket] = []
-    sent: list[Ticket] = []
-    under_way: list[Ticket] = []
+    lane = Batcher(pipeline)
+    offered: list[QueuedCall] = []
+    sent: list[QueuedCall] = []
+    under_way: list[QueuedCall] = []
 
-    def leave(batches: list[list[Ticket]]) -> None:
+    def leave(batches: list[list[QueuedCall]]) -> None:
         for batch in batches:
             under_way.append(batch[0])
             assert 1 <= len(batch) <= OPERATIONS_MAX

@@ -6,7 +6,7 @@ import grpc
 import pytest
 
 from kvclient import errors
-from kvclient._discovery import STAGGER_S, Search
+from kvclient._discovery import STAGGER_S, SeedDiscovery
 from kvclient._status import CONNECT_FAILED
 
 
@@ -17,7 +17,7 @@ def refused() -> errors.Unavailable:
 
 def test_next_silent_address_delays_the_following_by_a_quarter_of_a_second() -> None:
     """A host that swallows packets is not waited for; one that refuses is followed at once."""
-    search = Search(("a", "b", "c"), 2.0)
+    search = SeedDiscovery(("a", "b", "c"), 2.0)
     assert [search.next(0.0), search.next(0.0)] == ["a", None]
     assert search.next_at() == STAGGER_S
     assert search.next(STAGGER_S) == "b"
@@ -28,7 +28,7 @@ def test_next_silent_address_delays_the_following_by_a_quarter_of_a_second() -> 
 
 def test_on_failure_of_all_is_a_round_then_a_pause_that_grows() -> None:
     """Who has no patience leaves after a round; the others ask again, less and less often."""
-    search = Search(("a", "b"), 2.0)
+    search = SeedDiscovery(("a", "b"), 2.0)
     now = 0.0
     pauses = []
     for rounds in range(1, 8):
@@ -44,10 +44,10 @@ def test_on_failure_of_all_is_a_round_then_a_pause_that_grows() -> None:
 
 def test_failure_names_every_address_and_keeps_the_reason_that_all_have() -> None:
     """One address: its own error. Several: what each of them said, or that it said nothing."""
-    search = Search(("a",), 2.0)
+    search = SeedDiscovery(("a",), 2.0)
     search.on_failure("a", refused(), 0.0)
     assert search.failure().reason == CONNECT_FAILED
-    search = Search(("a", "b"), 2.0)
+    search = SeedDiscovery(("a", "b"), 2.0)
     search.on_failure("a", refused(), 0.0)
     assert (search.failure().reason, search.failure().message) == ("UNAVAILABLE", "no node answers; a: connection refused; b")
     search.on_failure("b", refused(), 0.0)
@@ -57,7 +57,7 @@ def test_failure_names_every_address_and_keeps_the_reason_that_all_have() -> Non
 
 def test_failure_that_will_not_change_ends_the_search() -> None:
     """What is no kvnode will not become one."""
-    search = Search(("a", "b"), 2.0)
+    search = SeedDiscovery(("a", "b"), 2.0)
     search.on_failure("a", errors.Unsupported("no such method", code=grpc.StatusCode.UNIMPLEMENTED), 0.0)
     assert isinstance(search.refusal, errors.Unsupported)
     assert isinstance(search.failure(), errors.Unsupported)

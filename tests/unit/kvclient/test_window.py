@@ -16,8 +16,8 @@ from kvclient._concurrency_limit import (
     UNDER_WAY_AT_FIRST,
     UNDER_WAY_MAX,
     UNDER_WAY_MIN,
-    Admission,
-    Window,
+    AdaptiveLimit,
+    Permit,
 )
 from kvclient._requests import get_in_turn_call, put_call, txn_call
 from kvclient._retry import attempt_share
@@ -27,32 +27,32 @@ from kvclient.types import Consistency
 CALL = put_call("k", b"", Consistency.STRONG, None, None)
 
 
-def turn(size: int = 1, deadline: float = math.inf) -> Admission:
+def turn(size: int = 1, deadline: float = math.inf) -> Permit:
     """Of so many operations."""
-    return Admission([CALL] * size, deadline)
+    return Permit([CALL] * size, deadline)
 
 
-def enter(window: Window, one: Admission, now: float) -> list[Admission]:
+def enter(window: AdaptiveLimit, one: Permit, now: float) -> list[Permit]:
     """Whose turn it is once `one` waits."""
     window.enter(one, now)
     return window.admit(now)
 
 
-def leave(window: Window, one: Admission, now: float) -> list[Admission]:
+def leave(window: AdaptiveLimit, one: Permit, now: float) -> list[Permit]:
     """Whose turn it is once `one` is over."""
     window.leave(one)
     return window.admit(now)
 
 
-def step_aside(window: Window, one: Admission, now: float) -> list[Admission]:
+def step_aside(window: AdaptiveLimit, one: Permit, now: float) -> list[Permit]:
     """Whose turn it is once `one` is tried again."""
     window.step_aside(one)
     return window.admit(now)
 
 
-def full_window() -> tuple[Window, Admission]:
+def full_window() -> tuple[AdaptiveLimit, Permit]:
     """One in which there is no room, and the turn that fills it."""
-    window, filling = Window(5.0), turn(UNDER_WAY_MAX)
+    window, filling = AdaptiveLimit(5.0), turn(UNDER_WAY_MAX)
     assert enter(window, filling, 0.0) == [filling]
     return window, filling
 
@@ -70,8 +70,8 @@ def test_window_what_a_transaction_goes_on_with_comes_first_and_its_line_is_no_l
     """Others wait for its keys. Its reads in a node's line would fill the window, and its commit would never come."""
     window, filling = full_window()
     turns = [kv_pb2.Turn(transaction=bytes(16), wait=wait) for wait in (True, False)]
-    in_line, first = (Admission([get_in_turn_call(b"k", each)], math.inf) for each in turns)
-    commit, other = Admission([txn_call([], [Put("k", "1").encoded()], [], bytes(16))], math.inf), turn()
+    in_line, first = (Permit([get_in_turn_call(b"k", each)], math.inf) for each in turns)
+    commit, other = Permit([txn_call([], [Put("k", "1").encoded()], [], bytes(16))], math.inf), turn()
     for one in (other, first, commit):
         assert enter(window, one, 1.0) == []
     assert enter(window, in_line, 1.0) == [in_line]
@@ -101,7 +101,7 @@ def test_window_who_gave_up_while_waiting_is_passed_over() -> None:
 
 def test_window_overloaded_node_halves_it_once_for_all_that_was_sent_before() -> None:
     """A thousand refusals of one moment are one piece of news; what was sent later is another."""
-    window = Window(5.0)
+    window = AdaptiveLimit(5.0)
     for _ in range(1_000):
         window.on_overload(1.0, 2.0)
     assert window.limit == UNDER_WAY_AT_FIRST // 2
@@ -112,7 +112,7 @@ def test_window_overloaded_node_halves_it_once_for_all_that_was_sent_before() ->
 
 def test_window_quick_answers_raise_it_only_while_it_is_used() -> None:
     """That one operation at a time goes well says nothing about a thousand."""
-    window = Window(5.0)
+    window = AdaptiveLimit(5.0)
     for size, limit in ((1, UNDER_WAY_AT_FIRST), (UNDER_WAY_MAX, UNDER_WAY_MAX)):
         enter(window, one := turn(size), 0.0)
         for _ in range(2 * UNDER_WAY_MAX):
@@ -124,7 +124,7 @@ def test_window_quick_answers_raise_it_only_while_it_is_used() -> None:
 @pytest.mark.parametrize("rate", [200, 550, 2_000, 50_000])
 def test_window_cluster_of_any_speed_answers_ten_thousand_at_once_in_their_first_attempts(rate: int) -> None:
     """It does `rate` a second, in order. Attempts that ran out of time would be more load for it, until none is answered."""
-    window, now, longest_s = Window(5.0), 0.0, 0.0
+    window, now, longest_s = AdaptiveLimit(5.0), 0.0, 0.0
     for _ in range(10_000):
         window.enter(turn(), now)
     under_way = deque((one, now) for one in window.admit(now))
@@ -140,7 +140,7 @@ def test_window_cluster_of_any_speed_answers_ten_thousand_at_once_in_their_first
 
 def test_window_what_is_tried_again_steps_aside_for_others_up_to_a_bound() -> None:
     """A shard without a leader does not hold up the others, and does not draw in all that waits either."""
-    window = Window(5.0)
+    window = AdaptiveLimit(5.0)
     for _ in range(ASIDE_MAX // UNDER_WAY_MAX):
         failing = turn(UNDER_WAY_MAX)
         assert enter(window, failing, 0.0) == [failing]
@@ -174,9 +174,9 @@ def test_window_caller_interrupted_under_way_costs_no_place_for_ever() -> None:
 )
 def test_window_any_history_keeps_order_and_bound_and_never_stands_still(steps: list[tuple[str, int]]) -> None:
     """Whatever callers do: turns come in order, and while somebody waits somebody is under way."""
-    window, turns, came = Window(5.0), list[Admission](), list[Admission]()
+    window, turns, came = AdaptiveLimit(5.0), list[Permit](), list[Permit]()
     for now, (step, number) in enumerate(steps):
-        before, admitted = window.under_way, list[Admission]()
+        before, admitted = window.under_way, list[Permit]()
         if step == "enter":
             turns.append(turn(number))
             admitted = enter(window, turns[-1], now)

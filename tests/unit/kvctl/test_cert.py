@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from kvcommon.certificates import read_certificates
-from kvctl.ca import Authority
-from kvctl.cli.errors import Failure
+from kvctl.ca import CertificateAuthority
+from kvctl.cli.errors import CliError
 from kvnode.config.settings import Config
 from kvnode.security.tls import Tls
 from tests.support.credentials import diagnosis
@@ -49,22 +49,22 @@ def test_kvctl_says_when_the_chain_shortens_a_certificate(run: Run, tmp_path: Pa
     """The root ends first here. The list then reports the certificate, although it is new."""
     root = Issued("root", begins=-900 * DAY, ends=10 * DAY)
     place = tmp_path / "orders"
-    Authority.create(place, issuer_file(tmp_path, Issued("orders", root, is_intermediate=True), root))
+    CertificateAuthority.create(place, issuer_file(tmp_path, Issued("orders", root, is_intermediate=True), root))
     assert cert(run, "user", place, "alice", "--days", 1)["shortened"] == []
     renewed = cert(run, "renew", place, "admin")
     assert renewed["shortened"] == ["admin"]
     assert [(one["days_left"], one["state"]) for one in renewed["certificates"]] == [(9, "warning")]
-    assert Authority(place).issued["admin"].parsed.not_valid_after_utc == root.certificate.not_valid_after_utc
+    assert CertificateAuthority(place).issued["admin"].parsed.not_valid_after_utc == root.certificate.not_valid_after_utc
 
 
 def test_expired_authority_issues_nothing_and_can_be_replaced(run: Run, tmp_path: Path) -> None:
     """The replacement is an intermediate too."""
-    authority = Authority.create(tmp_path / "orders")
+    authority = CertificateAuthority.create(tmp_path / "orders")
     authority.issue("node", "n1")
     expired = issuer_file(tmp_path, Issued("expired", ROOT, begins=-9 * DAY, ends=-3 * DAY, is_intermediate=True))
     (authority.directory / "authority/current.pem").write_bytes(expired.read_bytes())
     for refused in (lambda: authority.issue("user", "admin"), lambda: authority.trust(expired)):
-        with pytest.raises(Failure, match="expired 3 days ago; nothing was issued"):
+        with pytest.raises(CliError, match="expired 3 days ago; nothing was issued"):
             refused()
     following = Issued("next", ROOT, ends=900 * DAY, is_intermediate=True)
     cert(run, "rotate", authority.directory, "trust", "--issuer", issuer_file(tmp_path, following))
@@ -83,14 +83,14 @@ def test_file_that_is_no_authority_is_refused(tmp_path: Path) -> None:
         (user.pem + user.key_pem, "not that of an authority"),
     ):
         (tmp_path / "issuer.pem").write_bytes(text)
-        with pytest.raises(Failure, match=words):
-            Authority.create(tmp_path / "orders", tmp_path / "issuer.pem")
+        with pytest.raises(CliError, match=words):
+            CertificateAuthority.create(tmp_path / "orders", tmp_path / "issuer.pem")
     assert not (tmp_path / "orders").exists()
 
 
 def test_nodes_are_staggered_by_a_share_and_a_rotation_keeps_the_validity(tmp_path: Path) -> None:
     """One-day certificates end about half an hour apart."""
-    authority = Authority.create(tmp_path / "orders")
+    authority = CertificateAuthority.create(tmp_path / "orders")
     for name in ("n1", "n2"):
         authority.issue("node", name, days=1)
     before = {name: (one.begins, one.expires) for name, one in authority.issued.items()}
@@ -105,8 +105,8 @@ def test_rotation_between_a_root_and_its_intermediate_needs_a_trust_domain(upwar
     """Without one, the step `sign` would lock out all holders of old certificates."""
     below = Issued("orders", ROOT, is_intermediate=True)
     current, following = (below, ROOT) if upwards else (ROOT, below)
-    authority = Authority.create(tmp_path / "orders", issuer_file(tmp_path, current))
-    with pytest.raises(Failure, match="above the other"):
+    authority = CertificateAuthority.create(tmp_path / "orders", issuer_file(tmp_path, current))
+    with pytest.raises(CliError, match="above the other"):
         authority.trust(issuer_file(tmp_path, following))
     assert len(authority.trusted) == 1
     authority.set_trust_domain("orders")

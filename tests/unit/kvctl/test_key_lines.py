@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvctl.formats.jsonl import LINE_SIZE_BYTES_MAX, Lines, WrongLine, decoded, encoded
+from kvctl.formats.jsonl import LINE_SIZE_BYTES_MAX, InvalidLine, Lines, decoded, encoded
 
 
 @given(st.binary(), st.one_of(st.binary(), st.text().map(str.encode)))
@@ -65,7 +65,7 @@ def test_line_of_another_program_means_what_it_says(line: bytes, item: tuple[byt
 )
 def test_line_that_can_be_taken_for_several_things_is_taken_for_none(line: bytes, message: str) -> None:
     """Nothing is guessed, and nothing that is there is left out."""
-    with pytest.raises(WrongLine) as wrong:
+    with pytest.raises(InvalidLine) as wrong:
         decoded(line)
     assert message in str(wrong.value)
 
@@ -83,7 +83,7 @@ def test_line_without_an_end_does_not_fill_the_memory() -> None:
     """It is given up where no key and value can be so long; and can be skipped."""
     endless = b'{"key":"a","value":"' + b" " * 2 * LINE_SIZE_BYTES_MAX
     file = io.BytesIO(endless + b'\n{"key":"b","value":"2"}')
-    with pytest.raises(WrongLine, match=r"is longer than 8.0 MiB"):
+    with pytest.raises(InvalidLine, match=r"is longer than 8.0 MiB"):
         next(iter(Lines(file)))
     assert file.tell() == LINE_SIZE_BYTES_MAX
     file.seek(0)

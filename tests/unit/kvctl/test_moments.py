@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from kvctl.cli.errors import Failure
+from kvctl.cli.errors import CliError
 from kvctl.cli.time_args import moment_ms
 from kvctl.trace_sources import filter_of
 
@@ -42,6 +42,6 @@ def test_moment_without_a_zone_is_utc_for_all_commands(far_east: None) -> None:
 
 def test_moment_that_is_none_is_refused_with_examples() -> None:
     """They name the option."""
-    with pytest.raises(Failure, match="yesterday") as raised:
+    with pytest.raises(CliError, match="yesterday") as raised:
         moment_ms("--to", "yesterday", NOW)
     assert "--to 15m" in raised.value.hint

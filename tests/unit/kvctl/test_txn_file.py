@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvctl.cli.errors import ExitCode, Failure
+from kvctl.cli.errors import CliError, ExitCode
 from kvctl.cli.output import Encoding
 from kvctl.formats.txn_file import Comparison, Operation, Transaction, parse_transaction
 from tests.support.steps import count_steps
@@ -37,9 +37,9 @@ def parse(text: str) -> Transaction:
     return parse_transaction(text, Encoding.TEXT)
 
 
-def failure_of(text: str, encoding: Encoding = Encoding.TEXT) -> Failure:
+def failure_of(text: str, encoding: Encoding = Encoding.TEXT) -> CliError:
     """What is said about a file that means nothing."""
-    with pytest.raises(Failure) as failed:
+    with pytest.raises(CliError) as failed:
         parse_transaction(text, encoding)
     assert failed.value.code is ExitCode.USAGE
     return failed.value
@@ -188,7 +188,7 @@ WORDS = st.sampled_from(
 @given(st.one_of(st.text(), st.lists(WORDS).map(" ".join), st.lists(WORDS).map("".join)), st.sampled_from(Encoding))
 def test_any_text_parses_or_is_a_usage_failure(text: str, encoding: Encoding) -> None:
     """Nothing that can be in a file breaks kvctl."""
-    with contextlib.suppress(Failure):
+    with contextlib.suppress(CliError):
         assert parse_transaction(text, encoding) != Transaction()
 
 
@@ -212,7 +212,7 @@ def test_large_value_is_not_parsed_character_by_character(form: str) -> None:
     value = "v" * (1 << 20)
 
     def read() -> None:
-        with contextlib.suppress(Failure):
+        with contextlib.suppress(CliError):
             assert parse(f"then put k {form.format(value)}").then[0].value == value.encode()
 
     assert count_steps(read) < len(value) // 10

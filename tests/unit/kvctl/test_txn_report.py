@@ -9,7 +9,7 @@ import pytest
 from kvapi.v1 import cluster_pb2
 from kvapi.v1 import two_phase_commit_pb2 as pb
 from kvctl.cli.output import Encoding
-from kvctl.txn_report import Sighting, in_order, keys_text, one_per_shard, shards_text, standing, started, state_name
+from kvctl.txn_report import ReplicaTxnStatus, in_order, keys_text, one_per_shard, shards_text, standing, started, state_name
 
 LEADERS = {3: "n1", 5: "n2", 7: "n3"}
 STATES = {
@@ -20,12 +20,12 @@ STATES = {
 }
 
 
-def seen(node: str, shard: int, state: str, name: str = "9.aa", **more: Any) -> Sighting:
+def seen(node: str, shard: int, state: str, name: str = "9.aa", **more: Any) -> ReplicaTxnStatus:
     """A replica's word on a transaction over the shards 3 (the anchor), 5 and 7."""
     leader = LEADERS.get(shard) == node
     place = {"anchor": 3, "participants": [3, 5, 7]} if state in ("prepared", "committing") else {}
     facts = {"leader": leader} | place | more
-    return Sighting(node, cluster_pb2.TransactionInfo(transaction_id=name, shard=shard, state=STATES[state], **facts))
+    return ReplicaTxnStatus(node, cluster_pb2.TransactionInfo(transaction_id=name, shard=shard, state=STATES[state], **facts))
 
 
 def test_followers_are_not_heard_where_the_leader_answers() -> None:
@@ -95,7 +95,7 @@ ANCHOR, FIVE, SEVEN = seen("n1", 3, "prepared"), seen("n2", 5, "prepared"), seen
     ],
 )
 def test_standing_of_a_transaction_says_what_it_waits_for(
-    sightings: list[Sighting], decision: str, waits_for: list[int], sentence: str
+    sightings: list[ReplicaTxnStatus], decision: str, waits_for: list[int], sentence: str
 ) -> None:
     """Whoever knows a decision is believed; without one, the votes that are missing count."""
     stands = standing(sightings, LEADERS)

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from kvwire.core import hpack as core_hpack
 from kvwire.core import limits
 from kvwire.core.frames import COMPRESSION_ERROR, ProtocolError
-from kvwire.core.headers import RequestHead
+from kvwire.core.headers import RequestHeaders
 from kvwire.core.hpack import STATIC, Field, HeaderDecoder, HeadersTooLarge, encode, integer, list_size
 from tests.support.hypothesis_profile import fuzz
 from tests.wire import frames as h2
@@ -30,7 +30,7 @@ lists = st.lists(fields, max_size=12)
 
 def stateful() -> HeaderDecoder:
     """A decoder that follows the peer's table."""
-    return HeaderDecoder(LIST_BYTES, RequestHead)
+    return HeaderDecoder(LIST_BYTES, RequestHeaders)
 
 
 def stateless() -> HeaderDecoder:
@@ -199,7 +199,7 @@ def test_heads_of_blocks_that_begin_alike_are_those_of_their_whole_lists(written
         block = b"".join(encode(*field) for field in wanted)
         known = decoder.blocks.get(block)
         head = known if known is not None else decoder.read(block)[0]
-        expected = RequestHead(list(wanted))
+        expected = RequestHeaders(list(wanted))
         assert bool(head.malformed) == bool(expected.malformed)
         if not expected.malformed:
             for name in ("fields", "size", "method", "path", "authority", "content_type", "encoding", "timeout", "metadata"):

@@ -7,7 +7,7 @@ import base64
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvwire.core.headers import RequestHead, ResponseHead
+from kvwire.core.headers import RequestHeaders, ResponseHead
 from kvwire.core.metadata import (
     decode_message,
     decode_metadata,
@@ -124,7 +124,7 @@ values = st.one_of(
 @given(st.lists(st.tuples(names, values), max_size=10))
 def test_header_list_with_anything_in_it_makes_a_head(fields: list[tuple[bytes, bytes]]) -> None:
     """Heads are made of whatever a peer sends; only their metadata may raise, and only ValueError."""
-    for head in (RequestHead(fields), ResponseHead(fields)):
+    for head in (RequestHeaders(fields), ResponseHead(fields)):
         try:
             assert all(isinstance(pair.key, str) for pair in head.metadata)
         except ValueError:

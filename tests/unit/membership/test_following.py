@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.config.settings import Config
-from kvnode.membership.reconcile import never_asked
+from kvnode.membership.reconcile import unconfigured_peers
 from tests.support.doctor_subjects import alone, make_config
 
 ONE_OF_THREE = make_config()
@@ -24,4 +24,4 @@ def test_members_are_never_asked_by_a_node_that_knows_only_itself(
     config: Config, members: list[str], others: list[str]
 ) -> None:
     """They go by their nodes' names. One that it would ask tells it of the others."""
-    assert never_asked(config, members) == others
+    assert unconfigured_peers(config, members) == others

@@ -12,12 +12,12 @@ from kvnode.config.settings import Cluster, Config, Security
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import UnusableDirectory, WrongCluster
 from kvnode.membership.bootstrap import NoCluster
-from kvnode.membership.identity import known_map, next_life
+from kvnode.membership.identity import load_cluster_map, next_incarnation
 from kvnode.peer.incarnations import KEPT
 from kvnode.protocol.placement.cluster_map import ClusterMap, successor
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, Identity, Recovered, replay
 from kvnode.storage.records import NodeRecord
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 from tests.support.cluster_map import founded
 
@@ -41,17 +41,17 @@ class Directory:
         self.disk = SimulatedDisk(random.Random(1))
         self._uids, self._marks = itertools.count(1), itertools.count(1)
 
-    def open(self) -> tuple[Log, Recovered]:
+    def open(self) -> tuple[Wal, Recovered]:
         """What a start finds."""
-        log = Log(self.disk, SEGMENT_SIZE_BYTES)
+        log = Wal(self.disk, SEGMENT_SIZE_BYTES)
         return log, replay(log.recover())
 
     def start(self, given: ClusterMap | None = None, config: Config | None = None) -> tuple[ClusterMap, Identity]:
         """As `kvnode.node` does; then the machine crashes: what was not synced is gone."""
         config, (log, recovered) = config or make_config(), self.open()
         try:
-            cluster_map = known_map(config, recovered, given, log, self.disk, lambda: f"n1-disk{next(self._uids)}")
-            return cluster_map, next_life(config, recovered, cluster_map, log, next(self._marks))
+            cluster_map = load_cluster_map(config, recovered, given, log, self.disk, lambda: f"n1-disk{next(self._uids)}")
+            return cluster_map, next_incarnation(config, recovered, cluster_map, log, next(self._marks))
         finally:
             self.disk.crash()
             self.disk.restart()
@@ -74,7 +74,7 @@ def test_map_that_a_directory_has_counts_and_not_the_one_that_is_given() -> None
     assert directory.start(first)[0] == first
     assert directory.start(successor(first))[0] == first
     assert directory.start()[0] == first
-    assert directory.disk.read("FORMAT").startswith(f"kvnode data format {cluster_version.NEWEST}\n".encode())
+    assert directory.disk.read("FORMAT").startswith(f"kvnode data format {cluster_version.MAX_SUPPORTED}\n".encode())
 
 
 def test_directory_is_the_member_that_the_map_says() -> None:

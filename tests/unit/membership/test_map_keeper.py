@@ -11,11 +11,13 @@ import pytest
 from kvapi.v1 import members_pb2
 from kvnode import cluster_version
 from kvnode.membership import controller
-from kvnode.membership.controller import MapKeeper
-from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, successor
+from kvnode.membership.controller import ClusterMapController
+from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, found, successor
 from tests.support.virtual_time import in_virtual_time
 
-MAP = found({name: Founder(f"{name}:1", f"uid-{name}") for name in ("n1", "n2", "n3")}, 1, 2, 7, cluster_version.NEWEST)
+MAP = found(
+    {name: InitialMember(f"{name}:1", f"uid-{name}") for name in ("n1", "n2", "n3")}, 1, 2, 7, cluster_version.MAX_SUPPORTED
+)
 
 
 def without(name: str) -> ClusterMap:
@@ -40,13 +42,13 @@ class Peers:
         return response
 
 
-def keeper_of_n3(peers: Peers, followed: list[int]) -> MapKeeper:
+def keeper_of_n3(peers: Peers, followed: list[int]) -> ClusterMapController:
     """Of a node without a replica of shard 0; `followed`: the epochs that it has followed."""
     loop = asyncio.get_running_loop()
     driver = SimpleNamespace(loop=loop, fatal=None, write_node_record=lambda record: loop.create_future())
     envelopes = SimpleNamespace(me="n3", lives=SimpleNamespace(forget_others=lambda uids: None))
     stubs: Any = (SimpleNamespace(driver=driver, replicas={}), envelopes, peers, None)
-    return MapKeeper(MAP, "", *stubs, lambda known: followed.append(known.epoch))
+    return ClusterMapController(MAP, "", *stubs, lambda known: followed.append(known.epoch))
 
 
 @in_virtual_time

@@ -14,7 +14,7 @@ from kvnode import cluster_version
 from kvnode.config.settings import Cluster, Config, Security
 from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import KvnodeError, Unavailable, WrongCluster
-from kvnode.membership.bootstrap import Newcomer
+from kvnode.membership.bootstrap import Bootstrapper
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.placement.cluster_map import ClusterMap, successor
 from tests.sim.loop import SimulatedLoop, run
@@ -60,7 +60,7 @@ class Hosts:
         """An empty node, which answers others while it asks; its first data directory, as `founded` names it."""
         name = config.node.name
         transport: Any = self
-        newcomer = Newcomer(config, f"{name}-disk1", transport, self.loop, self._new_history, self.says[name].put_nowait)
+        newcomer = Bootstrapper(config, f"{name}-disk1", transport, self.loop, self._new_history, self.says[name].put_nowait)
         self.answering[name] = newcomer.handle
         return self.loop.create_task(newcomer.run(), name=name)
 
@@ -207,9 +207,13 @@ async def test_peer_that_refuses_is_quoted(hosts: Hosts) -> None:
 @pytest.mark.parametrize(
     ("shards", "cluster_level", "words"),
     [
-        (4, cluster_version.NEWEST + 1, "install the release that the other nodes run"),
-        (4, cluster_version.OLDEST - 1, "install the release that the other nodes run"),
-        (16, cluster_version.NEWEST, "the cluster has 4 shards, the configuration of n3 says 16: set cluster.shards = 4"),
+        (4, cluster_version.MAX_SUPPORTED + 1, "install the release that the other nodes run"),
+        (4, cluster_version.MIN_SUPPORTED - 1, "install the release that the other nodes run"),
+        (
+            16,
+            cluster_version.MAX_SUPPORTED,
+            "the cluster has 4 shards, the configuration of n3 says 16: set cluster.shards = 4",
+        ),
     ],
 )
 def test_node_that_does_not_fit_into_its_cluster_ends(shards: int, cluster_level: int, words: str) -> None:

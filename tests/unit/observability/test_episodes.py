@@ -11,8 +11,8 @@ import pytest
 
 from kvapi.v1 import cluster_pb2, kv_pb2, replication_pb2
 from kvnode.config.settings import Tracing as Settings
-from kvnode.observability.background_spans import Episodes
-from kvnode.observability.telemetry import Observer
+from kvnode.observability.background_spans import BackgroundTracer
+from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.tracing import Tracing
 from kvnode.protocol.eventual.conflict import Superseded
 from kvnode.protocol.eventual.write import write_of
@@ -31,8 +31,8 @@ class World:
     def __init__(self, **settings: Any) -> None:
         self.now, self.wall_ms = 50.0, 1_000_000
         self.tracing = Tracing(Settings(**settings), "n1")
-        self.observer = Observer(self.tracing, lambda: self.now, wall_ms=lambda: self.wall_ms)
-        self.episodes = Episodes("n1", self.observer)
+        self.observer = Telemetry(self.tracing, lambda: self.now, wall_ms=lambda: self.wall_ms)
+        self.episodes = BackgroundTracer("n1", self.observer)
         replica = SimpleNamespace(is_leader=False, raft=SimpleNamespace(log=SimpleNamespace(last_index=RECOVERED)))
         self.driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), replicas={3: replica})
         parts: Any = SimpleNamespace()

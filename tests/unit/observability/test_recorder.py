@@ -11,12 +11,12 @@ from opentelemetry.context import Context, attach, detach
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.config.settings import Tracing as Settings
-from kvnode.observability.child_span import Part
+from kvnode.observability.child_span import ChildSpan
 from kvnode.observability.recorder import SPANS_AFTER_S, SPANS_AT_ONCE, WINDOW
-from kvnode.observability.rpc import Calls, Headers, headers_of
+from kvnode.observability.rpc import Headers, RpcInstrumentation, headers_of
 from kvnode.observability.spans import Spans
 from kvnode.observability.stages import FORWARD, LOG_QUEUE, REPLY, Timeline
-from kvnode.observability.telemetry import Observer
+from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.tracing import SAMPLED, Tracing, current, root
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
@@ -45,10 +45,10 @@ class World:
     def __init__(self, **settings: Any) -> None:
         self.now = 100.0
         self.tracing = Tracing(Settings(**{"sample_ratio": 0.0, **settings}), "n1", "127.0.0.1:7401")
-        self.observer = Observer(self.tracing, lambda: self.now)
+        self.observer = Telemetry(self.tracing, lambda: self.now)
         self.observer.times.process = "n1/1"
         self.recorder = self.observer.recorder
-        self.calls = Calls(self.recorder, self.tracing)
+        self.calls = RpcInstrumentation(self.recorder, self.tracing)
 
     def request(self, seconds: float, outcome: str = "OK", status: str = "OK", sampled: bool = False) -> Timeline:
         timeline = self.recorder.begin("put", STRONG, root(SAMPLED) if sampled else self.tracing.begin())
@@ -125,8 +125,8 @@ def test_histograms_and_outcomes_count_every_request() -> None:
 
 def test_call_where_nobody_traces_has_no_random_identity() -> None:
     """In simulations the same seed must give the same messages (invariant 16): none carries an id that was drawn here."""
-    observer = Observer()
-    calls = Calls(observer.recorder, observer.tracing)
+    observer = Telemetry()
+    calls = RpcInstrumentation(observer.recorder, observer.tracing)
     timeline = calls.arrive("put", STRONG, Headers(), Call())
     assert timeline.span is None
     assert current() is None
@@ -272,7 +272,7 @@ def test_part_that_another_node_works_on_is_the_parent_of_that_work() -> None:
     world = World()
     headers = Headers(traceparent=f"00-{TRACE}-{PARENT}-01")
     timeline = world.calls.arrive("put", STRONG, headers, Call())
-    with Part(timeline, FORWARD, REPLY, {"kvnode.node": "n2"}):
+    with ChildSpan(timeline, FORWARD, REPLY, {"kvnode.node": "n2"}):
         during = current()
     assert current() == timeline.span
     world.calls.leave(timeline, None, headers)

@@ -7,7 +7,7 @@ from structlog.testing import capture_logs
 from kvapi.v1 import kv_pb2
 from kvnode.config.settings import Tracing as Settings
 from kvnode.observability.stages import QUORUM
-from kvnode.observability.telemetry import Observer
+from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.tracing import Tracing
 
 
@@ -17,7 +17,7 @@ class World:
     def __init__(self, slow_ms: float = 100) -> None:
         self.now = 100.0
         tracing = Tracing(Settings(sample_ratio=0.0, slow_ms=slow_ms), "n1", "127.0.0.1:7401")
-        self.recorder = Observer(tracing, lambda: self.now).recorder
+        self.recorder = Telemetry(tracing, lambda: self.now).recorder
 
     def request(self, seconds: float = 0.0, outcome: str = "OK", operation: str = "put") -> None:
         timeline = self.recorder.begin(operation, kv_pb2.CONSISTENCY_STRONG, None)
@@ -70,7 +70,7 @@ def test_requests_of_operators_that_are_slow_leave_no_line_and_take_no_place() -
 
 def test_requests_where_nobody_traces_leave_no_line() -> None:
     """Simulations fail requests by the thousand, on purpose."""
-    recorder = Observer().recorder
+    recorder = Telemetry().recorder
     with capture_logs() as lines:
         recorder.end(recorder.begin("put", kv_pb2.CONSISTENCY_STRONG, None), "NO_LEADER", "UNAVAILABLE")
     assert lines == []

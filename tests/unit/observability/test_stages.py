@@ -6,7 +6,7 @@ import pytest
 
 from kvapi.v1 import replication_pb2
 from kvnode.observability.stages import APPLY, LOG_QUEUE, LOG_WRITE, QUORUM, REPLY, UNTIMED, Timeline, server_timing
-from kvnode.observability.wal_timings import MOMENTS_KEPT, LogTimes
+from kvnode.observability.wal_timings import MOMENTS_KEPT, WalTimings
 
 SHARD, INDEX = 3, 7
 
@@ -16,10 +16,10 @@ class Watch:
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.times = LogTimes(lambda: self.now)
+        self.times = WalTimings(lambda: self.now)
         self.times.process = "n1/2"
 
-    def at(self, now: float) -> LogTimes:
+    def at(self, now: float) -> WalTimings:
         self.now = now
         return self.times
 

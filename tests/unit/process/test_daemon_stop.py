@@ -11,7 +11,7 @@ from structlog.testing import capture_logs
 
 from kvnode.process import daemon
 from kvnode.process.daemon import Process
-from kvnode.process.sd_notify import ServiceManager
+from kvnode.process.sd_notify import SystemdNotifier
 from kvnode.storage.disk import DiskFailed
 
 
@@ -22,7 +22,7 @@ async def done() -> None:
 def stopping(hand_over: Any = done, stop: Any = done) -> Process:
     """A process whose node leaves and stops so."""
     config: Any = SimpleNamespace(security=None)
-    one: Any = Process(config, lambda: config, ServiceManager({}))
+    one: Any = Process(config, lambda: config, SystemdNotifier({}))
     one._supervision = SimpleNamespace(stop=lambda: None)
     one._server = SimpleNamespace(set_health=lambda states: None, stop=lambda grace: done())
     recorder = SimpleNamespace(flush=lambda: None)

@@ -8,7 +8,7 @@ from typing import Any
 from structlog.testing import capture_logs
 
 from kvnode.process.daemon import Process
-from kvnode.process.sd_notify import ServiceManager
+from kvnode.process.sd_notify import SystemdNotifier
 from tests.support.cluster_map import founded
 from tests.support.doctor_subjects import alone, make_config
 
@@ -16,7 +16,7 @@ from tests.support.doctor_subjects import alone, make_config
 async def test_node_whose_cluster_grows_beyond_its_configuration_warns_once() -> None:
     """Its `cluster.members` names only itself. An invited node that has not come yet is nobody."""
     config = alone(make_config())
-    one: Any = Process(config, lambda: config, ServiceManager({}))
+    one: Any = Process(config, lambda: config, SystemdNotifier({}))
     one._node = SimpleNamespace(map=founded(config), me=SimpleNamespace(node="n1"))
     with capture_logs() as logs:
         one._warn_if_alone()

@@ -9,12 +9,12 @@ from itertools import pairwise
 import pytest
 
 from kvnode.process import watchdog
-from kvnode.process.sd_notify import ServiceManager
+from kvnode.process.sd_notify import SystemdNotifier
 from kvnode.process.watchdog import Supervision, replaying
 from tests.support.virtual_time import in_virtual_time
 
 
-class RecordingManager(ServiceManager):
+class RecordingManager(SystemdNotifier):
     """Remembers what it is told, and wakes whoever waits for a word."""
 
     def __init__(self, watchdog_timeout: float = 0.0) -> None:

@@ -20,7 +20,7 @@ from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.raft import leader
 from kvnode.routing import range_router
 from kvnode.routing.context import RequestContext
-from kvnode.shard.read import Seen
+from kvnode.shard.read import VisibleVersion
 from kvnode.shard.replica import Replica
 from kvnode.types import Origin
 from tests.support.router_harness import RouterHarness
@@ -326,7 +326,7 @@ async def test_range_backwards_reads_no_more_than_it_gives(harness: RouterHarnes
         await harness.router.put(put(b"k%03d" % number), context(harness))
     scan, read = range_router.scan, list[bytes]()
 
-    def counted(*arguments: Any) -> Iterator[tuple[bytes, Seen | None]]:
+    def counted(*arguments: Any) -> Iterator[tuple[bytes, VisibleVersion | None]]:
         for row in scan(*arguments):
             read.append(row[0])
             yield row

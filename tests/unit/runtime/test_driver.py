@@ -15,7 +15,7 @@ from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply, Send
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
-from kvnode.shard.event_buffer import Events
+from kvnode.shard.event_buffer import EventBuffer
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord
 from kvnode.types import Entry, HardState, Origin
@@ -50,7 +50,7 @@ class ScriptedReplica:
         self.due: list[Ready] = []
         self.told: list[DurableMark] = []
         self.raft = self.machine = self
-        self.events = Events()
+        self.events = EventBuffer()
         self.role, self.term, self.leader = Role.FOLLOWER, 0, ""
         self.full: list[bool] = []
         self.stalled: list[bool] = []

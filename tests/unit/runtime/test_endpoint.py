@@ -11,9 +11,9 @@ from structlog.testing import capture_logs
 
 from kvapi.v1 import failure_detection_pb2, message_pb2, replication_pb2
 from kvnode.errors import InvalidRequest
-from kvnode.observability.wal_timings import LogTimes
+from kvnode.observability.wal_timings import WalTimings
 from kvnode.peer.fast_handler import REFUSAL_LOGGED_EVERY
-from kvnode.peer.handler import Endpoint
+from kvnode.peer.handler import PeerHandler
 
 
 def _refuse(_: Any) -> None:
@@ -26,7 +26,7 @@ async def test_endpoint_refused_peer_is_logged_and_not_at_every_message() -> Non
     clock = SimpleNamespace(now=0.0)
     driver: Any = SimpleNamespace(loop=SimpleNamespace(time=lambda: clock.now))
     parts: Any = SimpleNamespace(check=lambda _: None, on_heartbeat=None, on_probe=None)
-    endpoint = Endpoint(driver, {}, parts, parts, parts, parts, parts, {}, _refuse)
+    endpoint = PeerHandler(driver, {}, parts, parts, parts, parts, parts, {}, _refuse)
 
     async def send(sender: str) -> None:
         with pytest.raises(InvalidRequest):
@@ -44,7 +44,7 @@ async def test_endpoint_refused_peer_is_logged_and_not_at_every_message() -> Non
 async def timing_of_append(write_began: float, write_ended: float, arrived: float, answered: float) -> dict[str, int]:
     """What a follower says of an append of one entry, which a write of the log brought to its disk."""
     clock = SimpleNamespace(now=write_began)
-    times = LogTimes(lambda: clock.now)
+    times = WalTimings(lambda: clock.now)
     write = times.on_submit(1, [(0, 5, 0)])
     write.began, write.write_s, write.fsync_s = write_began, write_ended - write_began, write_ended - write_began
     clock.now = write_ended
@@ -58,7 +58,7 @@ async def timing_of_append(write_began: float, write_ended: float, arrived: floa
     driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), wake=lambda shard: None)
     parts: Any = SimpleNamespace(check=lambda _: None, seal=lambda _, it: it, on_heartbeat=None, on_probe=None)
     replicas: Any = {0: SimpleNamespace(on_append=on_append, shard=0)}
-    endpoint = Endpoint(driver, replicas, parts, parts, parts, parts, times, {}, lambda request: None)
+    endpoint = PeerHandler(driver, replicas, parts, parts, parts, parts, times, {}, lambda request: None)
     append = replication_pb2.ShardAppend(shard=0, previous_index=4, entries=[replication_pb2.LogEntry()])
     response = await endpoint.handle(replication_pb2.AppendRequest(appends=[append]))
     return {field.name: value for field, value in response.timing.ListFields()}

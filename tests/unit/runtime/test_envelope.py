@@ -10,27 +10,27 @@ import pytest
 from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, message_pb2, replication_pb2
 from kvnode import cluster_version
 from kvnode.errors import InvalidRequest, OldCopy, Unavailable, WrongCluster
-from kvnode.peer.header import Envelopes
-from kvnode.peer.incarnations import Life, Lives
-from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, successor
+from kvnode.peer.header import PeerHeaders
+from kvnode.peer.incarnations import Incarnation, IncarnationTracker
+from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, found, successor
 
 HISTORY = 7
-MAP = found({name: Founder(f"{name}:1", f"uid-{name}") for name in "abc"}, 4, 3, HISTORY, cluster_version.NEWEST)
+MAP = found({name: InitialMember(f"{name}:1", f"uid-{name}") for name in "abc"}, 4, 3, HISTORY, cluster_version.MAX_SUPPORTED)
 MARK = 55
 """Of the start of b that a has met."""
 
 
-def envelopes(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) -> Envelopes:
+def envelopes(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) -> PeerHeaders:
     """A member's."""
     numbers = itertools.count(1)
     options = {
         "cluster_id": "c1",
         "uid": f"uid-{me}",
         "incarnation": 2,
-        "lives": Lives({"uid-b": Life(2, MARK)}, lambda: None),
+        "lives": IncarnationTracker({"uid-b": Incarnation(2, MARK)}, lambda: None),
         **fields,
     }
-    return Envelopes(me=me, cluster_map=cluster_map, clock=lambda: next(numbers), observe=lambda stamp: True, **options)
+    return PeerHeaders(me=me, cluster_map=cluster_map, clock=lambda: next(numbers), observe=lambda stamp: True, **options)
 
 
 def sealed(request: Any = None, **changes: Any) -> Any:
@@ -54,7 +54,11 @@ def test_sealed_message_of_a_member_is_taken() -> None:
     envelopes().check(message)
     envelope = message.message
     assert (envelope.from_node, envelope.to_node, envelope.from_incarnation, envelope.from_uid) == ("b", "a", 2, "uid-b")
-    assert (envelope.type, envelope.protocol_version, envelope.id) == (message_pb2.MESSAGE_TYPE_DATA, cluster_version.NEWEST, 1)
+    assert (envelope.type, envelope.protocol_version, envelope.id) == (
+        message_pb2.MESSAGE_TYPE_DATA,
+        cluster_version.MAX_SUPPORTED,
+        1,
+    )
     assert (envelope.cluster_id, envelope.history) == ("c1", HISTORY)
 
 
@@ -100,7 +104,7 @@ def test_member_that_comes_back_without_its_disk_is_refused() -> None:
 
 def test_message_of_a_level_that_both_speak_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     """While the cluster's level rises, some members have heard of it and some have not."""
-    message = sealed(protocol_version=cluster_version.NEWEST + 1)
+    message = sealed(protocol_version=cluster_version.MAX_SUPPORTED + 1)
     with pytest.raises(WrongCluster, match="speaks level"):
         envelopes().check(message)
     monkeypatch.setenv(cluster_version.TEST_NEXT_LEVEL, "1")
@@ -111,7 +115,7 @@ def test_refused_message_moves_neither_clock_nor_memory() -> None:
     """A stranger must not drag the clock along, or have its start remembered."""
     seen: list[int] = []
     saved: list[bool] = []
-    mine = envelopes(lives=Lives({}, lambda: saved.append(True)))
+    mine = envelopes(lives=IncarnationTracker({}, lambda: saved.append(True)))
     mine.observe = lambda stamp: bool(seen.append(stamp)) or True
     heartbeat = failure_detection_pb2.HeartbeatRequest(lives=[MARK])
     with pytest.raises(WrongCluster):

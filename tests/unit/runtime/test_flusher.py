@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
-from kvnode.runtime.pacer import Background
+from kvnode.runtime.pacer import Pacer
 from kvnode.storage.disk import OutOfSpace
 
 
@@ -43,7 +43,7 @@ def flusher_of(store: FullStore, clock: Any, node_rows: Callable[[], Any] = list
     node: Any = SimpleNamespace(rows=node_rows)
     disk: Any = SimpleNamespace(release_ballast=lambda: None)
     log, worker = SimpleNamespace(active_segment=1, size_bytes=0), Inline()
-    rest: Any = (log, store, disk, worker, worker, 1 << 20, 1.0, 10, node, 1, Background(float, int, 1), SimpleNamespace())
+    rest: Any = (log, store, disk, worker, worker, 1 << 20, 1.0, 10, node, 1, Pacer(float, int, 1), SimpleNamespace())
     return Flusher(driver, {0: replica}, {0: table}, *rest), driver
 
 

@@ -9,7 +9,7 @@ from kvapi.v1.cluster_pb2 import LEADERSHIP_CAUSE_NODE_FAILED
 from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.raft.leader_history import Leadership
-from kvnode.runtime.event_log import ALIVE_INTERVAL, History
+from kvnode.runtime.event_log import ALIVE_INTERVAL, ClusterEventLog
 from kvnode.runtime.flusher import NODE_ROWS
 from kvnode.runtime.wal_replay import ALIVE_RECORD, Recovered, replay
 from kvnode.storage.memory_store import MemoryStore
@@ -29,13 +29,13 @@ class Machine:
         self.store = MemoryStore()
         self.history = self.restarted()
 
-    def restarted(self) -> History:
+    def restarted(self) -> ClusterEventLog:
         """The next life."""
         self.incarnation += 1
         driver: Any = self
         self.loop: Any = self
         recovered = replay(self.records)
-        self.history = History(Origin("n1", self.incarnation), driver, self.store, recovered, self.wall_ms)
+        self.history = ClusterEventLog(Origin("n1", self.incarnation), driver, self.store, recovered, self.wall_ms)
         return self.history
 
     def wall_ms(self) -> int:
@@ -146,5 +146,5 @@ def test_history_restarted_has_both_journals_from_log_and_store() -> None:
 def test_history_without_a_data_directory_is_empty() -> None:
     """The first start."""
     driver: Any = Machine()
-    history = History(Origin("n1", 1), driver, MemoryStore(), Recovered(), lambda: BOOTED_MS)
+    history = ClusterEventLog(Origin("n1", 1), driver, MemoryStore(), Recovered(), lambda: BOOTED_MS)
     assert (list(history.events), list(history.leaderships), history.rows()) == ([], [], [])

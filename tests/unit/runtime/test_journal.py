@@ -12,12 +12,12 @@ from hypothesis import strategies as st
 from kvapi.v1 import cluster_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt
-from kvnode.runtime.durable_ring import NUMBER, Journal, Kind
+from kvnode.runtime.durable_ring import NUMBER, DurableRing, Kind
 from kvnode.runtime.flusher import NODE_ROWS
 from kvnode.runtime.wal_replay import NODE_EVENT_RECORD, replay
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import NodeRecord
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 
 KIND = Kind(cluster_pb2.NodeEvent, NODE_EVENT_RECORD, b"e")
@@ -38,11 +38,11 @@ class JournalHarness:
 
     def restart(self) -> None:
         """What is on disk is all that is left."""
-        self.log = Log(self.disk, 16 * 1024)
+        self.log = Wal(self.disk, 16 * 1024)
         journals = replay(self.log.recover()).journals
         rows = list(self.store.scan(NODE_ROWS, b"e", b"f"))
         driver: Any = self
-        self.journal: Journal[cluster_pb2.NodeEvent] = Journal(driver, KIND, rows, journals.get(NODE_EVENT_RECORD, ()))
+        self.journal: DurableRing[cluster_pb2.NodeEvent] = DurableRing(driver, KIND, rows, journals.get(NODE_EVENT_RECORD, ()))
 
     def write_node_record(self, record: NodeRecord) -> None:
         """The driver's part."""
@@ -142,9 +142,9 @@ def test_journal_record_that_is_none_is_corrupt(record: bytes) -> None:
     """In the log, and in the store."""
     driver: Any = None
     with pytest.raises(Corrupt, match="NodeEvent"):
-        Journal(driver, KIND, [], [record])
+        DurableRing(driver, KIND, [], [record])
     with pytest.raises(Corrupt, match="NodeEvent"):
-        Journal(driver, KIND, [(b"e" + record, b"")])
+        DurableRing(driver, KIND, [(b"e" + record, b"")])
 
 
 STEPS = st.lists(

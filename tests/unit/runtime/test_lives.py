@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.errors import Corrupt, OldCopy, Unavailable
-from kvnode.peer.incarnations import KEPT, Life, Lives, decode_lives
+from kvnode.peer.incarnations import KEPT, Incarnation, IncarnationTracker, decode_lives
 
 UID = "n3-disk1"
 MARKS = itertools.count(1)
@@ -31,31 +31,31 @@ class Directory:
         self.marks = (*self.marks, next(MARKS))[-KEPT:]
         return self
 
-    def introduces_itself_to(self, peer: Lives) -> None:
+    def introduces_itself_to(self, peer: IncarnationTracker) -> None:
         """By a heartbeat."""
         peer.check("n3", UID, self.incarnation, self.marks)
 
-    def speaks_to(self, peer: Lives) -> None:
+    def speaks_to(self, peer: IncarnationTracker) -> None:
         """By anything else."""
         peer.check("n3", UID, self.incarnation, ())
 
 
-def peer() -> Lives:
+def peer() -> IncarnationTracker:
     """One that has met nobody yet."""
-    return Lives({}, lambda: None)
+    return IncarnationTracker({}, lambda: None)
 
 
 def test_start_that_nobody_has_met_must_introduce_itself() -> None:
     """By the marks in a heartbeat; it is remembered at once, and written down once."""
     saved: list[bytes] = []
-    known = Lives({}, lambda: saved.append(known.encode()))
+    known = IncarnationTracker({}, lambda: saved.append(known.encode()))
     directory = Directory().started()
     with pytest.raises(Unavailable, match="n3 has just started"):
         directory.speaks_to(known)
     for _ in range(2):
         directory.introduces_itself_to(known)
         directory.speaks_to(known)
-    assert [decode_lives(data) for data in saved] == [{UID: Life(1, directory.marks[-1])}]
+    assert [decode_lives(data) for data in saved] == [{UID: Incarnation(1, directory.marks[-1])}]
 
 
 @given(st.integers(1, KEPT - 1))
@@ -118,22 +118,22 @@ def test_twins_from_the_same_state_are_told_apart(starts: int, starts_of_the_oth
 
 def test_directories_that_are_no_members_any_more_are_forgotten() -> None:
     """Else the record would grow with each that was ever replaced."""
-    known = Lives({"a": Life(1, 2), "b": Life(3, 4)}, lambda: None)
+    known = IncarnationTracker({"a": Incarnation(1, 2), "b": Incarnation(3, 4)}, lambda: None)
     known.forget_others(["b", "c"])
-    assert decode_lives(known.encode()) == {"b": Life(3, 4)}
+    assert decode_lives(known.encode()) == {"b": Incarnation(3, 4)}
 
 
-@given(st.dictionaries(st.text(), st.builds(Life, st.integers(0, 2**64), st.integers(0, 2**64))))
-def test_lives_written_down_are_read_as_they_were(known: dict[str, Life]) -> None:
+@given(st.dictionaries(st.text(), st.builds(Incarnation, st.integers(0, 2**64), st.integers(0, 2**64))))
+def test_lives_written_down_are_read_as_they_were(known: dict[str, Incarnation]) -> None:
     """Whatever a directory's id is."""
-    assert decode_lives(Lives(known, lambda: None).encode()) == known
+    assert decode_lives(IncarnationTracker(known, lambda: None).encode()) == known
 
 
 @given(st.binary() | st.text().map(str.encode))
 def test_lives_that_cannot_be_read_are_corrupt(data: bytes) -> None:
     """Never another error: a node that does not start says why."""
     try:
-        assert all(type(life) is Life for life in decode_lives(data).values())
+        assert all(type(life) is Incarnation for life in decode_lives(data).values())
     except Corrupt:
         pass
 

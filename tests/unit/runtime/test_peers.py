@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import election_pb2
-from kvnode.peer.client import PeerLink
+from kvnode.peer.client import PeerClient
 from tests.support.virtual_time import in_virtual_time
 
 
@@ -29,7 +29,7 @@ async def test_vote_that_a_former_replica_asked_for_concerns_nobody(is_sent: boo
 
     driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), fatal=errors.append, wake=lambda shard: None)
     replicas, transport = {0: replica()}, SimpleNamespace(call=call)
-    link = PeerLink("n2", driver, replicas, transport, 0.0, None)  # type: ignore[arg-type]
+    link = PeerClient("n2", driver, replicas, transport, 0.0, None)  # type: ignore[arg-type]
     link.send(0, election_pb2.RequestVoteRequest())
     if is_sent:
         await asyncio.sleep(0)

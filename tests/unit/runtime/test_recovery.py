@@ -6,9 +6,9 @@ import pytest
 
 from kvapi.v1 import replication_pb2
 from kvnode.errors import Corrupt, WrongCluster
-from kvnode.peer.incarnations import Life, Lives
+from kvnode.peer.incarnations import Incarnation, IncarnationTracker
 from kvnode.protocol.eventual.write import write_of
-from kvnode.protocol.placement.cluster_map import Founder, found
+from kvnode.protocol.placement.cluster_map import InitialMember, found
 from kvnode.runtime.wal_replay import (
     ALIVE_RECORD,
     CLOCK_RECORD,
@@ -86,8 +86,8 @@ def test_records_replayed_are_sorted_by_what_they_are_about() -> None:
     """
     write = replication_pb2.EventualWrite(node="n", incarnation=1, sequence=1, key=b"k")
     identity = Identity("c", "n", "u", 4, 8, marks=(11, 12))
-    lives = {"u": Life(3, 77)}
-    first, later = (found({"n": Founder("h:1", "u")}, 8, 3, history, 1) for history in (5, 6))
+    lives = {"u": Incarnation(3, 77)}
+    first, later = (found({"n": InitialMember("h:1", "u")}, 8, 3, history, 1) for history in (5, 6))
     sorted_ = replay(
         [
             NodeRecord(IDENTITY_RECORD, identity._replace(incarnation=3).encode()),
@@ -98,7 +98,7 @@ def test_records_replayed_are_sorted_by_what_they_are_about() -> None:
             HardStateRecord(1, 6, "b", 3),
             NodeRecord(CLOCK_RECORD, b"20"),
             NodeRecord(CLOCK_RECORD, b"10"),
-            NodeRecord(PEERS_RECORD, Lives(lives, lambda: None).encode()),
+            NodeRecord(PEERS_RECORD, IncarnationTracker(lives, lambda: None).encode()),
             NodeRecord(MAP_RECORD, first.SerializeToString()),
             NodeRecord(MAP_RECORD, later.SerializeToString()),
             NodeRecord(FORMER_RECORD, encode_floors({2: (3, 9), 7: (0, 0)})),

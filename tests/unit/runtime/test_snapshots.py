@@ -14,7 +14,7 @@ from kvnode import limits
 from kvnode.peer import snapshots
 from kvnode.peer.snapshots import Snapshots
 from kvnode.peer.transport import PeerUnreachable
-from kvnode.runtime.pacer import Background
+from kvnode.runtime.pacer import Pacer
 from tests.support.virtual_time import in_virtual_time
 
 Request = replication_pb2.InstallSnapshotRequest
@@ -49,7 +49,7 @@ def sender_to(peer: Peer) -> Snapshots:
     nothing: Any = None
     driver: Any = SimpleNamespace(loop=asyncio.get_running_loop())
     transport: Any = peer
-    background = Background(float, int, 1)
+    background = Pacer(float, int, 1)
     return Snapshots(
         driver, {}, {}, nothing, nothing, nothing, nothing, transport, background, lambda to: to == "dead", nothing
     )

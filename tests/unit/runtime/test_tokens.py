@@ -7,15 +7,15 @@ import asyncio
 import pytest
 
 from kvnode.errors import NoLeader
-from kvnode.runtime.waiters import Collector, deliver
+from kvnode.runtime.waiters import Collector, resolve
 
 
 async def test_outcome_delivered_is_a_result_or_an_error() -> None:
     """Errors are raised in the waiting task."""
     loop = asyncio.get_running_loop()
     good, bad = loop.create_future(), loop.create_future()
-    deliver(good, 5)
-    deliver(bad, NoLeader("none"))
+    resolve(good, 5)
+    resolve(bad, NoLeader("none"))
     assert await good == 5
     with pytest.raises(NoLeader):
         await bad
@@ -24,13 +24,13 @@ async def test_outcome_delivered_is_a_result_or_an_error() -> None:
 async def test_outcome_for_nobody_is_dropped() -> None:
     """No token, a token that has its outcome, one whose caller went away."""
     future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
-    deliver(None, 1)
-    deliver(future, 1)
-    deliver(future, 2)
+    resolve(None, 1)
+    resolve(future, 1)
+    resolve(future, 2)
     assert await future == 1
     gone: asyncio.Future[int] = asyncio.get_running_loop().create_future()
     gone.cancel()
-    deliver(gone, 1)
+    resolve(gone, 1)
     assert gone.cancelled()
 
 
@@ -38,9 +38,9 @@ def test_collector_of_several_results_gives_them_together() -> None:
     """In the order of their arrival; an empty one at once."""
     given: list[list[int]] = []
     collector = Collector(2, given.append)
-    deliver(collector, 1)
+    resolve(collector, 1)
     assert given == []
-    deliver(collector, 2)
+    resolve(collector, 2)
     assert given == [[1, 2]]
     Collector(0, given.append)
     assert given == [[1, 2], []]

@@ -7,9 +7,9 @@ import asyncio
 import pytest
 
 from kvnode.errors import DeadlineExpired, KvnodeError
-from kvnode.runtime.timeouts import wait_for_news, wait_for_outcome
-from kvnode.runtime.waiters import deliver
-from kvnode.shard.waiters import Waits
+from kvnode.runtime.timeouts import wait_for_change, wait_for_outcome
+from kvnode.runtime.waiters import resolve
+from kvnode.shard.waiters import ShardWaiters
 from tests.sim.loop import run
 
 
@@ -17,7 +17,7 @@ async def test_outcome_in_time_is_the_result_and_the_timer_is_gone() -> None:
     """What is late is never made."""
     loop = asyncio.get_running_loop()
     future = loop.create_future()
-    loop.call_soon(deliver, future, 7)
+    loop.call_soon(resolve, future, 7)
     assert await wait_for_outcome(future, loop.time() + 60, lambda: pytest.fail("it was in time")) == 7
 
 
@@ -38,15 +38,15 @@ def test_news_wake_who_waits_for_their_kind() -> None:
 
     async def wait() -> float:
         loop = asyncio.get_running_loop()
-        shards = [Waits(0), Waits(0)]
+        shards = [ShardWaiters(0), ShardWaiters(0)]
 
         def tell() -> None:
             released = [*shards[1].released_by_state(1, holds_more=False), *shards[1].released_by_leader(("n2", 1, False))]
             for reply in released:
-                deliver(reply.token, reply.result)
+                resolve(reply.token, reply.result)
 
         loop.call_at(2.0, tell)
-        await wait_for_news(loop.create_future(), 9.0, shards, Waits.for_leader)
+        await wait_for_change(loop.create_future(), 9.0, shards, ShardWaiters.for_leader)
         assert not any(waits.released_by_stop(KvnodeError("stop")) for waits in shards)
         return loop.time()
 
@@ -58,7 +58,7 @@ def test_news_that_do_not_come_end_the_wait_at_its_time() -> None:
 
     async def wait() -> float:
         loop = asyncio.get_running_loop()
-        await wait_for_news(loop.create_future(), 3.0, [Waits(0)], Waits.for_change, Waits.for_leader)
+        await wait_for_change(loop.create_future(), 3.0, [ShardWaiters(0)], ShardWaiters.for_change, ShardWaiters.for_leader)
         return loop.time()
 
     assert run(wait(), seed=1) == 3.0

@@ -13,22 +13,22 @@ from cryptography.x509.verification import PolicyBuilder, Store
 
 import kvclient
 from kvclient.errors import InvalidArgument
-from kvctl.ca import Authority
-from kvctl.cli.errors import Failure
+from kvctl.ca import CertificateAuthority
+from kvctl.cli.errors import CliError
 from kvnode.config.settings import Config, ConfigError
 from tests.support.credentials import TOKEN, diagnosis
 
 
 @pytest.fixture
-def authority(tmp_path: Path) -> Authority:
+def authority(tmp_path: Path) -> CertificateAuthority:
     """With n1 and n2."""
-    made = Authority.create(tmp_path / "orders")
+    made = CertificateAuthority.create(tmp_path / "orders")
     made.issue("node", "n1", ["10.0.0.1"])
     made.issue("node", "n2")
     return made
 
 
-def test_certificates_pass_a_strict_verifier_and_end_on_different_days(authority: Authority) -> None:
+def test_certificates_pass_a_strict_verifier_and_end_on_different_days(authority: CertificateAuthority) -> None:
     """Renewed ones keep their hosts; keys are their owner's alone."""
     place = authority.issue("node", "n1")
     issued, policy = authority.issued, PolicyBuilder().store(Store([authority.trusted[0].parsed]))
@@ -39,14 +39,14 @@ def test_certificates_pass_a_strict_verifier_and_end_on_different_days(authority
     assert diagnosis(place) == ""
 
 
-def test_steps_of_a_rotation_out_of_order_are_refused(authority: Authority) -> None:
+def test_steps_of_a_rotation_out_of_order_are_refused(authority: CertificateAuthority) -> None:
     """Each may be repeated."""
     for wrong, right in (
         (authority.sign, authority.trust),
         (authority.retire, authority.sign),
         (authority.trust, authority.retire),
     ):
-        with pytest.raises(Failure):
+        with pytest.raises(CliError):
             wrong()
         right()
         right()
@@ -54,12 +54,12 @@ def test_steps_of_a_rotation_out_of_order_are_refused(authority: Authority) -> N
     assert len(authority.trusted) == 1
 
 
-def test_files_that_do_not_fit_are_named(authority: Authority, tmp_path: Path) -> None:
+def test_files_that_do_not_fit_are_named(authority: CertificateAuthority, tmp_path: Path) -> None:
     """Another node's, another authority's, another key."""
     own = authority.directory / "n1"
     assert "is that of node n2" in diagnosis(authority.directory / "n2")
     assert "is that of user admin" in diagnosis(authority.directory / "admin")
-    shutil.copy(Authority.create(tmp_path / "other").directory / "admin/ca.crt", own)
+    shutil.copy(CertificateAuthority.create(tmp_path / "other").directory / "admin/ca.crt", own)
     assert "would be refused" in diagnosis(own)
     shutil.copy(authority.directory / "n2/tls.key", own)
     assert "tls.key is not the key of tls.crt" in diagnosis(own)

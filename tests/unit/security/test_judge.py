@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvnode.api.auth.authorizer import Judge
+from kvnode.api.auth.authorizer import MethodAuthorizer
 from kvnode.errors import Unauthenticated
 
 
@@ -15,7 +15,7 @@ from kvnode.errors import Unauthenticated
 def test_caller_is_judged_anew_when_anything_differs(changed: str) -> None:
     """Another connection, another token, a later read, other rules."""
     call, guard = Mock(), Mock()
-    judge = Judge(guard, "/kvapi.v1.KV/Get", Mock())
+    judge = MethodAuthorizer(guard, "/kvapi.v1.KV/Get", Mock())
     first = judge.caller_of(call)
     guard.identify.side_effect = Unauthenticated("no")
     assert judge.caller_of(call) is first

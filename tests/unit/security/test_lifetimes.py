@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import structlog
 
-from kvnode.process.cert_reloader import Certificates
+from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.security.audit import Audit
-from kvnode.security.authenticator import Guard
+from kvnode.security.authenticator import Authenticator
 from tests.support.credentials import config_with, diagnosis
 from tests.support.pki import DAY, Issued
 
@@ -60,7 +60,7 @@ def test_authorities_outside_the_path_are_not_judged(tmp_path: Path) -> None:
 async def test_node_logs_each_level_of_urgency_once(tmp_path: Path) -> None:
     """The check runs every second."""
     config = config_with(Issued("n1", ROOT, begins=-HOUR, ends=23 * HOUR).write(tmp_path))
-    certificates = Certificates(config, Guard(config.security, Audit(asyncio.get_running_loop())), lambda: None)
+    certificates = CertificateReloader(config, Authenticator(config.security, Audit(asyncio.get_running_loop())), lambda: None)
     with structlog.testing.capture_logs() as lines:
         for hours in (0, 16, 20, 21, 22.5, 22.6):
             certificates.log_expiry(time.time() + hours * 3600)

@@ -23,8 +23,8 @@ from kvnode.config.settings import Security
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied, Unauthenticated, Unavailable
 from kvnode.routing.ranges import range_bounds
 from kvnode.security import audit, rbac
-from kvnode.security.authenticator import Guard
-from kvnode.security.principal import ANYBODY, Caller, Rights
+from kvnode.security.authenticator import Authenticator
+from kvnode.security.principal import ANONYMOUS, Permissions, Principal
 from tests.support.hypothesis_profile import fuzz
 
 ID = "a" * 12
@@ -46,9 +46,9 @@ def with_token(lasts_s: float = 60, role: str = "shop") -> access_pb2.AccessRule
     return changed(known, add_token=token | {"expires_ms": int((time.time() + lasts_s) * 1000)})
 
 
-def guard_of(known: access_pb2.AccessRules) -> Guard:
+def guard_of(known: access_pb2.AccessRules) -> Authenticator:
     """Without TLS."""
-    guard = Guard(Security(), audit.Audit(asyncio.get_running_loop()))
+    guard = Authenticator(Security(), audit.Audit(asyncio.get_running_loop()))
     guard.follow(ClusterMap(access=known))
     guard.is_informed = True
     return guard
@@ -105,7 +105,7 @@ async def test_token_without_tls_counts_on_loopback_and_only_while_it_lasts() ->
     with pytest.raises(Unavailable):
         guard.identify({}, SHOWN, HERE)
     guard.is_informed = True
-    assert (guard.identify({}, SHOWN, HERE).name, guard.identify({}, [], HERE)) == ("alice", ANYBODY)
+    assert (guard.identify({}, SHOWN, HERE).name, guard.identify({}, [], HERE)) == ("alice", ANONYMOUS)
     assert 0 < guard.expiries(time.time())["token", "alice"].ends - time.time() <= 60
     with pytest.raises(Unauthenticated, match="in the clear"):
         guard.identify({}, SHOWN, "ipv4:10.0.0.9:5000")
@@ -145,7 +145,7 @@ def test_range_that_is_allowed_has_no_key_beyond_the_prefix(
     own: bytes, prefix: bytes, start: bytes, end: bytes, token: bytes, reverse: bool
 ) -> None:
     """Whatever its bounds and its page's token say; and the prefix itself is always allowed."""
-    caller = Caller("user", "alice", Rights((own,)), "")
+    caller = Principal("user", "alice", Permissions((own,)), "")
     OPERATIONS["range"](caller, kv_pb2.RangeRequest(prefix=own))
     request = kv_pb2.RangeRequest(prefix=prefix, start=start, end=end, page_token=token, reverse=reverse)
     with contextlib.suppress(PermissionDenied):
@@ -180,7 +180,7 @@ def test_user_stays_suspended_until_it_is_resumed() -> None:
 @pytest.mark.parametrize(("key", "keeps_turn"), [(b"own/k", True), (b"other/k", False)])
 def test_reader_takes_a_turn_only_for_a_key_that_it_may_write(key: bytes, keeps_turn: bool) -> None:
     """A user with read access must not delay the transactions of the key's writers."""
-    caller = Caller("user", "alice", Rights(read=(b"own/", b"other/"), write=(b"own/",)), "")
+    caller = Principal("user", "alice", Permissions(read=(b"own/", b"other/"), write=(b"own/",)), "")
     request = kv_pb2.GetRequest(key=key, turn=kv_pb2.Turn(transaction=bytes(16), wait=True))
     OPERATIONS["get"](caller, request)
     assert request.HasField("turn") == keeps_turn

@@ -10,7 +10,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.shard.evaluate import Operations, Reading, Results, locks_of, prefix_interval
+from kvnode.shard.evaluate import Operations, ReadSet, Results, locks_of, prefix_interval
 from tests.support.state_machine import Compare, Machine, Part, delete, eventual, get, part, put, ranged, txn
 
 EQUAL, UNEQUAL = kv_pb2.COMPARE_OPERATOR_EQUAL, kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
@@ -21,17 +21,17 @@ OPERATORS = (UNSET, EQUAL, UNEQUAL, GREATER, LESS)
 
 def matches(machine: Machine, compares: list[Compare]) -> bool:
     """Whether all hold."""
-    return Reading(machine).matches(compares)
+    return ReadSet(machine).matches(compares)
 
 
 def results_of(machine: Machine, operations: Operations, revision: int) -> Results:
     """What the operations answer."""
-    return Reading(machine).results(operations, revision)
+    return ReadSet(machine).results(operations, revision)
 
 
-def read(machine: Machine, one: Part) -> Reading:
+def read(machine: Machine, one: Part) -> ReadSet:
     """Everything of a part is read."""
-    reading = Reading(machine)
+    reading = ReadSet(machine)
     reading.matches(one.compare)
     for branch in (one.then, one.otherwise):
         reading.results(branch, 0)

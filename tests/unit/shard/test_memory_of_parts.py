@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from kvapi.v1 import gossip_pb2, replication_pb2
-from kvnode.protocol.eventual.pending import Holder
+from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.gossip.gossip import Gossip
 from kvnode.protocol.gossip.settings import GossipSettings
-from kvnode.shard.blocked_writes import WaitingWrites
+from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.types import Origin
 
 MESSAGES, SIZE_BYTES = 100, 1 << 20
@@ -33,7 +33,7 @@ def resident_bytes() -> int:
 
 def held_writes() -> Callable[[int], None]:
     """A replica that has room for one write of each batch, as when it is nearly full."""
-    holder = Holder(0, Origin("1", 1), 0, 1.0)
+    holder = PendingWrites(0, Origin("1", 1), 0, 1.0)
 
     def take(number: int) -> None:
         batch = replication_pb2.EventualBatch(node="2", incarnation=1)
@@ -47,7 +47,7 @@ def held_writes() -> Callable[[int], None]:
 
 def waiting_writes() -> Callable[[int], None]:
     """A transaction has locked one key of each entry."""
-    waiting = WaitingWrites()
+    waiting = BlockedWrites()
 
     def take(number: int) -> None:
         entry = replication_pb2.Command()

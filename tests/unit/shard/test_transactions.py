@@ -13,7 +13,7 @@ from kvnode.invariant import InvariantViolated
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.apply_result import Decision
-from kvnode.shard.transaction_table import End, Ended, Locked, Vote
+from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, Vote
 from tests.support.state_machine import NOW, Compare, Machine, delete, get, part, put, ranged, txn
 
 ONE, TWO, THREE = txn(1), txn(2), txn(3)
@@ -219,7 +219,7 @@ def test_first_decision_in_the_anchors_log_wins(first: str, then: str, committed
     assert isinstance(decided, Decision)
     assert later == decided
     assert decided.end.committed is committed
-    assert decided.end == (End(True, True, NOW + 1, (4,), 1) if committed else End(False, number=1))
+    assert decided.end == (TxnOutcome(True, True, NOW + 1, (4,), 1) if committed else TxnOutcome(False, number=1))
     assert machine.version(b"k") == version
 
 
@@ -229,7 +229,7 @@ def test_anchor_asked_to_commit_without_its_own_vote_aborts() -> None:
     decision = machine.decide(ONE)
     assert isinstance(decision, Decision)
     assert not decision.end.committed
-    assert isinstance(machine.prepare(ONE, part(put())), Ended)
+    assert isinstance(machine.prepare(ONE, part(put())), AlreadyResolved)
     assert (machine.value(), states(machine, ONE)) == (None, [State.ABORTED])
 
 
@@ -239,7 +239,7 @@ def test_vote_that_comes_after_the_abort_is_refused(end: str) -> None:
     machine = Machine()
     getattr(machine, end)(ONE, commit=False)
     result = machine.reloaded().prepare(ONE, part(put()))
-    assert isinstance(result, Ended)
+    assert isinstance(result, AlreadyResolved)
     assert (result.end.committed, result.horizon) == (False, 0)
     assert machine.prepare(ONE, part(put())) == result
     assert not machine.transactions.locks
@@ -251,7 +251,7 @@ def test_vote_that_comes_after_the_commit_finds_the_end() -> None:
     machine.prepare(ONE, part(put()))
     machine.resolve(ONE)
     result = machine.prepare(ONE, part(put()))
-    assert isinstance(result, Ended)
+    assert isinstance(result, AlreadyResolved)
     assert (result.end.committed, bool(machine.transactions.locks)) == (True, False)
 
 
@@ -319,7 +319,7 @@ def test_vote_at_or_below_the_horizon_is_refused_with_it(start: int) -> None:
     end_many(machine, 50, 60, 70)
     late = txn(5, start)
     for one in (machine, machine.reloaded()):
-        assert one.prepare(late, part(put())) == Ended(End(False), 50)
+        assert one.prepare(late, part(put())) == AlreadyResolved(TxnOutcome(False), 50)
         assert isinstance(one.prepare(txn(5, 51), part(put())), Vote)
     assert states(machine, late, txn(5, 51)) == [State.ABORTED, State.PREPARED]
 

@@ -8,7 +8,7 @@ from kvapi.v1 import kv_pb2
 from kvnode import limits
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.shard.blocked_writes import WaitingWrites
+from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.types import Origin
 from tests.support.state_machine import NOW, Machine, delete, eventual, get, part, put, ranged, txn
 
@@ -174,7 +174,7 @@ def test_deletions_of_one_key_that_waited_together_leave_one_tombstone() -> None
 
 def test_queue_gives_out_free_keys_in_the_order_of_their_numbers() -> None:
     """Of all keys that were released and are free; the rest stays in its order, and its numbers stay."""
-    waiting = WaitingWrites()
+    waiting = BlockedWrites()
     numbers = [waiting.add(write_of(eventual(sequence, key))) for sequence, key in enumerate((b"x", b"y", b"x", b"z"), 1)]
     assert numbers == [1, 2, 3, 4]
     released = Locks(writes=(b"x",), reads=(b"y",), ranges=(Interval(b"z", None),))
@@ -188,7 +188,7 @@ def test_queue_gives_out_free_keys_in_the_order_of_their_numbers() -> None:
 
 def test_size_of_the_queue_is_that_of_its_keys_and_values() -> None:
     """Whoever bounds it counts what is held in memory; all is given back."""
-    waiting = WaitingWrites()
+    waiting = BlockedWrites()
     waiting.add(write_of(eventual(1, b"x", b"123")))
     waiting.add(write_of(eventual(2, b"yy", None)))
     assert waiting.size_bytes == 6
@@ -200,7 +200,7 @@ def test_size_of_the_queue_is_that_of_its_keys_and_values() -> None:
 
 def test_floor_of_the_queue_is_the_lowest_base() -> None:
     """Tombstones above it stay: what waits has not seen them."""
-    waiting = WaitingWrites()
+    waiting = BlockedWrites()
     assert waiting.floor(8) == 8
     waiting.add(write_of(eventual(1, b"x", base=5)))
     waiting.add(write_of(eventual(2, b"y", base=3)))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.errors import Unavailable
-from kvnode.shard.waiters import Waits
+from kvnode.shard.waiters import ShardWaiters
 
 
 def tokens(replies: list[object]) -> list[object]:
@@ -16,7 +16,7 @@ def tokens(replies: list[object]) -> list[object]:
 @pytest.mark.parametrize(("applied", "holds_more", "woken"), [(5, False, []), (6, False, ["x"]), (5, True, ["x"])])
 def test_waiter_for_a_change_is_woken_by_entries_and_held_writes(applied: int, holds_more: bool, woken: list[str]) -> None:
     """Whatever brought them: an entry, a snapshot, a peer. Once."""
-    waits = Waits(5)
+    waits = ShardWaiters(5)
     waits.for_change("x")
     assert tokens(waits.released_by_state(applied, holds_more)) == woken  # type: ignore[arg-type]
     assert waits.released_by_state(applied, False) == []
@@ -24,7 +24,7 @@ def test_waiter_for_a_change_is_woken_by_entries_and_held_writes(applied: int, h
 
 def test_waiters_for_an_index_are_woken_when_it_is_applied() -> None:
     """Each with its own index."""
-    waits = Waits(0)
+    waits = ShardWaiters(0)
     for token, index in (("a", 3), ("b", 1), ("c", 2)):
         waits.for_applied(index, token)
     assert [(r.token, r.result) for r in waits.released_by_state(2, False)] == [("b", 1), ("c", 2)]
@@ -33,7 +33,7 @@ def test_waiters_for_an_index_are_woken_when_it_is_applied() -> None:
 
 def test_waiters_for_a_leader_are_woken_by_another_view_only() -> None:
     """Another leader, another term, a handing-over that begins or ends."""
-    waits = Waits(0)
+    waits = ShardWaiters(0)
     waits.for_leader("x")
     assert waits.released_by_leader(("", 0, False)) == []
     assert tokens(waits.released_by_leader(("a", 1, False))) == ["x"]  # type: ignore[arg-type]
@@ -44,7 +44,7 @@ def test_waiters_for_a_leader_are_woken_by_another_view_only() -> None:
 
 def test_waiters_for_anything_are_told_that_the_node_stops() -> None:
     """Nothing that they wait for will happen here."""
-    waits, why = Waits(0), Unavailable("n1 is stopping")
+    waits, why = ShardWaiters(0), Unavailable("n1 is stopping")
     waits.for_applied(3, "a")
     waits.for_change("b")
     waits.for_end("c")
@@ -56,7 +56,7 @@ def test_waiters_for_anything_are_told_that_the_node_stops() -> None:
 
 def test_waiter_that_went_away_is_forgotten_everywhere() -> None:
     """Callers that time out do not pile up."""
-    waits = Waits(0)
+    waits = ShardWaiters(0)
     waits.for_change("x")
     waits.for_applied(1, "x")
     waits.for_leader("x")
@@ -68,7 +68,7 @@ def test_waiter_that_went_away_is_forgotten_everywhere() -> None:
 
 def test_waiters_for_an_end_are_woken_by_the_next_one_only() -> None:
     """Entries and held writes give no locks back; each waits for itself anew."""
-    waits = Waits(0)
+    waits = ShardWaiters(0)
     waits.for_end("x")
     waits.for_end("y")
     assert waits.released_by_state(7, True, releases=0) == []
@@ -79,7 +79,7 @@ def test_waiters_for_an_end_are_woken_by_the_next_one_only() -> None:
 @pytest.mark.parametrize("releases", [3, 9])
 def test_waiter_for_an_end_is_woken_by_whatever_changes_their_number(releases: int) -> None:
     """Several at once; and their count begins anew with a snapshot."""
-    waits = Waits(0)
+    waits = ShardWaiters(0)
     waits.released_by_state(1, False, releases=5)
     waits.for_end("x")
     assert waits.released_by_state(1, False, releases=5) == []
@@ -88,7 +88,7 @@ def test_waiter_for_an_end_is_woken_by_whatever_changes_their_number(releases: i
 
 def test_waiter_for_an_end_that_went_away_is_forgotten() -> None:
     """And nobody else is: neither with it, nor by a leader that changes."""
-    waits = Waits(0)
+    waits = ShardWaiters(0)
     waits.for_end("x")
     waits.for_end("y")
     waits.forget("x")

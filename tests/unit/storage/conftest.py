@@ -12,7 +12,7 @@ import pytest
 
 from kvnode.storage.disk import Disk, RealDisk
 from kvnode.storage.records import Record
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 
 SEGMENT_SIZE_BYTES = 16 * 1024
@@ -41,9 +41,9 @@ class Machine:
         """Return all files."""
         return {name: self.disk.read(name) for name in self.disk.names()}
 
-    def recovered(self) -> tuple[Log, list[Record]]:
+    def recovered(self) -> tuple[Wal, list[Record]]:
         """Restart, and recover the log."""
-        log = Log(self.restart(), SEGMENT_SIZE_BYTES)
+        log = Wal(self.restart(), SEGMENT_SIZE_BYTES)
         return log, list(log.recover())
 
 

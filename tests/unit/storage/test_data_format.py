@@ -10,10 +10,10 @@ import pytest
 from kvnode import __version__
 from kvnode.errors import Corrupt, UnknownFormat
 from kvnode.storage import data_format, frame
-from kvnode.storage.data_format import FORMAT_NAME, VERSION, Mark, read_mark, settle
+from kvnode.storage.data_format import FORMAT_NAME, VERSION, FormatVersion, read_mark, settle
 from kvnode.storage.disk import Disk
 from kvnode.storage.records import HardStateRecord
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine
 
@@ -35,7 +35,7 @@ def put(disk: Disk, name: str, data: bytes) -> None:
 
 def write_log(disk: Disk) -> None:
     """What a release before `FORMAT` left: a log with a record."""
-    log = Log(disk, SEGMENT_SIZE_BYTES)
+    log = Wal(disk, SEGMENT_SIZE_BYTES)
     list(log.recover())
     log.write([HardStateRecord(1, 5, "a", 2)])
 
@@ -72,7 +72,7 @@ def test_format_of_a_new_directory_is_written_and_found_again(machine: Machine) 
     assert list(before) == [FORMAT_NAME]
     settle(machine.restart(), WHERE)
     assert machine.content() == before
-    assert read_mark(machine.disk, WHERE) == Mark(VERSION, __version__)
+    assert read_mark(machine.disk, WHERE) == FormatVersion(VERSION, __version__)
 
 
 def test_format_of_an_earlier_releases_directory_counts_as_one_and_is_written(machine: Machine) -> None:
@@ -80,7 +80,7 @@ def test_format_of_an_earlier_releases_directory_counts_as_one_and_is_written(ma
     write_log(machine.disk)
     before = machine.content()
     settle(machine.restart(), WHERE)
-    assert read_mark(machine.disk, WHERE) == Mark(1, __version__)
+    assert read_mark(machine.disk, WHERE) == FormatVersion(1, __version__)
     after = machine.content()
     del after[FORMAT_NAME]
     assert after == before
@@ -164,7 +164,7 @@ def test_format_on_a_full_disk_is_left_to_a_later_start(machine: Machine) -> Non
     assert read_mark(machine.disk, WHERE) is None
     machine.limit(2**40)
     settle(machine.restart(), WHERE)
-    assert read_mark(machine.disk, WHERE) == Mark(1, __version__)
+    assert read_mark(machine.disk, WHERE) == FormatVersion(1, __version__)
 
 
 def _stop_at(disk: SimulatedDisk, sync: int) -> Callable[[str], None]:
@@ -188,16 +188,16 @@ def test_power_failure_at_any_moment_leaves_a_directory_that_starts(sync: int, o
         disk = SimulatedDisk(random.Random(seed))
         if old:
             write_log(disk)
-        expected = list(Log(disk, SEGMENT_SIZE_BYTES).recover()) if old else []
+        expected = list(Wal(disk, SEGMENT_SIZE_BYTES).recover()) if old else []
         disk.on_sync = _stop_at(disk, sync)
         with pytest.raises(PowerFailure):
             start(disk)
         disk.on_sync = None
         disk.crash()
-        assert read_mark(disk, WHERE) in (None, Mark(VERSION, __version__))
+        assert read_mark(disk, WHERE) in (None, FormatVersion(VERSION, __version__))
         settle(disk, WHERE)
-        assert read_mark(disk, WHERE) == Mark(VERSION, __version__)
-        found = list(Log(disk, SEGMENT_SIZE_BYTES).recover())
+        assert read_mark(disk, WHERE) == FormatVersion(VERSION, __version__)
+        found = list(Wal(disk, SEGMENT_SIZE_BYTES).recover())
         assert found[: len(expected)] == expected
 
 
@@ -205,6 +205,6 @@ def test_format_version_and_the_segments_are_one_number() -> None:
     """What `FORMAT` says and what a new segment says is the same: one number for the whole directory."""
     disk = SimulatedDisk(random.Random(1))
     write_log(disk)
-    assert data_format.version_of(disk, WHERE) == Mark(VERSION)
+    assert data_format.version_of(disk, WHERE) == FormatVersion(VERSION)
     put(disk, FORMAT_NAME, b"kvnode data format 1\n")
-    assert data_format.version_of(disk, WHERE) == Mark(VERSION)
+    assert data_format.version_of(disk, WHERE) == FormatVersion(VERSION)

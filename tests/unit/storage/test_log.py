@@ -9,7 +9,7 @@ import pytest
 from kvnode.errors import Corrupt
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine
 
@@ -56,7 +56,7 @@ def test_log_empty_batch_writes_nothing(machine: Machine) -> None:
 def test_log_one_batch_is_one_write_and_one_sync() -> None:
     """Group commit: the cost of durability does not depend on the number of records."""
     disk = SimulatedDisk(random.Random(1))
-    log = Log(disk, 1024 * 1024)
+    log = Wal(disk, 1024 * 1024)
     list(log.recover())
     before = disk.writes, disk.syncs
     log.write(entries(1, 500))
@@ -201,7 +201,7 @@ def test_log_large_batch_without_space_leaves_the_log_as_it_was(machine: Machine
 def test_log_after_a_disk_error_nothing_is_written_any_more(fault: str) -> None:
     """The error is final (invariant 8); after a restart everything acknowledged is there."""
     disk = SimulatedDisk(random.Random(3))
-    log = Log(disk, SEGMENT_SIZE_BYTES)
+    log = Wal(disk, SEGMENT_SIZE_BYTES)
     list(log.recover())
     log.write(entries(1, 5))
     getattr(disk, fault)()
@@ -210,7 +210,7 @@ def test_log_after_a_disk_error_nothing_is_written_any_more(fault: str) -> None:
     with pytest.raises(DiskFailed):
         log.write(entries(6, 5))
     disk.restart()
-    found = list(Log(disk, SEGMENT_SIZE_BYTES).recover())
+    found = list(Wal(disk, SEGMENT_SIZE_BYTES).recover())
     assert found in (entries(1, 5), entries(1, 10))
 
 
@@ -219,16 +219,16 @@ def test_log_tail_whose_sync_failed_is_made_durable_by_recovery() -> None:
     all the same, since it is written again."""
     for seed in range(20):
         disk = SimulatedDisk(random.Random(seed))
-        log = Log(disk, SEGMENT_SIZE_BYTES)
+        log = Wal(disk, SEGMENT_SIZE_BYTES)
         list(log.recover())
         disk.fail_next_sync()
         with pytest.raises(DiskFailed):
             log.write(entries(1, 20))
         disk.restart()
-        found = list(Log(disk, SEGMENT_SIZE_BYTES).recover())
+        found = list(Wal(disk, SEGMENT_SIZE_BYTES).recover())
         assert found == entries(1, 20)
         disk.crash()
-        assert list(Log(disk, SEGMENT_SIZE_BYTES).recover()) == found
+        assert list(Wal(disk, SEGMENT_SIZE_BYTES).recover()) == found
 
 
 def test_log_with_a_missing_segment_is_corrupt(machine: Machine) -> None:
@@ -248,7 +248,7 @@ def test_log_segment_of_another_log_is_corrupt(machine: Machine) -> None:
     for i in range(1, 300, 10):
         log.write(entries(i, 10))
     other = SimulatedDisk(random.Random(99))
-    foreign = Log(other, SEGMENT_SIZE_BYTES)
+    foreign = Wal(other, SEGMENT_SIZE_BYTES)
     list(foreign.recover())
     for i in range(1, 300, 10):
         foreign.write(entries(i, 10))

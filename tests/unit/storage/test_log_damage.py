@@ -14,7 +14,7 @@ from kvnode.errors import Corrupt
 from kvnode.storage.disk import SECTOR_SIZE_BYTES
 from kvnode.storage.frame import BATCH, MAGIC, encode_frame
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine
 
@@ -26,27 +26,27 @@ class PowerFailure(BaseException):
 
 
 def recover(disk: SimulatedDisk) -> list[Record]:
-    return list(Log(disk, SEGMENT_SIZE_BYTES).recover())
+    return list(Wal(disk, SEGMENT_SIZE_BYTES).recover())
 
 
 def entry(index: int, size_bytes: int = 300, rng: random.Random | None = None) -> EntryRecord:
     return EntryRecord(1, index, 1, 1, (rng or random.Random(index)).randbytes(size_bytes))
 
 
-def new_log(disk: SimulatedDisk, batches: Sequence[Sequence[Record]]) -> Log:
-    log = Log(disk, SEGMENT_SIZE_BYTES)
+def new_log(disk: SimulatedDisk, batches: Sequence[Sequence[Record]]) -> Wal:
+    log = Wal(disk, SEGMENT_SIZE_BYTES)
     list(log.recover())
     for batch in batches:
         log.write(batch)
     return log
 
 
-def write_until_it_fails(log: Log) -> None:
+def write_until_it_fails(log: Wal) -> None:
     for index in count(2):
         log.write([entry(index)])
 
 
-def unsynced(disk: SimulatedDisk, log: Log, batch: Sequence[Record]) -> tuple[int, bytes]:
+def unsynced(disk: SimulatedDisk, log: Wal, batch: Sequence[Record]) -> tuple[int, bytes]:
     """Write a batch that power failed on before its sync; return where it is, and its bytes."""
     before = disk.read(FIRST)
 
@@ -126,7 +126,7 @@ def test_log_with_a_torn_tail_recovers_what_was_synced(size_bytes: int, kept: se
             disk.write(FIRST, start + sector * SECTOR_SIZE_BYTES, part)
         complete = disk.read(FIRST, start, len(data)) == data
     disk.sync(FIRST)
-    log = Log(disk, SEGMENT_SIZE_BYTES)
+    log = Wal(disk, SEGMENT_SIZE_BYTES)
     found = list(log.recover())
     assert found == ([*synced, last] if complete else synced)
     assert complete or disk.read(FIRST, start) == bytes(SEGMENT_SIZE_BYTES - start)
@@ -248,7 +248,7 @@ def test_log_with_a_forged_frame_within_a_torn_tail_is_still_torn() -> None:
         start, data = unsynced(disk, log, [EntryRecord(1, 2, 1, 1, value)])
         disk.write(FIRST, start + SECTOR_SIZE_BYTES, data[SECTOR_SIZE_BYTES:])
         disk.sync(FIRST)
-        log = Log(disk, SEGMENT_SIZE_BYTES)
+        log = Wal(disk, SEGMENT_SIZE_BYTES)
         assert list(log.recover()) == [entry(1)]
 
 
@@ -268,7 +268,7 @@ def test_log_killed_while_it_begins_a_segment_keeps_what_the_next_process_writes
             write_until_it_fails(log)
         disk.on_sync = None
         disk.restart()
-        log = Log(disk, SEGMENT_SIZE_BYTES)
+        log = Wal(disk, SEGMENT_SIZE_BYTES)
         found = list(log.recover())
         assert log.active_segment == 2
         log.write([entry(1000)])
@@ -292,7 +292,7 @@ def test_log_through_power_failures_keeps_every_acknowledged_record_in_order(see
 
     for _ in range(30):
         try:
-            log = Log(disk, SEGMENT_SIZE_BYTES // 2)
+            log = Wal(disk, SEGMENT_SIZE_BYTES // 2)
             found = list(log.recover())
             disk.on_sync = fail_sometimes
             kept = [record for segment, record in acknowledged if segment >= cut_below]

@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from kvapi.v1 import kv_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.routing.shard_map import ShardMap
-from kvnode.shard.evaluate import Reading
-from kvnode.transactions.split import Parts, Place, joined, split
+from kvnode.shard.evaluate import ReadSet
+from kvnode.transactions.split import ResultSlot, ShardedTxn, joined, split
 from tests.support.state_machine import Compare, Machine, delete, get, part, put, ranged
 
 SHARDS = 4
@@ -38,8 +38,8 @@ def test_request_split_gives_each_shard_what_is_its_own() -> None:
         1: part(get(b), put(b)),
         2: part(compare=[Compare(key=c, exists=True)]),
     }
-    assert parts.then == [[Place(0, 0)], [Place(1, 0)], [Place(1, 1)]]
-    assert parts.otherwise == [[Place(0, 0)], [Place(0, 1)]]
+    assert parts.then == [[ResultSlot(0, 0)], [ResultSlot(1, 0)], [ResultSlot(1, 1)]]
+    assert parts.otherwise == [[ResultSlot(0, 0)], [ResultSlot(0, 1)]]
     assert not parts.reads_only
 
 
@@ -103,7 +103,7 @@ def page(*keys: bytes, token: bytes = b"") -> kv_pb2.BatchResult:
 def merged(limit: int, *pages: kv_pb2.BatchResult) -> tuple[list[bytes], bytes]:
     """The keys and the token of the pages' union."""
     request = txn(ranged(b"p", limit=limit))
-    parts = Parts({}, 0, [[Place(shard, 0) for shard in range(len(pages))]], [], True)
+    parts = ShardedTxn({}, 0, [[ResultSlot(shard, 0) for shard in range(len(pages))]], [], True)
     found = {shard: Answer(then=[one]) for shard, one in enumerate(pages)}
     response = joined(request, parts, True, found)
     result = response.results[0].range
@@ -174,16 +174,16 @@ def test_request_over_shards_answers_as_in_one_shard(
         shards[MAP.shard_of(key)].put(key)
     request = kv_pb2.TxnRequest(compare=compare, then=then, otherwise=otherwise)
     parts = split(request, MAP)
-    succeeded = all(Reading(shards[shard]).matches(one.compare) for shard, one in parts.parts.items())
-    assert succeeded == Reading(whole).matches(compare)
+    succeeded = all(ReadSet(shards[shard]).matches(one.compare) for shard, one in parts.parts.items())
+    assert succeeded == ReadSet(whole).matches(compare)
     found = {
         shard: Answer(
-            then=Reading(shards[shard]).results(one.then, 1), otherwise=Reading(shards[shard]).results(one.otherwise, 1)
+            then=ReadSet(shards[shard]).results(one.then, 1), otherwise=ReadSet(shards[shard]).results(one.otherwise, 1)
         )
         for shard, one in parts.parts.items()
     }
     response = joined(request, parts, succeeded, found)
-    expected = Reading(whole).results(then if succeeded else otherwise, 1)
+    expected = ReadSet(whole).results(then if succeeded else otherwise, 1)
     assert len(response.results) == len(expected)
     for answer, wanted in zip(response.results, expected, strict=True):
         if answer.HasField("range"):

@@ -21,8 +21,8 @@ from kvnode.errors import (
     Unavailable,
 )
 from kvnode.peer.transport import PeerUnreachable
-from kvnode.protocol.two_phase_commit.messages import InDoubt, NotAsked
-from kvnode.routing.leader_client import ATTEMPT_MAX, ShardLeaders
+from kvnode.protocol.two_phase_commit.messages import InDoubt, NotSent
+from kvnode.routing.leader_client import ATTEMPT_MAX, LeaderClient
 from kvnode.routing.shard_map import ShardMap
 from tests.sim.loop import run
 
@@ -63,12 +63,12 @@ class World:
 
             shard_map = ShardMap(1, dict.fromkeys(NODES, "h:1"), (NODES,))
             transport: Any = self
-            leaders = ShardLeaders(
+            leaders = LeaderClient(
                 "1", shard_map, lambda shard: self.leader, {REQUEST: handler}, transport, loop, random.Random(1)
             )
             try:
                 return await leaders.ask(0, REQUEST(shard=0), loop.time() + seconds)
-            except (KvnodeError, NotAsked) as error:
+            except (KvnodeError, NotSent) as error:
                 return error
             finally:
                 self.ended_at = loop.time()
@@ -120,10 +120,10 @@ def test_error_that_no_other_attempt_would_mend_is_raised(error: KvnodeError) ->
 @pytest.mark.parametrize(
     ("errors", "kind"),
     [
-        ([NoLeader("n")], NotAsked),
-        ([DeadlineExpired("n")], NotAsked),
-        ([Overloaded("n")], NotAsked),
-        ([REFUSED], NotAsked),
+        ([NoLeader("n")], NotSent),
+        ([DeadlineExpired("n")], NotSent),
+        ([Overloaded("n")], NotSent),
+        ([REFUSED], NotSent),
         ([LOST], InDoubt),
         ([OutcomeUnknown("n")], InDoubt),
         ([LOST, NoLeader("n")], InDoubt),
@@ -133,7 +133,7 @@ def test_error_that_no_other_attempt_would_mend_is_raised(error: KvnodeError) ->
         ([KvnodeError("an error that nobody foresaw")], InDoubt),
     ],
 )
-def test_request_out_of_time_says_whether_an_attempt_may_be_in_a_log(errors: list[BaseException], kind: type[NotAsked]) -> None:
+def test_request_out_of_time_says_whether_an_attempt_may_be_in_a_log(errors: list[BaseException], kind: type[NotSent]) -> None:
     """One lost answer is enough, whatever was said since; a COMMIT in doubt must not be followed by an ABORT."""
     world = World(*errors)
     outcome = world.ask()
@@ -149,13 +149,13 @@ def test_request_answered_after_a_doubt_is_answered() -> None:
 def test_request_without_any_time_is_not_asked() -> None:
     """And says so."""
     world = World(ANSWER)
-    assert (type(world.ask(0.0)), world.asked) == (NotAsked, [])
+    assert (type(world.ask(0.0)), world.asked) == (NotSent, [])
 
 
 def test_request_out_of_time_ends_at_that_time() -> None:
     """The last pause is cut short, the last attempts too; and the asker never hammers."""
     world = World(NoLeader("n"))
-    assert isinstance(world.ask(1.0), NotAsked)
+    assert isinstance(world.ask(1.0), NotSent)
     assert world.ended_at == pytest.approx(1.0)
     assert 5 <= len(world.asked) <= 60
     assert all(0 < timeout <= 1.0 for timeout in world.timeouts)
@@ -202,7 +202,7 @@ def test_shard_with_one_replica_is_asked_there_again() -> None:
         world = World(NoLeader("n"), ANSWER)
         transport: Any = world
         shard_map = ShardMap(1, dict.fromkeys(NODES, "h:1"), (("3",),))
-        leaders = ShardLeaders("1", shard_map, lambda shard: "", {}, transport, loop, random.Random(1))
+        leaders = LeaderClient("1", shard_map, lambda shard: "", {}, transport, loop, random.Random(1))
         return await leaders.ask(0, REQUEST(), loop.time() + 1.0), world.asked
 
     assert run(main, 1, until=60.0) == (ANSWER, ["3", "3"])

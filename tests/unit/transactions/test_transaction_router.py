@@ -12,7 +12,7 @@ from kvnode import limits
 from kvnode.errors import Conflict, InvalidRequest, KvnodeError, NotLeader, Overloaded, StaleShardMap
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.routing import session
-from kvnode.routing.leader_client import ShardLeaders
+from kvnode.routing.leader_client import LeaderClient
 from kvnode.transactions.pushes import ASK_WITHIN, AT_ONCE_PER_ANCHOR_MAX
 from kvnode.types import Txn
 from tests.support.state_machine import Compare, get, named, part, put, ranged, request, txn
@@ -402,7 +402,7 @@ async def test_defect_in_a_background_task_stops_the_node(
         raise defect
 
     monkeypatch.setattr(harness.driver, "fatal", fatal.append)
-    monkeypatch.setattr(ShardLeaders, "ask", ask)
+    monkeypatch.setattr(LeaderClient, "ask", ask)
     if role == "push":
         harness.two_phase.pushes.push(1, ONE)
     else:

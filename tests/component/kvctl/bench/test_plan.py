@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvctl.bench.plan import check, parse_duration, parse_mix, parse_sizes, share
-from kvctl.cli.errors import Failure
+from kvctl.cli.errors import CliError
 from tests.support.bench_plans import plan
 from tests.support.kvctl_runner import Run
 
@@ -22,7 +22,7 @@ def test_durations_with_and_without_units_are_seconds(text: str, seconds: float)
 @pytest.mark.parametrize("text", ["", "s", "-1s", "10 seconds", "1e3", "nan", "10s5"])
 def test_durations_that_are_none_are_refused_with_the_option(text: str) -> None:
     """The message names the option and has an example."""
-    with pytest.raises(Failure) as failed:
+    with pytest.raises(CliError) as failed:
         parse_duration(text, "--warmup")
     assert "--warmup" in failed.value.message
     assert "--warmup 10s" in failed.value.hint
@@ -49,7 +49,7 @@ def test_mix_of_any_weights_becomes_shares_in_the_order_of_the_table() -> None:
 )
 def test_mix_with_a_mistake_is_refused_with_the_part(text: str, words: str) -> None:
     """The message says which part."""
-    with pytest.raises(Failure) as failed:
+    with pytest.raises(CliError) as failed:
         parse_mix(text)
     assert words in failed.value.message
 
@@ -60,7 +60,7 @@ def test_value_sizes_are_one_number_or_two_bounds() -> None:
     assert parse_sizes("64 - 4096") == (64, 4096)
     assert parse_sizes("0") == (0, 0)
     for text, words in (("4096-64", "4096 is more than 64"), ("1-", "neither"), ("-5", "neither"), ("1048577", "at most")):
-        with pytest.raises(Failure) as failed:
+        with pytest.raises(CliError) as failed:
             parse_sizes(text)
         assert words in failed.value.message
 
@@ -98,7 +98,7 @@ def test_keys_of_processes_are_all_keys_once() -> None:
 def test_plan_with_a_contradiction_is_refused_by_its_option(changes: dict[str, object], words: str) -> None:
     """Before anything is started."""
     check(plan())
-    with pytest.raises(Failure) as failed:
+    with pytest.raises(CliError) as failed:
         check(plan(**changes))
     assert words in failed.value.message
 

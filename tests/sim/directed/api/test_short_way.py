@@ -11,8 +11,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvnode.api.admission import UNDER_WAY_MIN, WAIT_S_MAX, WINDOW, Overload
-from kvnode.api.fast_path import ShortWay
+from kvnode.api.admission import UNDER_WAY_MIN, WAIT_S_MAX, WINDOW, AdmissionController
+from kvnode.api.fast_path import FastPath
 from kvnode.errors import Corrupt
 from kvnode.routing.context import RequestContext
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
@@ -59,7 +59,7 @@ def method_of(request: Any) -> str:
 async def shortly(node: Any, request: Any, **options: Any) -> Call:
     """A request that is taken by the short way, once it is answered."""
     call = Call(node.loop, **options)
-    assert getattr(ShortWay(node.kv), method_of(request))(call, request.SerializeToString())
+    assert getattr(FastPath(node.kv), method_of(request))(call, request.SerializeToString())
     await call.ended
     return call
 
@@ -117,9 +117,9 @@ async def test_whatever_is_unusual_is_left_to_the_ordinary_way(nodes: InMemoryCl
         (leader, put, {"timeout": 0.1}),
     ):
         call = Call(node.loop, **options)
-        assert not getattr(ShortWay(node.kv), method_of(request))(call, request.SerializeToString()), request
+        assert not getattr(FastPath(node.kv), method_of(request))(call, request.SerializeToString()), request
         assert not call.is_over
-    assert not ShortWay(leader.kv).put(Call(leader.loop), b"\xff")  # type: ignore[arg-type]
+    assert not FastPath(leader.kv).put(Call(leader.loop), b"\xff")  # type: ignore[arg-type]
 
 
 @on_in_memory_cluster
@@ -130,7 +130,7 @@ async def test_key_that_a_transaction_locks_is_left_to_the_ordinary_way(nodes: I
     vote = replication_pb2.PrepareCommand(
         transaction=named(txn(1, 10)), anchor=shard, participants=[shard], part=part(put(b"k", b"new"))
     )
-    context, way = RequestContext(node.loop.time() + DEADLINE_S), ShortWay(node.kv)
+    context, way = RequestContext(node.loop.time() + DEADLINE_S), FastPath(node.kv)
     voting = asyncio.ensure_future(way.local.propose(way.local.replicas[shard], replication_pb2.Command(prepare=vote), context))
     await asyncio.sleep(0)
     assert not voting.done()
@@ -183,7 +183,7 @@ async def test_caller_that_has_gone_is_counted_and_not_answered(nodes: InMemoryC
     """The write takes effect all the same."""
     leader = leader_of(nodes, b"k")
     call = Call(leader.loop)
-    assert ShortWay(leader.kv).put(call, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
+    assert FastPath(leader.kv).put(call, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
     call.finish(1)
     await nodes.until(lambda: leader.kv.in_flight == 0)
     assert leader.observer.recorder.outcomes["put", STRONG, "CANCELLED"] == 1
@@ -205,10 +205,10 @@ async def test_answer_that_cannot_be_made_fails_its_caller_alone(nodes: InMemory
     store.get = damaged
     for consistency in (STRONG, EVENTUAL):
         call = Call(node.loop)
-        taken = ShortWay(node.kv).get(call, kv_pb2.GetRequest(key=b"k", consistency=consistency).SerializeToString())  # type: ignore[arg-type]
+        taken = FastPath(node.kv).get(call, kv_pb2.GetRequest(key=b"k", consistency=consistency).SerializeToString())  # type: ignore[arg-type]
         if taken:
             assert (await call.ended)[0] == Corrupt.code
-    way, calls = ShortWay(node.kv), [Call(node.loop) for _ in range(100)]
+    way, calls = FastPath(node.kv), [Call(node.loop) for _ in range(100)]
     with capture_logs() as logs:
         for call in calls:
             assert way.get(call, kv_pb2.GetRequest(key=b"other", consistency=EVENTUAL).SerializeToString())  # type: ignore[arg-type]
@@ -224,7 +224,7 @@ async def test_batch_counts_as_one_request_under_way(nodes: InMemoryCluster) -> 
     node = leader_of(nodes, b"k")
     batch = kv_pb2.BatchRequest(operations=[kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"k", value=b"v"))] * 1_000)
     call = Call(node.loop)
-    assert ShortWay(node.kv).batch(call, batch.SerializeToString())  # type: ignore[arg-type]
+    assert FastPath(node.kv).batch(call, batch.SerializeToString())  # type: ignore[arg-type]
     assert node.kv.in_flight == 1
     await call.ended
     assert node.kv.in_flight == 0
@@ -255,7 +255,7 @@ async def test_peer_that_was_refused_is_not_taken_for_a_flood(nodes: InMemoryClu
 
 def test_overloaded_node_refuses_what_it_could_not_answer_in_time() -> None:
     """As many as it gets done in a while may wait, and some in any case."""
-    overload = Overload("n1", lambda: 1)
+    overload = AdmissionController("n1", lambda: 1)
     for _ in range(UNDER_WAY_MIN):
         assert not overload.refuses(0.0)
         overload.begin()

@@ -18,7 +18,7 @@ from kvnode.config.settings import Node as NodeConfig
 from kvnode.membership import generation
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_of
 from kvnode.security.audit import Audit
-from kvnode.security.authenticator import Guard
+from kvnode.security.authenticator import Authenticator
 from kvnode.shard.sequences import sequential_key
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.machine import EPOCH_MS
@@ -310,7 +310,7 @@ async def test_nodes_that_were_removed_or_left_behind_are_no_members_after_a_res
     """A configuration file that still lists the removed node does not bring it back, and that node cannot restore."""
     header = header_after_removal()
     new_map = restore.first_map(configuration("n1", members), header, "uid", 1, EPOCH_MS, False, False)
-    guard = Guard(Security(), Audit(asyncio.get_running_loop()))
+    guard = Authenticator(Security(), Audit(asyncio.get_running_loop()))
     guard.follow(new_map)
     assert [member.name for member in new_map.members] == ["n1", "n3"]
     assert [name for name in (*NODES, "n4", "added-and-removed-later") if not guard.is_removed(name)] == ["n1", "n3"]

@@ -9,10 +9,10 @@ import pytest
 
 from kvclient import AsyncClient, Put
 from kvcommon.hashing import shard_of
-from kvnode.backup.salvage import Remains, Salvage
+from kvnode.backup.salvage import Salvage, SurvivingDataDir
 from kvnode.errors import UnusableDirectory
 from kvnode.runtime.wal_replay import replay
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.workloads.backups import contents
 from tests.sim.workloads.txn import spread
@@ -20,12 +20,12 @@ from tests.sim.workloads.txn import spread
 KEYS = sorted(spread(b"k", 2, 2), key=lambda key: shard_of(key, 2))
 
 
-def remains(cluster: SimulatedCluster, name: str) -> Remains:
+def remains(cluster: SimulatedCluster, name: str) -> SurvivingDataDir:
     """Of a node that is killed now."""
     machine = cluster.nodes[name]
     machine.kill()
-    recovered = replay(Log(machine.disk, cluster.config.storage.segment_size_bytes).recover())
-    return Remains(recovered.identity, recovered.cluster_map, recovered, machine.store, {})
+    recovered = replay(Wal(machine.disk, cluster.config.storage.segment_size_bytes).recover())
+    return SurvivingDataDir(recovered.identity, recovered.cluster_map, recovered, machine.store, {})
 
 
 @on_simulated_cluster()
@@ -63,7 +63,7 @@ async def test_transaction_whose_logs_end_anywhere_is_whole_absent_or_named(clus
     assert seen == {0, 1, 2}
 
 
-async def flushed_remains(cluster: SimulatedCluster, kv: AsyncClient, name: str) -> Remains:
+async def flushed_remains(cluster: SimulatedCluster, kv: AsyncClient, name: str) -> SurvivingDataDir:
     """Return the remains of a node whose store has k=`name`, and whose log lacks the entry behind its store."""
     await kv.put("k", name)
     await asyncio.sleep(0.5)

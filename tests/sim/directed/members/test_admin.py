@@ -56,7 +56,7 @@ async def test_upgrade_is_not_finished_while_a_member_is_down(
     cluster.nodes["n3"].kill()
     with pytest.raises(ChangeRefused, match="n3 does not answer"):
         await admin(cluster).change(FINISH)
-    assert (cluster.node("n1").map.level, prepared) == (cluster_version.NEWEST, [])
+    assert (cluster.node("n1").map.level, prepared) == (cluster_version.MAX_SUPPORTED, [])
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"])
@@ -69,4 +69,4 @@ async def test_upgrade_is_not_finished_if_a_member_cannot_raise_its_directory(
     monkeypatch.setattr(cluster.node(name).keeper, "prepare_level", lambda following: False)
     with pytest.raises(ChangeRefused, match=f"{name} has no disk space"):
         await admin(cluster).change(FINISH)
-    assert cluster.node("n1").map.level == cluster_version.NEWEST
+    assert cluster.node("n1").map.level == cluster_version.MAX_SUPPORTED

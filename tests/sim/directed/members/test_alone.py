@@ -10,14 +10,14 @@ import pytest
 
 from kvapi.v1 import kv_pb2, members_pb2
 from kvnode.errors import UnusableDirectory
-from kvnode.membership.unsafe_recovery import Survivor, examine, go_on_alone
+from kvnode.membership.unsafe_recovery import Survivor, examine, force_new_cluster
 from kvnode.node import Node
-from kvnode.protocol.placement.cluster_map import successor, why_not_map
+from kvnode.protocol.placement.cluster_map import successor, validate_map
 from kvnode.routing.context import RequestContext
 from kvnode.runtime.wal_replay import MAP_RECORD
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import NodeRecord
-from kvnode.storage.wal import Log
+from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 from tests.sim.loop import SimulatedLoop, run
 from tests.support.cluster_map import HISTORY
@@ -36,9 +36,9 @@ def in_virtual_time(test: Callable[[SimulatedLoop], Awaitable[None]]) -> None:
     run(main, 1, until=600.0)
 
 
-def opened(node: Node) -> tuple[Log, Survivor]:
+def opened(node: Node) -> tuple[Wal, Survivor]:
     """What the command finds on the disk of a node that does not run."""
-    log = Log(node.disk, node.config.storage.segment_size_bytes)
+    log = Wal(node.disk, node.config.storage.segment_size_bytes)
     return log, examine(log, node.store, "data")
 
 
@@ -75,7 +75,7 @@ def test_survivor_serves_all_that_it_has_as_a_cluster_of_one() -> None:
         lost = nodes.nodes["n2"]
         log, survivor = opened(lost)
         assert (survivor.me, survivor.cluster_id, survivor.others, survivor.missing) == ("n2", "unit", ["n1", "n3"], [])
-        go_on_alone(survivor, log, lost.store, NEW_HISTORY, lost.ports.wall_ms(), False)
+        force_new_cluster(survivor, log, lost.store, NEW_HISTORY, lost.ports.wall_ms(), False)
         log.close()
         nodes.cut_off = {"n1", "n3"}
         alone = await started(lost)
@@ -86,7 +86,7 @@ def test_survivor_serves_all_that_it_has_as_a_cluster_of_one() -> None:
         again = await started(alone)
         assert await get(again, b"new") == b"1"
         assert [member.name for member in again.map.members] == ["n2"]
-        assert (again.map.history, why_not_map(again.map, SHARDS)) == (NEW_HISTORY, None)
+        assert (again.map.history, validate_map(again.map, SHARDS)) == (NEW_HISTORY, None)
         assert again.replicas[0].machine.place.cluster_map == again.map, "the next change starts from this one"
         await again.stop()
 
@@ -109,7 +109,7 @@ def test_map_of_one_replaces_every_map_that_the_lost_nodes_know() -> None:
         node = nodes.nodes["n3"]
         log, before = opened(node)
         assert before.cluster_map.history == HISTORY
-        go_on_alone(before, log, node.store, NEW_HISTORY, node.ports.wall_ms(), False)
+        force_new_cluster(before, log, node.store, NEW_HISTORY, node.ports.wall_ms(), False)
         log.close()
         _, after = opened(node)
         assert after.cluster_map.epoch > before.cluster_map.epoch + 100
@@ -136,7 +136,7 @@ def test_survivor_that_missed_a_revocation_does_not_revive_the_token() -> None:
         log, survivor = opened(node)
         survivor.cluster_map.access.users.add(name="alice")
         survivor.cluster_map.access.tokens.add(id="a" * 12, user="alice")
-        go_on_alone(survivor, log, node.store, NEW_HISTORY, node.ports.wall_ms(), False)
+        force_new_cluster(survivor, log, node.store, NEW_HISTORY, node.ports.wall_ms(), False)
         log.close()
         nodes.cut_off = {"n1", "n2"}
         alone = await started(node)
@@ -169,7 +169,7 @@ def test_directory_that_belongs_to_no_cluster_has_nothing_to_recover() -> None:
     """An empty one, as that of a node that waits."""
 
     async def test(loop: SimulatedLoop) -> None:
-        log = Log(SimulatedDisk(loop.random("disk")), 64 * 1024)
+        log = Wal(SimulatedDisk(loop.random("disk")), 64 * 1024)
         with pytest.raises(UnusableDirectory, match="data belongs to no cluster"):
             examine(log, MemoryStore(loop.random("store")), "data")
 

@@ -16,10 +16,10 @@ from kvcommon.histogram import Histogram
 from kvnode.node import Node
 from kvnode.observability.gc_pauses import GcPauses
 from kvnode.observability.loop_lag import LoopLag
-from kvnode.observability.metrics.collectors import Reading
+from kvnode.observability.metrics.collectors import Sample
 from kvnode.observability.metrics.registry import Metrics, as_text
 from kvnode.security.audit import Audit
-from kvnode.security.authenticator import Guard
+from kvnode.security.authenticator import Authenticator
 
 STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
 
@@ -60,7 +60,7 @@ def metrics_of(node: Node) -> Metrics:
     wire: Any = Wire()
     metrics = Metrics(node, recorded, recorded)
     metrics.sources.wire, metrics.sources.gc_pauses = wire, GcPauses()
-    metrics.sources.guard = Guard(node.config.security, Audit(node.loop))
+    metrics.sources.guard = Authenticator(node.config.security, Audit(node.loop))
     metrics.sources.guard.tls = SimpleNamespace(expiries=lambda now: {"node": Expiry(4e9)})
     metrics.sources.loop_lag = LoopLag(asyncio.get_running_loop())
     return metrics
@@ -74,7 +74,7 @@ def parsed(text: str) -> dict[str, Metric]:
     return found
 
 
-def exposed(readings: Iterable[Reading]) -> dict[str, Metric]:
+def exposed(readings: Iterable[Sample]) -> dict[str, Metric]:
     """The same of readings."""
     return parsed(as_text(readings))
 

@@ -12,9 +12,9 @@ import structlog
 
 from kvnode.config.settings import Config
 from kvnode.process import reload
-from kvnode.process.cert_reloader import Certificates
+from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.security.audit import Audit
-from kvnode.security.authenticator import Guard
+from kvnode.security.authenticator import Authenticator
 from kvnode.storage.disk import RealDisk
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
 
@@ -39,7 +39,7 @@ def changed(config: Config, **sections: dict[str, Any]) -> Config:
 def running(nodes: InMemoryCluster) -> reload.Running:
     """One node, on a disk that has a quota."""
     node = nodes.nodes["n1"]
-    certificates = Certificates(node.config, Guard(node.config.security, Audit(node.loop)), lambda: None)
+    certificates = CertificateReloader(node.config, Authenticator(node.config.security, Audit(node.loop)), lambda: None)
     return reload.Running(node, RealDisk.__new__(RealDisk), certificates)
 
 

@@ -14,7 +14,7 @@ from kvapi.v1.members_pb2 import ClusterMap
 from kvclient import AsyncClient
 from kvnode.protocol.placement.cluster_map import receivers
 from kvnode.protocol.raft import leader
-from kvnode.runtime.pacer import COUNTED_MAX, IDLE_AFTER, Background
+from kvnode.runtime.pacer import COUNTED_MAX, IDLE_AFTER, Pacer
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.store import YIELD_S
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
@@ -24,7 +24,7 @@ from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluste
 def test_work_has_one_share_while_callers_are_served_and_else_all_the_time() -> None:
     """Slices of a millisecond, a share of a tenth."""
     now, served = 1.0, 0
-    background = Background(lambda: now, lambda: served, 0.1)
+    background = Pacer(lambda: now, lambda: served, 0.1)
     assert background.pause(now - 0.001) == 0
     served += 1
     assert [background.pause(now - 0.001) for _ in range(2)] == pytest.approx([0.009, 0.019])
@@ -36,7 +36,7 @@ def test_work_has_one_share_while_callers_are_served_and_else_all_the_time() -> 
 @pytest.mark.parametrize("is_urgent", [False, True])
 def test_thread_rests_between_slices_unless_it_is_urgent(is_urgent: bool) -> None:
     """As when memory is full: then it only lets the event loop have the interpreter."""
-    background = Background(count(1, 0.001).__next__, count().__next__, 0.1)
+    background = Pacer(count(1, 0.001).__next__, count().__next__, 0.1)
     with patch("time.sleep") as sleep:
         assert list(background.on_thread(range(100), lambda: is_urgent)) == list(range(100))
     assert (max(call.args[0] for call in sleep.call_args_list) == YIELD_S) == is_urgent
@@ -115,7 +115,7 @@ async def test_snapshot_that_the_log_has_outrun_is_followed_by_one_at_full_speed
 
     def on_loop(slices: Any, *, is_urgent: bool) -> Any:
         sent.append(is_urgent)
-        return Background(float, int, 1).on_loop(slices)
+        return Pacer(float, int, 1).on_loop(slices)
 
     def on_thread(rows: Any, is_urgent: Any) -> Any:
         installed.append(is_urgent())

@@ -12,7 +12,7 @@ import pytest
 from kvclient.errors import Overloaded
 from kvctl.bench.runner import Runner
 from kvctl.bench.samples import CUT_SHORT, Notes
-from kvctl.bench.schedule import ClosedLoop, OpenLoop, Turns, even
+from kvctl.bench.schedule import ArrivalSchedule, ClosedLoop, OpenLoop, even
 from tests.sim.loop import SimulatedLoop, run
 
 SERVICE_S = 0.001
@@ -35,10 +35,10 @@ class StallingServer:
         return False
 
 
-def measured(turns_of: Any, callers: int) -> tuple[Notes, Turns]:
+def measured(turns_of: Any, callers: int) -> tuple[Notes, ArrivalSchedule]:
     """What so many callers note at a server that stalls."""
 
-    async def main(loop: SimulatedLoop) -> tuple[Notes, Turns]:
+    async def main(loop: SimulatedLoop) -> tuple[Notes, ArrivalSchedule]:
         notes, turns = Notes(["read"]), turns_of(loop)
         runner = Runner([None] * callers, lambda: "read", {"read": StallingServer(loop).read})  # type: ignore[list-item]
         await runner.run(turns, notes)

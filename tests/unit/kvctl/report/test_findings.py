@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvctl.availability.intervals import Span
+from kvctl.availability.intervals import Interval
 from kvctl.availability.model import figures
 from kvctl.availability.outcomes import success_rates
 from kvctl.report.findings import findings, stage_shares
@@ -46,7 +46,9 @@ def test_findings_of_a_calm_cluster_say_so() -> None:
 
 def test_findings_after_restarts_do_not_say_that_all_was_answered() -> None:
     """n2 was down and has counted anew since: what it and its clients went through before is in no count."""
-    found = replace(availability(), counted={"n1": Span(AT_MS - 1, AT_MS + 60_000), "n2": Span(AT_MS + 31_000, AT_MS + 60_000)})
+    found = replace(
+        availability(), counted={"n1": Interval(AT_MS - 1, AT_MS + 60_000), "n2": Interval(AT_MS + 31_000, AT_MS + 60_000)}
+    )
     said = findings(report(availability=found, outcomes=success_rates({("put", "STRONG", "OK"): 7})))
     assert "The nodes answered all 7 requests that they know of; what n2 counted before its last start is lost." in said
     some = findings(report(availability=found))[1]

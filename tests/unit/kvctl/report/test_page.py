@@ -12,7 +12,7 @@ import pytest
 from kvcommon.histogram import summarize
 from kvctl.availability.outcomes import success_rates
 from kvctl.report import gather
-from kvctl.report.model import Happening, Kind, Latency, Member, Report, Slow, Sources
+from kvctl.report.model import Event, Kind, Latency, Member, Report, Slow, Sources
 from kvctl.report.page import PARTS, page
 from kvctl.traces.critical_path import Part
 from kvctl.traces.explain import Explanation
@@ -61,7 +61,7 @@ def evil() -> Report:
 
 def evil_files() -> Report:
     """The same, without a cluster."""
-    happening = Happening(AT_MS, 5, EVIL, EVIL, 3, EVIL)
+    happening = Event(AT_MS, 5, EVIL, EVIL, 3, EVIL)
     return replace(
         evil(), cluster_id="", availability=None, outcomes=(), outcomes_of_traces=evil().outcomes, happenings=[happening]
     )

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from kvctl.availability.intervals import Span
+from kvctl.availability.intervals import Interval
 from kvctl.availability.model import NodeAvailability, Outage, figures
 from kvctl.report import timeline
 from tests.support.reports import AT_MS, Element, Seen, availability
 
-WINDOW = Span(AT_MS, AT_MS + 60_000)
+WINDOW = Interval(AT_MS, AT_MS + 60_000)
 
 
-def node(*outages: Outage, observed: Span = WINDOW, recovering: tuple[Span, ...] = ()) -> NodeAvailability:
+def node(*outages: Outage, observed: Interval = WINDOW, recovering: tuple[Interval, ...] = ()) -> NodeAvailability:
     """A node with these."""
     return NodeAvailability("n1", "ACTIVE", figures([observed], outages), outages, (observed,), recovering)
 
@@ -24,9 +24,9 @@ def place(element: Element) -> tuple[str | None, str | None]:
 
 def test_node_line_shows_failures_stops_and_recovery_where_they_were() -> None:
     """Shares of the window; what is up is what is left."""
-    failed = Outage(Span(AT_MS + 15_000, AT_MS + 30_000), why="silent for 2 s")
-    planned = Outage(Span(AT_MS + 30_000, AT_MS + 36_000), planned=True)
-    page = Seen(timeline.node_line(node(failed, planned, recovering=(Span(AT_MS + 36_000, AT_MS + 42_000),)), WINDOW))
+    failed = Outage(Interval(AT_MS + 15_000, AT_MS + 30_000), why="silent for 2 s")
+    planned = Outage(Interval(AT_MS + 30_000, AT_MS + 36_000), planned=True)
+    page = Seen(timeline.node_line(node(failed, planned, recovering=(Interval(AT_MS + 36_000, AT_MS + 42_000),)), WINDOW))
     assert [place(rect) for rect in page.all("rect", "failed")] == [("25%", "25%")]
     assert [place(rect) for rect in page.all("rect", "planned")] == [("50%", "10%")]
     assert [place(rect) for rect in page.all("rect", "recovering")] == [("60%", "10%")]
@@ -38,13 +38,13 @@ def test_node_line_shows_failures_stops_and_recovery_where_they_were() -> None:
 
 def test_node_line_is_empty_where_nothing_is_known() -> None:
     """Before its first service there is the ground alone."""
-    page = Seen(timeline.node_line(node(observed=Span(AT_MS + 30_000, AT_MS + 60_000)), WINDOW))
+    page = Seen(timeline.node_line(node(observed=Interval(AT_MS + 30_000, AT_MS + 60_000)), WINDOW))
     assert [place(rect) for rect in page.all("rect", "up")] == [("50%", "50%")]
 
 
 def test_node_line_has_an_outage_without_length() -> None:
     """A restart that nobody saw has its place; its border makes it visible."""
-    page = Seen(timeline.node_line(node(Outage(Span(AT_MS + 30_000, AT_MS + 30_000))), WINDOW))
+    page = Seen(timeline.node_line(node(Outage(Interval(AT_MS + 30_000, AT_MS + 30_000))), WINDOW))
     assert [place(rect) for rect in page.all("rect", "failed")] == [("50%", "0%")]
 
 
@@ -79,7 +79,7 @@ def test_events_strip_has_what_falls_into_the_picture() -> None:
 def test_lines_of_a_window_without_length_do_not_fail() -> None:
     """All is at its beginning."""
     found = availability()
-    instant = Span(AT_MS, AT_MS)
+    instant = Interval(AT_MS, AT_MS)
     assert "nan" not in timeline.node_line(found.nodes[1], instant)
     assert "nan" not in timeline.shard_line(replace(found.shards[0], led=()), instant, [])
     assert "nan" not in timeline.system_line(found.system, instant)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvctl.cli.errors import Failure
+from kvctl.cli.errors import CliError
 from kvctl.traces.read import Reading, files_of, read_files
 from tests.support.synthetic_traces import Put, as_line, trace_id_of, usual_puts, write
 
@@ -84,8 +84,8 @@ def test_path_without_traces_is_refused_by_name(tmp_path: Path) -> None:
     (tmp_path / "new.jsonl").touch()
     with pytest.raises(FileNotFoundError):
         files_of([tmp_path / "absent"])
-    with pytest.raises(Failure, match="no file of traces below it"):
+    with pytest.raises(CliError, match="no file of traces below it"):
         files_of([tmp_path / "empty"])
-    with pytest.raises(Failure, match="no traces in it"):
+    with pytest.raises(CliError, match="no traces in it"):
         _ids([tmp_path / "log.jsonl"])
     assert _ids([tmp_path / "new.jsonl"])[0] == set()

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvctl.cli.errors import Failure
+from kvctl.cli.errors import CliError
 from kvctl.trace_sources import Filter, filter_of, split, where_of
 from kvctl.traces.diff import compare
 from kvctl.traces.read import Reading, decode
@@ -72,11 +72,11 @@ def test_store_describes_a_request_by_what_its_spans_say(store: TraceStore) -> N
 def test_store_finds_a_trace_by_the_beginning_of_its_id(store: TraceStore) -> None:
     """Enough of it, in any case; too little names some of those that begin so; nothing says where to look."""
     assert store.trace("4BF9").trace_id == TRACE
-    with pytest.raises(Failure, match=r"no trace begins with '4bf8'"):
+    with pytest.raises(CliError, match=r"no trace begins with '4bf8'"):
         store.trace("4bf8")
-    with pytest.raises(Failure, match=r"several traces begin with '0000000': 00000001\d{5}, .*, …"):
+    with pytest.raises(CliError, match=r"several traces begin with '0000000': 00000001\d{5}, .*, …"):
         store.trace("0000000")
-    with pytest.raises(Failure):
+    with pytest.raises(CliError):
         store.trace("")
 
 
@@ -159,7 +159,7 @@ def test_filters_of_the_command_line_hold_all_at_once(store: TraceStore) -> None
 
 def test_filter_that_is_no_sql_is_refused_in_duckdbs_words(store: TraceStore) -> None:
     """With the column's name, on one line, and no way into another statement."""
-    with pytest.raises(Failure, match='column "bla" not found') as raised:
+    with pytest.raises(CliError, match='column "bla" not found') as raised:
         store.requests(filter_of(where="bla > 3").where)
     assert "\n" not in raised.value.message
     assert where_of("node=n1,shard=3") == ("node::varchar = ? and shard::varchar = ?", "n1", "3")
@@ -171,7 +171,7 @@ def test_words_of_the_command_line_are_ids_or_files(tmp_path: Path, monkeypatch:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "beef").touch()
     assert split(["4bf9", "beef", "a.jsonl", "d/e"]) == (["4bf9"], [Path("beef"), Path("a.jsonl"), Path("d/e")])
-    with pytest.raises(Failure, match="'traces' is neither a trace id nor a file"):
+    with pytest.raises(CliError, match="'traces' is neither a trace id nor a file"):
         split(["traces"])
 
 

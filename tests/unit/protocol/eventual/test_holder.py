@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvapi.v1 import replication_pb2
-from kvnode.protocol.eventual.pending import Holder
+from kvnode.protocol.eventual.pending import PendingWrites
 from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write, write_of
 from kvnode.types import Origin
@@ -17,9 +17,9 @@ from kvnode.types import Origin
 ME, OTHER = Origin("a", 7), Origin("b", 3)
 
 
-def holder(held_max: int = 100) -> Holder:
+def holder(held_max: int = 100) -> PendingWrites:
     """Node a's, in its seventh life."""
-    return Holder(0, ME, held_max, relay_after=0.5)
+    return PendingWrites(0, ME, held_max, relay_after=0.5)
 
 
 def write(sequence: int, key: bytes = b"k", origin: Origin = OTHER, base: int = 0) -> replication_pb2.EventualWrite:
@@ -42,7 +42,7 @@ def placed(origin: Origin, sequence: int) -> Watermarks:
     return made
 
 
-def accepted(count: int, start: Holder | None = None, now: float = 0.0) -> Holder:
+def accepted(count: int, start: PendingWrites | None = None, now: float = 0.0) -> PendingWrites:
     """A holder with so many own writes, on disk."""
     made = start or holder()
     for number in range(count):

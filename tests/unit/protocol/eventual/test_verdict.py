@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvnode.protocol.eventual.conflict import HORIZON, LATER_WRITE, STRONG_WRITE, Current, Stamp, Superseded, verdict
+from kvnode.protocol.eventual.conflict import HORIZON, LATER_WRITE, STRONG_WRITE, Current, Stamp, Superseded, resolve_conflict
 
 
 def current(hlc: int = 50, node: str = "", revision: int = 10, strong: int = 10) -> Current:
@@ -33,4 +33,4 @@ CASES = {
 def test_verdict_of_each_case_is_the_tables(case: str) -> None:
     """What the replica had seen decides against strong writes; clocks decide among eventual ones."""
     stamp, base, now, horizon, expected = CASES[case]
-    assert verdict(stamp, base, now, horizon) == expected
+    assert resolve_conflict(stamp, base, now, horizon) == expected

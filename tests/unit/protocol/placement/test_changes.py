@@ -14,15 +14,15 @@ from kvnode.errors import ChangeRefused, InvalidRequest
 from kvnode.protocol.placement.changes import (
     DRAIN,
     HOLDS,
-    Newcomer,
-    View,
+    JoinCandidate,
+    LivenessView,
     admitted,
     decide,
     departed,
     may_be_forgotten,
     moved,
 )
-from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, Founder, found, member_of, successor, why_not_map
+from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, InitialMember, found, member_of, successor, validate_map
 
 SHARDS = 4
 Wish = cluster_pb2.ChangeMembersRequest
@@ -30,14 +30,14 @@ Wish = cluster_pb2.ChangeMembersRequest
 
 def cluster(nodes: int = 4, wanted: int = 3) -> ClusterMap:
     """Of n1, n2, …"""
-    founders = {f"n{number}": Founder(f"h{number}:1", f"disk{number}") for number in range(1, nodes + 1)}
+    founders = {f"n{number}": InitialMember(f"h{number}:1", f"disk{number}") for number in range(1, nodes + 1)}
     return found(founders, SHARDS, wanted, 7, 1)
 
 
-def view(down: Sequence[str] = (), waiting: Sequence[str] = (), members: int = 9) -> View:
+def view(down: Sequence[str] = (), waiting: Sequence[str] = (), members: int = 9) -> LivenessView:
     """All members answer but those; some nodes wait to be taken in."""
     names = frozenset(f"n{number}" for number in range(1, members + 1)) - frozenset(down)
-    return View(names, {name: Newcomer(f"new-disk-of-{name}", f"new-{name}:1") for name in waiting})
+    return LivenessView(names, {name: JoinCandidate(f"new-disk-of-{name}", f"new-{name}:1") for name in waiting})
 
 
 def add(name: str, address: str = "") -> Wish:
@@ -174,7 +174,7 @@ def test_successor_that_is_lost_before_it_has_got_anything_is_replaced_too() -> 
     once = decide(cluster(), replace("n4"), view(["n4"], waiting=["n4"])).map
     down = ["n4", "n4~2"]
     assert decide(once, replace("n4"), view(down)).said == "n4 is being replaced already"
-    waiting = {"n4": Newcomer("third-disk-of-n4", "new-n4:1")}
+    waiting = {"n4": JoinCandidate("third-disk-of-n4", "new-n4:1")}
     again = decide(once, replace("n4"), view(down)._replace(waiting=waiting))
     assert (again.said, again.map.members[-1].uid) == ("n4~3 takes the place of n4~2", "third-disk-of-n4")
     assert plans(again.map)["n4~2"] == REMOVE
@@ -254,7 +254,7 @@ def test_map_after_any_changes_is_one_that_a_cluster_can_have(
         assert following.epoch == known.epoch + (following is not known)
         for name in may_be_forgotten(following):
             following = departed(following, name)
-        assert why_not_map(following, SHARDS) is None
+        assert validate_map(following, SHARDS) is None
         assert any(member.plan == HOLDS and member.uid for member in following.members)
         new = set(plans(following)) - there
         assert not new & seen

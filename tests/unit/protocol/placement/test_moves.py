@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from kvapi.v1 import cluster_pb2, members_pb2
 from kvnode.protocol.placement.allocator import copies
 from kvnode.protocol.placement.changes import abandoned, moved
-from kvnode.protocol.placement.cluster_map import ClusterMap, Founder, found, is_in_vain, replicas_of, successor
+from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, found, is_in_vain, replicas_of, successor
 from kvnode.protocol.placement.rebalancer import Move, next_moves
 from tests.unit.protocol.placement.test_dealing import zones_of
 
@@ -24,7 +24,7 @@ ZONES = st.sampled_from(["", "", "x", "y", "z"])
 
 def cluster(zones: Sequence[str], shards: int, wanted: int = 3) -> ClusterMap:
     """Founded by n1, n2, … in these zones."""
-    founders = {f"n{number}": Founder(f"h{number}:1", f"disk{number}", zone) for number, zone in enumerate(zones, 1)}
+    founders = {f"n{number}": InitialMember(f"h{number}:1", f"disk{number}", zone) for number, zone in enumerate(zones, 1)}
     return found(founders, shards, wanted, 7, 1)
 
 
@@ -45,7 +45,7 @@ def with_plans(known: ClusterMap, plans: dict[str, cluster_pb2.MemberPlan]) -> C
 
 
 def begun(known: ClusterMap, moves: Sequence[Move]) -> ClusterMap:
-    """As `MapKeeper` writes them down."""
+    """As `ClusterMapController` writes them down."""
     following = successor(known)
     for move in moves:
         assert not known.shards[move.shard].HasField("next")

@@ -148,7 +148,7 @@ def test_vote_remembered_from_disk_holds_after_a_restart() -> None:
 
 @pytest.mark.parametrize("pre", [False, True])
 def test_candidate_that_is_no_voter_here_may_get_the_vote(pre: bool) -> None:
-    """This replica's configuration may be older than the candidate's. (Who is no member at all is refused by `Envelopes`.)"""
+    """This replica's configuration may be older than the candidate's. (Who is no member at all is refused by `PeerHeaders`.)"""
     assert DrivenRaft().ask_vote("z", 1, pre=pre).granted
 
 

@@ -28,7 +28,7 @@ NOBODY = replication_pb2.Command(configure=Configuration(()).to_command()).Seria
 def test_append_that_a_leader_may_send_is_taken(one: replication_pb2.ShardAppend) -> None:
     """Also one that this log does not reach, and one that contradicts what is not committed."""
     raft = follower(commit=0 if one.term == 9 else 2)
-    assert validation.why_not_append(raft, one) is None
+    assert validation.validate_append(raft, one) is None
 
 
 @pytest.mark.parametrize(
@@ -50,13 +50,13 @@ def test_append_that_a_leader_may_send_is_taken(one: replication_pb2.ShardAppend
 )
 def test_append_that_no_leader_sends_is_refused_with_the_reason(one: replication_pb2.ShardAppend, says: str) -> None:
     """What would truncate committed entries, cannot be a log, or cannot be applied."""
-    assert says in (validation.why_not_append(follower(), one) or "")
+    assert says in (validation.validate_append(follower(), one) or "")
 
 
 @pytest.mark.parametrize(("kind", "data"), [(ENTRY_CONFIGURATION, DATA), (1, CONFIGURE), (ENTRY_CONFIGURATION, NOBODY)])
 def test_entry_that_does_not_say_who_votes_as_it_claims_is_refused(kind: int, data: bytes) -> None:
     """Raft looks at the kind, the shard's state at the command: they must mean the same, and somebody must vote."""
-    assert validation.why_not_append(follower(), append((3, 2), 3, kind=kind, data=data))
+    assert validation.validate_append(follower(), append((3, 2), 3, kind=kind, data=data))
 
 
 @pytest.mark.parametrize(
@@ -69,15 +69,15 @@ def test_entry_that_does_not_say_who_votes_as_it_claims_is_refused(kind: int, da
 )
 def test_leader_that_cannot_be_is_refused_with_the_reason(sender: str, term: int, says: str) -> None:
     """A second leader of a term, and terms that elections do not reach."""
-    assert says in (validation.why_not_leader(follower(leader="n3"), sender, term) or "")
+    assert says in (validation.validate_leader(follower(leader="n3"), sender, term) or "")
 
 
 def test_leader_of_the_term_of_a_later_one_or_of_one_that_is_over_is_heard() -> None:
     """Late messages are answered, not refused."""
     raft = follower(leader="n3")
-    assert [validation.why_not_leader(raft, sender, term) for sender, term in (("n3", 3), ("n2", 4), ("n2", 2))] == [None] * 3
+    assert [validation.validate_leader(raft, sender, term) for sender, term in (("n3", 3), ("n2", 4), ("n2", 2))] == [None] * 3
 
 
 def test_leader_that_is_no_voter_here_is_heard() -> None:
     """The entry that makes it one may be among those that it sends."""
-    assert validation.why_not_leader(follower(leader="n3"), "n4", 4) is None
+    assert validation.validate_leader(follower(leader="n3"), "n4", 4) is None
