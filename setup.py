@@ -9,4 +9,6 @@ from setuptools import setup
 sys.path.insert(0, str(Path(__file__).resolve().parent / "tools"))
 from compiled import commands, extensions
 
-setup(ext_modules=extensions("."), cmdclass=commands("."), options={"build_ext": {"parallel": os.cpu_count()}})
+setup(
+    ext_modules=extensions("."), cmdclass=commands("."), options={"build_ext": {"parallel": os.cpu_count()}}
+)

@@ -75,15 +75,20 @@ async def cuts(address: str) -> list[float]:
     return held
 
 
-async def beside_writers(playground: Playground, file: Path, rate: float, keys: int, turns: int) -> dict[str, bool]:
+async def beside_writers(
+    playground: Playground, file: Path, rate: float, keys: int, turns: int
+) -> dict[str, bool]:
     """Backups and quiet times in turns; then cuts alone. On a shared machine the quiet p99 alone doubles and halves from one
     minute to the next: it takes several turns."""
-    quiet, busy = [], []
+    quiet = []
+    busy = []
     async with kvclient.connect(playground.uri) as kv:
         for _ in range(turns):
             before = await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(QUIET_S)), keys=keys)
             with timed("kvctl backup beside 300 puts a second"):
-                saving = asyncio.ensure_future(asyncio.to_thread(kvctl, playground, "backup", file, "--rate", rate))
+                saving = asyncio.ensure_future(
+                    asyncio.to_thread(kvctl, playground, "backup", file, "--rate", rate)
+                )
                 during = await steady_puts(kv, saving, keys=keys)
                 await saving
             print(f"p99 {p99_ms(during):.1f} ms after {p99_ms(before):.1f}", flush=True)
@@ -116,24 +121,37 @@ async def replaced_disk(playground: Playground, keys: int) -> dict[str, bool]:
         began = time.monotonic()
         kvctl(playground, "node", "replace", "n3")
         playground.start("n3", is_invited=True)
-        busy = await steady_puts(kv, leaving := asyncio.ensure_future(has_left(playground.endpoints[0], "n3")), 500, keys)
+        busy = await steady_puts(
+            kv, leaving := asyncio.ensure_future(has_left(playground.endpoints[0], "n3")), 500, keys
+        )
         await leaving
         seconds = time.monotonic() - began
-    return {**tail_within("during a replacement", busy, 2, quiet), f"it takes {seconds:.0f} s, at most 180": seconds <= 180}
+    return {
+        **tail_within("during a replacement", busy, 2, quiet),
+        f"it takes {seconds:.0f} s, at most 180": seconds <= 180,
+    }
 
 
 def with_etcd(program: str, keys: int, place: Path) -> None:
     """The same keys, written by transactions."""
-    with closing(Etcd(program)) as etcd, grpc.insecure_channel(address := etcd.leaders([b""])[b""]) as channel:
+    with (
+        closing(Etcd(program)) as etcd,
+        grpc.insecure_channel(address := etcd.leaders([b""])[b""]) as channel,
+    ):
         for chunk in chunks(keys, 128):
             # (A put there has the fields of ours; it is field 2 of an operation, which is field 2 of a transaction.)
             puts = (
                 kv_pb2.PutRequest(key=key, value=value).SerializeToString()
                 for key, value in zip(chunk.keys, chunk.values, strict=True)
             )
-            channel.unary_unary("/etcdserverpb.KV/Txn")(b"".join(bytes([18, len(put) + 2, 18, len(put)]) + put for put in puts))
+            channel.unary_unary("/etcdserverpb.KV/Txn")(
+                b"".join(bytes([18, len(put) + 2, 18, len(put)]) + put for put in puts)
+            )
         etcdctl = [Path(program).with_name("etcdctl"), "--endpoints", address, "snapshot"]
-        for step in (["save", place / "etcd.db"], ["restore", place / "etcd.db", "--data-dir", place / "etcd"]):
+        for step in (
+            ["save", place / "etcd.db"],
+            ["restore", place / "etcd.db", "--data-dir", place / "etcd"],
+        ):
             with timed(f"etcd {etcd.version}, snapshot {step[0]}"):
                 subprocess.run([*etcdctl, *step], capture_output=True, check=True)
     print(f"etcd's file: {(place / 'etcd.db').stat().st_size / 2**20:.0f} MiB")
@@ -141,15 +159,20 @@ def with_etcd(program: str, keys: int, place: Path) -> None:
 
 def main() -> int:
     """Run it."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--rate", type=float, default=16, help="MiB a second, beside writers")
-    parser.add_argument("--turns", type=int, default=5, help="backups beside writers, each after a quiet time")
+    parser.add_argument(
+        "--turns", type=int, default=5, help="backups beside writers, each after a quiet time"
+    )
     options = parser.parse_args()
     end_cleanly()
     print(machine())
     with tempfile.TemporaryDirectory() as directory:
-        place, file = Path(directory), Path(directory, "backup")
+        place = Path(directory)
+        file = Path(directory, "backup")
         file.write_bytes(b"".join(encoded(backup_pb2.BackupHeader(cut=[1]), chunks(options.keys, 2_000))))
         with restored(file, place / "first") as playground:
             with timed("from the start of a restored cluster until all copies are there"):

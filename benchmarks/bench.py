@@ -37,7 +37,11 @@ OVERLOAD_S = 60
 def compare(systems: Sequence[System], rounds: int, seconds: float) -> dict[str, float]:
     """Print the table; the ratios of medians, kvnode's to etcd's."""
     ratios = {}
-    print(f"{'':14}{'':15}" + "".join(f"{system.name + ' /s':>12}{'p50 ms':>8}{'p99':>8}" for system in systems) + "   ratio")
+    print(
+        f"{'':14}{'':15}"
+        + "".join(f"{system.name + ' /s':>12}{'p50 ms':>8}{'p99':>8}" for system in systems)
+        + "   ratio"
+    )
     for operation in (PUT_STRONG, GET_STRONG, GET_EVENTUAL, PUT_EVENTUAL):
         for level, (connections, in_flight) in LEVELS.items():
             got: dict[str, list[dict[str, float]]] = {}
@@ -49,10 +53,15 @@ def compare(systems: Sequence[System], rounds: int, seconds: float) -> dict[str,
                         system.load(asked, connections, in_flight, seconds, VALUE_SIZE_BYTES)
                     )
             medians = {
-                name: [statistics.median(run[what] for run in runs) for what in ("per_second", "p50_us", "p99_us")]
+                name: [
+                    statistics.median(run[what] for run in runs)
+                    for what in ("per_second", "p50_us", "p99_us")
+                ]
                 for name, runs in got.items()
             }
-            line = "".join(f"{rate:12,.0f}{p50 / 1000:8.2f}{p99 / 1000:8.2f}" for rate, p50, p99 in medians.values())
+            line = "".join(
+                f"{rate:12,.0f}{p50 / 1000:8.2f}{p99 / 1000:8.2f}" for rate, p50, p99 in medians.values()
+            )
             if len(medians) == 2:
                 (ours, our_p50, _), (theirs, their_p50, _) = medians.values()
                 ratios[f"{operation}, {level}"] = round(ours / theirs, 2)
@@ -77,7 +86,8 @@ def overload(kvnode: Kvnode, seconds: float) -> None:
     for factor, lasting in ((1, seconds), (2, seconds), (5, OVERLOAD_S)):
         more = ("-o", str(int(peak * factor)), "-d", "1000")
         found = kvnode.load(PUT_STRONG, 12, 1_000, lasting, VALUE_SIZE_BYTES, *more)
-        refused, other = found["bad"].pop("8", 0), sum(found["bad"].values())
+        refused = found["bad"].pop("8", 0)
+        other = sum(found["bad"].values())
         print(
             f"{factor} times that: {found['per_second'] / peak:4.0%} of the peak, p99 {found['p99_us'] / 1000:.0f} ms; "
             f"{refused:,} refused, {found['late'] + other:,} late or unknown, {found['unsent']:,} never sent",
@@ -94,7 +104,9 @@ def failover(system: System, kills: int) -> list[float]:
     """Seconds from the kill of a key's leader to the first put of that key that began later and was acknowledged."""
     outages = []
     key = b"bench/failover"
-    request = b"\x0a" + bytes([len(key)]) + key + b"\x12\x01v" + bytes.fromhex(system.tails.get(PUT_STRONG, ""))
+    request = (
+        b"\x0a" + bytes([len(key)]) + key + b"\x12\x01v" + bytes.fromhex(system.tails.get(PUT_STRONG, ""))
+    )
     for _ in range(kills):
         leader = system.leaders([key])[key]
         channels = [grpc.insecure_channel(address) for address in system.addresses if address != leader]
@@ -113,13 +125,18 @@ def failover(system: System, kills: int) -> list[float]:
         for channel in channels:
             channel.close()
         system.restart()
-    print(f"{system.name}: median {statistics.median(outages):.2f} s, {min(outages):.2f} to {max(outages):.2f} s", flush=True)
+    print(
+        f"{system.name}: median {statistics.median(outages):.2f} s, {min(outages):.2f} to {max(outages):.2f} s",
+        flush=True,
+    )
     return outages
 
 
 def main() -> int:
     """Run it."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=1.0, help="of each burst")
     parser.add_argument("--overload", action="store_true")
@@ -129,7 +146,9 @@ def main() -> int:
     spec = importlib.util.find_spec("kvnode.protocol.raft.core")
     is_compiled = spec is not None and not str(spec.origin).endswith(".py")
     program = None if options.overload else etcd_program()
-    print(f"{machine()}; kvnode is {'compiled' if is_compiled else 'interpreted (make compiled)'}", flush=True)
+    print(
+        f"{machine()}; kvnode is {'compiled' if is_compiled else 'interpreted (make compiled)'}", flush=True
+    )
     systems: list[System] = []
     try:
         kvnode = Kvnode()
@@ -155,7 +174,13 @@ def note(ratios: dict[str, float], is_compiled: bool, etcd: str) -> None:
     """One line of history: what this commit's ratios were."""
     git = ["git", "-C", str(HISTORY.parent), "describe", "--always", "--dirty"]
     commit = subprocess.run(git, stdout=subprocess.PIPE, text=True).stdout.strip()
-    line = {"commit": commit, "day": time.strftime("%Y-%m-%d"), "compiled": is_compiled, "etcd": etcd, "ratios": ratios}
+    line = {
+        "commit": commit,
+        "day": time.strftime("%Y-%m-%d"),
+        "compiled": is_compiled,
+        "etcd": etcd,
+        "ratios": ratios,
+    }
     with HISTORY.open("a") as history:
         history.write(json.dumps(line) + "\n")
 

@@ -22,9 +22,11 @@ from systems import GET_EVENTUAL, GET_STRONG, PUT_EVENTUAL, PUT_STRONG, Kvnode
 import kvclient
 
 OPERATIONS = (PUT_STRONG, GET_STRONG, PUT_EVENTUAL, GET_EVENTUAL)
-ROUNDS, SECONDS = 3, 0.7
+ROUNDS = 3
+SECONDS = 0.7
 BAR = 24
-BATCH, WRITERS = 250, 4
+BATCH = 250
+WRITERS = 4
 
 
 def draw(title: str, rows: Iterable[tuple[str, dict[str, float]]]) -> None:
@@ -35,7 +37,9 @@ def draw(title: str, rows: Iterable[tuple[str, dict[str, float]]]) -> None:
     print(f"\n{title}")
     print(f"{'':12}" + "".join(f"{column:<{BAR + 11}}" for column in columns).rstrip())
     for name, values in found:
-        cells = (f"{'█' * round(values[one] / top[one] * BAR):<{BAR}} {values[one]:>8,.0f}  " for one in columns)
+        cells = (
+            f"{'█' * round(values[one] / top[one] * BAR):<{BAR}} {values[one]:>8,.0f}  " for one in columns
+        )
         print(f"{name:12}" + "".join(cells).rstrip(), flush=True)
 
 
@@ -43,7 +47,8 @@ def rates(kvnode: Kvnode, connections: int = 8, in_flight: int = 16, value: int 
     """Operations a second, of each kind."""
     return {
         operation: statistics.median(
-            kvnode.load(operation, connections, in_flight, SECONDS, value)["per_second"] for _ in range(ROUNDS)
+            kvnode.load(operation, connections, in_flight, SECONDS, value)["per_second"]
+            for _ in range(ROUNDS)
         )
         for operation in OPERATIONS
     }
@@ -60,7 +65,11 @@ LEVELS = ((1, 1), (2, 2), (4, 4), (4, 16), (8, 32), (8, 128))
 def values() -> None:
     """From 16 bytes to 64 KiB."""
     sizes = (16, 256, 1_024, 4_096, 16_384, 65_536)
-    with_nodes(lambda kvnode: draw("bytes of a value, 128 callers", ((str(size), rates(kvnode, value=size)) for size in sizes)))
+    with_nodes(
+        lambda kvnode: draw(
+            "bytes of a value, 128 callers", ((str(size), rates(kvnode, value=size)) for size in sizes)
+        )
+    )
 
 
 def shards() -> None:
@@ -77,19 +86,23 @@ def keys() -> None:
     """What keys cost: memory, disk, the time to come back."""
 
     def fill(client: kvclient.Client, first: int) -> int:
-        return client.put_many(((f"key/{number:09}", b"x" * 100) for number in range(first, first + BATCH)), timeout=60)
+        return client.put_many(
+            ((f"key/{number:09}", b"x" * 100) for number in range(first, first + BATCH)), timeout=60
+        )
 
     def grow(kvnode: Kvnode) -> Iterable[tuple[str, dict[str, float]]]:
         written = 0
         with kvclient.connect_sync(kvnode.playground.uri) as client, ThreadPoolExecutor(WRITERS) as writers:
             for goal in (10_000, 100_000, 1_000_000, 10_000_000):
-                began, before = time.monotonic(), written
+                began = time.monotonic()
+                before = written
                 for count in writers.map(partial(fill, client), range(written, goal, BATCH)):
                     written += count
                     if not written % 500_000:
                         print(f"{written:,} keys after {time.monotonic() - began:.0f} s", file=sys.stderr)
                 took = time.monotonic() - began
-                memory, disk = memory_mib(kvnode.playground), disk_mib(kvnode.playground)
+                memory = memory_mib(kvnode.playground)
+                disk = disk_mib(kvnode.playground)
                 name = kvnode.playground.nodes[0].name
                 kvnode.playground.kill(name)
                 back = time.monotonic()
@@ -129,7 +142,9 @@ CURVES = {"callers": callers, "values": values, "shards": shards, "nodes": nodes
 
 def main() -> int:
     """Draw them."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--only", choices=CURVES)
     options = parser.parse_args()
     end_cleanly()

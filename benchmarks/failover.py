@@ -30,7 +30,8 @@ class Load:
     """Closed-loop writers and what they were promised."""
 
     def __init__(self, client: kvclient.AsyncClient, writers: int) -> None:
-        self.client, self.writers = client, writers
+        self.client = client
+        self.writers = writers
         self.acked: dict[bytes, tuple[float, float]] = {}
         self.unknown = self.failed = 0
         self.over = False
@@ -109,11 +110,14 @@ async def run(playground: Playground, kills: int, writers: int) -> int:
     print(summary("kill to first acknowledged write", outages, "s"))
     print(summary("longest gap in the busy shard", gaps, "s"))
     print(summary("start to caught up and serving", restarts, "s"))
-    print(f"{len(load.acked):,} writes acknowledged, {load.unknown} outcomes unknown, {load.failed} failed definitely")
+    print(
+        f"{len(load.acked):,} writes acknowledged, {load.unknown} outcomes unknown, {load.failed} failed definitely"
+    )
     median_s = statistics.median(outages)
     return verdict(
         {
-            f"the median of {kills} outages, {median_s:.2f} s, is under {MEDIAN_S_MAX} s": median_s < MEDIAN_S_MAX,
+            f"the median of {kills} outages, {median_s:.2f} s, is under {MEDIAN_S_MAX} s": median_s
+            < MEDIAN_S_MAX,
             f"no acknowledged write is lost ({len(lost)} are)": not lost,
             "all replicas of all shards agree": equal == playground.shards,
         }
@@ -122,7 +126,9 @@ async def run(playground: Playground, kills: int, writers: int) -> int:
 
 def main() -> int:
     """Run it."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--writers", type=int, default=16)
     options = parser.parse_args()

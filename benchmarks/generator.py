@@ -53,14 +53,27 @@ def plan(distribution: str) -> Plan:
         "duration_s": math.inf,
         "warmup_s": 0.0,
     }
-    keys: dict[str, Any] = {"keys": 10_000, "distribution": distribution, "zipf_theta": 0.99, "prefix": b"bench/", "seed": 1}
+    keys: dict[str, Any] = {
+        "keys": 10_000,
+        "distribution": distribution,
+        "zipf_theta": 0.99,
+        "prefix": b"bench/",
+        "seed": 1,
+    }
     levels: dict[str, Any] = {
         "read_consistency": "strong",
         "write_consistency": "strong",
         "max_staleness_s": None,
         "acks": None,
     }
-    rest: dict[str, Any] = {"endpoints": (), "transport": "", "timeout_s": 5.0, "processes": 1, "clients": 1, "interval_s": 1.0}
+    rest: dict[str, Any] = {
+        "endpoints": (),
+        "transport": "",
+        "timeout_s": 5.0,
+        "processes": 1,
+        "clients": 1,
+        "interval_s": 1.0,
+    }
     return Plan(
         operations=OPERATIONS, mix={"read": 0.9, "write": 0.1}, value_size_bytes_min=100, value_size_bytes_max=100,
         load=False, clean=False, traces="", sample_ratio=0.0, **load, **keys, **levels, **rest,
@@ -90,7 +103,8 @@ def runner(planned: Plan, callers: int) -> Runner:
 async def closed(distribution: str) -> float:
     """Microseconds an operation in a closed loop."""
     planned = plan(distribution)
-    callers, notes = runner(planned, CALLERS), Notes(planned.mix)
+    callers = runner(planned, CALLERS)
+    notes = Notes(planned.mix)
     began = time.process_time()
     await callers.run(ClosedLoop(asyncio.get_running_loop(), math.inf, OPERATIONS), notes)
     return (time.process_time() - began) / OPERATIONS * 1e6
@@ -98,8 +112,10 @@ async def closed(distribution: str) -> float:
 
 async def opened(rate: int, operations: int) -> tuple[float, str]:
     """Microseconds an operation in an open loop, and how late it woke up."""
-    planned, loop = plan("uniform"), asyncio.get_running_loop()
-    callers, notes = runner(planned, 1_024), Notes(planned.mix)
+    planned = plan("uniform")
+    loop = asyncio.get_running_loop()
+    callers = runner(planned, 1_024)
+    notes = Notes(planned.mix)
     turns = OpenLoop(loop, itertools.islice(poisson(loop.time(), rate, random.Random(1)), operations))
     began = time.process_time()
     await callers.run(turns, notes)

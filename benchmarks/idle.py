@@ -20,7 +20,9 @@ SETTLE_S = 8.0
 
 def main() -> int:
     """Run it."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--seconds", type=float, default=20.0)
     parser.add_argument("--shards", type=int, default=8)
     options = parser.parse_args()
@@ -34,7 +36,9 @@ def main() -> int:
     print(machine())
     for name, used in cores.items():
         each = memory[name]
-        print(f"{name}: {used:.1%} of a core, {each['resident']} MiB resident, {each['private']} MiB of it private")
+        print(
+            f"{name}: {used:.1%} of a core, {each['resident']} MiB resident, {each['private']} MiB of it private"
+        )
     return verdict({f"three idle nodes use {total:.1%} of a core, under {CORES_MAX:.0%}": total < CORES_MAX})
 
 

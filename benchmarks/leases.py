@@ -35,9 +35,7 @@ Locker = Callable[[int], AbstractAsyncContextManager[Any]]
 def spread(seconds: Sequence[float]) -> str:
     """In milliseconds."""
     cuts = statistics.quantiles(seconds, n=100, method="inclusive")
-    return (
-        f"least {min(seconds) * 1e3:.1f}, p50 {cuts[49] * 1e3:.1f}, p99 {cuts[98] * 1e3:.1f}, most {max(seconds) * 1e3:.1f} ms"
-    )
+    return f"least {min(seconds) * 1e3:.1f}, p50 {cuts[49] * 1e3:.1f}, p99 {cuts[98] * 1e3:.1f}, most {max(seconds) * 1e3:.1f} ms"
 
 
 async def metric(system: Kvnode, name: str) -> list[float]:
@@ -45,8 +43,16 @@ async def metric(system: Kvnode, name: str) -> list[float]:
     sums = []
     for address in system.addresses:
         async with async_channel("kvwire", address) as channel:
-            text = (await cluster_pb2_grpc.ClusterStub(channel).Stats(observability_pb2.StatsRequest())).metrics
-        sums.append(sum(float(line.split()[-1]) for line in text.splitlines() if line.startswith((f"{name} ", f"{name}{{"))))
+            text = (
+                await cluster_pb2_grpc.ClusterStub(channel).Stats(observability_pb2.StatsRequest())
+            ).metrics
+        sums.append(
+            sum(
+                float(line.split()[-1])
+                for line in text.splitlines()
+                if line.startswith((f"{name} ", f"{name}{{"))
+            )
+        )
     return sums
 
 
@@ -119,15 +125,18 @@ async def waiters(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
         crowd = asyncio.gather(*(wait() for _ in range(1_000)))
         while sum(await metric(system, "kvnode_watches")) < 1_000:  # noqa: ASYNC110
             await asyncio.sleep(0.2)
-        before, began = sum(await metric(system, "kvnode_watch_events_total")), time.perf_counter()
+        before = sum(await metric(system, "kvnode_watch_events_total"))
+        began = time.perf_counter()
     await crowd
-    took, woken = time.perf_counter() - began, sum(await metric(system, "kvnode_watch_events_total")) - before
+    took = time.perf_counter() - began
+    woken = sum(await metric(system, "kvnode_watch_events_total")) - before
     print(f"1,000 waiters: all have held after {took:.1f} s; {woken:.0f} were woken")
 
 
 async def lateness(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
     """From sending a put until a watch tells of the key's end, less its time; beside 32 callers who put all they can."""
-    sent, late = dict[bytes, float](), []
+    sent = dict[bytes, float]()
+    late = []
 
     async def write(writer: int) -> None:
         for number in range(250):
@@ -135,7 +144,9 @@ async def lateness(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
             await asyncio.gather(kv.put(key, "v", ttl=1), asyncio.sleep(0.04))
 
     async with kv.watch(prefix="late/", only="delete") as ends:
-        work = asyncio.gather(asyncio.to_thread(system.load, PUT_STRONG, 32, 1, 12, 64), *map(write, range(8)))
+        work = asyncio.gather(
+            asyncio.to_thread(system.load, PUT_STRONG, 32, 1, 12, 64), *map(write, range(8))
+        )
         while len(late) < 2_000:
             key = (await ends.next()).key
             late.append(time.monotonic() - sent[key] - 1)
@@ -146,9 +157,12 @@ async def mass(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
     """100,000 keys that are due within the same second."""
     due = time.monotonic() + 45
     for part in range(100):
-        await kv.put_many({f"mass/{part}/{number}": "v" for number in range(1_000)}, ttl=due - time.monotonic())
+        await kv.put_many(
+            {f"mass/{part}/{number}": "v" for number in range(1_000)}, ttl=due - time.monotonic()
+        )
     await asyncio.sleep(due - time.monotonic())
-    elections, reads = sum(await metric(system, "kvnode_elections_started_total")), []
+    elections = sum(await metric(system, "kvnode_elections_started_total"))
+    reads = []
 
     async def read() -> None:
         while True:
@@ -158,12 +172,17 @@ async def mass(system: Kvnode, kv: kvclient.AsyncClient, _: int) -> None:
             await asyncio.sleep(0.005)
 
     reader = asyncio.create_task(read())
-    for name, what in (("kvnode_expiring_keys", "100,000 keys are gone"), ("kvnode_tombstones", "their tombstones")):
+    for name, what in (
+        ("kvnode_expiring_keys", "100,000 keys are gone"),
+        ("kvnode_tombstones", "their tombstones"),
+    ):
         while sum(await metric(system, name)):  # noqa: ASYNC110
             await asyncio.sleep(0.2)
         print(f"{what} after {time.monotonic() - due:.1f} s; strong reads until then: {spread(reads)}")
     reader.cancel()
-    print(f"elections meanwhile: {sum(await metric(system, 'kvnode_elections_started_total')) - elections:.0f}")
+    print(
+        f"elections meanwhile: {sum(await metric(system, 'kvnode_elections_started_total')) - elections:.0f}"
+    )
 
 
 async def leases(system: Kvnode, kv: kvclient.AsyncClient, count: int) -> None:
@@ -184,14 +203,18 @@ async def leases(system: Kvnode, kv: kvclient.AsyncClient, count: int) -> None:
     print(f"without leases the nodes take {await cores(5)} of a core", flush=True)
     async with AsyncExitStack() as stack:
         await asyncio.gather(
-            *[grant(await stack.enter_async_context(kvclient.connect(system.playground.uri))) for _ in range(100)]
+            *[
+                grant(await stack.enter_async_context(kvclient.connect(system.playground.uri)))
+                for _ in range(100)
+            ]
         )
         print(f"with {len(held):,}: {await cores(30)}", flush=True)
         for name in system.playground.names:
             for step in (system.playground.stop, system.playground.start, system.playground.wait_caught_up):
                 await asyncio.to_thread(step, name)
         await asyncio.sleep(31)
-        lost, living = sum(bool(lease.lost) for lease in held), sum(await metric(system, "kvnode_leases"))
+        lost = sum(bool(lease.lost) for lease in held)
+        living = sum(await metric(system, "kvnode_leases"))
         print(f"31 s after a rolling restart {lost} are lost, {living:,.0f} live")
 
 

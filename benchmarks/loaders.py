@@ -31,10 +31,15 @@ def build_grpcload() -> Path:
         return BINARY
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
-        raise SystemExit("The load generator is in C, and there is no compiler: on Debian, apt-get install gcc libnghttp2-dev.")
+        raise SystemExit(
+            "The load generator is in C, and there is no compiler: on Debian, apt-get install gcc libnghttp2-dev."
+        )
     BINARY.parent.mkdir(exist_ok=True)
     made = subprocess.run(
-        [compiler, "-O2", "-o", BINARY, source, "-lnghttp2"], stderr=subprocess.PIPE, stdin=subprocess.DEVNULL, text=True
+        [compiler, "-O2", "-o", BINARY, source, "-lnghttp2"],
+        stderr=subprocess.PIPE,
+        stdin=subprocess.DEVNULL,
+        text=True,
     )
     if made.returncode:
         hint = "On Debian, apt-get install libnghttp2-dev.\n" if "nghttp2" in made.stderr else ""
@@ -84,7 +89,9 @@ class Answered(NamedTuple):
     per_second: float
 
 
-def h2load(url: str, connections: int, in_flight: int, *, seconds: float | None = None, calls: int = 0) -> Answered:
+def h2load(
+    url: str, connections: int, in_flight: int, *, seconds: float | None = None, calls: int = 0
+) -> Answered:
     """Requests for a time or a number of calls. Raises `Failed` when one fails."""
     with tempfile.NamedTemporaryFile(suffix=".body") as body:
         body.write(b"\0\0\0\0\x14" + b"k" * 20)  # one message of 20 bytes, not compressed
@@ -104,7 +111,9 @@ def _run(command: Sequence[Any], seconds: float) -> str:
     """What a loader prints; it is ended when it takes far longer than it was told to."""
     words = [str(word) for word in command]
     try:
-        return subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True, timeout=seconds + 30).stdout
+        return subprocess.run(
+            words, stdout=subprocess.PIPE, text=True, check=True, timeout=seconds + 30
+        ).stdout
     except subprocess.TimeoutExpired:
         raise Failed(f"{' '.join(words)} takes more than {seconds + 30:.0f} s") from None
     except subprocess.CalledProcessError as error:

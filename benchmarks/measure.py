@@ -30,10 +30,14 @@ CLOCK_TICKS = os.sysconf("SC_CLK_TCK")
 
 
 @contextmanager
-def cluster(nodes: int = 3, shards: int = 8, settings: Mapping[str, Any] | None = None) -> Iterator[Playground]:
+def cluster(
+    nodes: int = 3, shards: int = 8, settings: Mapping[str, Any] | None = None
+) -> Iterator[Playground]:
     """A running cluster on loopback and on the disk of the temporary directory."""
     directory = Path(tempfile.mkdtemp(prefix="kvnode-bench-"))
-    made = Playground.create(directory / "cluster", nodes, free_base_port(nodes), shards=shards, settings=settings)
+    made = Playground.create(
+        directory / "cluster", nodes, free_base_port(nodes), shards=shards, settings=settings
+    )
     try:
         made.up()
         yield made
@@ -56,7 +60,11 @@ class Usage(NamedTuple):
     def cores_since(self, before: Usage) -> dict[str, float]:
         """Cores used by each process between two moments: 0.1 is a tenth of a core."""
         seconds = self.at_s - before.at_s
-        return {name: (cpu - before.cpu_s[name]) / seconds for name, cpu in self.cpu_s.items() if name in before.cpu_s}
+        return {
+            name: (cpu - before.cpu_s[name]) / seconds
+            for name, cpu in self.cpu_s.items()
+            if name in before.cpu_s
+        }
 
 
 def usage(playground: Playground) -> Usage:
@@ -75,11 +83,18 @@ def memory_mib(playground: Playground) -> dict[str, dict[str, float]]:
     for node in playground.nodes:
         if node.pid is not None:
             lines = dict(
-                line.split(":", 1) for line in Path(f"/proc/{node.pid}/status").read_text().splitlines() if ":" in line
+                line.split(":", 1)
+                for line in Path(f"/proc/{node.pid}/status").read_text().splitlines()
+                if ":" in line
             )
             found[node.name] = {
                 what: round(int(lines[field].split()[0]) / 1024, 1)
-                for what, field in (("resident", "VmRSS"), ("private", "RssAnon"), ("mapped", "RssFile"), ("peak", "VmHWM"))
+                for what, field in (
+                    ("resident", "VmRSS"),
+                    ("private", "RssAnon"),
+                    ("mapped", "RssFile"),
+                    ("peak", "VmHWM"),
+                )
             }
     return found
 
@@ -116,11 +131,24 @@ def verdict(claims: Mapping[str, bool]) -> int:
 
 def kvctl(playground: Playground, *arguments: object) -> Any:
     """What a command answers, as JSON."""
-    command = [sys.executable, "-m", "kvctl", *map(str, arguments), "-o", "json", "--dir", str(playground.directory)]
-    return json.JSONDecoder().raw_decode(subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout)[0]
+    command = [
+        sys.executable,
+        "-m",
+        "kvctl",
+        *map(str, arguments),
+        "-o",
+        "json",
+        "--dir",
+        str(playground.directory),
+    ]
+    return json.JSONDecoder().raw_decode(
+        subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True).stdout
+    )[0]
 
 
-async def steady_puts(kv: AsyncClient, until: asyncio.Future[Any], rate: float = 300, keys: int = 1_000) -> list[float]:
+async def steady_puts(
+    kv: AsyncClient, until: asyncio.Future[Any], rate: float = 300, keys: int = 1_000
+) -> list[float]:
     """Strong puts of random keys at a fixed rate, whatever became of those before, while something lasts; the seconds of each.
     None may fail."""
     seconds: list[float] = []
@@ -131,7 +159,8 @@ async def steady_puts(kv: AsyncClient, until: asyncio.Future[Any], rate: float =
         seconds.append(time.monotonic() - began)
 
     gc.freeze()  # (This process's own pauses would be in the tail.)
-    began, number = time.monotonic(), 0
+    began = time.monotonic()
+    number = 0
     async with asyncio.TaskGroup() as puts:
         while not until.done():
             puts.create_task(put())

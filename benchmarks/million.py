@@ -45,7 +45,9 @@ async def _load(uri: str, first: int, last: int, consistency: str) -> int:
                         batch.put(key, rng.randbytes(VALUE_SIZE_BYTES), consistency=consistency)
                     results = await batch.run(timeout=30)
                     missing = [
-                        key for key, result in zip(missing, results, strict=True) if isinstance(result, kvclient.KvError)
+                        key
+                        for key, result in zip(missing, results, strict=True)
+                        if isinstance(result, kvclient.KvError)
                     ]
                     again += len(missing)
 
@@ -59,7 +61,9 @@ def _process(arguments: tuple[str, int, int, str]) -> int:
 
 def main() -> int:
     """Run it."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--keys", type=int, default=1_000_000)
     parser.add_argument("--loaders", type=int, default=1, help="processes that load")
     parser.add_argument("--consistency", choices=["strong", "eventual"], default="strong")
@@ -73,12 +77,15 @@ def main() -> int:
             (playground.uri, first, min(first + step, options.keys), options.consistency)
             for first in range(0, options.keys, step)
         ]
-        before, began = usage(playground), time.monotonic()
+        before = usage(playground)
+        began = time.monotonic()
         with get_context("spawn").Pool(options.loaders) as pool:
             again = sum(pool.map(_process, parts))
         load_s = time.monotonic() - began
         cores = usage(playground).cores_since(before)
-        print(f"loaded in {load_s:.1f} s: {options.keys / load_s:,.0f} keys a second; {again} operations tried again")
+        print(
+            f"loaded in {load_s:.1f} s: {options.keys / load_s:,.0f} keys a second; {again} operations tried again"
+        )
         print("cores used while loading:", {name: round(used, 2) for name, used in cores.items()})
         claims[f"the load takes {load_s:.0f} s, under {LOAD_S_MAX:.0f} s"] = load_s < LOAD_S_MAX
         for name in playground.names:
@@ -86,7 +93,9 @@ def main() -> int:
         print("memory, MiB:", memory := memory_mib(playground))
         print("disk, MiB:", disk_mib(playground))
         private = max(each["private"] for each in memory.values())
-        claims[f"a node's private memory is {private:.0f} MiB, under {PRIVATE_MIB_MAX:.0f} MiB"] = private < PRIVATE_MIB_MAX
+        claims[f"a node's private memory is {private:.0f} MiB, under {PRIVATE_MIB_MAX:.0f} MiB"] = (
+            private < PRIVATE_MIB_MAX
+        )
         for how, end in (("kill -9", playground.kill), ("graceful stop", playground.stop)):
             name = playground.names[0]
             ended_s = end(name)
@@ -95,7 +104,9 @@ def main() -> int:
             serves_s = time.monotonic() - began
             playground.wait_caught_up(name, 120)
             caught_up_s = time.monotonic() - began
-            print(f"{how}: ended in {ended_s:.2f} s, serves after {serves_s:.2f} s, caught up after {caught_up_s:.2f} s")
+            print(
+                f"{how}: ended in {ended_s:.2f} s, serves after {serves_s:.2f} s, caught up after {caught_up_s:.2f} s"
+            )
             claims[f"a restart after {how} takes {caught_up_s:.2f} s, under {RESTART_S_MAX:.0f} s"] = (
                 caught_up_s < RESTART_S_MAX
             )

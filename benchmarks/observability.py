@@ -62,7 +62,9 @@ def _elsewhere(checkout: Path, ratio: float, options: argparse.Namespace) -> dic
 
 def main() -> int:
     """The command line; 0 when traces of 1 % cost at most 5 % of throughput."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--callers", type=int, default=64)
     parser.add_argument("--seconds", type=float, default=4.0)
@@ -80,15 +82,20 @@ def main() -> int:
         for name, (checkout, ratio) in columns.items():
             found[name].append(_elsewhere(checkout, ratio, options))
             print(
-                f"round {number + 1}/{options.rounds}  {name:>6}  {found[name][-1]['rate']:8,.0f} operations/s", file=sys.stderr
+                f"round {number + 1}/{options.rounds}  {name:>6}  {found[name][-1]['rate']:8,.0f} operations/s",
+                file=sys.stderr,
             )
     first = next(iter(columns))
-    print(f"{'sampled':>8}  {'operations/s':>12}  {'of ' + first:>10}  {'p99 ms':>7}  {'nodes us/op':>11}  {'of ' + first:>10}")
+    print(
+        f"{'sampled':>8}  {'operations/s':>12}  {'of ' + first:>10}  {'p99 ms':>7}  {'nodes us/op':>11}  {'of ' + first:>10}"
+    )
     shown: dict[str, dict[str, Any]] = {}
     for name, rounds in found.items():
         row = shown[name] = {what: statistics.median(one[what] for one in rounds) for what in rounds[0]}
         shares = [row[what] / shown[first][what] for what in ("rate", "cpu_us")]
-        rate, p99, cpu = row["rate"], row["p99_ms"], row["cpu_us"]
+        rate = row["rate"]
+        p99 = row["p99_ms"]
+        cpu = row["cpu_us"]
         print(f"{name:>8}  {rate:12,.0f}  {shares[0]:10.3f}  {p99:7.1f}  {cpu:11.0f}  {shares[1]:10.3f}")
     cost = 1 - shown["1 %"]["rate"] / shown["0 %"]["rate"]
     print(f"traces of 1 % cost {cost:.1%} of throughput; at most {COST_MAX:.0%} are permitted")

@@ -113,7 +113,9 @@ async def flush() -> dict[str, bool]:
 def main() -> int:
     """Run the measurements that the command line names, or all of them."""
     known = {one.__name__: one for one in (restart, resize, flush)}
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("names", nargs="*", metavar="|".join(known))
     names = parser.parse_args().names or list(known)
     if unknown := set(names) - set(known):

@@ -51,7 +51,9 @@ class Profile:
 
 async def main() -> None:
     """Start, write, print, stop."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--functions", action="store_true", help="name them all")
     wanted = parser.parse_args()
     address = f"127.0.0.1:{free_base_port(1)}"
@@ -85,7 +87,9 @@ async def main() -> None:
     coroutines = statistics.median(sum(code in common for code in put.coroutines.values()) for put in puts)
     modules = {code.co_filename for code in common}
     print(f"{len(modules)} modules, {len(common)} functions, {coroutines:.0f} coroutines")
-    for code in sorted(common, key=lambda code: (code.co_filename, code.co_firstlineno)) if wanted.functions else ():
+    for code in (
+        sorted(common, key=lambda code: (code.co_filename, code.co_firstlineno)) if wanted.functions else ()
+    ):
         print(f"{puts[0].functions[code]:3}  {code.co_qualname:50}  {code.co_filename}:{code.co_firstlineno}")
 
 

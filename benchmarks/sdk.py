@@ -36,7 +36,10 @@ def operations(client: Any, channel: Any) -> dict[str, tuple[Operation, Operatio
         for name in (PUT_STRONG, GET_STRONG)
     )
     return {
-        "put": (lambda key: client.put(key, VALUE), lambda key: put(PutRequest(key=key, value=VALUE), timeout=5)),
+        "put": (
+            lambda key: client.put(key, VALUE),
+            lambda key: put(PutRequest(key=key, value=VALUE), timeout=5),
+        ),
         "get": (client.get, lambda key: get(PutRequest(key=key), timeout=5)),
     }
 
@@ -68,7 +71,9 @@ async def threads(operation: Operation, callers: int, until: float) -> list[floa
     return took
 
 
-async def compare(run: Any, pairs: dict[str, tuple[Operation, Operation]], callers: int, rounds: int, seconds: float) -> None:
+async def compare(
+    run: Any, pairs: dict[str, tuple[Operation, Operation]], callers: int, rounds: int, seconds: float
+) -> None:
     """A line for each operation: medians of the rounds, and of their ratios."""
     for name, pair in pairs.items():
         rows = []
@@ -77,17 +82,25 @@ async def compare(run: Any, pairs: dict[str, tuple[Operation, Operation]], calle
             for operation in pair:
                 before = time.process_time()
                 took = await run(operation, callers, time.monotonic() + seconds)
-                row += [len(took) / seconds, statistics.median(took) * 1e3, (time.process_time() - before) / len(took) * 1e6]
+                row += [
+                    len(took) / seconds,
+                    statistics.median(took) * 1e3,
+                    (time.process_time() - before) / len(took) * 1e6,
+                ]
             rows.append([*row, row[0] / row[3], row[1] / row[4]])
         line = "{:10,.0f}{:8.2f}{:10.0f}" * 2 + "   ×{:.2f}, p50 ×{:.2f}"
         print(
-            f"{name} {callers:3} {run.__name__:11}" + line.format(*map(statistics.median, zip(*rows, strict=True))), flush=True
+            f"{name} {callers:3} {run.__name__:11}"
+            + line.format(*map(statistics.median, zip(*rows, strict=True))),
+            flush=True,
         )
 
 
 async def measure(uri: str, etcd: str, rounds: int, seconds: float) -> None:
     """Print the table."""
-    print(f"{'':19}" + "".join(f"{name + ' /s':>10}{'p50 ms':>8}{'own µs':>10}" for name in ("kvnode", "etcd")))
+    print(
+        f"{'':19}" + "".join(f"{name + ' /s':>10}{'p50 ms':>8}{'own µs':>10}" for name in ("kvnode", "etcd"))
+    )
     async with kvclient.connect(uri) as client, grpc.aio.insecure_channel(etcd) as channel:
         for callers in (1, 64):
             await compare(coroutines, operations(client, channel), callers, rounds, seconds)
@@ -98,14 +111,21 @@ async def measure(uri: str, etcd: str, rounds: int, seconds: float) -> None:
 
 def main() -> None:
     """Run it."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=1.0, help="of each burst")
     options = parser.parse_args()
     end_cleanly()
     print(machine())
-    with closing(Etcd(etcd_program() or parser.error("etcd is not on PATH"))) as etcd, closing(Kvnode()) as kvnode:
-        asyncio.run(measure(kvnode.playground.uri, etcd.leaders(KEYS)[KEYS[0]], options.rounds, options.seconds))
+    with (
+        closing(Etcd(etcd_program() or parser.error("etcd is not on PATH"))) as etcd,
+        closing(Kvnode()) as kvnode,
+    ):
+        asyncio.run(
+            measure(kvnode.playground.uri, etcd.leaders(KEYS)[KEYS[0]], options.rounds, options.seconds)
+        )
 
 
 if __name__ == "__main__":

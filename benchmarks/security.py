@@ -26,7 +26,18 @@ from statistics import median
 from typing import Any
 
 import uvloop
-from measure import cluster, end_cleanly, kvctl, machine, p99_ms, steady_puts, summary, tail_within, usage, verdict
+from measure import (
+    cluster,
+    end_cleanly,
+    kvctl,
+    machine,
+    p99_ms,
+    steady_puts,
+    summary,
+    tail_within,
+    usage,
+    verdict,
+)
 from systems import KEYS, SETTLED_S
 
 import kvclient
@@ -37,7 +48,10 @@ from kvcommon.transport import async_channel
 from kvctl.ca import CertificateAuthority
 from kvctl.playground.cluster import Playground, free_base_port
 
-CALLERS, BURST_S, STORM, STORM_S = 32, 0.7, 2_000, 300.0
+CALLERS = 32
+BURST_S = 0.7
+STORM = 2_000
+STORM_S = 300.0
 RATE = 300
 
 
@@ -46,15 +60,23 @@ async def burst(playground: Playground, credentials: Credentials, method: str) -
     async with AsyncExitStack() as stack:
         kv = await stack.enter_async_context(kvclient.connect(playground.uri, credentials=credentials))
         channels = {
-            one: await stack.enter_async_context(async_channel("kvwire", one, (), credentials)) for one in playground.endpoints
+            one: await stack.enter_async_context(async_channel("kvwire", one, (), credentials))
+            for one in playground.endpoints
         }
-        calls = [channels[(await kv.locate(key)).leader].unary_unary(f"/kvapi.v1.KV/{method}") for key in KEYS[:CALLERS]]
-        await asyncio.gather(*(one.channel_ready() for one in channels.values()))  # (Handshakes are the storm's subject.)
+        calls = [
+            channels[(await kv.locate(key)).leader].unary_unary(f"/kvapi.v1.KV/{method}")
+            for key in KEYS[:CALLERS]
+        ]
+        await asyncio.gather(
+            *(one.channel_ready() for one in channels.values())
+        )  # (Handshakes are the storm's subject.)
         count, before, until = 0, usage(playground), time.monotonic() + BURST_S
 
         async def caller(number: int) -> None:
             nonlocal count
-            request = kv_pb2.PutRequest(key=KEYS[number], value=bytes(64 * (method == "Put"))).SerializeToString()
+            request = kv_pb2.PutRequest(
+                key=KEYS[number], value=bytes(64 * (method == "Put"))
+            ).SerializeToString()
             while time.monotonic() < until:
                 await calls[number](request)
                 count += 1
@@ -80,13 +102,18 @@ def compute(seconds: float) -> None:
         pass
 
 
-def storm(address: str, credentials: Credentials, clients: int, options: Sequence[tuple[str, Any]]) -> tuple[int, float]:
+def storm(
+    address: str, credentials: Credentials, clients: int, options: Sequence[tuple[str, Any]]
+) -> tuple[int, float]:
     """So many clients begin at once, and make a call; how many were served, after how many seconds. Then they leave."""
 
     async def connect_all() -> tuple[int, float]:
         channels = [async_channel("kvwire", address, options, credentials) for _ in range(clients)]
         began = time.monotonic()
-        calls = (one.unary_unary("/kvapi.v1.Access/WhoAmI")(b"", wait_for_ready=True, timeout=STORM_S) for one in channels)
+        calls = (
+            one.unary_unary("/kvapi.v1.Access/WhoAmI")(b"", wait_for_ready=True, timeout=STORM_S)
+            for one in channels
+        )
         served = sum(isinstance(one, bytes) for one in await asyncio.gather(*calls, return_exceptions=True))
         seconds = time.monotonic() - began
         await asyncio.gather(*(one.close() for one in channels))
@@ -99,12 +126,18 @@ async def measure(plain: Playground, secure: Playground, user: Credentials, roun
     """Prints the figures; which bounds hold."""
     claims = {}
     for method in ("Put", "Get"):
-        pairs = [(await burst(plain, PLAIN, method), await burst(secure, user, method)) for _ in range(rounds)]
+        pairs = [
+            (await burst(plain, PLAIN, method), await burst(secure, user, method)) for _ in range(rounds)
+        ]
         for name, side in zip(("plain", "TLS"), zip(*pairs, strict=True), strict=True):
-            print(f"strong {method}, {name}: {median(one[0] for one in side):,.0f}/s, {median(one[1] for one in side):.0f} µs")
+            print(
+                f"strong {method}, {name}: {median(one[0] for one in side):,.0f}/s, {median(one[1] for one in side):.0f} µs"
+            )
         ratios = [ours[0] / theirs[0] for theirs, ours in pairs]
         print(summary("  TLS / plain", ratios, ""), flush=True)
-        claims[f"{method} with TLS has {median(ratios):.0%} of the throughput, at least 85 %"] = median(ratios) >= 0.85
+        claims[f"{method} with TLS has {median(ratios):.0%} of the throughput, at least 85 %"] = (
+            median(ratios) >= 0.85
+        )
     plain.down()
     return claims | await storms(secure, user)
 
@@ -121,18 +154,26 @@ async def storms(secure: Playground, user: Credentials) -> dict[str, bool]:
                 alone = await steady_puts(kv, asyncio.ensure_future(asyncio.sleep(15)), RATE)
                 print(f"with nothing beside them, the puts' p99 is {p99_ms(alone):.1f} ms")
                 quiet = await steady_puts(kv, aside(compute, 20), RATE)
-                stormy = await steady_puts(kv, raging := aside(storm, secure.endpoints[0], user, STORM, options), RATE)
+                stormy = await steady_puts(
+                    kv, raging := aside(storm, secure.endpoints[0], user, STORM, options), RATE
+                )
                 await asyncio.sleep(SETTLED_S)
-                quiet += await steady_puts(kv, aside(compute, 20), RATE)  # Before and after: the machine's speed drifts.
+                quiet += await steady_puts(
+                    kv, aside(compute, 20), RATE
+                )  # Before and after: the machine's speed drifts.
                 served, seconds = raging.result()
-                claims[f"{served:,} of {STORM:,} clients with {name} time-outs are in after {seconds:.0f} s"] = served == STORM
+                claims[
+                    f"{served:,} of {STORM:,} clients with {name} time-outs are in after {seconds:.0f} s"
+                ] = served == STORM
                 claims |= tail_within(f"in the storm with {name}", stormy[: int(seconds * RATE)], 2, quiet)
     return claims
 
 
 def main() -> int:
     """Run it."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--rounds", type=int, default=21)
     rounds = parser.parse_args().rounds
     end_cleanly()
@@ -140,7 +181,9 @@ def main() -> int:
     print(machine())
     with tempfile.TemporaryDirectory() as place, cluster() as plain:
         authority = CertificateAuthority.create(Path(place, "certificates"))
-        secure = Playground.create(Path(place, "cluster"), 3, free_base_port(3), settings={"security.credentials": "tls"})
+        secure = Playground.create(
+            Path(place, "cluster"), 3, free_base_port(3), settings={"security.credentials": "tls"}
+        )
         for node in secure.nodes:
             node.config_path.with_name("tls").symlink_to(authority.issue("node", node.name))
         os.environ["KVCLIENT_CREDENTIALS"] = str(authority.directory / "admin")
@@ -148,7 +191,9 @@ def main() -> int:
             kvctl(secure, "role", "set", "bench", "--write", "bench/")
             kvctl(secure, "user", "set", "bench", "bench")
             time.sleep(SETTLED_S)
-            return verdict(uvloop.run(measure(plain, secure, Credentials.read(authority.issue("user", "bench")), rounds)))
+            return verdict(
+                uvloop.run(measure(plain, secure, Credentials.read(authority.issue("user", "bench")), rounds))
+            )
 
 
 if __name__ == "__main__":

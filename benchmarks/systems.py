@@ -25,8 +25,10 @@ from kvapi.v1 import cluster_pb2, cluster_pb2_grpc
 from kvctl.playground.cluster import Playground, free_base_port
 
 KEYS = [b"bench/%03d/key-%06d" % (number % 100, number) for number in range(1_000)]
-PUT_STRONG, GET_STRONG = "strong put", "strong get"
-PUT_EVENTUAL, GET_EVENTUAL = "eventual put", "eventual get"
+PUT_STRONG = "strong put"
+GET_STRONG = "strong get"
+PUT_EVENTUAL = "eventual put"
+GET_EVENTUAL = "eventual get"
 SETTLED_S = 8.0
 """After a start until each shard is led by the node that shall lead it."""
 
@@ -61,7 +63,9 @@ class System(ABC):
     def addresses(self) -> list[str]:
         """Of all nodes."""
 
-    def load(self, operation: str, connections: int, in_flight: int, seconds: float, value: int, *more: str) -> dict[str, Any]:
+    def load(
+        self, operation: str, connections: int, in_flight: int, seconds: float, value: int, *more: str
+    ) -> dict[str, Any]:
         """What the loader says of one burst; `connections` over all nodes."""
         where = self.leaders(KEYS if connections > 1 else KEYS[:1])
         nodes = sorted(set(where.values()))
@@ -69,11 +73,37 @@ class System(ABC):
             keys.write("".join(f"{nodes.index(node)} {key.decode()}\n" for key, node in where.items()))
             keys.flush()
             each = max(1, connections // len(nodes))
-            in_flight = connections * in_flight // (each * len(nodes))  # As many callers, however many nodes lead.
+            in_flight = (
+                connections * in_flight // (each * len(nodes))
+            )  # As many callers, however many nodes lead.
             size = value if operation in (PUT_STRONG, PUT_EVENTUAL) else -1
-            command = [build_grpcload(), "-t", ",".join(nodes), "-p", self.paths[operation], "-k", keys.name, "-c", each]
-            command += ["-m", in_flight, "-s", seconds, "-w", WARM_UP_S, "-v", size, "-x", self.tails.get(operation, ""), *more]
-            said = subprocess.run(list(map(str, command)), stdout=subprocess.PIPE, text=True, check=True, timeout=seconds + 60)
+            command = [
+                build_grpcload(),
+                "-t",
+                ",".join(nodes),
+                "-p",
+                self.paths[operation],
+                "-k",
+                keys.name,
+                "-c",
+                each,
+            ]
+            command += [
+                "-m",
+                in_flight,
+                "-s",
+                seconds,
+                "-w",
+                WARM_UP_S,
+                "-v",
+                size,
+                "-x",
+                self.tails.get(operation, ""),
+                *more,
+            ]
+            said = subprocess.run(
+                list(map(str, command)), stdout=subprocess.PIPE, text=True, check=True, timeout=seconds + 60
+            )
         found: dict[str, Any] = json.loads(said.stdout)
         return found
 
@@ -88,11 +118,18 @@ class Kvnode(System):
         PUT_EVENTUAL: "/kvapi.v1.KV/Put",
         GET_EVENTUAL: "/kvapi.v1.KV/Get",
     }
-    tails: ClassVar[Mapping[str, str]] = {PUT_STRONG: "1802", GET_STRONG: "1002", PUT_EVENTUAL: "1801", GET_EVENTUAL: "1001"}
+    tails: ClassVar[Mapping[str, str]] = {
+        PUT_STRONG: "1802",
+        GET_STRONG: "1002",
+        PUT_EVENTUAL: "1801",
+        GET_EVENTUAL: "1001",
+    }
 
     def __init__(self, nodes: int = 3, shards: int = 8) -> None:
         self._directory = Path(tempfile.mkdtemp(prefix="kvnode-bench-"))
-        self.playground = Playground.create(self._directory / "cluster", nodes, free_base_port(nodes), shards=shards)
+        self.playground = Playground.create(
+            self._directory / "cluster", nodes, free_base_port(nodes), shards=shards
+        )
         self.playground.up()
         time.sleep(SETTLED_S if nodes > 1 else 0.5)
         self._killed = ""
@@ -112,7 +149,9 @@ class Kvnode(System):
     def terms(self) -> int:
         """Of all shards together: it grows with each election."""
         with grpc.insecure_channel(self.addresses[0]) as channel:
-            topology = cluster_pb2_grpc.ClusterStub(channel).Topology(cluster_pb2.TopologyRequest(), timeout=5)
+            topology = cluster_pb2_grpc.ClusterStub(channel).Topology(
+                cluster_pb2.TopologyRequest(), timeout=5
+            )
         return sum(shard.term for shard in topology.shards)
 
     def kill(self, address: str) -> None:
@@ -146,17 +185,36 @@ class Etcd(System):
     """A serializable range: from the node that is asked."""
 
     def __init__(self, program: str) -> None:
-        self._program, self._directory, self._port = program, Path(tempfile.mkdtemp(prefix="etcd-bench-")), free_base_port(6)
+        self._program = program
+        self._directory = Path(tempfile.mkdtemp(prefix="etcd-bench-"))
+        self._port = free_base_port(6)
         self._processes = [self._start(number) for number in range(3)]
-        self.version = subprocess.run([program, "--version"], stdout=subprocess.PIPE, text=True).stdout.split()[2]
+        self.version = subprocess.run(
+            [program, "--version"], stdout=subprocess.PIPE, text=True
+        ).stdout.split()[2]
         self._killed = -1
         self._leader()
 
     def _start(self, number: int) -> subprocess.Popen[bytes]:
         client, peer = (f"http://{self._address(number + more)}" for more in (0, 3))
         peers = ",".join(f"n{at}=http://{self._address(at + 3)}" for at in range(3))
-        command = [self._program, "--name", f"n{number}", "--data-dir", f"{self._directory}/n{number}", "--log-level", "error"]
-        command += ["--listen-client-urls", client, "--advertise-client-urls", client, "--initial-cluster", peers]
+        command = [
+            self._program,
+            "--name",
+            f"n{number}",
+            "--data-dir",
+            f"{self._directory}/n{number}",
+            "--log-level",
+            "error",
+        ]
+        command += [
+            "--listen-client-urls",
+            client,
+            "--advertise-client-urls",
+            client,
+            "--initial-cluster",
+            peers,
+        ]
         command += ["--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer]
         return subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
@@ -173,10 +231,14 @@ class Etcd(System):
             for address in self.addresses:
                 try:
                     with grpc.insecure_channel(address) as channel:
-                        status = fields_of(channel.unary_unary("/etcdserverpb.Maintenance/Status")(b"", timeout=1))
+                        status = fields_of(
+                            channel.unary_unary("/etcdserverpb.Maintenance/Status")(b"", timeout=1)
+                        )
                 except grpc.RpcError:
                     continue
-                if status.get(4) and status.get(4) == fields_of(status[1]).get(2):  # StatusResponse.leader, header.member_id
+                if status.get(4) and status.get(4) == fields_of(status[1]).get(
+                    2
+                ):  # StatusResponse.leader, header.member_id
                     return address
             time.sleep(0.1)
         raise SystemExit("etcd has no leader after 20 s")
@@ -220,7 +282,9 @@ def fields_of(raw: bytes) -> dict[int, Any]:
         value = shift = 0
         while True:
             byte = raw[at]
-            at, value, shift = at + 1, value | (byte & 127) << shift, shift + 7
+            at = at + 1
+            value = value | (byte & 127) << shift
+            shift = shift + 7
             if byte < 128:
                 return value
 
@@ -228,7 +292,8 @@ def fields_of(raw: bytes) -> dict[int, Any]:
         tag = number()
         if tag & 7 == 2:
             size = number()
-            found[tag >> 3], at = raw[at : at + size], at + size
+            found[tag >> 3] = raw[at : at + size]
+            at = at + size
         else:
             found[tag >> 3] = number()
     return found

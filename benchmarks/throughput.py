@@ -47,9 +47,13 @@ def _histogram() -> Histogram:
     return Histogram(1, 60_000_000, 3)
 
 
-async def _loop(uri: str, kind: str, callers: int, seconds: float, value_size_bytes: int) -> tuple[str, int, int]:
-    histogram, failed = _histogram(), 0
-    operation, value = OPERATIONS[kind], os.urandom(value_size_bytes)
+async def _loop(
+    uri: str, kind: str, callers: int, seconds: float, value_size_bytes: int
+) -> tuple[str, int, int]:
+    histogram = _histogram()
+    failed = 0
+    operation = OPERATIONS[kind]
+    value = os.urandom(value_size_bytes)
     async with kvclient.connect(uri) as client:
         began = time.monotonic() + WARM_UP_S
         ends = began + seconds
@@ -75,7 +79,9 @@ def _process(arguments: tuple[str, str, int, float, int]) -> tuple[str, int, int
 
 def main() -> int:
     """Run it."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--callers", type=int, default=64, help="of each process")
     parser.add_argument("--processes", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=8.0)
@@ -83,7 +89,9 @@ def main() -> int:
     parser.add_argument("--only", default="", help="a kind of operation, as 'put strong'")
     options = parser.parse_args()
     with cluster() as playground, get_context("spawn").Pool(options.processes) as pool:
-        print(f"{machine()}; {options.processes} x {options.callers} callers, values of {options.value} bytes")
+        print(
+            f"{machine()}; {options.processes} x {options.callers} callers, values of {options.value} bytes"
+        )
         heads = " ".join(f"{head:>8}" for head in ("ops/s", "p50 ms", "p95", "p99", "p99.9", "max", "failed"))
         print(f"{'operation':45} {heads}  cores of the nodes")
         for kind in OPERATIONS:
@@ -93,7 +101,8 @@ def main() -> int:
             before = usage(playground)
             results = pool.map(_process, [arguments] * options.processes)
             cores = usage(playground).cores_since(before)
-            merged, failed = _histogram(), 0
+            merged = _histogram()
+            failed = 0
             for encoded, _, failures in results:
                 merged.decode_and_add(encoded.encode())
                 failed += failures

@@ -47,7 +47,9 @@ def _keys(name: str, count: int) -> list[str]:
 
 def _operations(callers: int) -> Mapping[str, Operation]:
     own = {
-        shards: [[_keys(f"own/{caller}/{turn}", shards) for turn in range(OWN_KEYS)] for caller in range(callers)]
+        shards: [
+            [_keys(f"own/{caller}/{turn}", shards) for turn in range(OWN_KEYS)] for caller in range(callers)
+        ]
         for shards in (1, 2, 4)
     }
     turns = {shards: [itertools.cycle(keys) for keys in own[shards]] for shards in own}
@@ -71,7 +73,9 @@ def _operations(callers: int) -> Mapping[str, Operation]:
     def hot_of(shards: int) -> Callable[[random.Random, int], list[str]]:
         return lambda rng, caller: [rng.choice(hot[shards])[at] for at in range(shards)]
 
-    operations: dict[str, Operation] = {"put": lambda client, rng, caller: client.put(next(turns[1][caller])[0], "x" * 100)}
+    operations: dict[str, Operation] = {
+        "put": lambda client, rng, caller: client.put(next(turns[1][caller])[0], "x" * 100)
+    }
     for shards in (1, 2, 4):
         operations[f"write {shards} shard{'s' * (shards > 1)}"] = write(own_of(shards))
     for shards in (2, 4):
@@ -95,8 +99,11 @@ def _beside(measured: Operation, other: Operation) -> Operation:
     return run
 
 
-async def _measure(client: kvclient.AsyncClient, operation: Operation, callers: int, seconds: float) -> tuple[Histogram, int]:
-    histogram, failed = Histogram(1, 60_000_000, 3), 0
+async def _measure(
+    client: kvclient.AsyncClient, operation: Operation, callers: int, seconds: float
+) -> tuple[Histogram, int]:
+    histogram = Histogram(1, 60_000_000, 3)
+    failed = 0
     began = time.monotonic() + WARM_UP_S
     ends = began + seconds
 
@@ -125,12 +132,17 @@ async def _run(uri: str, options: argparse.Namespace) -> None:
             histogram, failed = await _measure(client, operation, callers, options.seconds)
             tail = [histogram.get_value_at_percentile(p) / 1000 for p in (50, 95, 99, 100)]
             rate = histogram.get_total_count() / options.seconds
-            print(f"{name:40} {rate:8,.0f} " + " ".join(f"{value:8.2f}" for value in tail) + f" {failed:7}", flush=True)
+            print(
+                f"{name:40} {rate:8,.0f} " + " ".join(f"{value:8.2f}" for value in tail) + f" {failed:7}",
+                flush=True,
+            )
 
 
 def main() -> int:
     """Run it."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--callers", type=int, default=32)
     parser.add_argument("--seconds", type=float, default=4.0)
     parser.add_argument("--alone", action="store_true", help="one caller")
@@ -140,7 +152,9 @@ def main() -> int:
         callers = 1 if options.alone else options.callers
         print(f"{machine()}; {callers} caller{'s' * (callers > 1)}, values of 100 bytes")
         print(
-            f"{'operation':40} " + " ".join(f"{head:>8}" for head in ("a second", "p50 ms", "p95", "p99", "max")) + "  failed"
+            f"{'operation':40} "
+            + " ".join(f"{head:>8}" for head in ("a second", "p50 ms", "p95", "p99", "max"))
+            + "  failed"
         )
         asyncio.run(_run(playground.uri, options))
     return 0

@@ -38,11 +38,15 @@ class Audience:
     """Watches of some keys, and who waits for their responses."""
 
     def __init__(self, system: System, leaders: dict[bytes, str]) -> None:
-        self._system, self._leaders = system, leaders
+        self._system = system
+        self._leaders = leaders
         self.channels: list[Any] = []
         self._calls: list[Any] = []  # (One that nobody holds ends.)
-        self._puts = {node: self._channel(node).unary_unary(system.paths[PUT_STRONG]) for node in system.addresses}
-        self._missing, self._complete = 0, asyncio.Event()
+        self._puts = {
+            node: self._channel(node).unary_unary(system.paths[PUT_STRONG]) for node in system.addresses
+        }
+        self._missing = 0
+        self._complete = asyncio.Event()
 
     def _channel(self, node: str) -> Any:
         self.channels.append(async_channel("kvwire", node))
@@ -51,9 +55,15 @@ class Audience:
     async def watch(self, node: str, keys: Sequence[bytes], combine: bool) -> None:
         """On a connection of their own; until they have begun."""
         is_etcd = isinstance(self._system, Etcd)
-        call = self._channel(node).stream_stream("/etcdserverpb.Watch/Watch" if is_etcd else "/kvapi.v1.KV/Watch")()
+        call = self._channel(node).stream_stream(
+            "/etcdserverpb.Watch/Watch" if is_etcd else "/kvapi.v1.KV/Watch"
+        )()
         self._calls.append(call)
-        call.listen(lambda data: self._on_response(1 + len(kv_pb2.WatchResponse.FromString(data).also) if combine else 1))
+        call.listen(
+            lambda data: self._on_response(
+                1 + len(kv_pb2.WatchResponse.FromString(data).also) if combine else 1
+            )
+        )
         self._expect(len(keys))
         for number, key in enumerate(keys):
             ours = kv_pb2.WatchRequest(key=key, watch=number, combine=combine).SerializeToString()
@@ -93,20 +103,28 @@ async def watching(
         for at, leader in enumerate(system.addresses):
             led = [key for key in keys if leaders[key] == leader]
             for first in range(0, len(led), WATCHES_PER_STREAM):
-                await audience.watch(system.addresses[at - at_follower], led[first : first + WATCHES_PER_STREAM], combine)
+                await audience.watch(
+                    system.addresses[at - at_follower], led[first : first + WATCHES_PER_STREAM], combine
+                )
         yield audience
     finally:
         await asyncio.gather(*(channel.close() for channel in audience.channels))
 
 
-async def compare(title: str, systems: list[System], watched: list[bytes], written: list[bytes], **how: bool) -> None:
+async def compare(
+    title: str, systems: list[System], watched: list[bytes], written: list[bytes], **how: bool
+) -> None:
     """Prints the delays from put to last event."""
     found: dict[str, list[float]] = {system.name: [] for system in systems}
     for system in systems * ROUNDS:
         async with watching(system, watched, **how) as audience:
             found[system.name] += await audience.delays_ms(written, watched.count(written[0]))
     cuts = {name: statistics.quantiles(delays, n=100, method="inclusive") for name, delays in found.items()}
-    print(f"{title:46}", *(f"{name} p50 {cut[49]:7.2f} p99 {cut[98]:7.2f} ms  " for name, cut in cuts.items()), flush=True)
+    print(
+        f"{title:46}",
+        *(f"{name} p50 {cut[49]:7.2f} p99 {cut[98]:7.2f} ms  " for name, cut in cuts.items()),
+        flush=True,
+    )
 
 
 async def latency(systems: list[System]) -> None:
@@ -136,7 +154,10 @@ async def writers(systems: list[System]) -> None:
     """What watchers take from those who write."""
     cases = {
         "1,000 watchers of other keys": [key + b"/other" for key in KEYS],
-        "1,000 watchers, a tenth of the puts is told": [*KEYS[:100], *(key + b"/other" for key in KEYS[100:])],
+        "1,000 watchers, a tenth of the puts is told": [
+            *KEYS[:100],
+            *(key + b"/other" for key in KEYS[100:]),
+        ],
         "1,000 watchers, every put is told": KEYS,
     }
     for title, keys in cases.items():
@@ -146,7 +167,9 @@ async def writers(systems: list[System]) -> None:
             async with watching(system, keys):
                 shares[system.name].append(await rate(system, 2) / alone)
         print(
-            f"{title:46}", *(f"{name} x{statistics.median(one):.2f} of its puts  " for name, one in shares.items()), flush=True
+            f"{title:46}",
+            *(f"{name} x{statistics.median(one):.2f} of its puts  " for name, one in shares.items()),
+            flush=True,
         )
 
 

@@ -44,7 +44,8 @@ WIDTH = 128
 BUSY = 1.0
 """Load average before anything was started."""
 SCENARIOS = ("server", "commit", "tls", "watch", "client", "echo")
-WARM_UP_CALLS, MANY_CALLS = 100_000, 1_000_000
+WARM_UP_CALLS = 100_000
+MANY_CALLS = 1_000_000
 
 
 class Peer:
@@ -95,10 +96,13 @@ class Server(Peer):
     def __init__(self, transport: str, directory: Path) -> None:
         super().__init__("serve", transport=transport, tls=str(directory))
         ports = self.listen()
-        self.target, self.tls_target = f"127.0.0.1:{ports['port']}", f"127.0.0.1:{ports['tls_port']}"
+        self.target = f"127.0.0.1:{ports['port']}"
+        self.tls_target = f"127.0.0.1:{ports['tls_port']}"
 
 
-def client_says(transport: str, target: str, phases: list[dict[str, Any]], ca: Path | None = None) -> Iterator[dict[str, Any]]:
+def client_says(
+    transport: str, target: str, phases: list[dict[str, Any]], ca: Path | None = None
+) -> Iterator[dict[str, Any]]:
     """A client process: what it found in each phase, as soon as it says so. A call may take a millisecond."""
     client = Peer("call", transport=transport, target=target, phases=phases, ca=str(ca) if ca else None)
     try:
@@ -114,7 +118,9 @@ class Bench:
     def __init__(self, transports: Mapping[str, str], seconds: float, directory: Path) -> None:
         self.transports = transports
         self.seconds = seconds
-        self.figures: defaultdict[str, dict[str, list[float]]] = defaultdict(lambda: {side: [] for side in SIDES})
+        self.figures: defaultdict[str, dict[str, list[float]]] = defaultdict(
+            lambda: {side: [] for side in SIDES}
+        )
         self.ca = directory / "ca.pem"
         authority = trustme.CA(key_type=trustme.KeyType.ECDSA)
         certificate = authority.issue_cert("127.0.0.1", "localhost", key_type=trustme.KeyType.ECDSA)
@@ -155,15 +161,27 @@ class Bench:
             server = self.servers[side]
             list(client_says("grpcio", server.tls_target, [{"method": "Get", "calls": 1}], self.ca))
             before = server.cpu_s()
-            answered = h2load(f"https://{server.tls_target}/{SERVICE}/Get", connections=4, in_flight=32, seconds=self.seconds)
+            answered = h2load(
+                f"https://{server.tls_target}/{SERVICE}/Get",
+                connections=4,
+                in_flight=32,
+                seconds=self.seconds,
+            )
             self.add("server, TLS, 128 in flight/calls a second", side, answered.per_second)
-            self.add("server, TLS, 128 in flight/CPU µs", side, (server.cpu_s() - before) * 1e6 / answered.total)
+            self.add(
+                "server, TLS, 128 in flight/CPU µs", side, (server.cpu_s() - before) * 1e6 / answered.total
+            )
 
     def watch(self) -> None:
         """A server's CPU for a message on one of many streams."""
         for side in self.order:
             server = self.servers[side]
-            h2load(f"http://{server.target}/{SERVICE}/Watch", connections=10, in_flight=WATCHERS // 10, calls=WATCHERS)
+            h2load(
+                f"http://{server.target}/{SERVICE}/Watch",
+                connections=10,
+                in_flight=WATCHERS // 10,
+                calls=WATCHERS,
+            )
             self.add(f"server, {WATCHERS} watches/CPU µs", side, server.listen()["watch_cpu_us"])
 
     def client(self) -> None:
@@ -183,7 +201,13 @@ class Bench:
     def echo(self) -> None:
         """Large messages to the server and back, in every pairing."""
         phases = [
-            {"method": "Echo", "size": size, "at_once": AT_ONCE[name], "seconds": self.seconds, "warm_up_s": 0.2}
+            {
+                "method": "Echo",
+                "size": size,
+                "at_once": AT_ONCE[name],
+                "seconds": self.seconds,
+                "warm_up_s": 0.2,
+            }
             for name, size in SIZES.items()
         ]
         found: dict[tuple[str, str], list[tuple[float, float]]] = {}
@@ -204,9 +228,12 @@ class Bench:
 
     def million(self) -> None:
         """Resident memory of the subject's server and client before and after a million calls."""
-        server, common = self.servers[SUBJECT], {"method": "Get", "at_once": 64, "fresh": True}
+        server = self.servers[SUBJECT]
+        common = {"method": "Get", "at_once": 64, "fresh": True}
         said = client_says(
-            self.transports[SUBJECT], server.target, [{**common, "calls": WARM_UP_CALLS}, {**common, "calls": MANY_CALLS}]
+            self.transports[SUBJECT],
+            server.target,
+            [{**common, "calls": WARM_UP_CALLS}, {**common, "calls": MANY_CALLS}],
         )
         resident = [(resident_mib(server.pid), phase["resident_mib"]) for phase in said]
         self.add("million/server MiB", SUBJECT, resident[1][0] - resident[0][0])
@@ -247,7 +274,8 @@ def figures_table(made: Bench) -> Table:
         table.add_column(head, justify="right", no_wrap=True)
     for figure, values in made.figures.items():
         scenario, measure = figure.rsplit("/", 1)
-        by, spread = ratio(made.figures, figure), values[SUBJECT]
+        by = ratio(made.figures, figure)
+        spread = values[SUBJECT]
         medians = (median(made.figures, figure, side) for side in SIDES)
         table.add_row(
             scenario,
@@ -280,15 +308,21 @@ def machine() -> dict[str, Any]:
 
 def main() -> int:
     """Run it."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
     parser.add_argument("--quick", action="store_true", help="two short rounds")
     parser.add_argument("--million", action="store_true", help="a million calls, too; a minute more")
-    parser.add_argument("--only", default=",".join(SCENARIOS), help="which of the default, separated by commas")
+    parser.add_argument(
+        "--only", default=",".join(SCENARIOS), help="which of the default, separated by commas"
+    )
     parser.add_argument("--rounds", type=int)
     parser.add_argument("--seconds", type=float, help="of each measurement")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all figures there, too")
     parser.add_argument(
-        "--subject", default="kvwire", help="a module with kvwire's interface; grpcio shows how far to trust ratios"
+        "--subject",
+        default="kvwire",
+        help="a module with kvwire's interface; grpcio shows how far to trust ratios",
     )
     options = parser.parse_args()
     scenarios = [name for name in options.only.split(",") if name]
@@ -299,13 +333,17 @@ def main() -> int:
     build_grpcload()
     if {"tls", "watch"} & set(scenarios):
         find_h2load()
-    console, about = Console(), machine()
+    console = Console()
+    about = machine()
     if not console.is_terminal:
         console = Console(width=WIDTH)  # a file has no width
-    console.print(", ".join(f"{name} {value}" for name, value in about.items()), f"; {rounds} rounds of {seconds} s")
+    console.print(
+        ", ".join(f"{name} {value}" for name, value in about.items()), f"; {rounds} rounds of {seconds} s"
+    )
     if about["load average"] > BUSY:
         console.print(
-            "Others use this machine: trust CPU, not rates. (Who has more threads gets more of a busy machine.)", style="yellow"
+            "Others use this machine: trust CPU, not rates. (Who has more threads gets more of a busy machine.)",
+            style="yellow",
         )
     transports = {REFERENCE: "grpcio", SUBJECT: options.subject}
     columns = (
@@ -314,7 +352,9 @@ def main() -> int:
         MofNCompleteColumn(),
         TimeElapsedColumn(),
     )
-    steps = [(name, number) for number in range(1, rounds + 1) for name in scenarios] + [("million", 1)] * options.million
+    steps = [(name, number) for number in range(1, rounds + 1) for name in scenarios] + [
+        ("million", 1)
+    ] * options.million
     failures: dict[str, str] = {}
     with bench(transports, seconds) as made, Progress(*columns, console=console) as progress:
         task = progress.add_task("", total=len(steps))
@@ -331,7 +371,13 @@ def main() -> int:
     for name, why in failures.items():
         console.print(f"{name} failed: {why}", style="red", markup=False)
     if options.json:
-        found = {"machine": about, "transports": transports, "rounds": rounds, "seconds": seconds, "figures": made.figures}
+        found = {
+            "machine": about,
+            "transports": transports,
+            "rounds": rounds,
+            "seconds": seconds,
+            "figures": made.figures,
+        }
         found["failures"] = failures
         found["bounds"] = [verdict._asdict() for verdict in verdicts]
         options.json.write_text(json.dumps(found, indent=1, ensure_ascii=False) + "\n")

@@ -108,8 +108,14 @@ def main() -> int:
         for name in (name for name in FLOODS if options.only in name):
             with started(attack, port, name):
                 attacked = uvloop.run(measure(port, options.seconds))
-            holds = all(new <= max(FACTOR_MAX * old, old + INCREASE_MS_MAX) for old, new in zip(quiet, attacked, strict=True))
-            print(f"{name:44}{attacked[0]:8.1f}{attacked[1]:8.1f}{'' if holds else '  above the bound'}", flush=True)
+            holds = all(
+                new <= max(FACTOR_MAX * old, old + INCREASE_MS_MAX)
+                for old, new in zip(quiet, attacked, strict=True)
+            )
+            print(
+                f"{name:44}{attacked[0]:8.1f}{attacked[1]:8.1f}{'' if holds else '  above the bound'}",
+                flush=True,
+            )
             exit_code |= not holds
     return exit_code
 

@@ -10,7 +10,8 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-REFERENCE, SUBJECT = "reference", "subject"
+REFERENCE = "reference"
+SUBJECT = "subject"
 SIZES = {"64 KB": 64 << 10, "1 MB": 1 << 20}
 PAIRINGS = {
     "its server and client": (SUBJECT, SUBJECT),
@@ -32,7 +33,9 @@ class Bound(NamedTuple):
 
     def holds(self, ratio: float) -> bool:
         """Whether a measured ratio is within it."""
-        return (self.at_least is None or ratio >= self.at_least) and (self.at_most is None or ratio <= self.at_most)
+        return (self.at_least is None or ratio >= self.at_least) and (
+            self.at_most is None or ratio <= self.at_most
+        )
 
     def __str__(self) -> str:
         return f"≥ {self.at_least:g}" if self.at_least is not None else f"≤ {self.at_most:g}"
@@ -67,7 +70,9 @@ BOUNDS: tuple[Bound | Limit, ...] = (
     Bound("server: calls a second, 32 in flight", "server, 32 in flight/calls a second", at_least=8),
     Bound("server: calls a second, 1,024 in flight", "server, 1,024 in flight/calls a second", at_least=8),
     Bound("server: latency of a call alone", "server, 1 in flight/p50 µs", at_most=0.5),
-    Bound("server: calls a second, TLS, 128 in flight", "server, TLS, 128 in flight/calls a second", at_least=8),
+    Bound(
+        "server: calls a second, TLS, 128 in flight", "server, TLS, 128 in flight/calls a second", at_least=8
+    ),
     Bound("client: CPU a call, 64 at once", "client, its server, 64 at once/CPU µs", at_most=0.2),
     *(
         Bound(f"echo of {size}: {pairing}", f"echo {size}, {pairing}/MB a second", at_least=1)
@@ -87,7 +92,8 @@ def median(figures: Figures, figure: str, side: str) -> float | None:
 
 def ratio(figures: Figures, figure: str) -> float | None:
     """How many times the reference's figure the subject's is; None if a side was not measured, or the reference's is 0."""
-    ours, theirs = median(figures, figure, SUBJECT), median(figures, figure, REFERENCE)
+    ours = median(figures, figure, SUBJECT)
+    theirs = median(figures, figure, REFERENCE)
     return None if ours is None or not theirs else ours / theirs
 
 
@@ -95,6 +101,12 @@ def judge(figures: Figures, bounds: Sequence[Bound | Limit] = BOUNDS) -> list[Ve
     """Each bound's verdict."""
     verdicts = []
     for bound in bounds:
-        measured = ratio(figures, bound.figure) if isinstance(bound, Bound) else median(figures, bound.figure, SUBJECT)
-        verdicts.append(Verdict(bound.claim, str(bound), measured, None if measured is None else bound.holds(measured)))
+        measured = (
+            ratio(figures, bound.figure)
+            if isinstance(bound, Bound)
+            else median(figures, bound.figure, SUBJECT)
+        )
+        verdicts.append(
+            Verdict(bound.claim, str(bound), measured, None if measured is None else bound.holds(measured))
+        )
     return verdicts

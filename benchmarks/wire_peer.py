@@ -91,7 +91,8 @@ class Wire:
         return ANSWER
 
     def _release(self) -> None:
-        group, self._committing = self._committing, []
+        group = self._committing
+        self._committing = []
         for waiting in group:
             if not waiting.done():
                 waiting.set_result(None)
@@ -116,12 +117,15 @@ class Wire:
     async def _tick(self) -> None:
         """Release all watchers again and again; say what the messages between the first and the last tick cost."""
         await asyncio.sleep(TICK_S)
-        began, messages, ticks = time.process_time(), 0, 0
+        began = time.process_time()
+        messages = 0
+        ticks = 0
         while True:  # Who is late for a tick needs one more.
             ticks += 1
             if ticks == WATCH_MESSAGES:
                 say(watch_cpu_us=(time.process_time() - began) * 1e6 / messages)
-            waiting, self._watching = self._watching, []
+            waiting = self._watching
+            self._watching = []
             messages += len(waiting)
             for tick in waiting:
                 if not tick.done():
@@ -190,7 +194,9 @@ async def _phase(
         nonlocal left, done, total
         while left > 0 and (sent := time.monotonic()) < until:
             left -= 1
-            metadata = (("traceparent", f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01"),) if fresh else None
+            metadata = (
+                (("traceparent", f"00-{secrets.token_hex(16)}-{secrets.token_hex(8)}-01"),) if fresh else None
+            )
             await stub(body, metadata=metadata)
             done += 1
             total += 1
@@ -207,9 +213,11 @@ async def _phase(
     took.clear()
     done = 0
     gc.collect()
-    began, cpu = time.monotonic(), time.process_time()
+    began = time.monotonic()
+    cpu = time.process_time()
     await run(seconds if seconds is not None else 3600.0)
-    elapsed, cpu = time.monotonic() - began, time.process_time() - cpu
+    elapsed = time.monotonic() - began
+    cpu = time.process_time() - cpu
     gc.collect()
     return {
         "calls": done,
@@ -230,10 +238,15 @@ def resident_mib(pid: int | str) -> float:
 
 def main() -> None:
     """As the first argument says, with the second's settings."""
-    role, settings = sys.argv[1], json.loads(sys.argv[2])
+    role = sys.argv[1]
+    settings = json.loads(sys.argv[2])
     if role == "serve":
-        files = [Path(settings["tls"], name) for name in ("key.pem", "cert.pem")] if settings.get("tls") else []
-        uvloop.run(serve(settings["transport"], [tuple(file.read_bytes() for file in files)] if files else []))
+        files = (
+            [Path(settings["tls"], name) for name in ("key.pem", "cert.pem")] if settings.get("tls") else []
+        )
+        uvloop.run(
+            serve(settings["transport"], [tuple(file.read_bytes() for file in files)] if files else [])
+        )
     else:
         ca = Path(settings["ca"]).read_bytes() if settings.get("ca") else None
         uvloop.run(call(settings["transport"], settings["target"], settings["phases"], ca))

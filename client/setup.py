@@ -11,4 +11,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "tools"))
 sys.path.insert(0, str(Path(__file__).resolve().parent / "tools"))
 from compiled import commands, extensions
 
-setup(ext_modules=extensions("client"), cmdclass=commands("client"), options={"build_ext": {"parallel": os.cpu_count()}})
+setup(
+    ext_modules=extensions("client"),
+    cmdclass=commands("client"),
+    options={"build_ext": {"parallel": os.cpu_count()}},
+)

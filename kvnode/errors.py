@@ -31,102 +31,138 @@ class KvnodeError(Exception):
 class InvalidRequest(KvnodeError):
     """A field is missing, too long, or contradicts another. `field` is its path."""
 
-    code, reason, definite = 3, "INVALID_ARGUMENT", True
+    code = 3
+    reason = "INVALID_ARGUMENT"
+    definite = True
 
     def __init__(self, field: str, message: str) -> None:
         super().__init__(f"{field}: {message}", field=field)
-        self.field, self.description = field, message
+        self.field = field
+        self.description = message
 
 
 class NotLeader(KvnodeError):
     """This node does not lead the shard and could not forward; `leader` is "host:port" where known."""
 
-    code, reason, definite, retry_after_ms = 9, "NOT_LEADER", True, 0
+    code = 9
+    reason = "NOT_LEADER"
+    definite = True
+    retry_after_ms = 0
 
 
 class NoLeader(KvnodeError):
     """The shard has no leader now, or it was lost before the request was proposed."""
 
-    code, reason, definite, retry_after_ms = 14, "NO_LEADER", True, 50
+    code = 14
+    reason = "NO_LEADER"
+    definite = True
+    retry_after_ms = 50
 
 
 class OutcomeUnknown(KvnodeError):
     """The write was proposed and its leader was lost: it may take effect, or not."""
 
-    code, reason = 14, "OUTCOME_UNKNOWN"
+    code = 14
+    reason = "OUTCOME_UNKNOWN"
 
 
 class Conflict(KvnodeError):
     """A transaction lost against another."""
 
-    code, reason, definite, retry_after_ms = 10, "CONFLICT", True, 10
+    code = 10
+    reason = "CONFLICT"
+    definite = True
+    retry_after_ms = 10
 
 
 class CompareFailed(KvnodeError):
     """The key's revision is not what the caller expected; `revision` says what it is (0: absent)."""
 
-    code, reason, definite = 9, "COMPARE_FAILED", True
+    code = 9
+    reason = "COMPARE_FAILED"
+    definite = True
 
 
 class NotANumber(KvnodeError):
     """The key holds something to which nothing can be added, and which is neither more nor less than a number."""
 
-    code, reason, definite = 9, "NOT_A_NUMBER", True
+    code = 9
+    reason = "NOT_A_NUMBER"
+    definite = True
 
 
 class ChangeRefused(KvnodeError):
     """The cluster's members cannot change in this way; the message says what can be done."""
 
-    code, reason, definite = 9, "CHANGE_REFUSED", True
+    code = 9
+    reason = "CHANGE_REFUSED"
+    definite = True
 
 
 class SessionExpired(KvnodeError):
     """The request's id is too old, or its clock too far ahead, to know whether it was executed before: this attempt was not,
     and never will be. `clock` is what a new request's `started` should be."""
 
-    code, reason, definite = 9, "SESSION_EXPIRED", True
+    code = 9
+    reason = "SESSION_EXPIRED"
+    definite = True
 
 
 class SessionLost(KvnodeError):
     """The session saw a history of its shards that is not this cluster's: it was made anew, or is another one."""
 
-    code, reason, definite = 9, "SESSION_LOST", True
+    code = 9
+    reason = "SESSION_LOST"
+    definite = True
 
 
 class LeaseEnded(KvnodeError):
     """The lease has expired or was revoked, for good; nothing was written."""
 
-    code, reason, definite = 9, "LEASE_ENDED", True
+    code = 9
+    reason = "LEASE_ENDED"
+    definite = True
 
 
 class Unsupported(KvnodeError):
     """The cluster's level does not have this yet."""
 
-    code, reason, definite = 12, "UNSUPPORTED", True
+    code = 12
+    reason = "UNSUPPORTED"
+    definite = True
 
 
 class Compacted(KvnodeError):
     """This replica does not remember the changes that a watch would have to be told next."""
 
-    code, reason, definite = 11, "COMPACTED", True
+    code = 11
+    reason = "COMPACTED"
+    definite = True
 
 
 class Overloaded(KvnodeError):
     """A queue is full. Nothing was stored."""
 
-    code, reason, definite, retry_after_ms = 8, "OVERLOADED", True, 100
+    code = 8
+    reason = "OVERLOADED"
+    definite = True
+    retry_after_ms = 100
 
 
 class NoSpace(KvnodeError):
     """The store or the disk has no room for the write. Nothing was stored."""
 
-    code, reason, definite = 8, "NO_SPACE", True
+    code = 8
+    reason = "NO_SPACE"
+    definite = True
 
 
 class DeadlineExpired(KvnodeError):
     """The caller's deadline passed before the request was proposed."""
 
-    code, reason, definite = 4, "DEADLINE_EXCEEDED", True
+    code = 4
+    reason = "DEADLINE_EXCEEDED"
+    definite = True
 
 
 RESTORE = (
@@ -139,7 +175,9 @@ RESTORE = (
 class Corrupt(KvnodeError):
     """Stored bytes are not what was written. The shard stops; its peers can repair it."""
 
-    code, reason, definite = 15, "CORRUPT", True
+    code = 15
+    reason = "CORRUPT"
+    definite = True
 
 
 class DamagedRow(Corrupt):
@@ -149,31 +187,43 @@ class DamagedRow(Corrupt):
 class Unavailable(KvnodeError):
     """The node is starting, stopping or cut off; nothing was stored."""
 
-    code, reason, definite, retry_after_ms = 14, "UNAVAILABLE", True, 100
+    code = 14
+    reason = "UNAVAILABLE"
+    definite = True
+    retry_after_ms = 100
 
 
 class NotAMember(KvnodeError):
     """The node has an empty data directory, and no cluster has taken it in yet; the message says what to do about that."""
 
-    code, reason, definite, retry_after_ms = 14, "NOT_A_MEMBER", True, 500
+    code = 14
+    reason = "NOT_A_MEMBER"
+    definite = True
+    retry_after_ms = 500
 
 
 class Unauthenticated(KvnodeError):
     """Nobody knows who calls: a certificate or token is missing, unknown, or over."""
 
-    code, reason, definite = 16, "UNAUTHENTICATED", True
+    code = 16
+    reason = "UNAUTHENTICATED"
+    definite = True
 
 
 class PermissionDenied(KvnodeError):
     """The caller is known, and may not do this."""
 
-    code, reason, definite = 7, "PERMISSION_DENIED", True
+    code = 7
+    reason = "PERMISSION_DENIED"
+    definite = True
 
 
 class WrongCluster(KvnodeError):
     """A peer of another cluster, another protocol version, or no member at all."""
 
-    code, reason, definite = 7, "WRONG_CLUSTER", True
+    code = 7
+    reason = "WRONG_CLUSTER"
+    definite = True
 
 
 class OldCopy(WrongCluster):
@@ -185,7 +235,10 @@ class OldCopy(WrongCluster):
 class StaleShardMap(KvnodeError):
     """This node does not hold the shard that the caller routed here for."""
 
-    code, reason, definite, retry_after_ms = 9, "WRONG_SHARD", True, 0
+    code = 9
+    reason = "WRONG_SHARD"
+    definite = True
+    retry_after_ms = 0
 
 
 class UnusableDirectory(Exception):

@@ -32,7 +32,9 @@ def to_status(error: KvnodeError) -> status_pb2.Status:
         delay.FromMilliseconds(error.retry_after_ms)
         _pack(status, error_details_pb2.RetryInfo(retry_delay=delay))
     if isinstance(error, InvalidRequest):
-        violation = error_details_pb2.BadRequest.FieldViolation(field=error.field, description=error.description)
+        violation = error_details_pb2.BadRequest.FieldViolation(
+            field=error.field, description=error.description
+        )
         _pack(status, error_details_pb2.BadRequest(field_violations=[violation]))
     return status
 
@@ -67,7 +69,9 @@ def finish(call: Any, error: KvnodeError) -> None:
 
 def to_operation_error(error: KvnodeError) -> kv_pb2.OperationError:
     """The same facts, for one operation of a batch."""
-    result = kv_pb2.OperationError(code=error.code, message=error.message, reason=error.reason, metadata=error.metadata)
+    result = kv_pb2.OperationError(
+        code=error.code, message=error.message, reason=error.reason, metadata=error.metadata
+    )
     if error.retry_after_ms is not None:
         result.retry_after_ms = error.retry_after_ms
     return result

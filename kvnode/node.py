@@ -84,7 +84,8 @@ TICK: Seconds = 0.05
 STOP_MAX: Seconds = 2.0
 """How long a node that serves nobody any more may take to end; a full or hanging disk must not keep it."""
 
-ACTIVE, INACTIVE = message_pb2.NODE_STATE_ACTIVE, message_pb2.NODE_STATE_INACTIVE
+ACTIVE = message_pb2.NODE_STATE_ACTIVE
+INACTIVE = message_pb2.NODE_STATE_INACTIVE
 RECOVERING = message_pb2.NODE_STATE_RECOVERING
 
 
@@ -114,8 +115,11 @@ class Node:
     def __init__(self, config: Config, ports: Environment, cluster_map: ClusterMap | None = None) -> None:
         """Replays the log and builds all parts; nothing runs yet. `cluster_map`: the first that this node knows, if its data
         directory has none. Raises `NoCluster` where there is none at all, `Corrupt`, `WrongCluster`, `DiskFailed`."""
-        self.config, self.ports, self.loop = config, ports, ports.loop
-        self.disk, self.store = ports.disk, ports.store
+        self.config = config
+        self.ports = ports
+        self.loop = ports.loop
+        self.disk = ports.disk
+        self.store = ports.store
         self.started_at = ports.loop.time()
         self.stopping = self._was_active = False
         self.ticks = 0
@@ -130,7 +134,9 @@ class Node:
         self.log = Wal(ports.disk, config.storage.segment_size_bytes, self.observer.clock)
         recovered = replay(ports.watch_replay(self.log.recover()))
         self.map = load_cluster_map(config, recovered, cluster_map, self.log, ports.disk, ports.new_uid)
-        self.identity = next_incarnation(config, recovered, self.map, self.log, ports.rng.getrandbits(63) or 1)
+        self.identity = next_incarnation(
+            config, recovered, self.map, self.log, ports.rng.getrandbits(63) or 1
+        )
         if self.map.level >= cluster_version.BACKUP:
             with suppress(OutOfSpace):  # Then at a later start.
                 self.store.add_checksums()
@@ -139,10 +145,19 @@ class Node:
         self.clock = self._start_clock(recovered)
         self.shard_map = ShardMap.of(self.map)
         self.holdings = ReplicaManager(
-            self.me, config, self.store, self.stamp, ports.rng, self.loop, recovered, self.shard_map, self.map.level
+            self.me,
+            config,
+            self.store,
+            self.stamp,
+            ports.rng,
+            self.loop,
+            recovered,
+            self.shard_map,
+            self.map.level,
         )
         self.log.level = self.map.level
-        self.replicas, self.tables = self.holdings.replicas, self.holdings.tables
+        self.replicas = self.holdings.replicas
+        self.tables = self.holdings.tables
         self._hold(recovered)
         self._wire(recovered)
         self.metrics = Metrics(self, self.observer.recorder, self.observer.times)
@@ -170,7 +185,8 @@ class Node:
 
     def background(self, share: float) -> Pacer:
         """For a kind of work that gives way to this node's callers, and to those of the leaders that it follows."""
-        times, recorder = self.driver.times, self.observer.recorder
+        times = self.driver.times
+        recorder = self.observer.recorder
         return Pacer(times.clock, lambda: times.writes + recorder.ended, share)
 
     def _hold(self, recovered: Recovered) -> None:
@@ -186,7 +202,8 @@ class Node:
         self.log.write_at_start(marks)
 
     def _wire(self, recovered: Recovered) -> None:
-        config, ports = self.config, self.ports
+        config = self.config
+        ports = self.ports
         peers = peers_in(self.map, self.me.node)
         self.envelopes = PeerHeaders(
             me=self.me.node,
@@ -203,7 +220,9 @@ class Node:
         times = self.observer.times
         self.driver = Driver(self.replicas, self.log, ports.log_worker, self.loop, ports.on_fatal, times)
         detection = config.failure_detection
-        detector = FailureDetector(self.me.node, list(peers), FailureDetectionSettings(**detection.model_dump()), ports.rng)
+        detector = FailureDetector(
+            self.me.node, list(peers), FailureDetectionSettings(**detection.model_dump()), ports.rng
+        )
         member = gossip_pb2.MemberRecord(
             name=self.me.node,
             address=config.node.advertise,
@@ -238,7 +257,9 @@ class Node:
         )
         self.addresses = Addresses(self)
         self.handover = LeadershipTransfer(self.driver, self.replicas, detector, self.heartbeats)
-        self.space = Space(self.me.node, config.storage, self.disk, self.store, self.log, self.driver, self.tables, detector)
+        self.space = Space(
+            self.me.node, config.storage, self.disk, self.store, self.log, self.driver, self.tables, detector
+        )
         self.heartbeats.on_space_report = self.space.on_report
         self.flusher = Flusher(
             self.driver,
@@ -258,7 +279,9 @@ class Node:
             self.space,
         )
         pace = self.background(COMPACTION_SHARE)
-        self.compaction = Compaction(self.driver, self.disk, self.store, ports.store_worker, self.space, self.flusher, pace)
+        self.compaction = Compaction(
+            self.driver, self.disk, self.store, ports.store_worker, self.space, self.flusher, pace
+        )
         self.snapshots = Snapshots(
             self.driver,
             self.replicas,
@@ -278,17 +301,22 @@ class Node:
         def make_link(name: NodeName) -> PeerClient:
             interval = config.eventual.replicate_interval_ms / 1000
             link = PeerClient(name, self.driver, self.replicas, self.transport, interval, times)
-            link.on_held, link.on_replicated = self.local.on_held, episodes.on_replicated
+            link.on_held = self.local.on_held
+            link.on_replicated = episodes.on_replicated
             return link
 
-        self.local = LocalReplicas(self.me.node, self.driver, self.holdings.serving, self.transport, self.stamp, self.shard_map)
+        self.local = LocalReplicas(
+            self.me.node, self.driver, self.holdings.serving, self.transport, self.stamp, self.shard_map
+        )
         self.local.intake.is_rejected = self.heartbeats.is_rejected
         self.local.intake.space = self.space
         self.space.proposed_bytes = lambda: self.local.intake.proposed_size_bytes
         self.local.answers = lambda peer: not detector.suspected(peer)
         self.outbox = PeerOutbox(make_link, peers, self.heartbeats, self.snapshots, self.loop)
         self.driver.outbox = self.outbox
-        self.holdings.start(self.driver, self.flusher, ports.store_worker, self.transport, self.local.intake.watch)
+        self.holdings.start(
+            self.driver, self.flusher, ports.store_worker, self.transport, self.local.intake.watch
+        )
         self.router = Router(self.me.node, self.shard_map, self.local, self.transport, detector.routable)
         recorder = self.observer.recorder
         push_after = config.transactions.push_after_ms / 1000
@@ -296,28 +324,44 @@ class Node:
         self.two_phase = TwoPhaseCommit(self.router, self.transport, self.stamp, push_after, rng, recorder)
         self.observer.spans.failed_nodes = self.membership.failed_nodes
         self.keeper = ClusterMapController(
-            self.map, founding(config), self.local, self.envelopes, self.transport, detector, partial(apply_cluster_map, self)
+            self.map,
+            founding(config),
+            self.local,
+            self.envelopes,
+            self.transport,
+            detector,
+            partial(apply_cluster_map, self),
         )
         self.keeper.wall_ms = ports.wall_ms
         self.keeper.refusing = lambda: self.heartbeats.refusing
         self.heartbeats.on_response = self.keeper.on_heartbeat_response
         self.transport.fetch_map = self.keeper.fetch
-        change: dict[type, Callable[[Any, Seconds], Awaitable[Any]]] = {members_pb2.ChangeRequest: self.keeper.on_change}
+        change: dict[type, Callable[[Any, Seconds], Awaitable[Any]]] = {
+            members_pb2.ChangeRequest: self.keeper.on_change
+        }
         self.keeper.leaders = LeaderClient(
             self.me.node, self.shard_map, self.router.leader_of, change, self.transport, self.loop, rng
         )
         self.keeper.prepare_level = partial(data_format.raise_to, self.disk)
         on_refusal = partial(setattr, self.local.intake, "refusal")
-        self.split_restore = SplitRestoreDetector(self.me.node, self.map, self.transport, self.loop, on_refusal, ports.on_fatal)
+        self.split_restore = SplitRestoreDetector(
+            self.me.node, self.map, self.transport, self.loop, on_refusal, ports.on_fatal
+        )
         self.moves = ReplicaMover(self.driver, self.replicas, detector, self.keeper.report_moved)
         self.calls = RpcInstrumentation(recorder, self.observer.tracing)
-        self.watches = WatchManager(self.router, self.transport, recorder, config.watch.history_size_bytes, rng)
+        self.watches = WatchManager(
+            self.router, self.transport, recorder, config.watch.history_size_bytes, rng
+        )
         self.watches.on_traced = episodes.on_delivered
         self.timekeeper = Lessor(self.local, ports.monotonic or self.loop.time)
         leases = LeaseRouter(self.router, self.timekeeper, config.election.clock_drift_max)
         overload = AdmissionController(self.me.node, lambda: self.config.security.waiting_per_user_max)
         self.kv = KvService(self.router, self.two_phase.router, leases, self.watches, self.calls, overload)
-        self.backups, self.repairs, self.local.intake.damaged = BackupCoordinator(self), Scrubber(self), self.store.damaged
+        self.backups, self.repairs, self.local.intake.damaged = (
+            BackupCoordinator(self),
+            Scrubber(self),
+            self.store.damaged,
+        )
         parts = self.heartbeats, self.membership, self.snapshots
         others = {
             **self.two_phase.participants.handlers,
@@ -326,7 +370,9 @@ class Node:
             members_pb2.IntroduceRequest: self.keeper.on_introduce,
             members_pb2.ChangeRequest: self.keeper.on_change,
         }
-        self.endpoint = PeerHandler(self.driver, self.replicas, self.envelopes, *parts, times, others, check=checks.request)
+        self.endpoint = PeerHandler(
+            self.driver, self.replicas, self.envelopes, *parts, times, others, check=checks.request
+        )
 
     def _save_lives(self) -> None:
         self.driver.write_node_record(NodeRecord(PEERS_RECORD, self.envelopes.lives.encode()))
@@ -344,19 +390,28 @@ class Node:
         if not self._was_active:
             self._was_active = all(replica.caught_up for replica in serving)
         # A node without space serves reads; who needs more should look elsewhere.
-        return ACTIVE if self._was_active and not (self.driver.out_of_space or self.space.report.is_stuck) else RECOVERING
+        return (
+            ACTIVE
+            if self._was_active and not (self.driver.out_of_space or self.space.report.is_stuck)
+            else RECOVERING
+        )
 
     def _progress(self) -> failure_detection_pb2.Progress:
         wait_ms = int(self.driver.disk_wait * 1000)
         return failure_detection_pb2.Progress(
-            event_loop=self.ticks, disk=self.driver.batches_written, disk_wait_ms=wait_ms, space=self.space.report
+            event_loop=self.ticks,
+            disk=self.driver.batches_written,
+            disk_wait_ms=wait_ms,
+            space=self.space.report,
         )
 
     # ---- running ----------------------------------------------------------------------------------------------------
 
     def start(self) -> None:
         """Begins to take part."""
-        self.membership.detector.set_own_state(self.state, self.loop.time())  # a life's first word is about itself
+        self.membership.detector.set_own_state(
+            self.state, self.loop.time()
+        )  # a life's first word is about itself
         self.heartbeats.start()
         self.outbox.start()
         for shard in self.replicas:
@@ -396,7 +451,9 @@ class Node:
                     self._flush_task = self.loop.create_task(self.flusher.maybe_flush(), name="flush")
             if self.ticks % 20 == 0:
                 self._every_second()
-                reconcile_replicas(self)  # (What could not be taken again before its former replica was gone.)
+                reconcile_replicas(
+                    self
+                )  # (What could not be taken again before its former replica was gone.)
 
     def _keep_clock_bound(self) -> None:
         if self._clock_write is not None:
@@ -411,17 +468,26 @@ class Node:
         self.clock.set_bound(bound)
 
     def _every_second(self) -> None:
-        now, detector = self.loop.time(), self.membership.detector
+        now = self.loop.time()
+        detector = self.membership.detector
         self.handover.leave_if_unreachable()
         self.local.locks.forget_departed(self.replicas)
-        leads, busy = 0, receivers(self.map)  # (Callers would wait for such a leader; nobody waits for one slow follower.)
+        # (Callers would wait for such a leader; nobody waits for one slow follower.)
+        leads = 0
+        busy = receivers(self.map)
         for shard, replica in self.replicas.items():
             if replica.is_leader:
                 leads += 1
                 preferred = replica.raft.configuration.voters[0]
-                well = preferred != self.me.node and detector.healthy(preferred) and detector.state(preferred) == ACTIVE
+                well = (
+                    preferred != self.me.node
+                    and detector.healthy(preferred)
+                    and detector.state(preferred) == ACTIVE
+                )
                 if self.space.has_room(self.me.node):
-                    leader.maybe_rebalance(replica.raft, well and preferred not in busy and self.space.has_room(preferred), now)
+                    leader.maybe_rebalance(
+                        replica.raft, well and preferred not in busy and self.space.has_room(preferred), now
+                    )
                 elif self.space.should_hand_over(replica) and self.handover.others_are_a_majority(replica):
                     self.handover.offer(replica)
                 self.driver.wake(shard)
@@ -452,6 +518,9 @@ class Node:
         self.heartbeats.stop()
         parts = (self.outbox, self.two_phase, self.membership, self.keeper, self.holdings, self.watches)
         await asyncio.gather(
-            *(part.stop() for part in (*parts, self.backups, self.repairs, self.split_restore, self.compaction))
+            *(
+                part.stop()
+                for part in (*parts, self.backups, self.repairs, self.split_restore, self.compaction)
+            )
         )
         return await close(self, until)

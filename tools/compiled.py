@@ -157,7 +157,9 @@ def extensions(package: str) -> list[Any]:
     if not {"bdist_wheel", "build_ext"} & set(sys.argv) or os.environ.get(OFF) == "0":
         return []
     if not can_compile():
-        print("There is no C compiler, or no Python.h: the package will run interpreted, at a third to a half of the speed.")
+        print(
+            "There is no C compiler, or no Python.h: the package will run interpreted, at a third to a half of the speed."
+        )
         print("On Debian: apt-get install gcc python3-dev")
         return []
     from mypyc.build import mypycify
@@ -166,10 +168,13 @@ def extensions(package: str) -> list[Any]:
     # One library for each top-level package: calls between its modules are direct, and mypyc's runtime is in the caches once.
     tops = sorted({module.split("/")[0] for module in PACKAGES[package]})
     groups: list[tuple[list[str], str | None]] = [
-        ([module for module in PACKAGES[package] if module.startswith(f"{top}/")], f"{top}.compiled") for top in tops
+        ([module for module in PACKAGES[package] if module.startswith(f"{top}/")], f"{top}.compiled")
+        for top in tops
     ]
     level = os.environ.get(OPT_LEVEL, "2")
-    made: list[Any] = mypycify(files, opt_level=level, debug_level="0", separate=groups, multi_file=True, target_dir=BUILD)
+    made: list[Any] = mypycify(
+        files, opt_level=level, debug_level="0", separate=groups, multi_file=True, target_dir=BUILD
+    )
     for extension in made:
         # (The directory: findings/mypyc_group_in_a_package.sh.)
         extension.include_dirs = [*extension.include_dirs, f"{BUILD}/{extension.name.split('.')[0]}"]
@@ -226,7 +231,9 @@ def can_compile() -> bool:
         source.write_text("#include <Python.h>\n")
         command = [*compiler, f"-I{include}", "-c", source, "-o", source.with_suffix(".o")]
         try:
-            return subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL).returncode == 0
+            return (
+                subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL).returncode == 0
+            )
         except OSError:
             return False
 

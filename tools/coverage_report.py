@@ -27,7 +27,8 @@ def main() -> None:
     totals: defaultdict[str, Counter[str]] = defaultdict(Counter)
     for file, report in json.loads((DIRECTORY / "coverage.json").read_text())["files"].items():
         counts = {
-            name: report["summary"][name] for name in ("num_statements", "covered_lines", "num_branches", "covered_branches")
+            name: report["summary"][name]
+            for name in ("num_statements", "covered_lines", "num_branches", "covered_branches")
         }
         totals[package_of(file)].update(counts)
     rows = [*sorted(totals.items()), ("total", sum(totals.values(), Counter[str]()))]

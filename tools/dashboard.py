@@ -40,11 +40,13 @@ def dashboard() -> dict[str, Any]:
                 "gridPos": {"x": 0, "y": y, "w": WIDTH, "h": 1},
             }
         )
-        x, y = 0, y + 1
+        x = 0
+        y = y + 1
         height = 4 if section[0].kind == "stat" else 8
         for panel in section:
             if x + panel.width > WIDTH:
-                x, y = 0, y + height
+                x = 0
+                y = y + height
             panels.append(drawn(panel, len(panels) + 1, {"x": x, "y": y, "w": panel.width, "h": height}))
             x += panel.width
         y += height
@@ -74,7 +76,15 @@ def variables() -> list[dict[str, Any]]:
     common = {"hide": 0, "skipUrlSync": False, "options": []}
     jobs = "label_values(kvnode_build_info, job)"
     instances = 'label_values(kvnode_build_info{job="$job"}, instance)'
-    asked = {"type": "query", "datasource": SOURCE, "refresh": 2, "regex": "", "sort": 1, "current": {}, **common}
+    asked = {
+        "type": "query",
+        "datasource": SOURCE,
+        "refresh": 2,
+        "regex": "",
+        "sort": 1,
+        "current": {},
+        **common,
+    }
     return [
         {
             "name": "datasource",
@@ -114,7 +124,12 @@ def variables() -> list[dict[str, Any]]:
 
 def drawn(panel: Panel, number: int, place: dict[str, int]) -> dict[str, Any]:
     """A panel as Grafana has it."""
-    defaults: dict[str, Any] = {"unit": panel.unit, "min": 0, "mappings": [], "color": {"mode": "palette-classic"}}
+    defaults: dict[str, Any] = {
+        "unit": panel.unit,
+        "min": 0,
+        "mappings": [],
+        "color": {"mode": "palette-classic"},
+    }
     steps = [{"color": color, "value": value} for color, value in panel.thresholds or (("green", None),)]
     defaults["thresholds"] = {"mode": "absolute", "steps": steps}
     options: dict[str, Any]
@@ -180,7 +195,10 @@ def main(arguments: list[str]) -> int:
     if not arguments:
         FILE.write_text(text(), encoding="utf-8")
     elif FILE.read_text(encoding="utf-8") != text():
-        print(f"{FILE.name} is not what tools/dashboard.py writes; run python tools/dashboard.py", file=sys.stderr)
+        print(
+            f"{FILE.name} is not what tools/dashboard.py writes; run python tools/dashboard.py",
+            file=sys.stderr,
+        )
         return 1
     return 0
 

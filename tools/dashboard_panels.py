@@ -10,7 +10,8 @@ KV = f'{HERE}, operation=~"put|get|delete|range|txn"'
 WRITES = f'{HERE}, operation=~"put|delete|txn", consistency="strong"'
 READS = f'{HERE}, operation=~"get|range", consistency="strong"'
 FAILURES = "CORRUPT|DEADLINE_EXCEEDED|INTERNAL|NO_LEADER|NO_SPACE|OUTCOME_UNKNOWN|OVERLOADED|UNAVAILABLE"
-KV_FAILED, KV_NOT_OK = f'{KV}, outcome=~"{FAILURES}"', f'{KV}, outcome!="OK"'
+KV_FAILED = f'{KV}, outcome=~"{FAILURES}"'
+KV_NOT_OK = f'{KV}, outcome!="OK"'
 
 
 class Query(NamedTuple):
@@ -47,7 +48,14 @@ def quantile(share: float, metric: str, labels: str = HERE, by: str = "") -> str
 GOOD_BAD = (("green", None), ("red", 1))
 SECTIONS: dict[str, Sequence[Panel]] = {
     "At a glance": (
-        Panel("Nodes up", "Nodes that Prometheus can scrape.", "none", [Query('sum(up{job="$job"})', "")], "stat", 4),
+        Panel(
+            "Nodes up",
+            "Nodes that Prometheus can scrape.",
+            "none",
+            [Query('sum(up{job="$job"})', "")],
+            "stat",
+            4,
+        ),
         Panel(
             "Shards without a leader",
             "Strong requests to them fail.",
@@ -87,14 +95,26 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             "stat",
             4,
         ),
-        Panel("Least disk free", "Of all nodes.", "bytes", [Query(f"min(kvnode_disk_free_bytes{{{HERE}}})", "")], "stat", 4),
+        Panel(
+            "Least disk free",
+            "Of all nodes.",
+            "bytes",
+            [Query(f"min(kvnode_disk_free_bytes{{{HERE}}})", "")],
+            "stat",
+            4,
+        ),
     ),
     "Traffic and errors": (
         Panel(
             "Requests by operation",
             "A second.",
             "reqps",
-            [Query(f"sum by (operation, consistency) ({rate('kvnode_requests_total', KV)})", "{{operation}} {{consistency}}")],
+            [
+                Query(
+                    f"sum by (operation, consistency) ({rate('kvnode_requests_total', KV)})",
+                    "{{operation}} {{consistency}}",
+                )
+            ],
             stacked=True,
         ),
         Panel(
@@ -129,7 +149,12 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             "Refused by kvwire",
             "Calls and connections a second that ran into a limit.",
             "reqps",
-            [Query(f"sum by (instance, limit) ({rate('kvnode_wire_refusals_total')}) > 0", "{{instance}} {{limit}}")],
+            [
+                Query(
+                    f"sum by (instance, limit) ({rate('kvnode_wire_refusals_total')}) > 0",
+                    "{{instance}} {{limit}}",
+                )
+            ],
         ),
     ),
     "Latency": (
@@ -199,7 +224,12 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             "Records of a group commit",
             "On average: the more at once, the more writes for one fsync.",
             "none",
-            [Query(f"{rate('kvnode_log_batch_records_sum')} / {rate('kvnode_log_batch_records_count')}", "{{instance}}")],
+            [
+                Query(
+                    f"{rate('kvnode_log_batch_records_sum')} / {rate('kvnode_log_batch_records_count')}",
+                    "{{instance}}",
+                )
+            ],
         ),
     ),
     "Replication": (
@@ -214,7 +244,12 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             "Elections won",
             "Each is a change of leadership.",
             "none",
-            [Query(f"sum by (instance) (increase(kvnode_elections_won_total{{{HERE}}}[$__rate_interval]))", "{{instance}}")],
+            [
+                Query(
+                    f"sum by (instance) (increase(kvnode_elections_won_total{{{HERE}}}[$__rate_interval]))",
+                    "{{instance}}",
+                )
+            ],
         ),
         Panel(
             "Followers' lag",
@@ -246,7 +281,10 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             "Those that wait for their place in the log, and those that took no effect, a second.",
             "none",
             [
-                Query(f'sum by (instance) (kvnode_queue_length{{{HERE}, queue="eventual"}})', "{{instance}} wait"),
+                Query(
+                    f'sum by (instance) (kvnode_queue_length{{{HERE}, queue="eventual"}})',
+                    "{{instance}} wait",
+                ),
                 Query(f"sum(max by (shard) ({rate('kvnode_superseded_writes_total')}))", "superseded"),
             ],
         ),
@@ -265,7 +303,8 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             "none",
             [
                 Query(
-                    f"sum by (outcome) (increase(kvnode_snapshots_sent_total{{{HERE}}}[$__rate_interval]))", "sent, {{outcome}}"
+                    f"sum by (outcome) (increase(kvnode_snapshots_sent_total{{{HERE}}}[$__rate_interval]))",
+                    "sent, {{outcome}}",
                 ),
                 Query(
                     f"sum by (outcome) (increase(kvnode_snapshots_installed_total{{{HERE}}}[$__rate_interval]))",
@@ -290,8 +329,15 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             "percentunit",
             [Query(rate("kvnode_gc_pause_seconds_sum"), "{{instance}}")],
         ),
-        Panel("Processor", "1 is one core.", "none", [Query(rate("process_cpu_seconds_total"), "{{instance}}")]),
-        Panel("Memory", "Resident.", "bytes", [Query(f"process_resident_memory_bytes{{{HERE}}}", "{{instance}}")]),
+        Panel(
+            "Processor", "1 is one core.", "none", [Query(rate("process_cpu_seconds_total"), "{{instance}}")]
+        ),
+        Panel(
+            "Memory",
+            "Resident.",
+            "bytes",
+            [Query(f"process_resident_memory_bytes{{{HERE}}}", "{{instance}}")],
+        ),
         Panel(
             "Disk free",
             "What the file system, or the quota, leaves.",

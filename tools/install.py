@@ -89,7 +89,9 @@ def main(arguments: list[str]) -> int:
         )
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("action", choices=["install", "uninstall"])
-    parser.add_argument("--wheels", default="", help="install the wheels in this directory instead of building them")
+    parser.add_argument(
+        "--wheels", default="", help="install the wheels in this directory instead of building them"
+    )
     for option in fields(Layout):
         parser.add_argument(f"--{option.name}", default=option.default)
     given = vars(parser.parse_args(arguments))
@@ -115,7 +117,8 @@ def main(arguments: list[str]) -> int:
 def install(layout: Layout, prebuilt: Path | None = None) -> None:
     """Put everything in its place. Whatever fails before the link is turned over leaves the present installation as it is."""
     _check(layout)
-    before, files = layout.manifest(), _unit_files(layout)
+    before = layout.manifest()
+    files = _unit_files(layout)
     placed = [*(f"{layout.bindir}/{program}" for program in PROGRAMS), *files]
     environment = f"{layout.appdir}-{wheels.version()}-{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}"
     tree = layout.here(environment)
@@ -136,7 +139,9 @@ def install(layout: Layout, prebuilt: Path | None = None) -> None:
     kept = [old for old in layout.environments() if old != tree and not _clear(old)]
     print(f"install: kvnode {wheels.version()} is in {layout.link}")
     if os.path.realpath(sys.executable) != os.path.realpath(UNITS_PYTHON):
-        print(f"Beware: kvnode@.service lets services run no Python but {UNITS_PYTHON}. A drop-in must name this one and its")
+        print(
+            f"Beware: kvnode@.service lets services run no Python but {UNITS_PYTHON}. A drop-in must name this one and its"
+        )
         print(
             f"libraries in ExecPaths=: {os.path.realpath(sys.executable)}. What is in a home directory they cannot see at all."
         )
@@ -172,11 +177,15 @@ def _check(layout: Layout) -> None:
     if importlib.util.find_spec("ensurepip") is None or importlib.util.find_spec("venv") is None:
         sys.exit(f"install: {sys.executable} has no venv module. On Debian: apt-get install python3-venv")
     if layout.link.exists() and not layout.link.is_symlink():
-        sys.exit(f"install: {layout.link} is there and was not put there by this: move it away, or say appdir=/another/path")
+        sys.exit(
+            f"install: {layout.link} is there and was not put there by this: move it away, or say appdir=/another/path"
+        )
     for program in PROGRAMS:
         place = layout.here(f"{layout.bindir}/{program}")
         if os.path.lexists(place) and not _is_ours(layout, place):
-            sys.exit(f"install: {place} is there and was not put there by this: move it away, or say bindir=/another/path")
+            sys.exit(
+                f"install: {place} is there and was not put there by this: move it away, or say bindir=/another/path"
+            )
     layout.link.parent.mkdir(parents=True, exist_ok=True)
     if not os.access(layout.link.parent, os.W_OK):
         raise PermissionError(13, "", str(layout.link.parent))
@@ -185,12 +194,22 @@ def _check(layout: Layout) -> None:
 def _make_environment(tree: Path, environment: str, prebuilt: Path | None) -> None:
     """A virtual environment in `tree` that believes to be in `environment`: both wheels, what they need, and no pip."""
     with tempfile.TemporaryDirectory(prefix="kvnode-install-") as scratch:
-        interpreter = os.path.realpath(sys.executable)  # python3.11: with another one the environment is of no use
+        interpreter = os.path.realpath(
+            sys.executable
+        )  # python3.11: with another one the environment is of no use
         builder = Path(scratch, "builder", "bin", "python")
         _say("preparing pip")
         _run(interpreter, "-m", "venv", builder.parent.parent)
         _run(interpreter, "-m", "venv", "--without-pip", tree)
-        pip = [builder, "-m", "pip", "--disable-pip-version-check", "--quiet", "--python", tree / "bin" / "python"]
+        pip = [
+            builder,
+            "-m",
+            "pip",
+            "--disable-pip-version-check",
+            "--quiet",
+            "--python",
+            tree / "bin" / "python",
+        ]
         built = prebuilt or Path(scratch, "wheels")
         if prebuilt is None:
             _say("building the wheels")
@@ -207,7 +226,20 @@ def _make_environment(tree: Path, environment: str, prebuilt: Path | None) -> No
         _run(*pip, "check")
         _say("compiling")
         _relocate(tree, environment)
-        _run(interpreter, "-m", "compileall", "-q", "-f", "-j", "0", "-s", tree, "-p", environment, tree / "lib")
+        _run(
+            interpreter,
+            "-m",
+            "compileall",
+            "-q",
+            "-f",
+            "-j",
+            "0",
+            "-s",
+            tree,
+            "-p",
+            environment,
+            tree / "lib",
+        )
 
 
 def _relocate(tree: Path, environment: str) -> None:
@@ -256,7 +288,10 @@ def _remove_file(layout: Layout, path: str) -> None:
 def _prune(layout: Layout, directory: Path) -> None:
     """Remove directories that have become empty: those of kvnode's own, and below DESTDIR all."""
     while directory.is_dir() and not any(directory.iterdir()):
-        if not (layout.destdir and directory.is_relative_to(layout.destdir)) and "kvnode" not in directory.parts[-2:]:
+        if (
+            not (layout.destdir and directory.is_relative_to(layout.destdir))
+            and "kvnode" not in directory.parts[-2:]
+        ):
             return
         directory.rmdir()
         directory = directory.parent

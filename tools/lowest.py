@@ -26,8 +26,20 @@ ROOT = wheels.ROOT
 ENVIRONMENT = ROOT / ".venv-lowest"
 CONSTRAINTS = ROOT / "constraints-lowest.txt"
 """The versions of what comes along, `make upgrade` writes them: only a change here changes what is installed."""
-TEST_TOOLS = ("anyio", "pytest", "pytest-asyncio", "pytest-timeout", "pytest-xdist", "hypothesis", "pyyaml", "ruff", "trustme")
-SERVE, TXN, TRACE = (f"tests/integration/test_{name}.py" for name in ("serve", "transactions", "trace_commands"))
+TEST_TOOLS = (
+    "anyio",
+    "pytest",
+    "pytest-asyncio",
+    "pytest-timeout",
+    "pytest-xdist",
+    "hypothesis",
+    "pyyaml",
+    "ruff",
+    "trustme",
+)
+SERVE, TXN, TRACE = (
+    f"tests/integration/test_{name}.py" for name in ("serve", "transactions", "trace_commands")
+)
 ALL = ("tests/unit", "tests/component", "tests/sim/directed", SERVE, TXN, TRACE)
 QUICK = (
     SERVE,  # all of it together, in processes with uvloop
@@ -38,7 +50,10 @@ QUICK = (
     "tests/sim/directed/api",
     "tests/unit/security/test_certificates.py",  # cryptography
     "tests/unit/kvclient/test_hashing.py",
-    *(f"tests/component/kvclient/test_{name}.py" for name in ("client", "failures", "package", "tracing", "transport")),
+    *(
+        f"tests/component/kvclient/test_{name}.py"
+        for name in ("client", "failures", "package", "tracing", "transport")
+    ),
     # psutil, typer, rich, prometheus-client
     *(f"tests/component/kvctl/test_{name}.py" for name in ("process", "stats", "usage_errors")),
     *(f"tests/unit/kvctl/bench/test_{name}.py" for name in ("results", "runner")),  # hdrhistogram
@@ -48,7 +63,9 @@ QUICK = (
     "tests/sim/directed/observe/test_metrics.py",
     "tests/component/observability/test_metrics_server.py",
     "tests/component/runtime/test_grpc_transport.py",
-    *(f"tests/unit/storage/test_{name}.py" for name in ("records", "snapshot", "store", "table")),  # google-crc32c, lmdb
+    *(
+        f"tests/unit/storage/test_{name}.py" for name in ("records", "snapshot", "store", "table")
+    ),  # google-crc32c, lmdb
 )
 """What is tested, and the dependencies that it is about."""
 
@@ -60,24 +77,40 @@ def main(arguments: list[str]) -> int:
     options = parser.parse_args(arguments)
     python = environment()
     tests = QUICK if options.quick else ALL
-    path = os.pathsep.join([os.environ["PATH"], str(Path(sys.executable).parent)])  # `make setup` installs grpcurl there.
+    path = os.pathsep.join(
+        [os.environ["PATH"], str(Path(sys.executable).parent)]
+    )  # `make setup` installs grpcurl there.
     command: list[str | Path] = [python, "-m", "pytest", "-q", "-n", "2", "--dist", "loadfile", *tests]
     return subprocess.run(command, cwd=ROOT, env=os.environ | {"PATH": path}).returncode
 
 
 def environment() -> Path:
     """Its interpreter. The environment is made anew when a bound changed; who comes while another process does that waits."""
-    wanted, python, stamp = pins(), ENVIRONMENT / "bin" / "python", ENVIRONMENT / ".pins"
+    wanted = pins()
+    python = ENVIRONMENT / "bin" / "python"
+    stamp = ENVIRONMENT / ".pins"
     content = "\n".join([*wanted, CONSTRAINTS.read_text()])
     (ROOT / "build").mkdir(exist_ok=True)
     with (ROOT / "build" / "lowest.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (stamp.exists() and stamp.read_text() == content):
-            subprocess.run([sys.executable, "-m", "venv", "--clear", "--without-pip", ENVIRONMENT], check=True)
-            pip: list[str | Path] = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--python", python]
+            subprocess.run(
+                [sys.executable, "-m", "venv", "--clear", "--without-pip", ENVIRONMENT], check=True
+            )
+            pip: list[str | Path] = [
+                sys.executable,
+                "-m",
+                "pip",
+                "--quiet",
+                "--disable-pip-version-check",
+                "--python",
+                python,
+            ]
             install = [*pip, "install", "--no-compile", "--constraint", CONSTRAINTS, *wanted]
             subprocess.run(install, env=wheels.ENVIRONMENT, check=True)
-            next(ENVIRONMENT.glob("lib/*/site-packages")).joinpath("kvnode.pth").write_text(f"{ROOT}\n{ROOT / 'client'}\n")
+            next(ENVIRONMENT.glob("lib/*/site-packages")).joinpath("kvnode.pth").write_text(
+                f"{ROOT}\n{ROOT / 'client'}\n"
+            )
             stamp.write_text(content)
     return python
 

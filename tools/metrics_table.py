@@ -48,7 +48,10 @@ def main(arguments: list[str]) -> int:
     before = PAGE.read_text(encoding="utf-8")
     after = written(before)
     if arguments and before != after:
-        print(f"{PAGE.name}: its tables are not the catalogue; run python tools/metrics_table.py", file=sys.stderr)
+        print(
+            f"{PAGE.name}: its tables are not the catalogue; run python tools/metrics_table.py",
+            file=sys.stderr,
+        )
         return 1
     PAGE.write_text(after, encoding="utf-8")
     return 0

@@ -47,11 +47,21 @@ def main(arguments: list[str]) -> int:
 def generate(target: Path) -> None:
     """Write the generated modules and their type stubs below `target`, and remove those that no proto makes any more."""
     python = _environment()
-    path = os.pathsep.join([str(python.parent), os.environ.get("PATH", "")])  # protoc finds its plugin for stubs there
+    path = os.pathsep.join(
+        [str(python.parent), os.environ.get("PATH", "")]
+    )  # protoc finds its plugin for stubs there
     protos = sorted(str(proto.relative_to(PROTOS)) for proto in PROTOS.rglob("*.proto"))
     before = _generated(target)
-    command = [str(python), "-m", "grpc_tools.protoc", f"--proto_path={PROTOS}", *(f"--{name}={target}" for name in OUTPUTS)]
-    made = subprocess.run([*command, *protos], cwd=PROTOS, env=os.environ | {"PATH": path}, stderr=subprocess.PIPE, text=True)
+    command = [
+        str(python),
+        "-m",
+        "grpc_tools.protoc",
+        f"--proto_path={PROTOS}",
+        *(f"--{name}={target}" for name in OUTPUTS),
+    ]
+    made = subprocess.run(
+        [*command, *protos], cwd=PROTOS, env=os.environ | {"PATH": path}, stderr=subprocess.PIPE, text=True
+    )
     if made.returncode:
         sys.exit(made.stderr)
     stems = {proto.removesuffix(".proto") for proto in protos}
@@ -66,7 +76,8 @@ def check_generated() -> int:
         return _skip("the comparison of client/kvapi with protos/", NO_PYTHON)
     with tempfile.TemporaryDirectory() as scratch:
         generate(Path(scratch))
-        ours, fresh = _generated(GENERATED), _generated(Path(scratch))
+        ours = _generated(GENERATED)
+        fresh = _generated(Path(scratch))
     different = sorted(name for name in ours.keys() | fresh.keys() if ours.get(name) != fresh.get(name))
     for name in different:
         print(f"proto: client/{name} is not what protos/ generates; run `make proto`", file=sys.stderr)
@@ -87,7 +98,9 @@ def check_style() -> int:
     if against is None:
         print("proto: skipped breaking changes: git knows no earlier version")
         return 1 if failed else 0
-    broken = subprocess.run([buf, "breaking", "protos", "--against", f".git#ref={against},subdir=protos"], cwd=ROOT).returncode
+    broken = subprocess.run(
+        [buf, "breaking", "protos", "--against", f".git#ref={against},subdir=protos"], cwd=ROOT
+    ).returncode
     if not broken:
         print(f"proto: no breaking changes since {against[:12]}")
     return 1 if failed or broken else 0
@@ -107,7 +120,9 @@ def _last_version() -> str | None:
     base = os.environ.get("PROTO_BASE")
     if base:
         return base
-    changed = subprocess.run(["git", "diff", "--quiet", "HEAD", "--", "protos"], cwd=ROOT, capture_output=True)
+    changed = subprocess.run(
+        ["git", "diff", "--quiet", "HEAD", "--", "protos"], cwd=ROOT, capture_output=True
+    )
     if changed.returncode not in (0, 1):
         return None
     log = ["git", "log", "-n", "2", "--format=%H", "--", "protos/*.proto"]
@@ -145,7 +160,9 @@ def _buf() -> tuple[Path, str]:
     ]
     installed = subprocess.run([*install, BUF], cwd=ROOT, capture_output=True, text=True)
     usable = (
-        not installed.returncode and buf.exists() and not subprocess.run([buf, "--version"], capture_output=True).returncode
+        not installed.returncode
+        and buf.exists()
+        and not subprocess.run([buf, "--version"], capture_output=True).returncode
     )
     return buf, "" if usable else f"{BUF} could not be installed from npm: {installed.stderr.strip()[-500:]}"
 
@@ -163,7 +180,9 @@ def _base_python() -> str | None:
 
 def _environment() -> Path:
     """The interpreter of `.venv-proto`, made anew when the generators' versions changed."""
-    python, stamp, wanted = ENVIRONMENT / "bin" / "python", ENVIRONMENT / ".generators", "\n".join(GENERATORS)
+    python = ENVIRONMENT / "bin" / "python"
+    stamp = ENVIRONMENT / ".generators"
+    wanted = "\n".join(GENERATORS)
     if not (python.exists() and stamp.exists() and stamp.read_text() == wanted):
         base = _base_python() or sys.exit(f"proto: {NO_PYTHON}")
         subprocess.run([base, "-m", "venv", "--clear", "--without-pip", ENVIRONMENT], check=True)

@@ -32,7 +32,11 @@ def diagram(table: Mapping[tuple[State, StrEnum], State]) -> str:
         arrows.setdefault((before, after), []).append(str(event))
     lines = ["```mermaid", "stateDiagram-v2", f"    [*] --> {State.INIT}"]
     lines += [f"    {before} --> {after}: {', '.join(events)}" for (before, after), events in arrows.items()]
-    last = [state for state in dict.fromkeys(table.values()) if not any(b is state and a is not state for b, a in arrows)]
+    last = [
+        state
+        for state in dict.fromkeys(table.values())
+        if not any(b is state and a is not state for b, a in arrows)
+    ]
     lines += [f"    {state} --> [*]" for state in last]
     return "\n".join([*lines, "```", ""])
 
@@ -50,7 +54,10 @@ def main(arguments: list[str]) -> int:
     before = PAGE.read_text(encoding="utf-8")
     after = drawn(before)
     if arguments and before != after:
-        print(f"{PAGE.name}: its diagrams are not what the tables say; run python tools/state_tables.py", file=sys.stderr)
+        print(
+            f"{PAGE.name}: its diagrams are not what the tables say; run python tools/state_tables.py",
+            file=sys.stderr,
+        )
         return 1
     PAGE.write_text(after, encoding="utf-8")
     return 0

@@ -35,7 +35,10 @@ RULES: tuple[tuple[re.Pattern[str], str], ...] = tuple(
         (r"\b_backend import async_ as\b", "_backend import sync as"),
         (r"for (\w+) in (.+):\n +yield \1\n", r"yield from \2\n"),
         (r"`kvclient\.connect`", "`kvclient.connect_sync`"),
-        (r"The client on asyncio: .*\.\"\"\"", 'The client on threads, generated from the client on asyncio."""'),
+        (
+            r"The client on asyncio: .*\.\"\"\"",
+            'The client on threads, generated from the client on asyncio."""',
+        ),
     )
 )
 

@@ -29,7 +29,17 @@ def main() -> int:
     pins = lowest.pins()
     lowest_ones = [pin.partition("==")[0] for pin in pins if "==" in pin]
     with tempfile.TemporaryDirectory(prefix="kvnode-upgrade-") as scratch:
-        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--target", scratch, "uv"]
+        pip = [
+            sys.executable,
+            "-m",
+            "pip",
+            "install",
+            "--quiet",
+            "--disable-pip-version-check",
+            "--target",
+            scratch,
+            "uv",
+        ]
         subprocess.run(pip, env=wheels.ENVIRONMENT, check=True)
         uv = Path(scratch, "bin", "uv")
         tested = resolve(uv, [*CHECKOUT, *wheels.build_requirements()], wheels.PROJECTS)
@@ -41,9 +51,19 @@ def main() -> int:
 
 def resolve(uv: Path, requirements: Iterable[str], without: Iterable[str]) -> str:
     """A line for each package that takes, but for those in `without`; several where Pythons need different ones."""
-    command: list[str | Path] = [uv, "pip", "compile", "--quiet", "--universal", "--python-version", PYTHON_MIN]
+    command: list[str | Path] = [
+        uv,
+        "pip",
+        "compile",
+        "--quiet",
+        "--universal",
+        "--python-version",
+        PYTHON_MIN,
+    ]
     command += ["--no-header", "--no-annotate", *(f"--no-emit-package={name}" for name in without), "-"]
-    done = subprocess.run(command, cwd=wheels.ROOT, input="\n".join(requirements), stdout=subprocess.PIPE, text=True)
+    done = subprocess.run(
+        command, cwd=wheels.ROOT, input="\n".join(requirements), stdout=subprocess.PIPE, text=True
+    )
     if done.returncode:
         sys.exit("upgrade: nothing has changed; uv says why above")
     return done.stdout
@@ -51,7 +71,8 @@ def resolve(uv: Path, requirements: Iterable[str], without: Iterable[str]) -> st
 
 def write(file: Path, meaning: str, lines: str) -> None:
     """Replace the file, and say what is different."""
-    before, after = versions(file.read_text() if file.exists() else ""), versions(lines)
+    before = versions(file.read_text() if file.exists() else "")
+    after = versions(lines)
     file.write_text(HEAD.format(meaning) + lines)
     moved = [name for name in sorted({**before, **after}) if before.get(name) != after.get(name)]
     print(f"{file.name}: {len(moved)} of {len(after)} moved")

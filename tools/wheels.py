@@ -54,11 +54,21 @@ def build(python: Path, target: Path, backend_of: Sequence[str] = (), compiled: 
     """
     wanted = backend_of or [*build_requirements(), f"--constraint={CONSTRAINTS}"]
     with tempfile.TemporaryDirectory(prefix="kvnode-wheels-") as scratch:
-        sources, made, builder = Path(scratch, "sources"), Path(scratch, "wheels"), Path(scratch, "builder")
+        sources = Path(scratch, "sources")
+        made = Path(scratch, "wheels")
+        builder = Path(scratch, "builder")
         copy_sources(sources)
         copies = [sources / place for place in PROJECTS.values()]
         # mypyc generates other code when it can see the types of installed packages, so the builder is a new environment.
-        pip: list[str | Path] = [python, "-m", "pip", "--quiet", "--disable-pip-version-check", "--python", builder]
+        pip: list[str | Path] = [
+            python,
+            "-m",
+            "pip",
+            "--quiet",
+            "--disable-pip-version-check",
+            "--python",
+            builder,
+        ]
         commands: tuple[list[str | Path], ...] = (
             [python, "-m", "venv", "--without-pip", builder],
             [*pip, "install", "--no-compile", *wanted],
@@ -90,7 +100,9 @@ def requirements(*wanted: str) -> list[str]:
 
 def build_requirements() -> list[str]:
     """What it takes to build both."""
-    return sorted({requirement for name in PROJECTS for requirement in _file(name)["build-system"]["requires"]})
+    return sorted(
+        {requirement for name in PROJECTS for requirement in _file(name)["build-system"]["requires"]}
+    )
 
 
 def _file(name: str) -> dict[str, Any]:
@@ -103,7 +115,8 @@ def copy_sources(sources: Path) -> None:
     """Copy the files that take part in a build into the directory `sources`."""
     made = shutil.ignore_patterns("__pycache__", "build", "*.egg-info", "*.so")
     for item in COPIED:
-        source, copy = ROOT / item, sources / item
+        source = ROOT / item
+        copy = sources / item
         copy.parent.mkdir(parents=True, exist_ok=True)
         if source.is_dir():
             shutil.copytree(source, copy, ignore=made)

@@ -36,7 +36,15 @@ from kvclient._sync.transaction import Transaction
 from kvclient._sync.txn import Txn
 from kvclient._sync.watch import Watch
 from kvclient.changes import Cause, Change, ChangeKind, Delay, Resync
-from kvclient.errors import CompareFailed, Conflict, KvError, LeaseEnded, LockLost, LockTimeout, OutcomeUnknown
+from kvclient.errors import (
+    CompareFailed,
+    Conflict,
+    KvError,
+    LeaseEnded,
+    LockLost,
+    LockTimeout,
+    OutcomeUnknown,
+)
 from kvclient.expressions import Compare, Delete, Get, Increment, Key, Operation, Put, Range
 from kvclient.types import (
     Consistency,
@@ -125,7 +133,9 @@ __all__ = [
 ]
 
 
-def connect(uri: str, *, credentials: Credentials | None = None, tracer_provider: TracerProvider | None = None) -> AsyncClient:
+def connect(
+    uri: str, *, credentials: Credentials | None = None, tracer_provider: TracerProvider | None = None
+) -> AsyncClient:
     """A client for asyncio, for one event loop: the one on which it is first used. Make one for each `asyncio.run`.
 
     `uri` is `kv://host:port,host:port?timeout=5&pipeline=2&transport=kvwire`: some of the cluster's nodes, the seconds an
@@ -137,6 +147,8 @@ def connect(uri: str, *, credentials: Credentials | None = None, tracer_provider
     return AsyncClient(parse_uri(uri, credentials), tracer_provider)
 
 
-def connect_sync(uri: str, *, credentials: Credentials | None = None, tracer_provider: TracerProvider | None = None) -> Client:
+def connect_sync(
+    uri: str, *, credentials: Credentials | None = None, tracer_provider: TracerProvider | None = None
+) -> Client:
     """A client for threads, which may share it; `uri` as for `connect`. Use it with `with`, or call `client.close()`."""
     return Client(parse_uri(uri, credentials), tracer_provider)

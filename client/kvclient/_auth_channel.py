@@ -29,7 +29,9 @@ def authenticated(open_with: Callable[[Credentials], Any], target: str, credenti
     """A channel of the kind that `open_with` makes, as far as stubs use it. Raises `InvalidArgument` where a token would leave
     this host in the clear."""
     if credentials.token and not credentials.authorities and not is_loopback(target):
-        raise InvalidArgument(f"credentials: a token is sent to {target} only with TLS; give a directory with ca.crt besides")
+        raise InvalidArgument(
+            f"credentials: a token is sent to {target} only with TLS; give a directory with ca.crt besides"
+        )
     return open_with(PLAIN) if credentials == PLAIN else _Channel(open_with, credentials)
 
 
@@ -57,9 +59,12 @@ class _Channel:
         if (now := time.monotonic()) >= self._look_at:
             self._look_at = now + LOOK_INTERVAL_S
             if renewed := self._open_renewed(self.credentials):
-                done, self._former = self._former, [self._inner]
+                done = self._former
+                self._former = [self._inner]
                 self._inner, self.credentials = renewed
-                if done and not isinstance(self._inner, grpc.Channel):  # (One for threads ends with its last call.)
+                if done and not isinstance(
+                    self._inner, grpc.Channel
+                ):  # (One for threads ends with its last call.)
                     self._closing.add(closing := asyncio.create_task(done[0].close(CALLS_END_WITHIN_S)))
                     closing.add_done_callback(self._closing.discard)
         return self._inner
@@ -80,7 +85,8 @@ class _Channel:
 
 class _Method:
     def __init__(self, channel: _Channel, bind: Callable[[Any], Any]) -> None:
-        self._channel, self._bind = channel, bind
+        self._channel = channel
+        self._bind = bind
         self._bound: tuple[Any, Any] = None, None
 
     def __call__(self, *request: Any, metadata: Any = None, **options: Any) -> Any:
@@ -126,4 +132,6 @@ def _follower_of(credentials: Credentials) -> _Follower:
 
 
 def _is_valid_now(credentials: Credentials) -> bool:
-    return not any(one.validity_problem() for one in chain_with_root(credentials.certificate, credentials.authorities))
+    return not any(
+        one.validity_problem() for one in chain_with_root(credentials.certificate, credentials.authorities)
+    )

@@ -128,7 +128,8 @@ class Batcher:
     def _next_batch(self) -> list[QueuedCall]:
         """The longest run from the queue's head that keeps the bounds; empty only if all that waited were withdrawn."""
         batch: list[QueuedCall] = []
-        size, answer_size = 0, 0.0
+        size = 0
+        answer_size = 0.0
         while self._queue and len(batch) < OPERATIONS_MAX:
             ticket = self._queue[0]
             if ticket.state == QUEUED:

@@ -125,7 +125,8 @@ class AdaptiveLimit:
         size = admission.size
         if admission in self._admissions and not admission.is_aside and self.aside + size <= ASIDE_MAX:
             admission.is_aside = True
-            self.under_way, self.aside = self.under_way - size, self.aside + size
+            self.under_way = self.under_way - size
+            self.aside = self.aside + size
 
     def on_answer(self, sent: float, now: float) -> None:
         """What was sent at `sent` went well. A round of answers doubles the bound, if twice their time would not be slow."""
@@ -138,7 +139,8 @@ class AdaptiveLimit:
     def on_overload(self, sent: float, now: float) -> None:
         """A node had too much to do for what was sent at `sent`: that halves the bound, once for all that was under way."""
         if sent > self._lowered_at:
-            self.limit, self._lowered_at = max(UNDER_WAY_MIN, self.limit // 2), now
+            self.limit = max(UNDER_WAY_MIN, self.limit // 2)
+            self._lowered_at = now
 
     def _has_room(self, admission: Permit) -> bool:
         return not self.under_way or not admission.size or self.under_way + admission.size <= self.limit

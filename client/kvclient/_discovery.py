@@ -29,7 +29,8 @@ class SeedDiscovery:
 
     def __init__(self, endpoints: Sequence[str], ask_s: float) -> None:
         """`ask_s`: after how long an address that was asked counts as one whose failure will not be told any more."""
-        self._endpoints, self._ask_s = tuple(endpoints), ask_s
+        self._endpoints = tuple(endpoints)
+        self._ask_s = ask_s
         self._left: list[str] = []
         """Of this round, not yet asked."""
         self._asked: dict[str, float] = {}
@@ -79,7 +80,14 @@ class SeedDiscovery:
         if len(failed) == 1 == len(self._endpoints):
             return copy.copy(failed[0])
         silent = len(failed) < len(self._endpoints)
-        said = [f"{node}: {self._failed[node].message}" if node in self._failed else node for node in self._endpoints]
-        reason = CONNECT_FAILED if not silent and all(error.reason == CONNECT_FAILED for error in failed) else None
+        said = [
+            f"{node}: {self._failed[node].message}" if node in self._failed else node
+            for node in self._endpoints
+        ]
+        reason = (
+            CONNECT_FAILED if not silent and all(error.reason == CONNECT_FAILED for error in failed) else None
+        )
         metadata = next((error.metadata for error in failed if TLS_ADVICE in error.metadata), None)
-        return Unavailable(f"no node answers; {'; '.join(said)}", reason=reason, definite=True, metadata=metadata)
+        return Unavailable(
+            f"no node answers; {'; '.join(said)}", reason=reason, definite=True, metadata=metadata
+        )

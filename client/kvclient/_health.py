@@ -45,7 +45,9 @@ class NodeHealth:
 
     def on_latency(self, seconds: float) -> None:
         """It answered a read after `seconds`."""
-        self.latency_s = seconds if not self.latency_s else self.latency_s + SMOOTHING * (seconds - self.latency_s)
+        self.latency_s = (
+            seconds if not self.latency_s else self.latency_s + SMOOTHING * (seconds - self.latency_s)
+        )
 
     def on_failure(self, now: float, rng: random.Random) -> None:
         """It could not be reached, or refused to serve. All operations that fail there until it is back are one failure."""
@@ -56,7 +58,9 @@ class NodeHealth:
     def back_off(self, now: float, rng: random.Random) -> None:
         """Ask it after 0.1 s whether it is back, doubling to 2 s, with jitter."""
         self.failures += 1
-        self.ask_at = now + min(AVOID_S_MAX, AVOID_S_MIN * 2.0 ** min(self.failures - 1, 8)) * rng.uniform(0.75, 1.25)
+        self.ask_at = now + min(AVOID_S_MAX, AVOID_S_MIN * 2.0 ** min(self.failures - 1, 8)) * rng.uniform(
+            0.75, 1.25
+        )
 
 
 class Health:
@@ -85,7 +89,8 @@ class Health:
         """The nodes to ask now whether they are back, each once in `patience_s` seconds."""
         if not self._due:
             return ()
-        due, self._due = self._due, {}
+        due = self._due
+        self._due = {}
         for node in due:
             self.of(node).ask_at = now + patience_s
         return tuple(due)

@@ -19,14 +19,22 @@ Duration = float | timedelta
 KEY_TTL_S = (0.1, 100 * 365 * 86_400)
 LEASE_TTL_S = (5, 86_400)
 RENEW_LEASES_MAX = 10_000
-GRANT, RENEW, REVOKE, LEASES = (Method(name, "kvapi.v1.KV", False, "") for name in ("Grant", "Renew", "Revoke", "Leases"))
+GRANT, RENEW, REVOKE, LEASES = (
+    Method(name, "kvapi.v1.KV", False, "") for name in ("Grant", "Renew", "Revoke", "Leases")
+)
 
 
 def seconds(field: str, duration: Duration, bounds: tuple[float, float]) -> float:
     """A duration, checked. Raises `InvalidArgument`."""
     number = duration.total_seconds() if isinstance(duration, timedelta) else duration
-    if isinstance(number, bool) or not isinstance(number, (int, float)) or not bounds[0] <= number <= bounds[1]:
-        raise invalid(field, f"{quoted(duration)} is not a number of seconds from {bounds[0]} to {bounds[1]:,}")
+    if (
+        isinstance(number, bool)
+        or not isinstance(number, (int, float))
+        or not bounds[0] <= number <= bounds[1]
+    ):
+        raise invalid(
+            field, f"{quoted(duration)} is not a number of seconds from {bounds[0]} to {bounds[1]:,}"
+        )
     return number
 
 
@@ -37,7 +45,9 @@ def ttl_ms(ttl: Duration | None) -> int:
 
 def lease_number(lease: int | None) -> int:
     """An id, checked; 0: none. Raises `InvalidArgument`."""
-    if lease is not None and (isinstance(lease, bool) or not isinstance(lease, int) or not 0 < lease < 1 << 63):
+    if lease is not None and (
+        isinstance(lease, bool) or not isinstance(lease, int) or not 0 < lease < 1 << 63
+    ):
         raise invalid("lease", f"{quoted(lease)} is not the id of a lease; lease.id_for(key) tells it")
     return lease or 0
 
@@ -47,11 +57,15 @@ def keep_ttl_of(keep_ttl: bool | None, default: bool) -> bool:
     if keep_ttl is None:
         return default
     if not isinstance(keep_ttl, bool):
-        raise invalid("keep_ttl", f"{quoted(keep_ttl)} is neither True nor False; give a number of seconds as ttl")
+        raise invalid(
+            "keep_ttl", f"{quoted(keep_ttl)} is neither True nor False; give a number of seconds as ttl"
+        )
     return keep_ttl
 
 
-def expiring(call: Call, ttl: Duration | None, lease: int | None = None, keep_ttl: bool | None = None) -> Call:
+def expiring(
+    call: Call, ttl: Duration | None, lease: int | None = None, keep_ttl: bool | None = None
+) -> Call:
     """Set the expiry options of a put or an increment, and return the call. Raises `InvalidArgument`."""
     request = call.request
     if ttl is not None:
@@ -78,7 +92,9 @@ def renew_call(anchor: bytes, leases: Sequence[int]) -> Call:
 
 def revoke_call(anchor: bytes | None, lease: int) -> Call:
     """The end of a lease; `anchor` is a key of its shard, where one is known."""
-    return Call(REVOKE, kv_pb2.RevokeRequest(lease=lease_number(lease)), None, Consistency.STRONG, anchor=anchor)
+    return Call(
+        REVOKE, kv_pb2.RevokeRequest(lease=lease_number(lease)), None, Consistency.STRONG, anchor=anchor
+    )
 
 
 def leases_call(after: int) -> Call:

@@ -67,8 +67,27 @@ class Call:
     """One operation: its encoded request, and what routing and retrying need to know about it."""
 
     __slots__ = (
-        *("anchor", "attempt_deadline", "attempts", "consistency", "continues", "deadline", "executes_once", "in_doubt"),
-        *("is_repeatable", "key", "method", "queued_s", "recording", "renewals", "request", "request_id", "size_bytes"),
+        *(
+            "anchor",
+            "attempt_deadline",
+            "attempts",
+            "consistency",
+            "continues",
+            "deadline",
+            "executes_once",
+            "in_doubt",
+        ),
+        *(
+            "is_repeatable",
+            "key",
+            "method",
+            "queued_s",
+            "recording",
+            "renewals",
+            "request",
+            "request_id",
+            "size_bytes",
+        ),
         *("sent", "started", "strong"),
     )
 
@@ -141,9 +160,12 @@ def get_in_turn_call(key: bytes, turn: kv_pb2.Turn) -> Call:
     return call
 
 
-def put_call(key: Bytes, value: Bytes, consistency: Consistency, if_revision: int | None, acks: int | None) -> Call:
+def put_call(
+    key: Bytes, value: Bytes, consistency: Consistency, if_revision: int | None, acks: int | None
+) -> Call:
     """A write of one key. Raises `InvalidArgument`."""
-    raw, data = key_bytes(key), value_bytes(value)
+    raw = key_bytes(key)
+    data = value_bytes(value)
     request = kv_pb2.PutRequest(key=raw, value=data, consistency=int(consistency))  # type: ignore[arg-type]
     _set_write_options(request, consistency, if_revision, acks)
     return Call(PUT, request, raw, consistency, len(raw) + len(data) + 64)
@@ -157,12 +179,16 @@ def delete_call(key: Bytes, consistency: Consistency, if_revision: int | None, a
     return Call(DELETE, request, raw, consistency, len(raw) + 64)
 
 
-def increment_call(key: Bytes, by: int, low: int | None, high: int | None, consistency: Consistency, acks: int | None) -> Call:
+def increment_call(
+    key: Bytes, by: int, low: int | None, high: int | None, consistency: Consistency, acks: int | None
+) -> Call:
     """An addition to the number of one key. Raises `InvalidArgument`."""
     request = increment_request(key, by, low, high)
     request.consistency = int(consistency)  # type: ignore[assignment]
     if consistency is not Consistency.STRONG and (low is not None or high is not None):
-        raise invalid("min", "only strong increments have bounds; an eventual one does not know what others add")
+        raise invalid(
+            "min", "only strong increments have bounds; an eventual one does not know what others add"
+        )
     _set_write_options(request, consistency, None, acks)
     return Call(INCREMENT, request, request.key, consistency, len(request.key) + 96)
 
@@ -242,12 +268,19 @@ def txn_call(
     """A transaction; its parts are checked already. `turn`: with it that transaction's turns end. Raises `InvalidArgument`."""
     size = len(compares) + len(then) + len(otherwise)
     if size > TXN_OPERATIONS_MAX:
-        raise invalid("txn", f"has {size} comparisons and operations; a transaction has at most {TXN_OPERATIONS_MAX}")
+        raise invalid(
+            "txn", f"has {size} comparisons and operations; a transaction has at most {TXN_OPERATIONS_MAX}"
+        )
     written = [_written_once("then", then), _written_once("else", otherwise)]
     request = kv_pb2.TxnRequest(compare=compares, then=then, otherwise=otherwise, turn=turn)
     if request.ByteSize() > REQUEST_SIZE_BYTES_MAX:
-        raise invalid("txn", f"has {request.ByteSize()} bytes; a transaction has at most {REQUEST_SIZE_BYTES_MAX}: split it")
-    call = Call(TXN if any(written) else TXN_READ_ONLY, request, None, Consistency.STRONG, anchor=anchor_key(request))
+        raise invalid(
+            "txn",
+            f"has {request.ByteSize()} bytes; a transaction has at most {REQUEST_SIZE_BYTES_MAX}: split it",
+        )
+    call = Call(
+        TXN if any(written) else TXN_READ_ONLY, request, None, Consistency.STRONG, anchor=anchor_key(request)
+    )
     call.continues = bool(turn)
     return call
 
@@ -260,7 +293,9 @@ def _written_once(branch: str, operations: Sequence[kv_pb2.BatchOperation]) -> s
         if kind in ("put", "delete", "increment"):
             key = getattr(operation, kind).key
             if key in written:
-                raise invalid(branch, f"writes key {quoted(key)} twice; a branch writes each key at most once")
+                raise invalid(
+                    branch, f"writes key {quoted(key)} twice; a branch writes each key at most once"
+                )
             written.add(key)
     return written
 
@@ -268,7 +303,10 @@ def _written_once(branch: str, operations: Sequence[kv_pb2.BatchOperation]) -> s
 def operation_call(operation_id: str) -> Call:
     """A question about an eventual write. Raises `InvalidArgument`."""
     if not isinstance(operation_id, str):
-        raise invalid("operation_id", f"is {type(operation_id).__name__}; give the operation_id of an eventual write's result")
+        raise invalid(
+            "operation_id",
+            f"is {type(operation_id).__name__}; give the operation_id of an eventual write's result",
+        )
     _bytes("operation_id", operation_id)
     if not operation_id:
         raise invalid("operation_id", "is empty; only eventual writes have one")
@@ -305,7 +343,10 @@ def content(value: Bytes, document: Any) -> Bytes:
     """What to write: `value`, or `document` as JSON; the other one is `MISSING`. Raises `InvalidArgument`."""
     if (value is MISSING) == (document is MISSING):
         raise invalid(
-            "value", "is missing; give a value, or json=..." if value is MISSING else "is given, and json= too; give one"
+            "value",
+            "is missing; give a value, or json=..."
+            if value is MISSING
+            else "is given, and json= too; give one",
         )
     if document is MISSING:
         return value
@@ -325,7 +366,9 @@ def staleness_ms(consistency: Consistency, max_staleness: float | None) -> int:
     return int(max_staleness * 1e3 + 1e-6)
 
 
-def read_level(asked: ConsistencyLike | None, max_staleness: float | None, default: Consistency) -> Consistency:
+def read_level(
+    asked: ConsistencyLike | None, max_staleness: float | None, default: Consistency
+) -> Consistency:
     """The level of a read: as asked; bounded where only a staleness is given; else the default.
 
     Raises `InvalidArgument`, also for session consistency without a session, which is where `default` is another.
@@ -334,14 +377,19 @@ def read_level(asked: ConsistencyLike | None, max_staleness: float | None, defau
         return default if max_staleness is None else Consistency.BOUNDED
     level = consistency_of(asked)
     if level is Consistency.SESSION and default is not Consistency.SESSION:
-        raise invalid("consistency", "session is for the reads of a session; make one with kv.session() and read with it")
+        raise invalid(
+            "consistency",
+            "session is for the reads of a session; make one with kv.session() and read with it",
+        )
     return level
 
 
 def timeout_seconds(timeout: float) -> float:
     """A time-out, checked. Raises `InvalidArgument`."""
     if not _is_number(timeout) or not 0 < timeout <= TIMEOUT_S_MAX:
-        raise invalid("timeout", f"{quoted(timeout)} is not a number of seconds above 0, at most {TIMEOUT_S_MAX}")
+        raise invalid(
+            "timeout", f"{quoted(timeout)} is not a number of seconds above 0, at most {TIMEOUT_S_MAX}"
+        )
     return timeout
 
 
@@ -402,9 +450,13 @@ def _bytes(field: str, data: Bytes) -> bytes:
     raise invalid(field, f"is {type(data).__name__}; give bytes or str")
 
 
-def _set_write_options(request: Any, consistency: Consistency, if_revision: int | None, acks: int | None) -> None:
+def _set_write_options(
+    request: Any, consistency: Consistency, if_revision: int | None, acks: int | None
+) -> None:
     if consistency not in (Consistency.STRONG, Consistency.EVENTUAL):
-        raise invalid("consistency", f"{consistency.name.lower()} is for reads; writes are strong or eventual")
+        raise invalid(
+            "consistency", f"{consistency.name.lower()} is for reads; writes are strong or eventual"
+        )
     if if_revision is not None:
         if consistency is not Consistency.STRONG:
             raise invalid("if_revision", "only strong writes compare; an eventual write has no revision yet")

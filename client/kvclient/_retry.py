@@ -27,7 +27,9 @@ AT_ONCE = frozenset(("NOT_LEADER", "WRONG_SHARD", CONNECT_FAILED, CONNECTION_LOS
 """The next attempt goes elsewhere: the first one need not wait."""
 SAME_NODE = frozenset(("OVERLOADED", "CONFLICT", "SESSION_EXPIRED"))
 """The node is the right one: the next attempt does not avoid it."""
-DEFINITE_RETRYABLE = frozenset(("NO_LEADER", "OVERLOADED", "UNAVAILABLE", "NOT_LEADER", "WRONG_SHARD", CONNECT_FAILED))
+DEFINITE_RETRYABLE = frozenset(
+    ("NO_LEADER", "OVERLOADED", "UNAVAILABLE", "NOT_LEADER", "WRONG_SHARD", CONNECT_FAILED)
+)
 REPEATABLE_RETRYABLE = DEFINITE_RETRYABLE | frozenset(
     (CONNECTION_LOST, "OUTCOME_UNKNOWN", "DEADLINE_EXCEEDED", "UNKNOWN", "CANCELLED")
 )
@@ -59,7 +61,9 @@ def final_error(error: KvError, before: KvError | None, *, in_doubt: bool) -> Kv
     if before is not None and isinstance(error, NotSentInTime):
         error = before  # What kept it from succeeding says more than that the time is over.
     if in_doubt and error.definite and not isinstance(error, CompareFailed):
-        return unknown(error, "an earlier attempt of the write was sent and its answer is lost; the last one failed")
+        return unknown(
+            error, "an earlier attempt of the write was sent and its answer is lost; the last one failed"
+        )
     return error
 
 

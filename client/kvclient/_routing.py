@@ -22,9 +22,13 @@ from kvclient._status import CONNECT_FAILED, CONNECTION_LOST
 from kvclient.errors import KvError
 from kvcommon.hashing import KEY_HASH, shard_of
 
-UNHEALTHY_REASONS = frozenset((CONNECT_FAILED, CONNECTION_LOST, "UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED", "CORRUPT"))
+UNHEALTHY_REASONS = frozenset(
+    (CONNECT_FAILED, CONNECTION_LOST, "UNAVAILABLE", "NOT_A_MEMBER", "DEADLINE_EXCEEDED", "CORRUPT")
+)
 """Failures that say something about the node, not about the operation."""
-REFRESH_REASONS = UNHEALTHY_REASONS | frozenset(("NO_LEADER", "NOT_LEADER", "WRONG_SHARD", "OUTCOME_UNKNOWN", "SESSION_LOST"))
+REFRESH_REASONS = UNHEALTHY_REASONS | frozenset(
+    ("NO_LEADER", "NOT_LEADER", "WRONG_SHARD", "OUTCOME_UNKNOWN", "SESSION_LOST")
+)
 """Failures that say that the map may be old."""
 STALLED_S_MIN = 0.25
 """A node that did not answer for less than that is not to blame: the caller was in a hurry."""
@@ -46,12 +50,15 @@ class ShardMap:
         up = {member.address for member in topology.members if member.state not in _DOWN}
         self.down = tuple(address for address in self.nodes if address not in up)
         known = sorted(topology.shards, key=lambda placement: placement.shard)
-        if topology.key_hash != KEY_HASH or [placement.shard for placement in known] != list(range(len(known))):
+        if topology.key_hash != KEY_HASH or [placement.shard for placement in known] != list(
+            range(len(known))
+        ):
             known = []
         self.leaders: list[str | None] = [self.address_of.get(placement.leader) for placement in known]
         self.terms = [placement.term for placement in known]
         self.replicas = [
-            tuple(self.address_of[name] for name in placement.replicas if name in self.address_of) or self.nodes
+            tuple(self.address_of[name] for name in placement.replicas if name in self.address_of)
+            or self.nodes
             for placement in known
         ]
 
@@ -116,7 +123,8 @@ class Router:
 
     def load(self, topology: cluster_pb2.TopologyResponse, now: float) -> bool:
         """Take a newer map. False: it was older than ours, or empty. A shard's leader of an older term is not taken."""
-        new, old = ShardMap(topology), self.map
+        new = ShardMap(topology)
+        old = self.map
         if not new.nodes:
             return False
         if old is not None and not new.is_of_another_cluster(old):
@@ -125,7 +133,8 @@ class Router:
             if old.epoch == new.epoch and old.shards == new.shards:
                 for shard, term in enumerate(old.terms):
                     if new.terms[shard] < term:
-                        new.terms[shard], new.leaders[shard] = term, old.leaders[shard]
+                        new.terms[shard] = term
+                        new.leaders[shard] = old.leaders[shard]
         for address in new.nodes:
             if address not in self.endpoints:
                 self.health.distrust(address)

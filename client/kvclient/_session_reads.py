@@ -39,7 +39,9 @@ class Span(NamedTuple):
         """Return the span that a request's `prefix`, `start` and `end` select together."""
         stem = request.prefix.rstrip(b"\xff")
         after_prefix = stem[:-1] + bytes([stem[-1] + 1]) if stem else b""
-        return cls(max(request.prefix, request.start), min(filter(None, (after_prefix, request.end)), default=None))
+        return cls(
+            max(request.prefix, request.start), min(filter(None, (after_prefix, request.end)), default=None)
+        )
 
     def overlaps(self, other: Span) -> bool:
         """Return True if both spans have a key in common."""
@@ -47,7 +49,9 @@ class Span(NamedTuple):
 
     def covers(self, other: Span) -> bool:
         """Return True if this span has every key of the other."""
-        return self.start <= other.start and (self.end is None or (other.end is not None and other.end <= self.end))
+        return self.start <= other.start and (
+            self.end is None or (other.end is not None and other.end <= self.end)
+        )
 
 
 class _Read(NamedTuple):
@@ -80,7 +84,9 @@ class SessionReads:
         elif call.method is TXN or call.method is TXN_READ_ONLY:
             self._record_txn(request, response)
         elif call.method is GET or call.method is GET_IN_TURN:
-            self._add(Span.of_key(request.key), _Read({response.served.shard: response.served.revision}, True))
+            self._add(
+                Span.of_key(request.key), _Read({response.served.shard: response.served.revision}, True)
+            )
         elif call.method is PUT or call.method is DELETE or call.method is INCREMENT:
             # A strong write's response may be sent when later entries have been applied, so its own revision counts.
             key = response.key if call.method is PUT and request.sequential else request.key
@@ -110,7 +116,11 @@ class SessionReads:
         oldest = dict(self._floor)
         for read in self._reads.values():
             _lower(oldest, read.positions)
-        older = [{"shard": shard, "revision": index} for shard, index in oldest.items() if index < self._newest[shard]]
+        older = [
+            {"shard": shard, "revision": index}
+            for shard, index in oldest.items()
+            if index < self._newest[shard]
+        ]
         return kv_pb2.SessionToken(positions=older).SerializeToString()
 
     def _record_page(self, request: kv_pb2.RangeRequest, response: kv_pb2.RangeResponse) -> None:

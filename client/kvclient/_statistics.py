@@ -49,7 +49,9 @@ class Counters:
         """`call` ended now, well or with `error`."""
         outcome = "OK" if error is None else outcome_of(error)
         duration_s = time.monotonic() - call.started
-        self._noted.append((call.method.name, call.consistency, outcome, duration_s, call.attempts, call.queued_s))
+        self._noted.append(
+            (call.method.name, call.consistency, outcome, duration_s, call.attempts, call.queued_s)
+        )
         if len(self._noted) >= NOTED_MAX:
             with self._mutex:
                 self._count_noted()
@@ -66,7 +68,9 @@ class Counters:
                     series.attempts,
                     series.queue.copy(),
                 )
-                for (name, consistency), series in sorted(self._series.items(), key=lambda item: (item[0][0], item[0][1] or 0))
+                for (name, consistency), series in sorted(
+                    self._series.items(), key=lambda item: (item[0][0], item[0][1] or 0)
+                )
             )
         return Statistics(self._since, time.time(), operations)
 

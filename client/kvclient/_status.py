@@ -98,7 +98,8 @@ _WORDS: dict[grpc.StatusCode, str] = {
 }
 
 _NEVER_CONNECTED = re.compile(
-    r"failed to connect to all addresses; last error: \w+: (?:(?:ipv[46]|unix|vsock):)?\S*?:(\d+): .", re.DOTALL
+    r"failed to connect to all addresses; last error: \w+: (?:(?:ipv[46]|unix|vsock):)?\S*?:(\d+): .",
+    re.DOTALL,
 )
 
 
@@ -139,9 +140,13 @@ def failure_of_call(
         reason = CONNECT_FAILED if not trailing and never_connected(message, node) else CONNECTION_LOST
     if reason == CONNECT_FAILED:
         if problem := explain_tls_failure(message, credentials):
-            return Failure(code, problem.cause, reason, {TLS_ADVICE: problem.advice, "grpc_message": message}, None)
+            return Failure(
+                code, problem.cause, reason, {TLS_ADVICE: problem.advice, "grpc_message": message}, None
+            )
         if not credentials.authorities and _HUNG_UP.search(message):
-            return Failure(code, _in_words(code, reason, message), reason, {TLS_ADVICE: _MAY_EXPECT_TLS}, None)
+            return Failure(
+                code, _in_words(code, reason, message), reason, {TLS_ADVICE: _MAY_EXPECT_TLS}, None
+            )
     return Failure(code, _in_words(code, reason, message), reason, {}, None)
 
 
@@ -194,7 +199,9 @@ def error_from(failure: Failure, *, is_write: bool, key: bytes | None, node: str
 def unknown(cause: KvError, message: str = "the write was sent and its answer is lost") -> OutcomeUnknown:
     """The error of a write that may have happened although `cause` came back, or nothing did."""
     message = f"{message}: {cause.message}"
-    error = OutcomeUnknown(message, cause=cause, code=cause.code, metadata=cause.metadata, key=cause.key, node=cause.node)
+    error = OutcomeUnknown(
+        message, cause=cause, code=cause.code, metadata=cause.metadata, key=cause.key, node=cause.node
+    )
     error.attempts = cause.attempts
     error.__cause__ = cause
     return error
@@ -212,7 +219,8 @@ def _failure_of_details(code: grpc.StatusCode, message: str, raw: bytes) -> Fail
         status = status_pb2.Status.FromString(raw)
     except DecodeError:
         return Failure(code, _in_words(code, "", message), "", {}, None)
-    reason, retry_after = "", None
+    reason = ""
+    retry_after = None
     metadata: dict[str, str] = {}
     for detail in status.details:
         if detail.Is(error_details_pb2.ErrorInfo.DESCRIPTOR):

@@ -49,7 +49,11 @@ OFFSET_S_MAX = 1.0
 LINKS_MAX = 128
 """Of one span: what SDKs keep by default. Operations beyond it are found by `kvnode.batch.id`."""
 
-OPEN, QUEUE, CALL, RESUME, PAUSE = "client.open", "client.queue", "client.call", "client.resume", "client.pause"
+OPEN = "client.open"
+QUEUE = "client.queue"
+CALL = "client.call"
+RESUME = "client.resume"
+PAUSE = "client.pause"
 
 
 class ServerAttributes:
@@ -60,7 +64,9 @@ class ServerAttributes:
     def __init__(self, address: str) -> None:
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
-        self.server: Attributes = {"server.address": host} | ({"server.port": int(port)} if port.isdecimal() else {})
+        self.server: Attributes = {"server.address": host} | (
+            {"server.port": int(port)} if port.isdecimal() else {}
+        )
         self.peer = self.server
         """The same, with the peer of the connection where it is known: where the host is not a name."""
         with contextlib.suppress(ValueError):
@@ -99,9 +105,12 @@ class Tracing:
             recording.facts["db.operation.batch.size"] = len(calls)
         return recording
 
-    def _record(self, tracer: Tracer, method: Method, consistency: Consistency | None, started: float) -> OperationSpan | None:
+    def _record(
+        self, tracer: Tracer, method: Method, consistency: Consistency | None, started: float
+    ) -> OperationSpan | None:
         if started > self._offset_until:
-            self._offset_ns, self._offset_until = _offset_ns(), started + OFFSET_S_MAX
+            self._offset_ns = _offset_ns()
+            self._offset_until = started + OFFSET_S_MAX
         offset_ns = self._offset_ns
         span = tracer.start_span(
             method.name,
@@ -130,7 +139,17 @@ class OperationSpan:
     """
 
     __slots__ = (
-        *("_at", "_attempt", "_attempt_at", "_context", "_offset_ns", "_open", "_paused_by", "_stage", "_tracer"),
+        *(
+            "_at",
+            "_attempt",
+            "_attempt_at",
+            "_context",
+            "_offset_ns",
+            "_open",
+            "_paused_by",
+            "_stage",
+            "_tracer",
+        ),
         *("facts", "span"),
     )
 
@@ -159,14 +178,17 @@ class OperationSpan:
         operation's turn.)"""
         if self._stage != QUEUE:
             self.settle()
-            self._attempt, self._attempt_at, self._stage = attempt, self._at, QUEUE
+            self._attempt = attempt
+            self._attempt_at = self._at
+            self._stage = QUEUE
         if shard is not None:
             self.facts["kvnode.shard"] = shard
 
     def leave(self, at: float, place: ServerAttributes, facts: Mapping[str, AttributeValue]) -> Span:
         """The operation leaves for `place`; returns the span of its call."""
         self._emit(QUEUE, self._attempt_at, at)
-        self._at, self._stage = at, CALL
+        self._at = at
+        self._stage = CALL
         self.facts |= place.peer
         described = {"kvnode.stage": CALL, "kvnode.attempt": self._attempt, **place.server, **facts}
         call = self.start_below(CALL, at, described)
@@ -188,11 +210,13 @@ class OperationSpan:
         if self._stage and self._stage != CALL:
             self._emit(self._stage, self._at, now, error if self._stage != RESUME else None)
         if self._stage:
-            self._at, self._stage = now, ""
+            self._at = now
+            self._stage = ""
 
     def pause(self, error: KvError) -> None:
         """Wait before another attempt, because of `error`."""
-        self._stage, self._paused_by = PAUSE, error.reason
+        self._stage = PAUSE
+        self._paused_by = error.reason
 
     def end(self, attempts: int, error: BaseException | None) -> None:
         """The operation ended, well or with `error`: where its last stage did."""
@@ -207,11 +231,21 @@ class OperationSpan:
         self._close(self.span, self._at, error)
 
     def start_below(
-        self, name: str, at: float, described: Attributes, kind: SpanKind = SpanKind.INTERNAL, links: Sequence[Link] = ()
+        self,
+        name: str,
+        at: float,
+        described: Attributes,
+        kind: SpanKind = SpanKind.INTERNAL,
+        links: Sequence[Link] = (),
     ) -> Span:
         """A child of the operation's span that began at `at`."""
         return self._tracer.start_span(
-            name, context=self._context, kind=kind, attributes=described, links=links, start_time=self.wall_ns(at)
+            name,
+            context=self._context,
+            kind=kind,
+            attributes=described,
+            links=links,
+            start_time=self.wall_ns(at),
         )
 
     def wall_ns(self, at: float) -> int:
@@ -229,7 +263,8 @@ class OperationSpan:
     def _emit(self, stage: str, since: float, until: float, error: BaseException | None = None) -> None:
         described: Attributes = {"kvnode.stage": stage, "kvnode.attempt": self._attempt}
         if stage == PAUSE:
-            described["error.type"], error = self._paused_by, None
+            described["error.type"] = self._paused_by
+            error = None
         self._close(self.start_below(stage, since, described), until, error)
 
     def _close(self, span: Span, at: float, error: BaseException | None) -> None:
@@ -240,7 +275,9 @@ class RpcSpans:
     """The spans of one RPC that carries queued operations: a `client.call` for each that is recorded, and its own if it is a
     Batch."""
 
-    def __init__(self, indexes: Mapping[OperationSpan, Sequence[int]], size: int, at: float, place: ServerAttributes) -> None:
+    def __init__(
+        self, indexes: Mapping[OperationSpan, Sequence[int]], size: int, at: float, place: ServerAttributes
+    ) -> None:
         self._first = next(iter(indexes))
         self._batch: Span | None = None
         self._legs: list[tuple[OperationSpan, Span, Sequence[int]]] = []
@@ -248,7 +285,10 @@ class RpcSpans:
         common: Attributes = {}
         if size > 1:
             self._batch = _start_batch(self._first, indexes, size, at, place)
-            common = {"kvnode.batch.id": f"{self._batch.get_span_context().span_id:016x}", "kvnode.batch.size": size}
+            common = {
+                "kvnode.batch.id": f"{self._batch.get_span_context().span_id:016x}",
+                "kvnode.batch.size": size,
+            }
             self._batch.set_attribute("kvnode.batch.id", common["kvnode.batch.id"])
         for recording, own in indexes.items():
             facts = dict(common)
@@ -276,7 +316,9 @@ class RpcSpans:
             self._batch.set_attribute("rpc.response.status_code", "OK" if error is None else error.code.name)
             _end(self._batch, self._first.wall_ns(at), error)
         for recording, call, own in self._legs:
-            recording.answer(call, at, next((errors[index] for index in own if errors[index] is not None), None))
+            recording.answer(
+                call, at, next((errors[index] for index in own if errors[index] is not None), None)
+            )
 
 
 def leave(calls: Sequence[Call], at: float, place: ServerAttributes) -> RpcSpans | None:
@@ -304,7 +346,11 @@ def _offset_ns() -> int:
 
 
 def _start_batch(
-    first: OperationSpan, recordings: Mapping[OperationSpan, object], size: int, at: float, place: ServerAttributes
+    first: OperationSpan,
+    recordings: Mapping[OperationSpan, object],
+    size: int,
+    at: float,
+    place: ServerAttributes,
 ) -> Span:
     """The span of a Batch, below the first recorded operation in it, linked to all of them."""
     links = [Link(recording.span.get_span_context()) for recording in list(recordings)[:LINKS_MAX]]

@@ -129,7 +129,8 @@ _CAUSES = dict(enumerate(Cause))
 
 def change_from(event: kv_pb2.WatchEvent, response: kv_pb2.WatchResponse, unread_s: float) -> Change:
     """Decode an event of a response that came so many seconds ago."""
-    served, blocked_s = response.served, response.blocked_us / 1e6
+    served = response.served
+    blocked_s = response.blocked_us / 1e6
     return Change(
         _KINDS[event.kind],
         key_value_from(event.item),
@@ -143,5 +144,10 @@ def change_from(event: kv_pb2.WatchEvent, response: kv_pb2.WatchResponse, unread
         superseded_reason_from(event.reason),
         event.traceparent,
         served.node,
-        Delay(response.commit_us / 1e6, response.commit_node, response.waited_us / 1e6 - blocked_s, blocked_s + unread_s),
+        Delay(
+            response.commit_us / 1e6,
+            response.commit_node,
+            response.waited_us / 1e6 - blocked_s,
+            blocked_s + unread_s,
+        ),
     )

@@ -57,9 +57,11 @@ class KvError(Exception):
 
     def __str__(self) -> str:
         """Where, what, the reason in parentheses, and what to do; the key once, also where the server's words name it."""
-        where, message = "", self.message.rstrip(".")
+        where = ""
+        message = self.message.rstrip(".")
         if self.key is not None:
-            quoted, shown = repr(self.key), _shown(self.key)
+            quoted = repr(self.key)
+            shown = _shown(self.key)
             message = message.removeprefix(f"key {quoted}").lstrip(" :,")
             if quoted in message:
                 message = message.replace(quoted, shown)
@@ -94,21 +96,25 @@ class InternalError(KvError):
 class Unavailable(KvError):
     """No node could take the request, or the connection broke."""
 
-    default_code, default_reason = grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE"
+    default_code = grpc.StatusCode.UNAVAILABLE
+    default_reason = "UNAVAILABLE"
     advice = "Check that the nodes run and can be reached; the client reconnects by itself."
 
 
 class NoLeader(Unavailable):
     """The shard has no leader now, or lost it before the request was proposed."""
 
-    default_reason, default_definite = "NO_LEADER", True
+    default_reason = "NO_LEADER"
+    default_definite = True
     advice = "An election takes a second or two; if it lasts, a majority of the shard's replicas is down."
 
 
 class NotLeader(KvError):
     """The node does not lead the shard and could not forward."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.FAILED_PRECONDITION, "NOT_LEADER", True
+    default_code = grpc.StatusCode.FAILED_PRECONDITION
+    default_reason = "NOT_LEADER"
+    default_definite = True
     advice = "Try again."
 
     @property
@@ -120,7 +126,9 @@ class NotLeader(KvError):
 class WrongShard(KvError):
     """The node does not hold the key's shard: the client's map was old."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.FAILED_PRECONDITION, "WRONG_SHARD", True
+    default_code = grpc.StatusCode.FAILED_PRECONDITION
+    default_reason = "WRONG_SHARD"
+    default_definite = True
     advice = "Try again."
 
 
@@ -131,7 +139,8 @@ class OutcomeUnknown(KvError):
     went wrong last. Read the keys to learn what is there. Writing again is another write: `if_revision` makes it safe.
     """
 
-    default_code, default_reason = grpc.StatusCode.UNAVAILABLE, "OUTCOME_UNKNOWN"
+    default_code = grpc.StatusCode.UNAVAILABLE
+    default_reason = "OUTCOME_UNKNOWN"
     advice = "Read the key before writing again, or write with if_revision."
 
     def __init__(self, message: str, *, cause: KvError | None = None, **facts: object) -> None:
@@ -142,14 +151,18 @@ class OutcomeUnknown(KvError):
 class Conflict(KvError):
     """A transaction lost against another: nothing was changed."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.ABORTED, "CONFLICT", True
+    default_code = grpc.StatusCode.ABORTED
+    default_reason = "CONFLICT"
+    default_definite = True
     advice = "Run the whole transaction again."
 
 
 class CompareFailed(KvError):
     """The key's revision is not the expected one."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.FAILED_PRECONDITION, "COMPARE_FAILED", True
+    default_code = grpc.StatusCode.FAILED_PRECONDITION
+    default_reason = "COMPARE_FAILED"
+    default_definite = True
     advice = "Read the key again and decide anew."
 
     @property
@@ -161,7 +174,9 @@ class CompareFailed(KvError):
 class NotANumber(KvError):
     """The key holds something to which nothing can be added, and which no number is more or less than; nothing was changed."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.FAILED_PRECONDITION, "NOT_A_NUMBER", True
+    default_code = grpc.StatusCode.FAILED_PRECONDITION
+    default_reason = "NOT_A_NUMBER"
+    default_definite = True
     advice = "Numbers are whole, in decimal digits: write one first."
 
 
@@ -171,7 +186,9 @@ class SessionExpired(KvError):
     The client gives a write another id and tries again, as long as no attempt is in doubt; this comes after several times.
     """
 
-    default_code, default_reason, default_definite = grpc.StatusCode.FAILED_PRECONDITION, "SESSION_EXPIRED", True
+    default_code = grpc.StatusCode.FAILED_PRECONDITION
+    default_reason = "SESSION_EXPIRED"
+    default_definite = True
     advice = "Try again; if it lasts, compare the clocks of the nodes."
 
     @property
@@ -185,28 +202,36 @@ class SessionExpired(KvError):
 class SessionLost(KvError):
     """The session belongs to another cluster, or to one that no longer exists and was made anew: nothing was done."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.FAILED_PRECONDITION, "SESSION_LOST", True
+    default_code = grpc.StatusCode.FAILED_PRECONDITION
+    default_reason = "SESSION_LOST"
+    default_definite = True
     advice = "`client.session()` begins one."
 
 
 class Overloaded(KvError):
     """A queue of the node, or of this client, is full. Nothing was stored."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.RESOURCE_EXHAUSTED, "OVERLOADED", True
+    default_code = grpc.StatusCode.RESOURCE_EXHAUSTED
+    default_reason = "OVERLOADED"
+    default_definite = True
     advice = "Slow down, then try again."
 
 
 class NoSpace(KvError):
     """The store is full: writes that add data are rejected. Reads work, and so do deletes unless the disk is exhausted."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.RESOURCE_EXHAUSTED, "NO_SPACE", True
+    default_code = grpc.StatusCode.RESOURCE_EXHAUSTED
+    default_reason = "NO_SPACE"
+    default_definite = True
     advice = "Delete keys, or give the nodes more disk space or a higher quota; writes resume by themselves."
 
 
 class InvalidArgument(KvError, ValueError):
     """A field is missing, too long, or contradicts another."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT", True
+    default_code = grpc.StatusCode.INVALID_ARGUMENT
+    default_reason = "INVALID_ARGUMENT"
+    default_definite = True
 
     @property
     def field(self) -> str:
@@ -217,13 +242,17 @@ class InvalidArgument(KvError, ValueError):
 class NotJson(KvError, ValueError):
     """The value that was read is no JSON."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.FAILED_PRECONDITION, "NOT_JSON", True
+    default_code = grpc.StatusCode.FAILED_PRECONDITION
+    default_reason = "NOT_JSON"
+    default_definite = True
 
 
 class DeadlineExceeded(KvError):
     """Time ran out, and nothing was changed. (A write that may have changed something is an `OutcomeUnknown`.)"""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.DEADLINE_EXCEEDED, "DEADLINE_EXCEEDED", True
+    default_code = grpc.StatusCode.DEADLINE_EXCEEDED
+    default_reason = "DEADLINE_EXCEEDED"
+    default_definite = True
     advice = "Allow more time, or ask less of the cluster at once."
 
 
@@ -234,7 +263,9 @@ class NotSentInTime(DeadlineExceeded):
 class LeaseEnded(KvError):
     """The lease has expired or was revoked, for good, or its holder cannot be sure of it any more; nothing was written."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.FAILED_PRECONDITION, "LEASE_ENDED", True
+    default_code = grpc.StatusCode.FAILED_PRECONDITION
+    default_reason = "LEASE_ENDED"
+    default_definite = True
     advice = "Take a new lease, and put its keys again."
 
 
@@ -255,27 +286,34 @@ class LockTimeout(DeadlineExceeded):
 class Compacted(KvError):
     """The history asked for is no longer kept."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.OUT_OF_RANGE, "COMPACTED", True
+    default_code = grpc.StatusCode.OUT_OF_RANGE
+    default_reason = "COMPACTED"
+    default_definite = True
     advice = "Read the present state and go on from there."
 
 
 class Corrupt(KvError):
     """Stored bytes are not what was written. The node repairs the shard from its peers, if it has any."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.DATA_LOSS, "CORRUPT", True
+    default_code = grpc.StatusCode.DATA_LOSS
+    default_reason = "CORRUPT"
+    default_definite = True
     advice = "See the node's log, and docs/backup.md."
 
 
 class PermissionDenied(KvError):
     """The server refuses this caller."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED", True
+    default_code = grpc.StatusCode.PERMISSION_DENIED
+    default_reason = "PERMISSION_DENIED"
+    default_definite = True
 
 
 class Unauthenticated(PermissionDenied):
     """The server does not know who calls: a certificate or a token is missing, has expired, or was revoked."""
 
-    default_code, default_reason = grpc.StatusCode.UNAUTHENTICATED, "UNAUTHENTICATED"
+    default_code = grpc.StatusCode.UNAUTHENTICATED
+    default_reason = "UNAUTHENTICATED"
 
 
 class WrongCluster(PermissionDenied):
@@ -287,11 +325,14 @@ class WrongCluster(PermissionDenied):
 class Unsupported(KvError):
     """The server does not know this operation."""
 
-    default_code, default_reason, default_definite = grpc.StatusCode.UNIMPLEMENTED, "UNIMPLEMENTED", True
+    default_code = grpc.StatusCode.UNIMPLEMENTED
+    default_reason = "UNIMPLEMENTED"
+    default_definite = True
     advice = "Check that the address is a kvnode, of a version that has it."
 
 
 class ClientClosed(KvError):
     """The client was closed before or while the operation ran. A write in flight may have taken effect: see `definite`."""
 
-    default_code, default_reason = grpc.StatusCode.CANCELLED, "CLIENT_CLOSED"
+    default_code = grpc.StatusCode.CANCELLED
+    default_reason = "CLIENT_CLOSED"

@@ -136,7 +136,10 @@ class _Operand(Generic[T]):
     __ge__ = __le__
 
     def __bool__(self) -> NoReturn:
-        raise invalid("compare", "has no right side: write Key(...).value == ..., Key(...).exists(), or Key(...).absent()")
+        raise invalid(
+            "compare",
+            "has no right side: write Key(...).value == ..., Key(...).exists(), or Key(...).absent()",
+        )
 
 
 class ValueOf(_Operand[Bytes]):
@@ -260,7 +263,15 @@ class Increment:
         keep_ttl: bool | None = None,
     ) -> None:
         request = increment_request(key, by, min, max)
-        _set(self, key=request.key, by=by, min=min, max=max, ttl_ms=ttl_ms(ttl), keep_ttl=keep_ttl_of(keep_ttl, True))
+        _set(
+            self,
+            key=request.key,
+            by=by,
+            min=min,
+            max=max,
+            ttl_ms=ttl_ms(ttl),
+            keep_ttl=keep_ttl_of(keep_ttl, True),
+        )
 
     def encoded(self) -> kv_pb2.BatchOperation:
         """As the protocol has it."""
@@ -283,7 +294,9 @@ class Range:
     def __init__(self, *, prefix: Bytes, limit: int = 0, keys_only: bool = False) -> None:
         if prefix is None:
             raise invalid("prefix", "is missing; all keys have the prefix b''")
-        request = range_call(prefix, None, None, Consistency.STRONG, None, limit=limit, keys_only=keys_only).request
+        request = range_call(
+            prefix, None, None, Consistency.STRONG, None, limit=limit, keys_only=keys_only
+        ).request
         _set(self, prefix=request.prefix, limit=limit, keys_only=keys_only)
 
     def encoded(self) -> kv_pb2.BatchOperation:
@@ -317,7 +330,8 @@ def checked_compares(compares: tuple[Compare, ...]) -> tuple[Compare, ...]:
     for compare in compares:
         if not isinstance(compare, Compare):
             raise invalid(
-                "compare", f"is {type(compare).__name__}; give comparisons, as Key('k').value == 'v' or Key('k').exists()"
+                "compare",
+                f"is {type(compare).__name__}; give comparisons, as Key('k').value == 'v' or Key('k').exists()",
             )
     return compares
 
@@ -327,7 +341,10 @@ def checked_operations(branch: str, operations: tuple[Operation, ...]) -> tuple[
     for operation in operations:
         if not isinstance(operation, (Put, Get, Delete, Increment, Range)):
             hint = " one by one, or with *" if isinstance(operation, (list, tuple)) else ""
-            raise invalid(branch, f"has a {type(operation).__name__}; give kvclient.Put, Get, Delete, Increment or Range{hint}")
+            raise invalid(
+                branch,
+                f"has a {type(operation).__name__}; give kvclient.Put, Get, Delete, Increment or Range{hint}",
+            )
     return operations
 
 

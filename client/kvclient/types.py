@@ -385,18 +385,32 @@ def put_result_from(pb: kv_pb2.PutResponse) -> PutResult:
 
 def delete_result_from(pb: kv_pb2.DeleteResponse) -> DeleteResult:
     """Decode a deletion's answer."""
-    return DeleteResult(None if pb.operation_id else pb.found, pb.revision, pb.operation_id, pb.acks, served_from(pb.served))
+    return DeleteResult(
+        None if pb.operation_id else pb.found, pb.revision, pb.operation_id, pb.acks, served_from(pb.served)
+    )
 
 
 def increment_result_from(pb: kv_pb2.IncrementResponse) -> IncrementResult:
     """Decode an increment's answer."""
     value = pb.value if pb.HasField("value") else None
-    return IncrementResult(value, pb.out_of_bounds, pb.revision, pb.operation_id, pb.acks, served_from(pb.served))
+    return IncrementResult(
+        value, pb.out_of_bounds, pb.revision, pb.operation_id, pb.acks, served_from(pb.served)
+    )
 
 
 def key_value_from(pb: kv_pb2.KeyValue) -> KeyValue:
     """Decode one key."""
-    return KeyValue(pb.key, pb.value, pb.revision, pb.create_revision, pb.version, pb.hlc, pb.tentative, _ttl(pb), pb.lease)
+    return KeyValue(
+        pb.key,
+        pb.value,
+        pb.revision,
+        pb.create_revision,
+        pb.version,
+        pb.hlc,
+        pb.tentative,
+        _ttl(pb),
+        pb.lease,
+    )
 
 
 def superseded_reason_from(number: int) -> SupersededReason:
@@ -421,7 +435,9 @@ def txn_result_from(pb: kv_pb2.TxnResponse, keys: Sequence[bytes]) -> TxnResult:
             results.append(_OF_TXN[kind](getattr(result, kind)))
         else:
             raise InternalError("the transaction took place, and its answer has a result of an unknown kind")
-    return TxnResult(pb.succeeded, tuple(results), pb.transaction_id, tuple(served_from(served) for served in pb.served))
+    return TxnResult(
+        pb.succeeded, tuple(results), pb.transaction_id, tuple(served_from(served) for served in pb.served)
+    )
 
 
 def operation_result_from(pb: kv_pb2.OperationResponse) -> OperationResult:

@@ -42,14 +42,19 @@ def parse_uri(uri: str, credentials: Credentials | None = None) -> ClusterUri:
     Raises `InvalidArgument` naming the part that is wrong.
     """
     if not isinstance(uri, str):
-        raise invalid("uri", f"is {type(uri).__name__}; give one text, as kv://127.0.0.1:7401,127.0.0.1:7402?timeout=5")
+        raise invalid(
+            "uri", f"is {type(uri).__name__}; give one text, as kv://127.0.0.1:7401,127.0.0.1:7402?timeout=5"
+        )
     if TOKEN_FORM.search(uri):
         raise invalid(
-            "uri", f"has a token in it, and addresses get into logs; give it as {TOKEN_VARIABLE}, or in `credentials`"
+            "uri",
+            f"has a token in it, and addresses get into logs; give it as {TOKEN_VARIABLE}, or in `credentials`",
         )
     _reject_password(uri)
     if not isinstance(credentials, Credentials | None):
-        raise invalid("credentials", f"is {type(credentials).__name__}; give kvclient.Credentials.read(DIRECTORY)")
+        raise invalid(
+            "credentials", f"is {type(credentials).__name__}; give kvclient.Credentials.read(DIRECTORY)"
+        )
     if not uri.isprintable():  # Lone surrogates are not, either.
         raise invalid("uri", f"{quoted(uri)} has characters that no address has")
     if not uri.startswith(SCHEME):

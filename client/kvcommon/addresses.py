@@ -62,7 +62,8 @@ class InvalidAddress(ValueError):
         text = redact_address(text)
         shown = repr(text if len(text) <= 64 else f"{text[:64]}...")
         words = next(words for mistake, words in _MISTAKES if re.fullmatch(mistake, text, re.DOTALL))
-        self.why, self.instead = f"{shown} {words.format(port_min=port_min)}", f"write {meant(text)}"
+        self.why = f"{shown} {words.format(port_min=port_min)}"
+        self.instead = f"write {meant(text)}"
         super().__init__(f"{self.why}; {self.instead}")
 
 

@@ -27,7 +27,8 @@ class InvalidBackup(Exception):
 
 def encoded(header: BackupHeader, chunks: Iterable[BackupChunk]) -> Iterator[bytes]:
     """The file, part by part."""
-    beginning, keys = FIRST_LINE + _framed(BackupRecord(header=header)), 0
+    beginning = FIRST_LINE + _framed(BackupRecord(header=header))
+    keys = 0
     digest = hashlib.sha256(beginning)
     yield beginning
     for chunk in chunks:
@@ -44,8 +45,18 @@ def _framed(record: BackupRecord) -> bytes:
 
 def is_well_formed(chunk: BackupChunk) -> bool:
     """Return True if every column has one entry per key. Only the column of leases may be empty instead."""
-    columns = (chunk.values, chunk.revisions, chunk.create_revisions, chunk.versions, chunk.hlcs, chunk.ttls_ms)
-    return all(len(column) == len(chunk.keys) for column in columns) and len(chunk.leases) in (0, len(chunk.keys))
+    columns = (
+        chunk.values,
+        chunk.revisions,
+        chunk.create_revisions,
+        chunk.versions,
+        chunk.hlcs,
+        chunk.ttls_ms,
+    )
+    return all(len(column) == len(chunk.keys) for column in columns) and len(chunk.leases) in (
+        0,
+        len(chunk.keys),
+    )
 
 
 class BackupFile:
@@ -55,10 +66,16 @@ class BackupFile:
         first = file.read(len(FIRST_LINE))
         if first != FIRST_LINE:
             if len(first) == len(FIRST_LINE) and first.startswith(FIRST_LINE[:-2]):
-                raise InvalidBackup("has a format that this release does not read; install the one that wrote it")
-            raise InvalidBackup("is no backup of kvnode, or is compressed or encrypted" if first else "is empty")
-        self._file, self._digest = file, hashlib.sha256(first)
-        self.size_bytes, self.keys = len(first), 0
+                raise InvalidBackup(
+                    "has a format that this release does not read; install the one that wrote it"
+                )
+            raise InvalidBackup(
+                "is no backup of kvnode, or is compressed or encrypted" if first else "is empty"
+            )
+        self._file = file
+        self._digest = hashlib.sha256(first)
+        self.size_bytes = len(first)
+        self.keys = 0
         """So far."""
         self.header = self._next("header").header
         self.header.taken_ms = self.header.taken_ms or self.header.hlc >> 16  # Earlier builds wrote no date.
@@ -95,6 +112,8 @@ class BackupFile:
         data = self._file.read(size)
         self.size_bytes += len(data)
         if len(data) < size:
-            raise InvalidBackup(f"is cut off at byte {self.size_bytes:,}: the backup did not finish, or was not copied whole")
+            raise InvalidBackup(
+                f"is cut off at byte {self.size_bytes:,}: the backup did not finish, or was not copied whole"
+            )
         self._digest.update(data)
         return data

@@ -74,7 +74,9 @@ def expiries(path: Sequence[Link]) -> list[Expiry]:
     An authority is judged by the holder's lifetime if that is longer than its own: renewals are planned by the holder's
     certificate, so an authority that ends long before it comes as a surprise.
     """
-    return [Expiry(one.expires, max(one.expires - one.begins, path[0].expires - path[0].begins)) for one in path]
+    return [
+        Expiry(one.expires, max(one.expires - one.begins, path[0].expires - path[0].begins)) for one in path
+    ]
 
 
 def _is_valid(certificate: Link) -> bool:

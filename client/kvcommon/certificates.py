@@ -22,9 +22,13 @@ class Certificate:
     """`kind` is "node" or "user"; it and `name` are empty unless exactly one URI says them. `expires`: Unix seconds."""
 
     def __init__(self, parsed: x509.Certificate) -> None:
-        self.parsed, self.expires = parsed, parsed.not_valid_after_utc.timestamp()
+        self.parsed = parsed
+        self.expires = parsed.not_valid_after_utc.timestamp()
         self.names: list[Any] = [
-            name for one in parsed.extensions if isinstance(one.value, x509.SubjectAlternativeName) for name in one.value
+            name
+            for one in parsed.extensions
+            if isinstance(one.value, x509.SubjectAlternativeName)
+            for name in one.value
         ]
         uris = [name.value for name in self.names if isinstance(name, x509.UniformResourceIdentifier)]
         ours = [found for found in map(URI.fullmatch, uris) if found]

@@ -18,7 +18,8 @@ from kvcommon.addresses import redact_message
 from kvcommon.x509 import GRPCIO_KEY_TYPES, KEY_TYPES, RSA_BITS_MIN, describe_certificates
 
 FILES = AUTHORITIES, CERTIFICATE, KEY, TOKEN = "ca.crt", "tls.crt", "tls.key", "token"
-DIRECTORY_VARIABLE, TOKEN_VARIABLE = "KVCLIENT_CREDENTIALS", "KVCLIENT_TOKEN"
+DIRECTORY_VARIABLE = "KVCLIENT_CREDENTIALS"
+TOKEN_VARIABLE = "KVCLIENT_TOKEN"
 ANY_NODE = "node.kvnode"
 """The DNS name in every node's certificate, for which clients ask whatever the address; n1 also has n1.node.kvnode."""
 TRUST_DOMAIN = "trust_domain"
@@ -56,15 +57,24 @@ class Credentials:
 
     def __post_init__(self) -> None:
         if self.trust_domain and not TRUST_DOMAIN_FORM.fullmatch(self.trust_domain):
-            raise _unusable(self.directory, f"{TRUST_DOMAIN} must be one name of up to 63 lowercase letters, digits and '-'")
+            raise _unusable(
+                self.directory,
+                f"{TRUST_DOMAIN} must be one name of up to 63 lowercase letters, digits and '-'",
+            )
         if self.token and not TOKEN_FORM.fullmatch(self.token):
             raise _unusable(self.directory, "the token is not one as `kvctl token new` prints it")
         texts = _normalize(self.directory, self.authorities, self.certificate, self.key)
         for name, text in zip(("authorities", "certificate", "key"), texts, strict=True):
             object.__setattr__(self, name, text)
-        if self.certificate and (key_type := describe_certificates(self.certificate)[0].key_type) not in KEY_TYPES:
+        if (
+            self.certificate
+            and (key_type := describe_certificates(self.certificate)[0].key_type) not in KEY_TYPES
+        ):
             supported = f"{', '.join(KEY_TYPES)}; RSA with at least {RSA_BITS_MIN} bits"
-            raise _unusable(self.directory, f"{CERTIFICATE} has a key of type {key_type}; the supported types are {supported}")
+            raise _unusable(
+                self.directory,
+                f"{CERTIFICATE} has a key of type {key_type}; the supported types are {supported}",
+            )
         if self.authorities:
             self._check_loadable()
 
@@ -84,7 +94,9 @@ class Credentials:
         except ssl.SSLError as error:
             why = f"OpenSSL cannot use {AUTHORITIES}, {CERTIFICATE} or {KEY}: {error}"
             if "MISMATCH" in str(error) or "NO_CERTIFICATE_ASSIGNED" in str(error):
-                why = f"{KEY} is not the key of {CERTIFICATE}, whose first certificate must be the holder's own"
+                why = (
+                    f"{KEY} is not the key of {CERTIFICATE}, whose first certificate must be the holder's own"
+                )
             raise _unusable(self.directory, why) from None
 
     def check_transport(self, transport: str) -> None:
@@ -107,7 +119,8 @@ class Credentials:
     def of_environment(cls, directory: str = "") -> Credentials:
         """Those in `directory`, or else in that of KVCLIENT_CREDENTIALS; if there is no token, KVCLIENT_TOKEN. Maybe none."""
         directory = directory or os.environ.get(DIRECTORY_VARIABLE, "")
-        found, token = cls.read(directory) if directory else PLAIN, os.environ.get(TOKEN_VARIABLE, "").strip()
+        found = cls.read(directory) if directory else PLAIN
+        token = os.environ.get(TOKEN_VARIABLE, "").strip()
         return replace(found, token=token) if token and not found.token else found
 
     def renewed(self) -> Credentials:
@@ -116,15 +129,28 @@ class Credentials:
             return self
         authorities, certificate, key, token = (_content(self.directory, name) for name in FILES)
         if not authorities or (self.certificate and not certificate):
-            raise _unusable(self.directory, f"{CERTIFICATE if authorities else AUTHORITIES} is missing; `kvctl cert` writes it")
+            raise _unusable(
+                self.directory,
+                f"{CERTIFICATE if authorities else AUTHORITIES} is missing; `kvctl cert` writes it",
+            )
         texts = _normalize(self.directory, authorities, certificate, key)
         found = *texts, token.decode("utf-8-sig", "replace").strip() or self.token
-        trust_domain = _content(self.directory, TRUST_DOMAIN).decode("utf-8-sig", "replace").strip() or self.trust_domain
-        is_same = (*found, trust_domain) == (self.authorities, self.certificate, self.key, self.token, self.trust_domain)
+        trust_domain = (
+            _content(self.directory, TRUST_DOMAIN).decode("utf-8-sig", "replace").strip() or self.trust_domain
+        )
+        is_same = (*found, trust_domain) == (
+            self.authorities,
+            self.certificate,
+            self.key,
+            self.token,
+            self.trust_domain,
+        )
         return self if is_same else Credentials(*found, self.directory, trust_domain)
 
 
-def _normalize(directory: Path | None, authorities: bytes, certificate: bytes, key: bytes) -> tuple[bytes, bytes, bytes]:
+def _normalize(
+    directory: Path | None, authorities: bytes, certificate: bytes, key: bytes
+) -> tuple[bytes, bytes, bytes]:
     """Reduce the texts to their PEM blocks. Without a `key`, the key may be in `certificate`. Raises `InvalidArgument`."""
     if not (authorities or certificate or key):
         return b"", b"", b""

@@ -22,7 +22,9 @@ def rank(count: int, percent: float) -> int:
     """Which of `count` values, from the least on, is their percentile: the first that `percent` of them do not exceed. So the
     99th percentile of 60 values is the 60th, as in Java's HdrHistogram and SQL's `percentile_disc`; all our percentiles are.
     """
-    just_below = math.nextafter(percent, 0.0)  # Else 99.9 % of 1,000 might be the 1,000th, by a rounding error.
+    just_below = math.nextafter(
+        percent, 0.0
+    )  # Else 99.9 % of 1,000 might be the 1,000th, by a rounding error.
     return max(1, math.ceil(just_below * count / 100))
 
 
@@ -82,8 +84,10 @@ class Histogram:
         """The same counts, on their own."""
         copied = Histogram()
         copied.counts = self.counts.copy()
-        copied.count, copied.sum_us = self.count, self.sum_us
-        copied.max_us, copied.min_us = self.max_us, self.min_us
+        copied.count = self.count
+        copied.sum_us = self.sum_us
+        copied.max_us = self.max_us
+        copied.min_us = self.min_us
         return copied
 
     @property
@@ -107,7 +111,9 @@ class Histogram:
 
     def cumulative(self, bounds_us: Iterable[int]) -> Iterator[int]:
         """How many are at most each of the growing bounds, by whole buckets: what a Prometheus histogram shows."""
-        buckets, seen, at = sorted(self.counts), 0, 0
+        buckets = sorted(self.counts)
+        seen = 0
+        at = 0
         for bound in bounds_us:
             while at < len(buckets) and lower_bound(buckets[at] + 1) - 1 <= bound:
                 seen += self.counts[buckets[at]]
@@ -131,7 +137,9 @@ class Histogram:
         """From another process. Raises ValueError when its lists have different lengths."""
         histogram = cls()
         histogram.counts = dict(zip(message.buckets, message.counts, strict=True))
-        histogram.count, histogram.sum_us, histogram.max_us = message.count, message.sum_us, message.max_us
+        histogram.count = message.count
+        histogram.sum_us = message.sum_us
+        histogram.max_us = message.max_us
         histogram.min_us = message.min_us if message.count else VALUE_US_MAX
         return histogram
 
@@ -183,4 +191,7 @@ SeriesKey = tuple[str, int, str]
 
 def series_from_pb(response: observability_pb2.LatencyResponse) -> Mapping[SeriesKey, Histogram]:
     """A node's answer by operation, consistency and stage."""
-    return {(one.operation, one.consistency, one.stage): Histogram.from_pb(one.histogram) for one in response.series}
+    return {
+        (one.operation, one.consistency, one.stage): Histogram.from_pb(one.histogram)
+        for one in response.series
+    }

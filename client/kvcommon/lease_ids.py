@@ -6,7 +6,8 @@ import time
 
 SHARD_BITS = 10
 """A lease's id ends with its shard."""
-OWNER_SHIFT, OWNER_MAX = 51, 4095
+OWNER_SHIFT = 51
+OWNER_MAX = 4095
 """It begins with the number of the user who was granted it, or 0."""
 
 

@@ -33,7 +33,9 @@ class JsonLinesExporter(SpanExporter):
     """
 
     def __init__(self, path: Path, size_bytes_max: int | None = None, kept: int = 0) -> None:
-        self._path, self._size_bytes_max, self._kept = path, size_bytes_max, kept
+        self._path = path
+        self._size_bytes_max = size_bytes_max
+        self._kept = kept
         self._file = path.open("ab", buffering=0)
         self._lock = threading.Lock()
         self._failing = self._is_over = False
@@ -104,7 +106,8 @@ def encode(spans: Sequence[ReadableSpan]) -> dict[str, Any]:
             {
                 "resource": {"attributes": _attributes(first.resource.attributes)},
                 "scopeSpans": [
-                    {"scope": _scope(group[0]), "spans": [_span(span) for span in group]} for group in scopes.values()
+                    {"scope": _scope(group[0]), "spans": [_span(span) for span in group]}
+                    for group in scopes.values()
                 ],
             }
             for first, scopes in resources.values()
@@ -114,7 +117,9 @@ def encode(spans: Sequence[ReadableSpan]) -> dict[str, Any]:
 
 def _scope(span: ReadableSpan) -> dict[str, Any]:
     scope = span.instrumentation_scope
-    return {} if scope is None else {"name": scope.name} | ({"version": scope.version} if scope.version else {})
+    return (
+        {} if scope is None else {"name": scope.name} | ({"version": scope.version} if scope.version else {})
+    )
 
 
 def _span(span: ReadableSpan) -> dict[str, Any]:
@@ -131,7 +136,11 @@ def _span(span: ReadableSpan) -> dict[str, Any]:
     }
     if span.events:
         encoded["events"] = [
-            {"timeUnixNano": str(event.timestamp), "name": event.name, "attributes": _attributes(event.attributes)}
+            {
+                "timeUnixNano": str(event.timestamp),
+                "name": event.name,
+                "attributes": _attributes(event.attributes),
+            }
             for event in span.events
         ]
     if span.links:
@@ -154,7 +163,11 @@ def _link(link: Link) -> dict[str, Any]:
 def _identity(context: SpanContext | None) -> dict[str, Any]:
     if context is None:  # a span that was never started; the SDK exports none
         return {"traceId": "", "spanId": "", "flags": 0}
-    encoded = {"traceId": f"{context.trace_id:032x}", "spanId": f"{context.span_id:016x}", "flags": int(context.trace_flags)}
+    encoded = {
+        "traceId": f"{context.trace_id:032x}",
+        "spanId": f"{context.span_id:016x}",
+        "flags": int(context.trace_flags),
+    }
     return encoded | ({"traceState": context.trace_state.to_header()} if context.trace_state else {})
 
 

@@ -44,12 +44,14 @@ _BY_MESSAGE = {
         "renew it with `kvctl cert renew`, and check this host's clock",
     ),
     r"CERTIFICATE_VERIFY_FAILED.*not yet valid": TlsProblem(
-        "the node's certificate, or that of its authority, is not yet valid", "check the clocks of this host and of the node"
+        "the node's certificate, or that of its authority, is not yet valid",
+        "check the clocks of this host and of the node",
     ),
     r"Hostname mismatch|Hostname Verification Check failed": _WRONG_NAME,
     r"unlisted intermediate authority": _OTHER_CLUSTER,
     r"key too weak": TlsProblem(
-        "the node's certificate, or that of its authority, has a key that is too small", "issue it with an ECDSA P-256 key"
+        "the node's certificate, or that of its authority, has a key that is too small",
+        "issue it with an ECDSA P-256 key",
     ),
     r"PUBLIC_KEY_DECODE_ERROR": TlsProblem(
         "grpcio does not support the key type of the node's certificate authority", "use transport=kvwire"
@@ -101,7 +103,9 @@ def _refine(problem: TlsProblem, credentials: Credentials) -> TlsProblem:
         )
         return wrong_domain if problem is _WRONG_NAME else problem
     anchors = describe_certificates(credentials.authorities)
-    is_narrowed = not set(anchors) <= set(cluster_authorities(describe_certificates(credentials.certificate), anchors))
+    is_narrowed = not set(anchors) <= set(
+        cluster_authorities(describe_certificates(credentials.certificate), anchors)
+    )
     return _OTHER_CLUSTER if problem is _UNTRUSTED and is_narrowed else problem
 
 
@@ -117,14 +121,19 @@ def _explain_rejection(message: str, credentials: Credentials, is_rejected: bool
     for index, certificate in enumerate(chain_with_root(credentials.certificate, credentials.authorities)):
         if problem := certificate.validity_problem():
             whose = f"an authority of {own}" if index else own
-            return TlsProblem(f"{whose} {problem}", "get a valid one, as with `kvctl cert renew`, and check this host's clock")
+            return TlsProblem(
+                f"{whose} {problem}",
+                "get a valid one, as with `kvctl cert renew`, and check this host's clock",
+            )
     if re.search(r"ALERT_(CERTIFICATE_EXPIRED|BAD_CERTIFICATE)\b", message):
         return TlsProblem(
             f"the node rejected {own}, probably as expired or not yet valid, although it is valid by this host's clock",
             f"compare the clocks of this host and of the node; {_SEE_LOG}",
         )
     if "ALERT_UNSUPPORTED_CERTIFICATE" in message:
-        return TlsProblem(f"the node rejected the key usage of {own}", "issue it with the extended key usage clientAuth")
+        return TlsProblem(
+            f"the node rejected the key usage of {own}", "issue it with the extended key usage clientAuth"
+        )
     trusted = {authority.subject for authority in describe_certificates(credentials.authorities)}
     is_foreign = not any(certificate.issuer in trusted for certificate in chain)
     if "ALERT_UNKNOWN_CA" in message or is_foreign:
@@ -137,5 +146,11 @@ def _explain_rejection(message: str, credentials: Credentials, is_rejected: bool
             f"the node closed the TLS connection, probably because {own} has a key of type {chain[0].key_type}",
             "a node with node.transport=grpcio does not support it; use an ECDSA P-256 key",
         )
-    what = f"the node rejected {own}" if is_rejected else f"the node closed the TLS connection, and may have rejected {own}"
-    return TlsProblem(what, f"check that the node's {AUTHORITIES} contains the authority that issued it; {_SEE_LOG}")
+    what = (
+        f"the node rejected {own}"
+        if is_rejected
+        else f"the node closed the TLS connection, and may have rejected {own}"
+    )
+    return TlsProblem(
+        what, f"check that the node's {AUTHORITIES} contains the authority that issued it; {_SEE_LOG}"
+    )

@@ -23,7 +23,9 @@ from kvcommon.x509 import describe_certificates
 
 TRANSPORTS = ("kvwire", "grpcio")
 TRANSPORT_DEFAULT = "kvwire"
-UNLISTED_ISSUER = "CERTIFICATE_VERIFY_FAILED: an unlisted intermediate authority has issued the node's certificate"
+UNLISTED_ISSUER = (
+    "CERTIFICATE_VERIFY_FAILED: an unlisted intermediate authority has issued the node's certificate"
+)
 
 STRAIGHT: tuple[tuple[str, Any], ...] = (
     # Never through a proxy: http_proxy and its kin, which grpcio obeys, name the way to the web, and nodes are on a private
@@ -38,7 +40,11 @@ STRAIGHT: tuple[tuple[str, Any], ...] = (
 
 
 def async_channel(
-    transport: str, target: str, options: Sequence[tuple[str, Any]] = (), credentials: Credentials = PLAIN, node: str = ""
+    transport: str,
+    target: str,
+    options: Sequence[tuple[str, Any]] = (),
+    credentials: Credentials = PLAIN,
+    node: str = "",
 ) -> grpc.aio.Channel:
     """A channel to "host:port"; it connects with its first call. `transport`: one of `TRANSPORTS`. With TLS the other side must
     show the certificate of `node`, or of any node. Tokens are `kvclient._auth_channel`'s affair."""
@@ -50,7 +56,10 @@ def async_channel(
 
 
 def blocking_channel(
-    target: str, options: Sequence[tuple[str, Any]] = (), credentials: Credentials = PLAIN, transport: str = TRANSPORT_DEFAULT
+    target: str,
+    options: Sequence[tuple[str, Any]] = (),
+    credentials: Credentials = PLAIN,
+    transport: str = TRANSPORT_DEFAULT,
 ) -> grpc.Channel:
     """Return a channel for threads to "host:port". The arguments are those of `async_channel`.
 
@@ -61,16 +70,28 @@ def blocking_channel(
     from kvwire.client.loop_thread import is_gevent_active
 
     if (eventlet := sys.modules.get("eventlet.patcher")) is not None and eventlet.is_monkey_patched("thread"):
-        raise InvalidArgument("client: eventlet has patched this process and is not supported; use gevent, threads or asyncio")
+        raise InvalidArgument(
+            "client: eventlet has patched this process and is not supported; use gevent, threads or asyncio"
+        )
     if transport == "grpcio" and is_gevent_active():
-        raise InvalidArgument("transport: grpcio would block all greenlets of this gevent process; use transport=kvwire")
+        raise InvalidArgument(
+            "transport: grpcio would block all greenlets of this gevent process; use transport=kvwire"
+        )
     if transport == "grpcio":
         return cast(grpc.Channel, _open(grpc, grpc, target, options, credentials, ""))
     return cast(grpc.Channel, kvwire.BlockingChannel(_open(kvwire, kvwire, target, options, credentials, "")))
 
 
-def _open(channels: Any, tls: Any, target: str, options: Sequence[tuple[str, Any]], credentials: Credentials, node: str) -> Any:
-    target, options = as_target(target), (*STRAIGHT, *options)
+def _open(
+    channels: Any,
+    tls: Any,
+    target: str,
+    options: Sequence[tuple[str, Any]],
+    credentials: Credentials,
+    node: str,
+) -> Any:
+    target = as_target(target)
+    options = (*STRAIGHT, *options)
     if not credentials.authorities:
         return channels.insecure_channel(target, options=options)
     name = ("grpc.ssl_target_name_override", node_dns_name(node, credentials.required_trust_domain))

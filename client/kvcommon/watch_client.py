@@ -57,8 +57,14 @@ class Sink(Protocol):
 class ShardWatch:
     """One watch in one shard."""
 
-    def __init__(self, request: kv_pb2.WatchRequest, shard: int, credit: int, sink: Sink, is_patient: bool) -> None:
-        self.request, self.shard, self.credit, self.sink, self.is_patient = request, shard, credit, sink, is_patient
+    def __init__(
+        self, request: kv_pb2.WatchRequest, shard: int, credit: int, sink: Sink, is_patient: bool
+    ) -> None:
+        self.request = request
+        self.shard = shard
+        self.credit = credit
+        self.sink = sink
+        self.is_patient = is_patient
         self.token = request.resume
         self.link: _Link | None = None
         self.number = 0
@@ -102,7 +108,10 @@ class WatchMultiplexer:
         rng: random.Random,
     ) -> None:
         """`nodes_of`: where a shard may be watched, the best first, and whether each is taken for a replica."""
-        self._connect, self._nodes_of, self._clock, self._rng = connect, nodes_of, clock, rng
+        self._connect = connect
+        self._nodes_of = nodes_of
+        self._clock = clock
+        self._rng = rng
         self._links: dict[str, _Link] = {}
         self._waiting: dict[ShardWatch, float] = {}
         """Those without a node, and when they ask for one."""
@@ -114,7 +123,9 @@ class WatchMultiplexer:
         """Whether `step` has nothing to do until the next `add`."""
         return not self._links and not self._waiting
 
-    def add(self, request: kv_pb2.WatchRequest, shard: int, credit: int, sink: Sink, *, is_patient: bool = True) -> ShardWatch:
+    def add(
+        self, request: kv_pb2.WatchRequest, shard: int, credit: int, sink: Sink, *, is_patient: bool = True
+    ) -> ShardWatch:
         """Begins a feed. A patient one tries for ever, another one each node once after each failure."""
         feed = ShardWatch(request, shard, credit, sink, is_patient)
         self._attach(feed)
@@ -133,7 +144,9 @@ class WatchMultiplexer:
         feed.unread -= cost
         feed.ungranted += cost
         if feed.link is not None and 2 * feed.ungranted >= feed.credit:
-            feed.link.stream.send(kv_pb2.WatchRequest(watch=feed.number, shard=feed.shard, grant=feed.ungranted))
+            feed.link.stream.send(
+                kv_pb2.WatchRequest(watch=feed.number, shard=feed.shard, grant=feed.ungranted)
+            )
             feed.ungranted = 0
 
     def staleness(self, feed: ShardWatch) -> float:
@@ -144,11 +157,14 @@ class WatchMultiplexer:
         """Gives silent streams up, and finds nodes for feeds that have none."""
         now = self._clock()
         # (While this process stood still the nodes were not silent.)
-        passed, self._stepped_at = min(now - self._stepped_at, 2 * STEP_S), now
+        passed = min(now - self._stepped_at, 2 * STEP_S)
+        self._stepped_at = now
         for link in list(self._links.values()):
             link.silent_s += passed
             if link.silent_s > SILENCE_S_MAX:
-                self._on_end(link, errors.Unavailable(f"it has said nothing for {SILENCE_S_MAX:.0f} s", node=link.node))
+                self._on_end(
+                    link, errors.Unavailable(f"it has said nothing for {SILENCE_S_MAX:.0f} s", node=link.node)
+                )
         for feed in [feed for feed, due in self._waiting.items() if due <= now and feed.unread < feed.credit]:
             if self._waiting.pop(feed, None) is not None:
                 self._attach(feed)
@@ -170,7 +186,9 @@ class WatchMultiplexer:
         if link is None:
             link = _Link(node)
             try:
-                link.stream = self._connect(node, partial(self._on_response, link), partial(self._on_end, link))
+                link.stream = self._connect(
+                    node, partial(self._on_response, link), partial(self._on_end, link)
+                )
             except KvError as error:
                 self._on_failed(feed, node, error)
                 return
@@ -178,29 +196,47 @@ class WatchMultiplexer:
         if not link.feeds:
             link.silent_s = 0.0
         link.last_number += 1
-        feed.link, feed.number, feed.ungranted = link, link.last_number, 0
+        feed.link = link
+        feed.number = link.last_number
+        feed.ungranted = 0
         link.feeds[feed.number] = feed
         request = kv_pb2.WatchRequest()
         request.CopyFrom(feed.request)
-        request.watch, request.shard, request.resume, request.resync = feed.number, feed.shard, feed.token, feed.wants_rows
-        request.credit, request.mark_ms, request.combine, request.direct = feed.credit - feed.unread, MARK_MS, True, nodes[node]
+        request.watch = feed.number
+        request.shard = feed.shard
+        request.resume = feed.token
+        request.resync = feed.wants_rows
+        request.credit = feed.credit - feed.unread
+        request.mark_ms = MARK_MS
+        request.combine = True
+        request.direct = nodes[node]
         link.stream.send(request)
 
     def _on_response(self, link: _Link, response: kv_pb2.WatchResponse) -> None:
         link.silent_s = 0.0
         if response.state == kv_pb2.WATCH_STATE_ENDED:
             if (ended := link.feeds.pop(response.watch, None)) is not None:
-                error = error_from(failure_of_operation(response.error), is_write=False, key=None, node=link.node)
+                error = error_from(
+                    failure_of_operation(response.error), is_write=False, key=None, node=link.node
+                )
                 self._on_failed(ended, link.node, error)
             return
         served = response.served
-        token, cost = served.session, response.cost
-        fresh_at = self._clock() - served.staleness_ms / 1000 if served.HasField("staleness_ms") else -math.inf
+        token = served.session
+        cost = response.cost
+        fresh_at = (
+            self._clock() - served.staleness_ms / 1000 if served.HasField("staleness_ms") else -math.inf
+        )
         for number in (response.watch, *response.also):
             if (feed := link.feeds.get(number)) is not None:
-                feed.token, feed.unread, feed.fresh_at = token, feed.unread + cost, max(feed.fresh_at, fresh_at)
+                feed.token = token
+                feed.unread = feed.unread + cost
+                feed.fresh_at = max(feed.fresh_at, fresh_at)
                 if feed.error is not None:
-                    feed.error, feed.failed, feed.rounds, feed.wants_rows = None, {}, 0, False
+                    feed.error = None
+                    feed.failed = {}
+                    feed.rounds = 0
+                    feed.wants_rows = False
                     feed.denial = None
                     feed.denied_since = math.inf
                 feed.sink.on_response(response)
@@ -208,7 +244,8 @@ class WatchMultiplexer:
     def _drop(self, link: _Link) -> list[ShardWatch]:
         del self._links[link.node]
         link.stream.cancel()
-        feeds, link.feeds = list(link.feeds.values()), {}
+        feeds = list(link.feeds.values())
+        link.feeds = {}
         for feed in feeds:
             feed.link = None
         return feeds
@@ -219,7 +256,9 @@ class WatchMultiplexer:
                 self._on_failed(feed, link.node, error)
 
     def _on_failed(self, feed: ShardWatch, node: str, error: KvError) -> None:
-        feed.link, feed.error, feed.failed[node] = None, error, error
+        feed.link = None
+        feed.error = error
+        feed.failed[node] = error
         if isinstance(error, errors.PermissionDenied):
             feed.denied_since = min(feed.denied_since, self._clock())
             is_final = self._clock() - feed.denied_since >= feed.denial_grace_s
@@ -232,8 +271,11 @@ class WatchMultiplexer:
         self.on_failure(node, error)
 
     def _on_all_failed(self, feed: ShardWatch) -> None:
-        failed, feed.failed = list(feed.failed.values()), {}
-        feed.denial = next((error for error in failed if isinstance(error, errors.PermissionDenied)), feed.denial)
+        failed = list(feed.failed.values())
+        feed.failed = {}
+        feed.denial = next(
+            (error for error in failed if isinstance(error, errors.PermissionDenied)), feed.denial
+        )
         compacted = next((error for error in failed if isinstance(error, errors.Compacted)), None)
         if compacted is not None and feed.request.resync and not feed.wants_rows:
             feed.wants_rows = True
@@ -242,7 +284,11 @@ class WatchMultiplexer:
             feed.sink.on_error(compacted)
         elif feed.is_patient:
             feed.rounds += 1
-            self._waiting[feed] = self._clock() + min(PAUSE_S_MAX, STEP_S * feed.rounds) * self._rng.uniform(0.5, 1.0)
+            self._waiting[feed] = self._clock() + min(PAUSE_S_MAX, STEP_S * feed.rounds) * self._rng.uniform(
+                0.5, 1.0
+            )
         else:
             why = failed[-1].message if failed else "it has no other"
-            feed.sink.on_error(errors.Unavailable(f"no replica of shard {feed.shard} serves the watch: {why}"))
+            feed.sink.on_error(
+                errors.Unavailable(f"no replica of shard {feed.shard} serves the watch: {why}")
+            )

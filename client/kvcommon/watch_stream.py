@@ -23,7 +23,9 @@ class AsyncWatchStream:
         stub: Any = kv_pb2_grpc.KVStub(channel)
         self._call = stub.Watch()
         self._requests: asyncio.Queue[kv_pb2.WatchRequest] = asyncio.Queue()
-        self._reader = asyncio.get_running_loop().create_task(self._read(channel, address, on_response, on_end))
+        self._reader = asyncio.get_running_loop().create_task(
+            self._read(channel, address, on_response, on_end)
+        )
 
     def send(self, request: kv_pb2.WatchRequest) -> None:
         """Behind those before it."""
@@ -63,7 +65,9 @@ class BlockingWatchStream:
         self._requests: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self._call: Any = kv_pb2_grpc.KVStub(channel).Watch(iter(self._requests.get, None))
         arguments = channel, address, on_response, on_end
-        self._reader = threading.Thread(target=self._read, args=arguments, name=f"kvclient watches at {address}", daemon=True)
+        self._reader = threading.Thread(
+            target=self._read, args=arguments, name=f"kvclient watches at {address}", daemon=True
+        )
         self._reader.start()
 
     def send(self, request: kv_pb2.WatchRequest) -> None:

@@ -119,7 +119,9 @@ def _describe(der: bytes) -> CertificateInfo:
         key_id=extensions.get(_SUBJECT_KEY_ID, b""),
         issuer_key_id=dict(_elements(extensions.get(_AUTHORITY_KEY_ID, b""))).get(_KEY_ID_TAG, b""),
         uris=tuple(
-            name.decode("latin-1") for tag, name in _elements(extensions.get(_ALTERNATIVE_NAMES, b"")) if tag == _URI_TAG
+            name.decode("latin-1")
+            for tag, name in _elements(extensions.get(_ALTERNATIVE_NAMES, b""))
+            if tag == _URI_TAG
         ),
         der=der,
     )
@@ -127,8 +129,14 @@ def _describe(der: bytes) -> CertificateInfo:
 
 def _extensions(der: bytes) -> dict[str, bytes]:
     """Return the contents of the extensions that this module reads, by their object identifiers."""
-    found = {parts[0].hex(): parts[-1] for parts in map(_contents, _contents(_contents(der)[0]))} if der else {}
-    return {oid: _contents(found[oid])[0] for oid in (_SUBJECT_KEY_ID, _ALTERNATIVE_NAMES, _AUTHORITY_KEY_ID) if oid in found}
+    found = (
+        {parts[0].hex(): parts[-1] for parts in map(_contents, _contents(_contents(der)[0]))} if der else {}
+    )
+    return {
+        oid: _contents(found[oid])[0]
+        for oid in (_SUBJECT_KEY_ID, _ALTERNATIVE_NAMES, _AUTHORITY_KEY_ID)
+        if oid in found
+    }
 
 
 def _time(tag: int, text: str) -> datetime:

@@ -14,7 +14,15 @@ import typer
 
 from kvctl.cli.errors import ExitCode
 from kvctl.cli.interrupts import interruptible
-from kvctl.cli.options import Context, CredentialsOption, DirOption, EndpointsOption, OutputOption, TimeoutOption, app
+from kvctl.cli.options import (
+    Context,
+    CredentialsOption,
+    DirOption,
+    EndpointsOption,
+    OutputOption,
+    TimeoutOption,
+    app,
+)
 from kvctl.cli.options import report as report_failure
 from kvctl.cli.output import Output
 from kvctl.cli.stdio import discard_output, prepare
@@ -65,7 +73,9 @@ def root(
     directory: DirOption = None,
     output: OutputOption = None,
     timeout: TimeoutOption = None,
-    version: Annotated[bool, typer.Option("--version", callback=show_version, is_eager=True, help="Show the version.")] = False,
+    version: Annotated[
+        bool, typer.Option("--version", callback=show_version, is_eager=True, help="Show the version.")
+    ] = False,
 ) -> None:
     """Read, write and look after a kvnode cluster."""
     context.obj = Context(endpoints, directory, output or Output.TABLE, timeout)
@@ -77,7 +87,9 @@ for file in COMMANDS:
 
 def main() -> None:
     """The program."""
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # gRPC's own remarks about connections are not for kvctl's users
+    os.environ.setdefault(
+        "GRPC_VERBOSITY", "NONE"
+    )  # gRPC's own remarks about connections are not for kvctl's users
     prepare()
     try:
         with interruptible():

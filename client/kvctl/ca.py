@@ -26,7 +26,15 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from kvcommon.cert_chain import expiries, trust_path
 from kvcommon.certificates import URI, Certificate, read_certificates
 from kvcommon.credential_expiry import DAY_S, Expiry
-from kvcommon.credentials import AUTHORITIES, CERTIFICATE, KEY, TRUST_DOMAIN, TRUST_DOMAIN_FORM, TRUST_DOMAIN_URI, node_dns_name
+from kvcommon.credentials import (
+    AUTHORITIES,
+    CERTIFICATE,
+    KEY,
+    TRUST_DOMAIN,
+    TRUST_DOMAIN_FORM,
+    TRUST_DOMAIN_URI,
+    node_dns_name,
+)
 from kvctl.atomic_write import atomic_write
 from kvctl.cli.errors import usage
 from kvctl.cli.files import sync
@@ -34,7 +42,8 @@ from kvctl.cli.interrupts import uninterrupted
 from kvwire.core.pem import private_key_pem
 
 OWN = "authority"
-AUTHORITY_DAYS, DAYS = 3650, 365
+AUTHORITY_DAYS = 3650
+DAYS = 365
 STAGGER_SHARE = 7 / 365
 """Each node's certificate lasts this share of the lifetime longer than the previous node's, so no majority ends at once."""
 BACKDATED_S = 3600
@@ -68,15 +77,25 @@ class Issuer:
         for one in self.chain:
             if not one.begins <= now < one.expires:
                 state = "is not yet valid" if now < one.begins else Expiry(one.expires).describe(now)
-                advice = "check this host's clock, or change to a valid authority: kvctl cert rotate CLUSTER trust"
-                raise usage(f"the authority {one.subject!r} in {self._path} {state}; nothing was issued", advice)
+                advice = (
+                    "check this host's clock, or change to a valid authority: kvctl cert rotate CLUSTER trust"
+                )
+                raise usage(
+                    f"the authority {one.subject!r} in {self._path} {state}; nothing was issued", advice
+                )
 
     def sign(self, draft: x509.CertificateBuilder) -> bytes:
         """Sign a certificate, and return it in PEM, followed by the intermediate authorities that a verifier may need."""
         key_id: Any = self._extensions.get(x509.SubjectKeyIdentifier)
         key_id = key_id or x509.SubjectKeyIdentifier.from_public_key(self.key.public_key())
-        draft = draft.add_extension(x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(key_id), critical=False)
-        digest = None if isinstance(self.key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey) else hashes.SHA256()
+        draft = draft.add_extension(
+            x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(key_id), critical=False
+        )
+        digest = (
+            None
+            if isinstance(self.key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey)
+            else hashes.SHA256()
+        )
         signed = draft.issuer_name(self.chain[0].parsed.subject).sign(self.key, digest)
         intermediates = [one.parsed for one in self.chain if not one.is_issued_by(one)]
         return b"".join(one.public_bytes(_PEM) for one in (signed, *intermediates))
@@ -89,15 +108,22 @@ class CertificateAuthority:
         self.directory = directory
         self.shortened: list[str] = []
         """The names whose certificates this object has issued for less time than requested, because the authority ends."""
-        self._current, self._next, self._former = (directory / OWN / f"{which}.pem" for which in ("current", "next", "former"))
+        self._current, self._next, self._former = (
+            directory / OWN / f"{which}.pem" for which in ("current", "next", "former")
+        )
         if not self._current.exists():
             raise usage(f"{directory} has no authority", "give the directory that kvctl cert new has written")
 
     @classmethod
-    def create(cls, directory: Path, issuer: Path | None = None, trust_domain: str = "") -> CertificateAuthority:
+    def create(
+        cls, directory: Path, issuer: Path | None = None, trust_domain: str = ""
+    ) -> CertificateAuthority:
         """Create the directory with the user admin. `issuer` is the file of an existing authority; by default one is made."""
         if directory.exists() and any(directory.iterdir()):
-            raise usage(f"{directory} exists; nothing was changed", f"for another node: kvctl cert node {directory} NODE")
+            raise usage(
+                f"{directory} exists; nothing was changed",
+                f"for another node: kvctl cert node {directory} NODE",
+            )
         text = _authority_text(issuer)
         _check_trust_domain(trust_domain)
         (directory / OWN).mkdir(0o700, parents=True)
@@ -121,10 +147,15 @@ class CertificateAuthority:
 
     def expiries(self) -> list[tuple[str, str, list[Expiry]]]:
         """Return the name, the kind and the expiries along the chain of each authority, node and user."""
-        chains = [trust_path(_read(path), ()) for path in (self._current, self._next, self._former) if path.exists()]
+        chains = [
+            trust_path(_read(path), ()) for path in (self._current, self._next, self._former) if path.exists()
+        ]
         found = [(OWN, OWN, expiries(chain)) for chain in chains]
         for name, one in self.issued.items():
-            known = [*_read(self.directory / name / CERTIFICATE), *(link for chain in chains for link in chain)]
+            known = [
+                *_read(self.directory / name / CERTIFICATE),
+                *(link for chain in chains for link in chain),
+            ]
             found.append((name, one.kind or OWN, expiries(trust_path(known, ()))))
         return found
 
@@ -154,13 +185,18 @@ class CertificateAuthority:
         if (before := self.issued.get(name)) is not None:
             if before.kind != kind:
                 raise usage(f"{name} is a {before.kind} already", "choose another name")
-            obsolete = [one for domain in before.trust_domains for one in alternative_names(kind, name, (), domain)]
+            obsolete = [
+                one for domain in before.trust_domains for one in alternative_names(kind, name, (), domain)
+            ]
             names += [one for one in before.names if not self.trust_domain or one not in obsolete]
         issuer = Issuer(self._current)
         issuer.check_valid()
         if expires > issuer.expires:
             self.shortened.append(name)
-        usages = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if kind == "node" else [])]
+        usages = [
+            ExtendedKeyUsageOID.CLIENT_AUTH,
+            *([ExtendedKeyUsageOID.SERVER_AUTH] if kind == "node" else []),
+        ]
         key = ec.generate_private_key(ec.SECP256R1())
         draft = _draft(name, key, begins, min(expires, issuer.expires), signs=False)
         draft = draft.add_extension(x509.SubjectAlternativeName(dict.fromkeys(names)), critical=False)
@@ -169,7 +205,11 @@ class CertificateAuthority:
         place.mkdir(0o700, exist_ok=True)
         # A new key does not work with the old certificate, so all files are on disk before the first one is replaced.
         with uninterrupted(), ExitStack() as stack:
-            for file_name, content in ((CERTIFICATE, certificate), (KEY, _key_text(key)), (AUTHORITIES, self._bundle())):
+            for file_name, content in (
+                (CERTIFICATE, certificate),
+                (KEY, _key_text(key)),
+                (AUTHORITIES, self._bundle()),
+            ):
                 file = stack.enter_context(atomic_write(place / file_name, 0o600))
                 file.write(content)
                 sync(file)
@@ -212,7 +252,10 @@ class CertificateAuthority:
     def retire(self) -> None:
         """Nobody trusts the authority before any more."""
         if self._next.exists() or not all(one.is_issued_by(self.trusted[0]) for one in self.issued.values()):
-            raise usage("certificates are still of the authority before", f"first: kvctl cert rotate {self.directory} sign")
+            raise usage(
+                "certificates are still of the authority before",
+                f"first: kvctl cert rotate {self.directory} sign",
+            )
         self._former.unlink(missing_ok=True)
         self._spread()
 
@@ -224,19 +267,28 @@ class CertificateAuthority:
             _write(path, self._bundle())
 
 
-def alternative_names(kind: str, name: str, hosts: Sequence[str], trust_domain: str = "") -> list[x509.GeneralName]:
+def alternative_names(
+    kind: str, name: str, hosts: Sequence[str], trust_domain: str = ""
+) -> list[x509.GeneralName]:
     """What a certificate says of its holder. Raises a usage `Failure`."""
     uri = f"kvnode:{kind}:{name}"
     if not URI.fullmatch(uri) or name == OWN or (kind, name) == ("node", "admin"):
         raise usage(f"{name!r} is no name for a {kind}", "take up to 63 letters, digits, '_', '.' or '-'")
     uris = [uri, TRUST_DOMAIN_URI + trust_domain] if trust_domain else [uri]
-    dns_names = [node_dns_name(node, domain) for domain in dict.fromkeys(("", trust_domain)) for node in (name, "")]
-    return [*map(x509.UniformResourceIdentifier, uris), *map(_host, (*dns_names, *hosts) if kind == "node" else ())]
+    dns_names = [
+        node_dns_name(node, domain) for domain in dict.fromkeys(("", trust_domain)) for node in (name, "")
+    ]
+    return [
+        *map(x509.UniformResourceIdentifier, uris),
+        *map(_host, (*dns_names, *hosts) if kind == "node" else ()),
+    ]
 
 
 def _check_trust_domain(trust_domain: str) -> None:
     if trust_domain and not TRUST_DOMAIN_FORM.fullmatch(trust_domain):
-        raise usage(f"{trust_domain!r} is not a valid trust domain", "use up to 63 lowercase letters, digits or '-'")
+        raise usage(
+            f"{trust_domain!r} is not a valid trust domain", "use up to 63 lowercase letters, digits or '-'"
+        )
 
 
 def _host(host: str) -> x509.GeneralName:
@@ -257,14 +309,29 @@ def _authority_text(path: Path | None) -> bytes:
     key = ec.generate_private_key(ec.SECP256R1())
     name = f"kvnode authority {x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest[:4].hex()}"
     now = time.time()
-    draft = _draft(name, key, now - BACKDATED_S, now + AUTHORITY_DAYS * DAY_S, signs=True).issuer_name(_subject(name))
-    draft = draft.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), critical=False)
+    draft = _draft(name, key, now - BACKDATED_S, now + AUTHORITY_DAYS * DAY_S, signs=True).issuer_name(
+        _subject(name)
+    )
+    draft = draft.add_extension(
+        x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key()), critical=False
+    )
     return draft.sign(key, hashes.SHA256()).public_bytes(_PEM) + _key_text(key)
 
 
-def _draft(name: str, key: ec.EllipticCurvePrivateKey, begins: float, expires: float, signs: bool) -> x509.CertificateBuilder:
-    unused = ("content_commitment", "key_encipherment", "data_encipherment", "key_agreement", "encipher_only", "decipher_only")
-    usage = x509.KeyUsage(digital_signature=True, key_cert_sign=signs, crl_sign=signs, **dict.fromkeys(unused, False))
+def _draft(
+    name: str, key: ec.EllipticCurvePrivateKey, begins: float, expires: float, signs: bool
+) -> x509.CertificateBuilder:
+    unused = (
+        "content_commitment",
+        "key_encipherment",
+        "data_encipherment",
+        "key_agreement",
+        "encipher_only",
+        "decipher_only",
+    )
+    usage = x509.KeyUsage(
+        digital_signature=True, key_cert_sign=signs, crl_sign=signs, **dict.fromkeys(unused, False)
+    )
     return (
         x509.CertificateBuilder()
         .subject_name(_subject(name))

@@ -25,7 +25,11 @@ def config_of(
 
     credentials = home / name if home else f"/etc/kvnode/{name}"
     data_dir = home / "data" / name if home else f"/var/lib/kvnode/{name}"
-    security = f"credentials = {_quoted(credentials)}" if has_tls else "open_to_everyone = true  # as the other nodes are"
+    security = (
+        f"credentials = {_quoted(credentials)}"
+        if has_tls
+        else "open_to_everyone = true  # as the other nodes are"
+    )
     if trust_domain:
         security += f"\ntrust_domain = {json.dumps(trust_domain)}"
     lines = [
@@ -48,4 +52,6 @@ def config_of(
 
 
 def _quoted(path: Path | str) -> str:
-    return json.dumps(str(path), ensure_ascii=False)  # TOML does not accept the surrogate pairs of JSON's escapes.
+    return json.dumps(
+        str(path), ensure_ascii=False
+    )  # TOML does not accept the surrogate pairs of JSON's escapes.

@@ -31,7 +31,8 @@ _PAIRS = re.compile(r"\w+=[\w.:-]+(,\w+=[\w.:-]+)*")
 
 def split(words: Iterable[str]) -> tuple[list[str], list[Path]]:
     """Trace ids, and files or directories. Raises a usage failure for what is neither."""
-    ids, paths = [], []
+    ids = []
+    paths = []
     for word in words:
         path = Path(word)
         if path.exists() or "/" in word or "." in word:
@@ -39,7 +40,10 @@ def split(words: Iterable[str]) -> tuple[list[str], list[Path]]:
         elif _ID.fullmatch(word):
             ids.append(word)
         else:
-            raise usage(f"{word!r} is neither a trace id nor a file", "trace ids are hexadecimal; their beginning is enough")
+            raise usage(
+                f"{word!r} is neither a trace id nor a file",
+                "trace ids are hexadecimal; their beginning is enough",
+            )
     return ids, paths
 
 
@@ -124,7 +128,9 @@ class Kept(StrEnum):
 
 FilesArgument = Annotated[
     list[str] | None,
-    typer.Argument(metavar="[FILE]...", help="Files of traces, or directories with such. Default: the cluster's nodes."),
+    typer.Argument(
+        metavar="[FILE]...", help="Files of traces, or directories with such. Default: the cluster's nodes."
+    ),
 ]
 
 
@@ -159,5 +165,7 @@ def _add_live(call: Context, store: TraceStore, reading: Reading) -> None:
         with call.admin() as admin:
             store.add(read_live(admin, reading))
     except CliError as failure:
-        failure.hint = f"{failure.hint}; or name files of traces, or a playground's directory".removeprefix("; ")
+        failure.hint = f"{failure.hint}; or name files of traces, or a playground's directory".removeprefix(
+            "; "
+        )
         raise

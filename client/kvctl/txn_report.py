@@ -55,7 +55,9 @@ def anchor_of(sightings: Iterable[ReplicaTxnStatus]) -> int | None:
     return next((sighting.info.anchor for sighting in sightings if sighting.info.participants), None)
 
 
-def one_per_shard(sightings: Iterable[ReplicaTxnStatus], leaders: Mapping[int, str]) -> list[ReplicaTxnStatus]:
+def one_per_shard(
+    sightings: Iterable[ReplicaTxnStatus], leaders: Mapping[int, str]
+) -> list[ReplicaTxnStatus]:
     """Of each transaction and shard the leader's word: followers may be behind. `leaders` has those that answered; of a shard
     whose leader did not, the replica's that knows most.
     """
@@ -79,7 +81,8 @@ def in_order(sightings: Iterable[ReplicaTxnStatus]) -> list[ReplicaTxnStatus]:
 
     def place(sighting: ReplicaTxnStatus) -> tuple[object, ...]:
         info = sighting.info
-        ended, start = info.transaction_id not in under_way, started(info.transaction_id)
+        ended = info.transaction_id not in under_way
+        start = started(info.transaction_id)
         age = (ended, -start if ended else start, info.transaction_id)
         return (*age, info.shard != info.anchor, info.shard, not info.leader, sighting.node)
 
@@ -95,19 +98,22 @@ def standing(sightings: Sequence[ReplicaTxnStatus], leaders: Mapping[int, str]) 
     if states & {pb.TRANSACTION_STATE_COMMITTING, pb.TRANSACTION_STATE_COMMITTED}:
         done = {shard for shard, info in infos.items() if info.state == pb.TRANSACTION_STATE_COMMITTED}
         waits_for = sorted(holding.union(*(info.unresolved for info in infos.values())) - done)
-        decision, sentence = "committed", "It is committed; no shard that answers has anything left to do."
+        decision = "committed"
+        sentence = "It is committed; no shard that answers has anything left to do."
         if waits_for:
             sentence = f"It is committed. It waits for {shards_text(waits_for)} to apply its writes and give the locks back."
     elif pb.TRANSACTION_STATE_ABORTED in states:
         waits_for = sorted(holding)
-        decision, sentence = "aborted", "It is aborted; no shard that answers holds a lock of it."
+        decision = "aborted"
+        sentence = "It is aborted; no shard that answers holds a lock of it."
         if waits_for:
             sentence = f"It is aborted. It waits for {shards_text(waits_for)} to give the locks back."
     else:
         anchor = anchor_of(sightings) or 0
         shards = {anchor}.union(infos, *(info.participants for info in infos.values()))
         missing = sorted(shards - set(infos))
-        decision, waits_for = "", missing or [anchor]
+        decision = ""
+        waits_for = missing or [anchor]
         sentence = f"All its shards have voted yes. It waits for shard {anchor}, its anchor, to decide."
         if missing:
             votes = f"vote{'s' * (len(missing) > 1)} of {shards_text(missing)}"

@@ -25,11 +25,18 @@ class AccessService(access_pb2_grpc.AccessServicer):
     async def WhoAmI(self, request: access_pb2.WhoAmIRequest, context: Any) -> access_pb2.WhoAmIResponse:
         """The caller."""
         caller = CALLER.get()
-        rights, expires_ms = caller.rights, int(caller.expires * 1000) if caller.expires < math.inf else 0
-        may = access_pb2.AccessRole(read=rights.read, write=rights.write, operate=rights.operate, admin=rights.admin)
-        return access_pb2.WhoAmIResponse(caller=str(caller), credential=caller.credential, expires_ms=expires_ms, may=may)
+        rights = caller.rights
+        expires_ms = int(caller.expires * 1000) if caller.expires < math.inf else 0
+        may = access_pb2.AccessRole(
+            read=rights.read, write=rights.write, operate=rights.operate, admin=rights.admin
+        )
+        return access_pb2.WhoAmIResponse(
+            caller=str(caller), credential=caller.credential, expires_ms=expires_ms, may=may
+        )
 
-    async def ListAccess(self, request: access_pb2.ListAccessRequest, context: Any) -> access_pb2.ListAccessResponse:
+    async def ListAccess(
+        self, request: access_pb2.ListAccessRequest, context: Any
+    ) -> access_pb2.ListAccessResponse:
         """The rules."""
         rules = access_pb2.AccessRules(roles=[ADMIN_ROLE], users=[ADMIN_USER])
         rules.MergeFrom(self._node.map.access)
@@ -37,7 +44,9 @@ class AccessService(access_pb2_grpc.AccessServicer):
             token.ClearField("sha256")
         return access_pb2.ListAccessResponse(rules=rules)
 
-    async def ChangeAccess(self, request: access_pb2.ChangeAccessRequest, context: Any) -> access_pb2.ChangeAccessResponse:
+    async def ChangeAccess(
+        self, request: access_pb2.ChangeAccessRequest, context: Any
+    ) -> access_pb2.ChangeAccessResponse:
         """Has the leader of shard 0 change them."""
         return await answer(context, self._change(request))
 

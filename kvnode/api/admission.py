@@ -78,7 +78,9 @@ class AdmissionController:
 
     def begin_wait(self, user: str) -> None:
         """Count a parked operation. Raises `Overloaded`."""
-        limits.admit(self._waiting + 1, limits.PARKED_MAX, "operations wait for sessions or locks", node=self._me)
+        limits.admit(
+            self._waiting + 1, limits.PARKED_MAX, "operations wait for sessions or locks", node=self._me
+        )
         if user:
             count = self._waiting_by_user.get(user, 0)
             if count >= self._waiting_per_user_max():
@@ -116,7 +118,8 @@ class AdmissionController:
             if self._window_ends:
                 self._rates.append(int(self._done / (now - self._window_ends + WINDOW)))
                 self._limit = max(UNDER_WAY_MIN, int(sum(self._rates) / len(self._rates) * WAIT_S_MAX))
-            self._window_ends, self._done = now + WINDOW, 0
+            self._window_ends = now + WINDOW
+            self._done = 0
         active = self.under_way - self.parked + waiting
         if active < (self._limit // 2 if is_flood else self._limit):
             return False

@@ -26,13 +26,19 @@ CALLS_END_WITHIN: Seconds = 0.5
 class BootstrapServer(grpc.GenericRpcHandler):
     """A server on the node's own address, until the node has something to serve."""
 
-    def __init__(self, port: Listener, introduce: Callable[[Any], Awaitable[Any]], why: Callable[[], str]) -> None:
+    def __init__(
+        self, port: Listener, introduce: Callable[[Any], Awaitable[Any]], why: Callable[[], str]
+    ) -> None:
         """`introduce` answers other nodes; `why` says why this one does not serve."""
-        self.port, self._introduce, self._why = port, introduce, why
+        self.port = port
+        self._introduce = introduce
+        self._why = why
         self._health = HealthService()
         self._health.set({"": False, KV_SERVICE: False, LEADER_SERVICE: False})
         health_pb2_grpc.add_HealthServicer_to_server(self._health, port.services)
-        port.services.add_registered_method_handlers(INTRODUCE.service, {INTRODUCE.name: INTRODUCE.handler(self._answer)})
+        port.services.add_registered_method_handlers(
+            INTRODUCE.service, {INTRODUCE.name: INTRODUCE.handler(self._answer)}
+        )
         port.server.add_generic_rpc_handlers((self,))
 
     async def stop(self) -> None:
@@ -40,7 +46,9 @@ class BootstrapServer(grpc.GenericRpcHandler):
         self._health.end()
         await self.port.server.stop(CALLS_END_WITHIN)
 
-    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
+    def service(
+        self, handler_call_details: grpc.HandlerCallDetails
+    ) -> grpc.RpcMethodHandler[Any, Any] | None:
         """Who answers all other calls."""
         return grpc.unary_unary_rpc_method_handler(self._refuse)
 
@@ -52,11 +60,16 @@ class BootstrapServer(grpc.GenericRpcHandler):
 
     async def _refuse(self, request: bytes, context: Any) -> bytes:
         try:
-            self.port.guard.identify(context.auth_context(), context.invocation_metadata() or (), context.peer())
+            self.port.guard.identify(
+                context.auth_context(), context.invocation_metadata() or (), context.peer()
+            )
             why = self._why()
         except KvnodeError:  # (It knows no users yet.)
             why = "it waits to become a member"
         await abort(
-            context, NotAMember(f"this node serves nothing yet: {why}") if why else Unavailable("this node is starting")
+            context,
+            NotAMember(f"this node serves nothing yet: {why}")
+            if why
+            else Unavailable("this node is starting"),
         )
         return b""

@@ -48,7 +48,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         """Where a key lives."""
         return await self._serve(self.locate, request, context)
 
-    async def Topology(self, request: cluster_pb2.TopologyRequest, context: Any) -> cluster_pb2.TopologyResponse:
+    async def Topology(
+        self, request: cluster_pb2.TopologyRequest, context: Any
+    ) -> cluster_pb2.TopologyResponse:
         """The shard map."""
         return await self._serve(self.topology, request, context)
 
@@ -66,7 +68,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         """Hands a shard over."""
         return await self._serve(self.transfer_leadership, request, context)
 
-    async def Superseded(self, request: cluster_pb2.SupersededRequest, context: Any) -> cluster_pb2.SupersededResponse:
+    async def Superseded(
+        self, request: cluster_pb2.SupersededRequest, context: Any
+    ) -> cluster_pb2.SupersededResponse:
         """Eventual writes without effect."""
         return await self._serve(self.superseded, request, context)
 
@@ -74,7 +78,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         """The failure detector's record."""
         return await self._serve(self.events, request, context)
 
-    async def Transactions(self, request: cluster_pb2.TransactionsRequest, context: Any) -> cluster_pb2.TransactionsResponse:
+    async def Transactions(
+        self, request: cluster_pb2.TransactionsRequest, context: Any
+    ) -> cluster_pb2.TransactionsResponse:
         """Transactions that this node's replicas know."""
         return await self._serve(self._transactions.list, request, context)
 
@@ -84,23 +90,33 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         """Ends a transaction as its anchor says."""
         return await self._serve(self._transactions.resolve, request, context)
 
-    async def Stats(self, request: observability_pb2.StatsRequest, context: Any) -> observability_pb2.StatsResponse:
+    async def Stats(
+        self, request: observability_pb2.StatsRequest, context: Any
+    ) -> observability_pb2.StatsResponse:
         """This node's metrics."""
         return await self._serve(self._observation.stats, request, context)
 
-    async def Latency(self, request: observability_pb2.LatencyRequest, context: Any) -> observability_pb2.LatencyResponse:
+    async def Latency(
+        self, request: observability_pb2.LatencyRequest, context: Any
+    ) -> observability_pb2.LatencyResponse:
         """How long requests took here."""
         return await self._serve(self._observation.latency, request, context)
 
-    async def Availability(self, request: cluster_pb2.AvailabilityRequest, context: Any) -> cluster_pb2.AvailabilityResponse:
+    async def Availability(
+        self, request: cluster_pb2.AvailabilityRequest, context: Any
+    ) -> cluster_pb2.AvailabilityResponse:
         """What availability is computed from."""
         return await self._serve(self._observation.availability, request, context)
 
-    async def Traces(self, request: observability_pb2.TracesRequest, context: Any) -> observability_pb2.TracesResponse:
+    async def Traces(
+        self, request: observability_pb2.TracesRequest, context: Any
+    ) -> observability_pb2.TracesResponse:
         """Traces that were kept lately."""
         return await self._serve(self._observation.traces, request, context)
 
-    async def ChangeMembers(self, request: cluster_pb2.ChangeMembersRequest, context: Any) -> cluster_pb2.ChangeMembersResponse:
+    async def ChangeMembers(
+        self, request: cluster_pb2.ChangeMembersRequest, context: Any
+    ) -> cluster_pb2.ChangeMembersResponse:
         """Takes a node in, replaces one, or lets one go."""
         return await self._serve(self._members_admin.change, request, context)
 
@@ -117,10 +133,15 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         return cluster_pb2.CompactResponse(incarnation=self._node.me.incarnation)
 
     async def _serve(
-        self, operation: Callable[[Request], Awaitable[Response]], request: Request, context: grpc.aio.ServicerContext[Any, Any]
+        self,
+        operation: Callable[[Request], Awaitable[Response]],
+        request: Request,
+        context: grpc.aio.ServicerContext[Any, Any],
     ) -> Response:
         calls, headers = self._node.calls, headers_of(context.invocation_metadata())  # type: ignore[arg-type]
-        timeline = calls.arrive("cluster." + type(request).__name__.removesuffix("Request"), 0, headers, context)
+        timeline = calls.arrive(
+            "cluster." + type(request).__name__.removesuffix("Request"), 0, headers, context
+        )
         try:
             response = await operation(request)
         except KvnodeError as error:
@@ -166,7 +187,10 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         for shard, replicas in enumerate(shard_map.replicas):
             replica = self._node.replicas.get(shard)
             response.shards.add(
-                shard=shard, leader=self._leader_of(shard), term=replica.raft.term if replica else 0, replicas=replicas
+                shard=shard,
+                leader=self._leader_of(shard),
+                term=replica.raft.term if replica else 0,
+                replicas=replicas,
             )
         return response
 
@@ -247,7 +271,8 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         )
 
     def _shard_status(self, replica: Replica) -> cluster_pb2.ShardStatus:
-        raft, machine = replica.raft, replica.machine
+        raft = replica.raft
+        machine = replica.machine
         return cluster_pb2.ShardStatus(
             shard=replica.shard,
             role=ROLES[raft.role],
@@ -272,11 +297,15 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         node = self._node
         replica = node.replicas.get(request.shard)
         if request.shard >= node.shard_map.shards:
-            raise InvalidRequest("shard", f"there is no shard {request.shard}, the cluster has {node.shard_map.shards}")
+            raise InvalidRequest(
+                "shard", f"there is no shard {request.shard}, the cluster has {node.shard_map.shards}"
+            )
         if replica is None or not replica.is_leader:
             known = node.router.leader_of(request.shard)
             if not known:
-                raise NoLeader(f"shard {request.shard} has no leader that {node.me.node} knows of", shard=request.shard)
+                raise NoLeader(
+                    f"shard {request.shard} has no leader that {node.me.node} knows of", shard=request.shard
+                )
             address = node.shard_map.address(known)
             message = f"shard {request.shard}: {node.me.node} does not lead it; ask {known} at {address}"
             raise NotLeader(message, shard=request.shard, leader=address)
@@ -286,7 +315,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         to = request.to or leader.most_advanced_follower(replica.raft, healthy) or ""
         now = node.loop.time()
         reachability = node.membership.detector.reachability
-        if to in reachability.links and (reachability.cannot_call(to, now) or reachability.links[to].avoids_leading):
+        if to in reachability.links and (
+            reachability.cannot_call(to, now) or reachability.links[to].avoids_leading
+        ):
             raise InvalidRequest(
                 "to",
                 f"shard {request.shard} is not handed to {to}, which cannot be called at {node.addresses.of(to)}: kvctl health",
@@ -303,7 +334,8 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
             await wait_for_change(node.loop.create_future(), until, [replica.waits], ShardWaiters.for_leader)
             if replica.is_leader and replica.raft.transfer is None:
                 raise NoLeader(
-                    f"shard {request.shard}: {to} did not take over; {node.me.node} leads still", shard=request.shard
+                    f"shard {request.shard}: {to} did not take over; {node.me.node} leads still",
+                    shard=request.shard,
                 )
         return cluster_pb2.TransferLeadershipResponse(leader=replica.raft.leader, term=replica.raft.term)
 
@@ -311,7 +343,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         """Eventual writes without effect, of the shards that this node holds."""
         node = self._node
         if request.HasField("shard") and request.shard >= node.shard_map.shards:
-            raise InvalidRequest("shard", f"there is no shard {request.shard}, the cluster has {node.shard_map.shards}")
+            raise InvalidRequest(
+                "shard", f"there is no shard {request.shard}, the cluster has {node.shard_map.shards}"
+            )
         wanted = [request.shard] if request.HasField("shard") else list(node.replicas)
         response = cluster_pb2.SupersededResponse()
         for replica in (node.replicas[shard] for shard in wanted if shard in node.replicas):
@@ -334,9 +368,13 @@ class ClusterService(cluster_pb2_grpc.ClusterServicer):
         """The failure detector's record, the latest first."""
         members = self._node.shard_map.members
         if request.node and request.node not in members:
-            raise InvalidRequest("node", f"{request.node[:64]!r} is not a member; the members are {', '.join(members)}")
+            raise InvalidRequest(
+                "node", f"{request.node[:64]!r} is not a member; the members are {', '.join(members)}"
+            )
         events = [
-            event for event in reversed(self._node.membership.history.events) if not request.node or event.node == request.node
+            event
+            for event in reversed(self._node.membership.history.events)
+            if not request.node or event.node == request.node
         ]
         return cluster_pb2.EventsResponse(events=events[: request.limit or 100])
 

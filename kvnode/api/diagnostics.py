@@ -19,10 +19,14 @@ class DiagnosticsHandlers:
     def __init__(self, node: Node) -> None:
         self._node = node
 
-    async def availability(self, request: cluster_pb2.AvailabilityRequest) -> cluster_pb2.AvailabilityResponse:
+    async def availability(
+        self, request: cluster_pb2.AvailabilityRequest
+    ) -> cluster_pb2.AvailabilityResponse:
         """Failures, leaderships, outcomes."""
         node = self._node
-        at_ms, now, history = node.ports.wall_ms(), node.loop.time(), node.membership.history
+        at_ms = node.ports.wall_ms()
+        now = node.loop.time()
+        history = node.membership.history
         response = cluster_pb2.AvailabilityResponse(
             node=node.me.node,
             at_ms=at_ms,
@@ -35,7 +39,9 @@ class DiagnosticsHandlers:
         for shard, replica in node.replicas.items():
             if waits := leader_history.without_leader(replica.raft):
                 previous, since = waits
-                response.without_leader.add(shard=shard, since_ms=int((now - since) * 1000), previous=previous)
+                response.without_leader.add(
+                    shard=shard, since_ms=int((now - since) * 1000), previous=previous
+                )
         return response
 
     def _started_ms(self, at_ms: int) -> int:
@@ -59,12 +65,16 @@ class DiagnosticsHandlers:
 
     async def stats(self, request: observability_pb2.StatsRequest) -> observability_pb2.StatsResponse:
         """The metrics."""
-        return observability_pb2.StatsResponse(node=self._node.me.node, metrics=await self._node.metrics.text())
+        return observability_pb2.StatsResponse(
+            node=self._node.me.node, metrics=await self._node.metrics.text()
+        )
 
     async def traces(self, request: observability_pb2.TracesRequest) -> observability_pb2.TracesResponse:
         """The latest traces."""
         if request.trace_id and not re.fullmatch(r"[0-9a-f]{32}", request.trace_id):
-            raise InvalidRequest("trace_id", f"{request.trace_id[:64]!r} is not a trace id; expected 32 lower-case hex digits")
+            raise InvalidRequest(
+                "trace_id", f"{request.trace_id[:64]!r} is not a trace id; expected 32 lower-case hex digits"
+            )
         observer = self._node.observer
         observer.recorder.flush()
         trace_id = int(request.trace_id, 16) if request.trace_id else 0

@@ -54,12 +54,18 @@ class FastPath:
     """Of one node. `put` and `get` are `kvwire` prompts."""
 
     def __init__(self, service: KvService) -> None:
-        self._service, self._router, self._calls = service, service.router, service.calls
+        self._service = service
+        self._router = service.router
+        self._calls = service.calls
         self._overload = service.overload
         self.local = self._router.local
-        self._driver, self.times = self.local.driver, self.local.driver.times
-        self._map, self._replicas, self._lock_lines = self._router.map, self.local.replicas, self.local.locks.lines
-        self._intake, self.responses = self.local.intake, self.local.responses
+        self._driver = self.local.driver
+        self.times = self.local.driver.times
+        self._map = self._router.map
+        self._replicas = self.local.replicas
+        self._lock_lines = self.local.locks.lines
+        self._intake = self.local.intake
+        self.responses = self.local.responses
         self._waiting: dict[_Request, None] = {}
         self._is_looking = False
         self._queue: deque[tuple[str, Responder, bytes]] = deque()
@@ -88,7 +94,9 @@ class FastPath:
         if self._overload.refuses(now, len(self._queue), user=user):
             error = self._overload.error
             call.finish(error.code, error.message, self._overload.trailers)
-            if self._calls.is_plain(call.head.metadata):  # (A peer forwards for all its callers on one connection.)
+            if self._calls.is_plain(
+                call.head.metadata
+            ):  # (A peer forwards for all its callers on one connection.)
                 call.shed_alike(self._overload.trailers, partial(self._sheds, name))
             self._calls.refuse(name, error)
             return True
@@ -136,7 +144,8 @@ class FastPath:
             return True
 
     def _put(self, message: bytes, caller: Responder) -> bool:
-        request, full = kv.decode_put(message), None
+        request = kv.decode_put(message)
+        full = None
         if request is None:
             full = kv_pb2.PutRequest.FromString(message)
             validation_kv.check_put(full)
@@ -150,14 +159,20 @@ class FastPath:
         if request.consistency == EVENTUAL:
             write = _EventualPut(self, caller, request, replica, self._timeline("put", EVENTUAL, caller))
             ttl = NO_TTL if full is None else Ttl(full.ttl_ms, full.keep_ttl)
-            self._intake.start_eventual(replica, request.key, request.value, 1, request.session, write, write.timeline, ttl)
+            self._intake.start_eventual(
+                replica, request.key, request.value, 1, request.session, write, write.timeline, ttl
+            )
             self._wait(write)
             return True
         may_be_locked = bool(replica.machine.transactions.locks) or replica.shard in self._lock_lines
         if not replica.takes_proposals:
             return False
         if may_be_locked:
-            key = request.key + replica.machine.sequence_suffix if full is not None and full.sequential else request.key
+            key = (
+                request.key + replica.machine.sequence_suffix
+                if full is not None and full.sequential
+                else request.key
+            )
             if not self.local.locks.are_free(replica, Locks(writes=(key,))):
                 return False
         put = _Put(self, caller, request, replica, self._timeline("put", STRONG, caller))
@@ -165,12 +180,15 @@ class FastPath:
             put.index = self._intake.start_plain(replica, request, put, put.timeline)
         else:
             put.is_sequential = full.sequential
-            put.index = self._intake.start(replica, self._router.command(full, request.value), put, put.timeline)
+            put.index = self._intake.start(
+                replica, self._router.command(full, request.value), put, put.timeline
+            )
         self._wait(put)
         return True
 
     def _get(self, message: bytes, caller: Responder) -> bool:
-        request, turn = kv.decode_get(message), None
+        request = kv.decode_get(message)
+        turn = None
         if request is None:
             full = kv_pb2.GetRequest.FromString(message)
             validation_kv.check_get(full)
@@ -214,7 +232,9 @@ class FastPath:
         for number, operation in enumerate(request.operations):
             part = BatchItemResponder(batch, operation, number)
             try:
-                if (part.put is not None and self._put(part.put, part)) or (part.get is not None and self._get(part.get, part)):
+                if (part.put is not None and self._put(part.put, part)) or (
+                    part.get is not None and self._get(part.get, part)
+                ):
                     continue
             except KvnodeError:
                 pass  # The ordinary way says what is wrong.
@@ -223,7 +243,9 @@ class FastPath:
 
     def _timeline(self, operation: str, consistency: int, caller: Responder) -> Timeline:
         if isinstance(caller, BatchItemResponder):
-            return self._calls.part(operation, consistency, caller.batch.timeline, caller.operation.traceparent, caller.number)
+            return self._calls.part(
+                operation, consistency, caller.batch.timeline, caller.operation.traceparent, caller.number
+            )
         return self._since(caller, self._calls.begin(operation, consistency, caller.call))
 
     @staticmethod
@@ -255,7 +277,8 @@ class FastPath:
 
     def _look_for_late(self) -> None:
         now = self._driver.time()
-        late, pause = [], LATE_LOOK_INTERVAL
+        late = []
+        pause = LATE_LOOK_INTERVAL
         for request in self._waiting:
             if request.caller.until <= now or request.caller.call.is_over:
                 late.append(request)
@@ -277,7 +300,8 @@ class FastPath:
     def end(self, request: _Request, response: bytes, error: KvnodeError | None) -> None:
         """Answers a request."""
         self.leave(request)
-        caller, timeline = request.caller, request.timeline
+        caller = request.caller
+        timeline = request.timeline
         if caller.call.is_over:  # Nobody waits any more.
             self._calls.end(timeline, self._service.cause(asyncio.CancelledError(), caller.until))
             return
@@ -305,9 +329,17 @@ class _Request:
     """A request under way, as a token (`runtime.waiters.Token`)."""
 
     def __init__(
-        self, way: FastPath, caller: Responder, request: kv.SimpleRequest, replica: Replica, timeline: Timeline
+        self,
+        way: FastPath,
+        caller: Responder,
+        request: kv.SimpleRequest,
+        replica: Replica,
+        timeline: Timeline,
     ) -> None:
-        self.way, self.caller, self.request, self.replica = way, caller, request, replica
+        self.way = way
+        self.caller = caller
+        self.request = request
+        self.replica = replica
         self.timeline = timeline
         self.is_answered = False
 
@@ -371,7 +403,9 @@ class _EventualPut(_Request):
 class _Get(_Request):
     def _response(self, outcome: Any) -> bytes | None:
         """Everything that the read may have to see is applied, up to this index."""
-        if self.replica.machine.transactions.locks and self.way.local.locks.blocks(self.replica, self.request.key, outcome):
+        if self.replica.machine.transactions.locks and self.way.local.locks.blocks(
+            self.replica, self.request.key, outcome
+        ):
             return None
         self.timeline.enter(REPLY)
         return self.way.responses.shown(self.replica, self.request.session, self.request.key, STRONG)

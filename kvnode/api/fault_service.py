@@ -16,7 +16,9 @@ class FaultService(fault_pb2_grpc.FaultServicer):
     def __init__(self, injector: Injector) -> None:
         self._injector = injector
 
-    async def InjectFault(self, request: fault_pb2.InjectFaultRequest, context: Any) -> fault_pb2.InjectFaultResponse:
+    async def InjectFault(
+        self, request: fault_pb2.InjectFaultRequest, context: Any
+    ) -> fault_pb2.InjectFaultResponse:
         """Begins a fault."""
         try:
             return fault_pb2.InjectFaultResponse(fault=self._injector.inject(request.fault))
@@ -24,7 +26,9 @@ class FaultService(fault_pb2_grpc.FaultServicer):
             await abort(context, error)
             raise
 
-    async def ListFaults(self, request: fault_pb2.ListFaultsRequest, context: Any) -> fault_pb2.ListFaultsResponse:
+    async def ListFaults(
+        self, request: fault_pb2.ListFaultsRequest, context: Any
+    ) -> fault_pb2.ListFaultsResponse:
         """What is injected now."""
         return fault_pb2.ListFaultsResponse(faults=self._injector.lasting())
 

@@ -70,8 +70,11 @@ class KvService(kv_pb2_grpc.KVServicer):
         calls: RpcInstrumentation,
         overload: AdmissionController,
     ) -> None:
-        self.router, self._transactions, self.calls = router, transactions, calls
-        self._leases, self._watches = leases, watches
+        self.router = router
+        self._transactions = transactions
+        self.calls = calls
+        self._leases = leases
+        self._watches = watches
         self._loop = router.local.driver.loop
         self.overload = overload
 
@@ -120,7 +123,9 @@ class KvService(kv_pb2_grpc.KVServicer):
         """Renews leases."""
         return await self._serve("renew", STRONG, partial(self._renew_for, context.peer()), request, context)
 
-    async def _renew_for(self, peer: str, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
+    async def _renew_for(
+        self, peer: str, request: kv_pb2.RenewRequest, context: RequestContext
+    ) -> kv_pb2.RenewResponse:
         """Serve a renewal within its caller's own limit. The load of other callers never rejects it (invariant 21)."""
         if context.hops:  # The entry node has counted it.
             return await self.renew(request, context)
@@ -187,7 +192,9 @@ class KvService(kv_pb2_grpc.KVServicer):
             return DeadlineExpired("the deadline passed")
         return error
 
-    def _context_of(self, headers: Headers, timeline: Timeline, call: Any, parked: Parking, user: str) -> RequestContext:
+    def _context_of(
+        self, headers: Headers, timeline: Timeline, call: Any, parked: Parking, user: str
+    ) -> RequestContext:
         remaining = call.time_remaining()
         if remaining is None or remaining > limits.DEADLINE_S_MAX:
             remaining = limits.REQUEST_TIMEOUT_S_DEFAULT
@@ -197,7 +204,9 @@ class KvService(kv_pb2_grpc.KVServicer):
             timeline.describe("kvnode.hops", hops)
         now = self._loop.time()
         deadline = now + time_to_serve(remaining)
-        return RequestContext(min(deadline, now + limits.REQUEST_WAIT_S_MAX), hops, timeline, parked, deadline, user)
+        return RequestContext(
+            min(deadline, now + limits.REQUEST_WAIT_S_MAX), hops, timeline, parked, deadline, user
+        )
 
     # ---- the operations, as the simulator calls them too ------------------------------------------------------------
 
@@ -217,13 +226,17 @@ class KvService(kv_pb2_grpc.KVServicer):
             kv.encode_text_fields(response, request.key)
         return response
 
-    def delete(self, request: kv_pb2.DeleteRequest, context: RequestContext) -> Awaitable[kv_pb2.DeleteResponse]:
+    def delete(
+        self, request: kv_pb2.DeleteRequest, context: RequestContext
+    ) -> Awaitable[kv_pb2.DeleteResponse]:
         """Checks and serves a delete."""
         kv.check_delete(request)
         self.router.local.check_generation(request.session)
         return self.router.delete(request, context)
 
-    def increment(self, request: kv_pb2.IncrementRequest, context: RequestContext) -> Awaitable[kv_pb2.IncrementResponse]:
+    def increment(
+        self, request: kv_pb2.IncrementRequest, context: RequestContext
+    ) -> Awaitable[kv_pb2.IncrementResponse]:
         """Checks and serves an increment."""
         kv.check_increment(request)
         lease.check_increment(request, self.router.map)
@@ -262,13 +275,17 @@ class KvService(kv_pb2_grpc.KVServicer):
         self.router.local.intake.check_not_split()
         return self._leases.renew(request, context)
 
-    def revoke(self, request: kv_pb2.RevokeRequest, context: RequestContext) -> Awaitable[kv_pb2.RevokeResponse]:
+    def revoke(
+        self, request: kv_pb2.RevokeRequest, context: RequestContext
+    ) -> Awaitable[kv_pb2.RevokeResponse]:
         """Checks and serves a revocation."""
         lease.check_leases("lease", [request.lease], self.router.map)
         self.router.local.intake.check_not_split()
         return self._leases.revoke(request, context)
 
-    def leases(self, request: kv_pb2.LeasesRequest, context: RequestContext) -> Awaitable[kv_pb2.LeasesResponse]:
+    def leases(
+        self, request: kv_pb2.LeasesRequest, context: RequestContext
+    ) -> Awaitable[kv_pb2.LeasesResponse]:
         """Checks and serves a page of leases."""
         kv.check_shard(request.shard, self.router.map.shards)
         self.router.local.intake.check_not_split()
@@ -280,7 +297,9 @@ class KvService(kv_pb2_grpc.KVServicer):
         context.timeline.describe("db.operation.batch.size", len(request.operations))
         context.timeline.enter(OPERATIONS)
         budget = ReadBudget(context.parked)
-        results = await asyncio.gather(*(self._one(each, context, at, budget) for at, each in enumerate(request.operations)))
+        results = await asyncio.gather(
+            *(self._one(each, context, at, budget) for at, each in enumerate(request.operations))
+        )
         context.timeline.enter(REPLY)
         return kv_pb2.BatchResponse(results=results)
 
@@ -308,7 +327,11 @@ class KvService(kv_pb2_grpc.KVServicer):
             elif isinstance(error, InvariantViolated):
                 self.router.local.driver.fatal(error)
             else:
-                answered(kv_pb2.BatchResult(error=to_operation_error(KvnodeError(f"Unexpected {type(error)}: {error}"))))
+                answered(
+                    kv_pb2.BatchResult(
+                        error=to_operation_error(KvnodeError(f"Unexpected {type(error)}: {error}"))
+                    )
+                )
 
         running[0].add_done_callback(on_done)
         call.add_done_callback(give_up)

@@ -46,7 +46,9 @@ class Listener:
         self.server: grpc.aio.Server = make(options=SERVER_OPTIONS)
         self.wire: kvwire.Server | None = self.server if isinstance(self.server, kvwire.Server) else None
         """The server that counts what it does; None with grpcio, which does not."""
-        self._listen, self.guard, self._tls = listen, guard, guard.tls
+        self._listen = listen
+        self.guard = guard
+        self._tls = guard.tls
         self.door = AuthInterceptor(self.server, guard)
         self.services: Any = DecodingServer(self.door)
         # (Plain connections are always taken: for health checks, and to be told in words what they lack.)
@@ -54,7 +56,8 @@ class Listener:
 
     async def start(self) -> int:
         """Listens; answers the port's number. Raises OSError when the address cannot be had."""
-        target, tls = as_target(self._listen), self.guard.tls
+        target = as_target(self._listen)
+        tls = self.guard.tls
         try:
             if self.wire is not None:
                 self.renew()
@@ -63,7 +66,9 @@ class Listener:
                 number = self.server.add_insecure_port(target)
             else:  # grpcio cannot ask for a certificate without requiring one.
                 own = tls.credentials
-                required = grpc.ssl_server_credentials([(own.key, own.certificate)], own.authorities, require_client_auth=True)
+                required = grpc.ssl_server_credentials(
+                    [(own.key, own.certificate)], own.authorities, require_client_auth=True
+                )
                 number = self.server.add_secure_port(target, required)
         except RuntimeError as error:
             raise cannot_listen(self._listen, "node.listen", error) from error
@@ -72,9 +77,11 @@ class Listener:
 
     def renew(self) -> None:
         """New connections get the guard's TLS as it is now. Only with kvwire."""
-        before, tls = self._tls, self.guard.tls
+        before = self._tls
+        tls = self.guard.tls
         if self.wire is not None:
-            self._tls, self._credentials.context = tls, tls.context if tls else None
+            self._tls = tls
+            self._credentials.context = tls.context if tls else None
             self.wire.gate = self.door.gate if tls else None
             if tls and before and tls.trusts_less_than(before):
                 self.wire.evict(tls.doubts, EVICTED_AFTER)

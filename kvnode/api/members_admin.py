@@ -25,7 +25,8 @@ class MembersAdmin:
     """Of one node, which may be any."""
 
     def __init__(self, node: Node, members: Callable[[], Sequence[cluster_pb2.Member]]) -> None:
-        self._node, self._members = node, members
+        self._node = node
+        self._members = members
 
     async def change(self, request: cluster_pb2.ChangeMembersRequest) -> cluster_pb2.ChangeMembersResponse:
         """Has the leader of shard 0 decide; what was decided goes on by itself."""
@@ -34,7 +35,8 @@ class MembersAdmin:
     async def nodes(self, request: cluster_pb2.NodesRequest) -> cluster_pb2.NodesResponse:
         """Every member with its shards, then who waits to be one."""
         node = self._node
-        known, cluster_map = {member.name: member for member in self._members()}, node.map
+        known = {member.name: member for member in self._members()}
+        cluster_map = node.map
         response = cluster_pb2.NodesResponse(
             epoch=cluster_map.epoch,
             copies=cluster_map.copies,
@@ -52,7 +54,10 @@ class MembersAdmin:
             for number in held_by(cluster_map, member.name):
                 place = cluster_map.shards[number]
                 holds = member.name in (*place.now.voters, *place.now.followers)
-                stays = not place.HasField("next") or member.name in (*place.next.voters, *place.next.followers)
+                stays = not place.HasField("next") or member.name in (
+                    *place.next.voters,
+                    *place.next.followers,
+                )
                 (one.shards if holds else one.arriving).append(number)
                 if not stays:
                     one.leaving.append(number)
@@ -75,9 +80,15 @@ class MembersAdmin:
 async def ask_for_change(node: Node, request: members_pb2.ChangeRequest) -> members_pb2.ChangeResponse:
     """Of the leader of shard 0, in the name of whoever calls."""
     request.by.user, request.by.id = CALLER.get().name, CALLER.get().token
-    what, advice = ("the members", "see kvctl node list") if request.HasField("wish") else ("who may do what", "repeat it")
+    what, advice = (
+        ("the members", "see kvctl node list")
+        if request.HasField("wish")
+        else ("who may do what", "repeat it")
+    )
     try:
-        response: members_pb2.ChangeResponse = await node.keeper.leaders.ask(0, request, node.loop.time() + ASK_MAX)
+        response: members_pb2.ChangeResponse = await node.keeper.leaders.ask(
+            0, request, node.loop.time() + ASK_MAX
+        )
     except InDoubt as error:
         why = _missing_majority(node) or str(error)
         raise OutcomeUnknown(f"the change may have been made, or not; {advice}: {why}", shard=0) from error

@@ -29,7 +29,11 @@ class PeerService:
 
     def add_to(self, server: Any) -> None:
         """Registers the services on a server with grpc.aio's interface."""
-        behaviors = {"unary_unary": self._handle, "stream_unary": self._install_snapshot, "stream_stream": self._answers}
+        behaviors = {
+            "unary_unary": self._handle,
+            "stream_unary": self._install_snapshot,
+            "stream_stream": self._answers,
+        }
         services: dict[str, dict[str, Any]] = {}
         for rpc in PEER_RPCS.values():
             behavior = self._beat if rpc.type == HEARTBEAT else behaviors[rpc.shape]
@@ -45,7 +49,9 @@ class PeerService:
         found: dict[str, dict[str, Any]] = {}
         for rpc in PEER_RPCS.values():
             if rpc.shape == "stream_stream":
-                found.setdefault(rpc.service, {})[rpc.name] = partial(self._quick.take, rpc.request.FromString)
+                found.setdefault(rpc.service, {})[rpc.name] = partial(
+                    self._quick.take, rpc.request.FromString
+                )
         return found
 
     async def _beat(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
@@ -63,7 +69,9 @@ class PeerService:
         finally:
             self._streams.pop(own, None)
 
-    async def _answers(self, requests: AsyncIterator[Any], context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[Any]:
+    async def _answers(
+        self, requests: AsyncIterator[Any], context: grpc.aio.ServicerContext[Any, Any]
+    ) -> AsyncIterator[Any]:
         """Answers each append, in order, once it is durable; the next ones are taken meanwhile."""
         if self._ended:
             return
@@ -81,7 +89,9 @@ class PeerService:
         finally:
             reader.cancel()
 
-    async def _read(self, requests: AsyncIterator[Any], started: asyncio.Queue[asyncio.Task[Any] | None]) -> None:
+    async def _read(
+        self, requests: AsyncIterator[Any], started: asyncio.Queue[asyncio.Task[Any] | None]
+    ) -> None:
         try:
             async for request in requests:
                 await started.put(asyncio.create_task(self._endpoint.handle(request)))

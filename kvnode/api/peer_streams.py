@@ -51,7 +51,8 @@ class _Answer:
     """Its place behind the stream's others that are due."""
 
     def __init__(self, call: kvwire.ServerCall, due: list[_Answer]) -> None:
-        self._call, self._due = call, due
+        self._call = call
+        self._due = due
         self.message: Any = None
         due.append(self)
 

@@ -28,7 +28,9 @@ class Responder:
 
     def __init__(self, call: kvwire.ServerCall, until: Seconds, user: str, arrived: float = 0.0) -> None:
         self.user = user
-        self.call, self.until, self.arrived = call, until, arrived
+        self.call = call
+        self.until = until
+        self.arrived = arrived
         """`arrived`: of a request that had to wait for its turn, by the clock of its stages."""
 
     def answer(self, response: bytes) -> None:
@@ -49,9 +51,12 @@ class BatchItemResponder(Responder):
 
     def __init__(self, batch: BatchCollector, operation: kv_pb2.BatchOperation, number: int) -> None:
         super().__init__(batch.caller.call, batch.caller.until, batch.caller.user)
-        self.batch, self.operation, self.number = batch, operation, number
+        self.batch = batch
+        self.operation = operation
+        self.number = number
         reader = protobuf.Reader(operation.SerializeToString())
-        self.put, self.get = reader.nested(PUT), reader.nested(GET)
+        self.put = reader.nested(PUT)
+        self.get = reader.nested(GET)
         """The encoded request, if it is of that kind."""
 
     def answer(self, response: bytes) -> None:
@@ -74,7 +79,9 @@ class BatchItemResponder(Responder):
     def serve(self) -> None:
         """See `Responder`."""
         context = RequestContext(self.until, 0, self.batch.timeline, self.batch.admitted, user=self.user)
-        self.batch.service.start(self.operation, context, self.number, self.batch.budget, self.call, self._take)
+        self.batch.service.start(
+            self.operation, context, self.number, self.batch.budget, self.call, self._take
+        )
 
     def _take(self, result: kv_pb2.BatchResult) -> None:
         self.batch.take(self.number, result.SerializeToString())
@@ -83,8 +90,12 @@ class BatchItemResponder(Responder):
 class BatchCollector:
     """The results of a batch's operations, until they are complete. It counts as one request under way."""
 
-    def __init__(self, service: KvService, caller: Responder, timeline: Timeline, count: int, size_bytes: int) -> None:
-        self.service, self.caller, self.timeline = service, caller, timeline
+    def __init__(
+        self, service: KvService, caller: Responder, timeline: Timeline, count: int, size_bytes: int
+    ) -> None:
+        self.service = service
+        self.caller = caller
+        self.timeline = timeline
         self._results = [b""] * count
         self._missing = count
         self.admitted = Admitted(service.overload, caller.user, size_bytes)
@@ -113,4 +124,6 @@ class BatchCollector:
         if self._missing:
             self.admitted.end()
             self._missing = -1  # Whatever still comes is of no use.
-            self.service.calls.end(self.timeline, self.service.cause(asyncio.CancelledError(), self.caller.until))
+            self.service.calls.end(
+                self.timeline, self.service.cause(asyncio.CancelledError(), self.caller.until)
+            )

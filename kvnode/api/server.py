@@ -60,9 +60,14 @@ class Server:
     """Serves clients and peers on one address."""
 
     def __init__(
-        self, port: Listener, node: Node, peer: PeerService, faults: fault_pb2_grpc.FaultServicer | None = None
+        self,
+        port: Listener,
+        node: Node,
+        peer: PeerService,
+        faults: fault_pb2_grpc.FaultServicer | None = None,
     ) -> None:
-        self.port, self._peer = port, peer
+        self.port = port
+        self._peer = peer
         self.health = HealthService()
         health_pb2_grpc.add_HealthServicer_to_server(self.health, port.services)
         add_services(port.door, node, peer)

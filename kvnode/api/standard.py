@@ -15,7 +15,8 @@ import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
-SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+SERVING = health_pb2.HealthCheckResponse.SERVING
+NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 SERVICE_UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 
 
@@ -43,7 +44,9 @@ class HealthService(health_pb2_grpc.HealthServicer):
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def Check(self, request: health_pb2.HealthCheckRequest, context: Any) -> health_pb2.HealthCheckResponse:
+    async def Check(
+        self, request: health_pb2.HealthCheckRequest, context: Any
+    ) -> health_pb2.HealthCheckResponse:
         """The state now; NOT_FOUND for a service that is none."""
         state = self._states.get(request.service)
         if state is None:
@@ -60,7 +63,8 @@ class HealthService(health_pb2_grpc.HealthServicer):
         """The state now, and each time it changes; of a service that is none, SERVICE_UNKNOWN until it is one."""
         told = None
         while True:
-            changed, state = self._changed, self._states.get(request.service, SERVICE_UNKNOWN)
+            changed = self._changed
+            state = self._states.get(request.service, SERVICE_UNKNOWN)
             if state != told:
                 told = state
                 yield health_pb2.HealthCheckResponse(status=state)

@@ -29,7 +29,9 @@ def parse_transaction_id(text: str) -> Txn:
     except ValueError:
         txn = Txn(0, b"")
     if str(txn) != text or not txn.id:
-        raise InvalidRequest("transaction_id", f"{text[:200]!r} is not a transaction id (START.ID); see kvctl txn list")
+        raise InvalidRequest(
+            "transaction_id", f"{text[:200]!r} is not a transaction id (START.ID); see kvctl txn list"
+        )
     return txn
 
 
@@ -43,9 +45,13 @@ class TransactionAdmin:
         """Under way first, the oldest first; then those that ended, the latest first."""
         node = self._node
         if request.HasField("shard") and request.shard >= node.shard_map.shards:
-            raise InvalidRequest("shard", f"there is no shard {request.shard}, the cluster has {node.shard_map.shards}")
+            raise InvalidRequest(
+                "shard", f"there is no shard {request.shard}, the cluster has {node.shard_map.shards}"
+            )
         only = parse_transaction_id(request.transaction_id) if request.transaction_id else None
-        replicas = [r for shard, r in node.replicas.items() if not request.HasField("shard") or shard == request.shard]
+        replicas = [
+            r for shard, r in node.replicas.items() if not request.HasField("shard") or shard == request.shard
+        ]
         active = [info for replica in replicas for info in self._active(replica, only)]
         active.sort(key=lambda info: int(info.transaction_id.partition(".")[0]))
         if request.ended or only is not None:
@@ -68,7 +74,8 @@ class TransactionAdmin:
         return sorted(found.values(), key=lambda hot: -(hot.in_line + hot.for_locks))[:HOT_KEYS_SHOWN_MAX]
 
     def _active(self, replica: Replica, only: Txn | None) -> Iterator[cluster_pb2.TransactionInfo]:
-        transactions, shard = replica.machine.transactions, replica.shard
+        transactions = replica.machine.transactions
+        shard = replica.shard
         for txn, prepared in transactions.prepared.items():
             if only in (None, txn):
                 locks = transactions.locks.held(txn)
@@ -83,7 +90,9 @@ class TransactionAdmin:
                     write_keys=locks.writes[:KEYS_SHOWN_MAX],
                     read_keys=locks.reads[:KEYS_SHOWN_MAX],
                     read_prefixes=[interval.start for interval in locks.ranges[:KEYS_SHOWN_MAX]],
-                    waiting_eventual=sum(len(replica.machine.waiting.at_key(key)) for key in (*locks.writes, *locks.reads)),
+                    waiting_eventual=sum(
+                        len(replica.machine.waiting.at_key(key)) for key in (*locks.writes, *locks.reads)
+                    ),
                     leader=replica.is_leader,
                 )
         for txn, end in transactions.spreading.items():
@@ -110,17 +119,23 @@ class TransactionAdmin:
                     leader=replica.is_leader,
                 )
 
-    async def resolve(self, request: cluster_pb2.ResolveTransactionRequest) -> cluster_pb2.ResolveTransactionResponse:
+    async def resolve(
+        self, request: cluster_pb2.ResolveTransactionRequest
+    ) -> cluster_pb2.ResolveTransactionResponse:
         """Asks the anchor of a transaction that a replica here knows, and has it end wherever it is still under way."""
         txn = parse_transaction_id(request.transaction_id)
         states = [replica.machine.transactions.state_of(txn) for replica in self._node.replicas.values()]
         anchor = self._anchor_of(txn)
         if anchor is not None:
             committed = await self._node.two_phase.pushes.end(txn, anchor)
-        elif State.COMMITTED in states or any(txn in r.machine.transactions.ended for r in self._node.replicas.values()):
+        elif State.COMMITTED in states or any(
+            txn in r.machine.transactions.ended for r in self._node.replicas.values()
+        ):
             committed = State.COMMITTED in states
         else:
-            raise InvalidRequest("transaction_id", f"{self._node.me.node} knows no transaction {txn}; ask another node")
+            raise InvalidRequest(
+                "transaction_id", f"{self._node.me.node} knows no transaction {txn}; ask another node"
+            )
         return cluster_pb2.ResolveTransactionResponse(state=COMMITTED if committed else ABORTED)
 
     def _anchor_of(self, txn: Txn) -> int | None:

@@ -40,7 +40,9 @@ async def serve_watches(
         listener.cancel()
         stream.close()
 
-    call.add_done_callback(end)  # (Not `finally`: a generator whose call is cancelled while it yields is left as it is.)
+    call.add_done_callback(
+        end
+    )  # (Not `finally`: a generator whose call is cancelled while it yields is left as it is.)
     while responses := await stream.responses():
         for response in responses:
             yield response
@@ -70,9 +72,13 @@ def _take(stream: Stream, shards: int, request: kv_pb2.WatchRequest | RefusedWat
     elif isinstance(request, kv_pb2.WatchRequest) and request.grant:
         stream.grant(request.watch, request.shard, request.grant)
     elif request.watch in stream.running:
-        raise InvalidRequest("watch", f"number {request.watch} runs on this stream already; give each watch its own")
+        raise InvalidRequest(
+            "watch", f"number {request.watch} runs on this stream already; give each watch its own"
+        )
     elif stream.ends_unread >= ENDS_UNREAD_MAX:
-        raise Overloaded(f"{stream.ends_unread} watches of this stream have ended, and its caller has not read that")
+        raise Overloaded(
+            f"{stream.ends_unread} watches of this stream have ended, and its caller has not read that"
+        )
     elif isinstance(request, RefusedWatch):
         stream.end(request.watch, request.error)
     else:

@@ -54,10 +54,13 @@ class BackupCoordinator:
     """Those that clients make through this node. Call `step` regularly."""
 
     def __init__(self, node: Node) -> None:
-        self._node, self._loop = node, node.loop
+        self._node = node
+        self._loop = node.loop
         self.cuts = BackupParticipant(node.me.node, node.local, node.tables, node.background(BACKUP_SHARE))
         self._running: dict[int, _Backup] = {}
-        self._tasks = BackgroundTasks(node.loop, lambda error: None)  # (Who is not reached ends its views by itself.)
+        self._tasks = BackgroundTasks(
+            node.loop, lambda error: None
+        )  # (Who is not reached ends its views by itself.)
 
     def step(self) -> None:
         """Has the views kept that are still read."""
@@ -83,13 +86,24 @@ class BackupCoordinator:
         if request.hold_ms > HOLD_MS_MAX:
             raise InvalidRequest("hold_ms", f"{request.hold_ms}; it is at most {HOLD_MS_MAX}")
         if len(request.prefix) > limits.KEY_SIZE_BYTES_MAX:
-            raise InvalidRequest("prefix", f"longer than any key, which has at most {limits.KEY_SIZE_BYTES_MAX} bytes")
-        cut, me = node.ports.rng.getrandbits(64), node.me.node
-        asked = [one.name for one in node.map.members if one.name == me or (one.uid and node.local.answers(one.name))]
+            raise InvalidRequest(
+                "prefix", f"longer than any key, which has at most {limits.KEY_SIZE_BYTES_MAX} bytes"
+            )
+        cut = node.ports.rng.getrandbits(64)
+        me = node.me.node
+        asked = [
+            one.name
+            for one in node.map.members
+            if one.name == me or (one.uid and node.local.answers(one.name))
+        ]
         try:
             keepers = await self._hold(cut, asked, request.hold_ms or HOLD_MS_DEFAULT)
-            names = sorted(dict.fromkeys(keepers.values()), key=lambda name: name == me)  # (The others' way is longer.)
-            releases = (self._ask(name, cuts_pb2.ReleaseRequest(cut=cut, prefix=request.prefix)) for name in names)
+            names = sorted(
+                dict.fromkeys(keepers.values()), key=lambda name: name == me
+            )  # (The others' way is longer.)
+            releases = (
+                self._ask(name, cuts_pb2.ReleaseRequest(cut=cut, prefix=request.prefix)) for name in names
+            )
             answers = dict(zip(names, await asyncio.gather(*releases), strict=True))
         except BaseException:
             self._keep(cut, asked, False)
@@ -102,12 +116,16 @@ class BackupCoordinator:
         header.pending_eventual = sum(one.pending_eventual for one in answers.values())
         commits = [commit for one in answers.values() for commit in one.commits]
         self._running[cut] = _Backup(keepers, commits, self._loop.time(), self._loop.time())
-        return backup_pb2.BeginBackupResponse(backup=cut, header=header, held_us=max(one.held_us for one in answers.values()))
+        return backup_pb2.BeginBackupResponse(
+            backup=cut, header=header, held_us=max(one.held_us for one in answers.values())
+        )
 
     async def _hold(self, cut: int, names: list[NodeName], hold_ms: int) -> dict[Shard, NodeName]:
         """Who holds each shard, as soon as all are held."""
         keepers: dict[Shard, NodeName] = {}
-        silent, shards, enough = dict.fromkeys(names), range(self._node.shard_map.shards), asyncio.Event()
+        silent = dict.fromkeys(names)
+        shards = range(self._node.shard_map.shards)
+        enough = asyncio.Event()
         troubles: list[str] = []
 
         async def hold(name: NodeName) -> None:
@@ -136,7 +154,9 @@ class BackupCoordinator:
             why = f"it was restarted, or nothing was read for {IDLE_MAX:.0f} s"
             raise InvalidRequest("backup", f"{self._node.me.node} does not know it: {why}. Begin another one")
         if request.shard not in backup.keepers:
-            raise InvalidRequest("shard", f"there is no shard {request.shard}, the cluster has {len(backup.keepers)}")
+            raise InvalidRequest(
+                "shard", f"there is no shard {request.shard}, the cluster has {len(backup.keepers)}"
+            )
         backup.read_at = self._loop.time()
         asked = cuts_pb2.ReadCutRequest(read=request, commits=() if request.number else backup.commits)
         answer: cuts_pb2.ReadCutResponse = await self._ask(backup.keepers[request.shard], asked, READ_WITHIN)

@@ -21,7 +21,8 @@ from kvnode.shard.replica import Replica
 from kvnode.storage.memtable import Table
 from kvnode.types import NodeName, Seconds, Shard, Term
 
-HOLD_MS_DEFAULT, HOLD_MS_MAX = 50, 300
+HOLD_MS_DEFAULT = 50
+HOLD_MS_MAX = 300
 CUTS_MAX = 4
 """Each keeps a copy of the memory tables, and the store from using old pages again."""
 KEPT: Seconds = 60.0
@@ -29,7 +30,8 @@ KEPT: Seconds = 60.0
 EVICTABLE_AFTER: Seconds = 5.0
 """A new backup may evict one whose client has sent neither a read nor a heartbeat for this long."""
 CONFIRM_WITHIN: Seconds = 1.0
-CHUNK_SLICES, CHUNK_SIZE_BYTES = 16, 256 * 1024
+CHUNK_SLICES = 16
+CHUNK_SIZE_BYTES = 256 * 1024
 
 
 class _CommitPause(NamedTuple):
@@ -50,9 +52,15 @@ class _Reading:
 class BackupParticipant:
     """Of one node. Call `step` regularly."""
 
-    def __init__(self, me: NodeName, local: LocalReplicas, tables: Mapping[Shard, Table], background: Pacer) -> None:
-        self._me, self._local, self._tables, self._background = me, local, tables, background
-        self._loop, self._clock = local.driver.loop, local.driver.times.clock
+    def __init__(
+        self, me: NodeName, local: LocalReplicas, tables: Mapping[Shard, Table], background: Pacer
+    ) -> None:
+        self._me = me
+        self._local = local
+        self._tables = tables
+        self._background = background
+        self._loop = local.driver.loop
+        self._clock = local.driver.times.clock
         self._hold: _CommitPause | None = None
         self._readings: dict[int, dict[Shard, _Reading]] = {}
         self._kept_until: dict[int, Seconds] = {}
@@ -85,7 +93,11 @@ class BackupParticipant:
         limits.admit(len(self._readings) + 1, CUTS_MAX, "backups run", node=self._me)
         if self._hold is not None:
             raise Unavailable(f"{self._me} holds for another backup")
-        terms = {replica: replica.raft.term for replica in self._local.replicas.values() if self._knows_all(replica)}
+        terms = {
+            replica: replica.raft.term
+            for replica in self._local.replicas.values()
+            if self._knows_all(replica)
+        }
         for replica in terms:
             replica.raft.holds_commit = True
         until = self._loop.time() + min(request.hold_ms, HOLD_MS_MAX) / 1000
@@ -93,7 +105,9 @@ class BackupParticipant:
         for replica in terms:
             if replica.applied < replica.raft.commit:
                 replica.waits.for_applied(replica.raft.commit, applied := self._loop.create_future())
-                await wait_for_outcome(applied, until, lambda: Unavailable(f"the disk of {self._me} is behind its followers'"))
+                await wait_for_outcome(
+                    applied, until, lambda: Unavailable(f"the disk of {self._me} is behind its followers'")
+                )
         return cuts_pb2.HoldResponse(shards=[replica.shard for replica in terms])
 
     def _maybe_evict(self) -> None:
@@ -109,7 +123,8 @@ class BackupParticipant:
         return replica.is_leader and leader.has_committed_in_term(replica.raft) and is_whole
 
     def _go_on(self) -> None:
-        hold, self._hold = self._hold, None
+        hold = self._hold
+        self._hold = None
         if hold is not None:
             hold.timer.cancel()
             for replica in hold.terms:
@@ -124,10 +139,13 @@ class BackupParticipant:
             raise Unavailable(f"{self._me} has gone on before all nodes had answered")
         self._go_on()  # (Nothing is applied before the next turn of the event loop.)
         self._check_leads(hold.terms)
-        response, readings = cuts_pb2.ReleaseResponse(), {}
+        response = cuts_pb2.ReleaseResponse()
+        readings = {}
         for replica in hold.terms:
             prefix = request.prefix[: limits.KEY_SIZE_BYTES_MAX + 1]
-            readings[replica.shard] = _Reading(ShardSnapshot(replica.machine, self._tables[replica.shard], prefix))
+            readings[replica.shard] = _Reading(
+                ShardSnapshot(replica.machine, self._tables[replica.shard], prefix)
+            )
             response.applied[replica.shard] = replica.applied
             response.sequence_offset = max(response.sequence_offset, replica.machine.sequences.offset)
             response.commits.extend(commits_of(replica.machine))
@@ -151,8 +169,14 @@ class BackupParticipant:
 
     def _check_leads(self, terms: Mapping[Replica, Term]) -> None:
         for replica, term in terms.items():
-            if not replica.is_leader or replica.raft.term != term or self._local.replicas.get(replica.shard) is not replica:
-                raise NoLeader(f"shard {replica.shard}: {self._me} does not lead it any more", shard=replica.shard)
+            if (
+                not replica.is_leader
+                or replica.raft.term != term
+                or self._local.replicas.get(replica.shard) is not replica
+            ):
+                raise NoLeader(
+                    f"shard {replica.shard}: {self._me} does not lead it any more", shard=replica.shard
+                )
 
     async def _on_read(self, request: cuts_pb2.ReadCutRequest) -> cuts_pb2.ReadCutResponse:
         self._local.intake.check_serving()
@@ -166,16 +190,22 @@ class BackupParticipant:
             if reading.last is not None:
                 reading.last.result()  # Nothing comes behind a chunk that failed.
             reading.count += 1
-            reading.last = self._tasks.start(self._next_chunk(read.shard, reading, request.commits), "read a cut")
+            reading.last = self._tasks.start(
+                self._next_chunk(read.shard, reading, request.commits), "read a cut"
+            )
         if reading.last is None or read.number != reading.count - 1:
-            raise InvalidRequest("number", f"{read.number}; the next chunk of shard {read.shard} is {reading.count}")
+            raise InvalidRequest(
+                "number", f"{read.number}; the next chunk of shard {read.shard} is {reading.count}"
+            )
         return cuts_pb2.ReadCutResponse(read=await asyncio.shield(reading.last))
 
     async def _next_chunk(
         self, shard: Shard, reading: _Reading, commits: Iterable[cuts_pb2.CutCommit]
     ) -> backup_pb2.ReadBackupResponse:
         reading.slices = reading.slices or reading.view.slices(commits)
-        response, size, began = backup_pb2.ReadBackupResponse(), 0, self._clock()
+        response = backup_pb2.ReadBackupResponse()
+        size = 0
+        began = self._clock()
         for count, part in enumerate(reading.slices, 1):
             append_slice(response.chunk, part)
             size += part.ByteSize()
@@ -184,7 +214,9 @@ class BackupParticipant:
                 return response
             began = self._clock()
         if reading.view.missing:
-            why = self._local.intake.damaged[shard] = f"{reading.view.missing} keys are missing from the store of {self._me}"
+            why = self._local.intake.damaged[shard] = (
+                f"{reading.view.missing} keys are missing from the store of {self._me}"
+            )
             raise Corrupt(f"shard {shard}: {why}", shard=shard)
         response.done = True
         return response

@@ -38,23 +38,35 @@ TERM = 1
 
 def barred_nodes(config: Config, header: BackupHeader) -> list[str]:
     """Return the configured nodes that had been removed, and whose certificates would be valid again if they were members."""
-    return [name for name in config.cluster.members if name in header.removed_nodes] if config.security.credentials else []
+    return (
+        [name for name in config.cluster.members if name in header.removed_nodes]
+        if config.security.credentials
+        else []
+    )
 
 
 def check(config: Config, header: BackupHeader) -> None:
     """Raise `ConfigError` if the backup must not be restored with this configuration."""
     if config.cluster.id == header.cluster_id:
         why = f"is {header.cluster_id!r}, as that of the backup; a restored cluster is another one, and old nodes must not fit"
-        raise ConfigError([f'cluster.id {why}. Set it to "{header.cluster_id[:61]}-2", say, in the files of all nodes'])
-    if config.node.name in barred_nodes(config, header):
-        why = (
-            f"is {config.node.name}, which was removed from {header.cluster_id}; its old certificate would be a member's again"
+        raise ConfigError(
+            [f'cluster.id {why}. Set it to "{header.cluster_id[:61]}-2", say, in the files of all nodes']
         )
-        raise ConfigError([f"node.name {why}. Restore on another node, or give this one a new name and certificate"])
+    if config.node.name in barred_nodes(config, header):
+        why = f"is {config.node.name}, which was removed from {header.cluster_id}; its old certificate would be a member's again"
+        raise ConfigError(
+            [f"node.name {why}. Restore on another node, or give this one a new name and certificate"]
+        )
 
 
 def first_map(
-    config: Config, header: BackupHeader, uid: str, history: int, now_ms: int, serves_alone: bool, trust_users: bool
+    config: Config,
+    header: BackupHeader,
+    uid: str,
+    history: int,
+    now_ms: int,
+    serves_alone: bool,
+    trust_users: bool,
 ) -> ClusterMap:
     """Return the map of the restored cluster, which has invited the other configured nodes. `history` is 64 random bits."""
     cluster_map = found_alone(config, uid, history)
@@ -83,11 +95,14 @@ def restore(
     now_ms: int,
 ) -> None:
     """Into an empty disk and store. The map is written last: no node starts on what an error or a crash leaves."""
-    me, shards = cluster_map.members[0], range(config.cluster.shards)
+    me = cluster_map.members[0]
+    shards = range(config.cluster.shards)
     data_format.raise_to(disk, cluster_map.level)
     log = Wal(disk, config.storage.segment_size_bytes)
     list(log.recover())
-    log.write([NodeRecord(IDENTITY_RECORD, Identity(config.cluster.id, me.name, me.uid, 0, len(shards)).encode())])
+    log.write(
+        [NodeRecord(IDENTITY_RECORD, Identity(config.cluster.id, me.name, me.uid, 0, len(shards)).encode())]
+    )
     store.add_checksums()
     tables = [Table(shard, store) for shard in shards]
     states = [State(table) for table in tables]
@@ -95,9 +110,15 @@ def restore(
     history = max(now_ms << 16, header.hlc) + 1
     clock = max(history, _fill(store, states, chunks, history, index) + 1)
     for state in states:
-        state.applied, state.applied_term, state.horizon = index, TERM, index
-        state.clients.horizon = clock  # A write that was begun before may be in the backup: it is not executed again.
-        state.clients.time = clock  # Clients take their time from this node, which may be ahead of the other leaders.
+        state.applied = index
+        state.applied_term = TERM
+        state.horizon = index
+        state.clients.horizon = (
+            clock  # A write that was begun before may be in the backup: it is not executed again.
+        )
+        state.clients.time = (
+            clock  # Clients take their time from this node, which may be ahead of the other leaders.
+        )
         state.sequences.raise_offset(header.sequence_offset)
         state.table.put(HISTORY, history.to_bytes(8, "big"))
         state.place.configure(Configuration((me.name,)).to_command())
@@ -109,7 +130,9 @@ def restore(
     log.close()
 
 
-def _fill(store: Store, states: list[State], chunks: Iterable[BackupChunk], history: Hlc, first_index: Index) -> Hlc:
+def _fill(
+    store: Store, states: list[State], chunks: Iterable[BackupChunk], history: Hlc, first_index: Index
+) -> Hlc:
     """Store and count the keys. Return their latest stamp.
 
     Each lease is replaced by one with a new id in every shard that has keys of it. Its holder cannot renew that one, and an
@@ -119,16 +142,28 @@ def _fill(store: Store, states: list[State], chunks: Iterable[BackupChunk], hist
     new_leases: dict[tuple[int, Shard], int] = {}
     latest = size = 0
     for chunk in chunks:
-        columns = chunk.keys, chunk.values, chunk.revisions, chunk.create_revisions, chunk.versions, chunk.hlcs, chunk.ttls_ms
+        columns = (
+            chunk.keys,
+            chunk.values,
+            chunk.revisions,
+            chunk.create_revisions,
+            chunk.versions,
+            chunk.hlcs,
+            chunk.ttls_ms,
+        )
         old_leases = chunk.leases or [0] * len(chunk.keys)
-        for key, value, revision, created, number, hlc, ttl_ms, old_lease in zip(*columns, old_leases, strict=True):
+        for key, value, revision, created, number, hlc, ttl_ms, old_lease in zip(
+            *columns, old_leases, strict=True
+        ):
             shard = shard_of(key, len(states))
             state = states[shard]
             expires = lease = 0
             if old_lease:
                 if (old_lease, shard) not in new_leases:
                     # No grant of this history has an index that is not above the first.
-                    granted = lease_id(history, first_index - len(new_leases), shard, old_lease >> OWNER_SHIFT)
+                    granted = lease_id(
+                        history, first_index - len(new_leases), shard, old_lease >> OWNER_SHIFT
+                    )
                     new_leases[old_lease, shard] = granted
                     state.expiry.leases.grant(granted, ttl_ms, 0)
                 lease = new_leases[old_lease, shard]
@@ -144,6 +179,7 @@ def _fill(store: Store, states: list[State], chunks: Iterable[BackupChunk], hist
         size += chunk.ByteSize()
         if size >= COMMIT_SIZE_BYTES:
             store.commit(rows)
-            rows, size = defaultdict(list), 0
+            rows = defaultdict(list)
+            size = 0
     store.commit(rows)
     return latest

@@ -52,7 +52,8 @@ class _Replayed:
     """One shard at the end of one log. Raises `Corrupt`."""
 
     def __init__(self, shard: Shard, source: SurvivingDataDir, log: RaftLog) -> None:
-        self.source, self.table = source, Table(shard, source.store)
+        self.source = source
+        self.table = Table(shard, source.store)
         self.lost = [row[1:] for row in source.damaged.get(shard, ()) if row.startswith(DATA)]
         for space in (EXPIRING, LEASED) if self.lost else ():
             for row, _ in source.store.scan(shard, space, successor(space)):
@@ -75,7 +76,9 @@ class _Replayed:
     def _note_end(self, command: replication_pb2.Command) -> None:
         if command.HasField("decide") or command.HasField("resolve"):
             txn = txn_of((command.decide if command.HasField("decide") else command.resolve).transaction)
-            if not self.machine.transactions.is_forgotten(txn) and (end := self.machine.transactions.end_of(txn)):
+            if not self.machine.transactions.is_forgotten(txn) and (
+                end := self.machine.transactions.end_of(txn)
+            ):
                 self.ends[txn] = end
 
 
@@ -86,19 +89,31 @@ class Salvage:
         """Raises `UnusableDirectory` for directories of different clusters."""
         if len({(one.identity.cluster_id, one.cluster_map.history) for one in remains}) > 1:
             whose = ", ".join(f"{one.identity.node} of {one.identity.cluster_id}" for one in remains)
-            raise UnusableDirectory(f"these are of different clusters, or of one that was founded twice: {whose}")
+            raise UnusableDirectory(
+                f"these are of different clusters, or of one that was founded twice: {whose}"
+            )
         self._map = max((one.cluster_map for one in remains), key=lambda one: one.epoch)
         self._troubles = [trouble for one in remains for trouble in one.troubles]
         numbers = range(len(self._map.shards))
         self._shards = {shard: best for shard in numbers if (best := self._best(shard, remains)) is not None}
-        if 0 in self._shards and (logged := self._shards[0].machine.place.cluster_map) and logged.epoch > self._map.epoch:
+        if (
+            0 in self._shards
+            and (logged := self._shards[0].machine.place.cluster_map)
+            and logged.epoch > self._map.epoch
+        ):
             self._map = logged
-        self._commits = {txn: end for one in self._shards.values() for txn, end in one.ends.items() if end.committed}
+        self._commits = {
+            txn: end for one in self._shards.values() for txn, end in one.ends.items() if end.committed
+        }
         alive_ms = max(one.recovered.alive_ms for one in remains)
         clock = max([alive_ms << 16, *(one.hlc for one in self._shards.values())])
         self.header: BackupHeader = header_of(remains[0].identity.cluster_id, self._map, clock, alive_ms)
-        self.header.cut.extend(self._shards[shard].machine.applied if shard in self._shards else 0 for shard in numbers)
-        self.header.sequence_offset = max((one.machine.sequences.offset for one in self._shards.values()), default=0)
+        self.header.cut.extend(
+            self._shards[shard].machine.applied if shard in self._shards else 0 for shard in numbers
+        )
+        self.header.sequence_offset = max(
+            (one.machine.sequences.offset for one in self._shards.values()), default=0
+        )
         self.header.losses.extend(self._losses())
 
     def _best(self, shard: Shard, remains: Sequence[SurvivingDataDir]) -> _Replayed | None:
@@ -106,16 +121,25 @@ class Salvage:
         for one in remains:
             try:
                 flushed = StateMachine.position(one.store.get(shard, META))
-                logs.append((one.recovered.shard(shard).log(shard, flushed.index, flushed.term, 1 << 62), one))
+                logs.append(
+                    (one.recovered.shard(shard).log(shard, flushed.index, flushed.term, 1 << 62), one)
+                )
             except Corrupt:
-                self._troubles.append(f"Shard {shard} of {one.identity.node} cannot be replayed: it is damaged.")
-        logs.sort(key=lambda found: (found[0].last_term, found[0].last_index, not found[1].damaged.get(shard)), reverse=True)
+                self._troubles.append(
+                    f"Shard {shard} of {one.identity.node} cannot be replayed: it is damaged."
+                )
+        logs.sort(
+            key=lambda found: (found[0].last_term, found[0].last_index, not found[1].damaged.get(shard)),
+            reverse=True,
+        )
         for log, one in logs:
             try:
                 if log.last_index:
                     return _Replayed(shard, one, log)
             except (Corrupt, InvariantViolated):
-                self._troubles.append(f"Shard {shard} of {one.identity.node} cannot be replayed: it is damaged.")
+                self._troubles.append(
+                    f"Shard {shard} of {one.identity.node} cannot be replayed: it is damaged."
+                )
         stores: list[_Replayed] = []
         for one in remains:
             with suppress(Corrupt):
@@ -129,7 +153,9 @@ class Salvage:
         """All keys."""
         commits = [
             cuts_pb2.CutCommit(transaction=id_of(txn), succeeded=end.succeeded, committed_at=end.committed_at)
-            for txn in {txn: None for one in self._shards.values() for txn in one.machine.transactions.prepared}
+            for txn in {
+                txn: None for one in self._shards.values() for txn in one.machine.transactions.prepared
+            }
             if (end := self._commits.get(txn)) is not None
         ]
         for one in self._shards.values():
@@ -170,10 +196,14 @@ class Salvage:
                 votes.setdefault(txn, {})[shard] = vote
         for txn, parts in votes.items():
             end = self._commits.get(txn)
-            missing = [shard for shard in next(iter(parts.values())).participants if not self._has(shard, txn)]
+            missing = [
+                shard for shard in next(iter(parts.values())).participants if not self._has(shard, txn)
+            ]
             parts = {shard: vote for shard, vote in parts.items() if shard not in missing}
             if end is not None and missing:
-                branches = (vote.part.then if end.succeeded else vote.part.otherwise for vote in parts.values())
+                branches = (
+                    vote.part.then if end.succeeded else vote.part.otherwise for vote in parts.values()
+                )
                 keys = _keys([key for branch in branches for key in written_keys(branch)])
                 there, gone = (", ".join(map(str, shards)) for shards in (parts, missing))
                 yield f"Transaction {txn} is there in shard {there} (keys: {keys}) and missing in shard {gone}."
@@ -187,7 +217,9 @@ class Salvage:
 
 
 def _time(unix_ms: int) -> str:
-    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(unix_ms / 1000)) if unix_ms else "an unknown time"
+    return (
+        time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(unix_ms / 1000)) if unix_ms else "an unknown time"
+    )
 
 
 def _keys(keys: list[bytes]) -> str:

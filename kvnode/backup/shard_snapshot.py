@@ -15,7 +15,8 @@ from kvnode.shard.version import Version, decode_version, encode_version
 from kvnode.storage.memtable import Table
 from kvnode.storage.store import Row, successor
 
-SLICE_ROWS, SLICE_SIZE_BYTES = 64, 64 * 1024
+SLICE_ROWS = 64
+SLICE_SIZE_BYTES = 64 * 1024
 """Read in one turn of the event loop."""
 
 
@@ -41,7 +42,9 @@ class ShardSnapshot:
 
     def __init__(self, state: State, table: Table, prefix: bytes = b"") -> None:
         """Raises `DamagedRow`."""
-        self._prefix, self._age_ms, self._leases = prefix, state.expiry.age_ms, dict(state.expiry.leases.living)
+        self._prefix = prefix
+        self._age_ms = state.expiry.age_ms
+        self._leases = dict(state.expiry.leases.living)
         self._rows = table.view(DATA + prefix, successor(DATA + prefix) or b"")
         self.missing = 0 if prefix else state.keys
         """Keys that the shard has counted, and that were not read: in the end none, unless the store has lost rows."""
@@ -65,7 +68,9 @@ class ShardSnapshot:
                 versions.append(version)
             if count % SLICE_ROWS == 0 or size >= SLICE_SIZE_BYTES:
                 yield self._chunk(keys, versions)
-                keys, versions, size = [], [], 0
+                keys = []
+                versions = []
+                size = 0
         yield self._chunk(keys, versions)
 
     def _with(self, commits: Iterable[CutCommit]) -> Iterable[Row]:
@@ -75,10 +80,14 @@ class ShardSnapshot:
             for effect in effects:
                 if effect.key.startswith(self._prefix):
                     written[DATA + effect.key] = _row(effect, index, commit.committed_at)
-                    self._count((effect.old is not None and effect.old.value is not None) - (effect.value is not None))
+                    self._count(
+                        (effect.old is not None and effect.old.value is not None) - (effect.value is not None)
+                    )
         if not written:
             return self._rows
-        return heapq.merge(sorted(written.items()), (row for row in self._rows if row[0] not in written), key=itemgetter(0))
+        return heapq.merge(
+            sorted(written.items()), (row for row in self._rows if row[0] not in written), key=itemgetter(0)
+        )
 
     def _count(self, keys: int) -> None:
         if not self._prefix:
@@ -109,7 +118,9 @@ class ShardSnapshot:
 
 def _row(effect: Write, revision: int, hlc: int) -> bytes:
     _, value, old, (expires, lease) = effect
-    created, number = (old.create_revision, old.version + 1) if old and old.value is not None else (revision, 1)
+    created, number = (
+        (old.create_revision, old.version + 1) if old and old.value is not None else (revision, 1)
+    )
     return encode_version(
         revision, created, number, max(hlc, old.hlc + 1 if old else 0), revision, "", 0, value, expires, lease
     )

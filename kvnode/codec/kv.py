@@ -22,16 +22,25 @@ class RequestId:
     """As `kv_pb2.RequestId`."""
 
     def __init__(self, encoded: bytes) -> None:
-        self.encoded, reader = encoded, protobuf.Reader(encoded)
-        self.session, self.sequence, self.acknowledged = reader.blob(1), reader.number(2), reader.number(3)
-        self.started, self.is_plain = reader.fixed(4), reader.is_done
+        self.encoded = encoded
+        reader = protobuf.Reader(encoded)
+        self.session = reader.blob(1)
+        self.sequence = reader.number(2)
+        self.acknowledged = reader.number(3)
+        self.started = reader.fixed(4)
+        self.is_plain = reader.is_done
 
 
 class SimpleRequest:
     """A `PutRequest`, or a `GetRequest`, whose value is empty."""
 
-    def __init__(self, key: bytes, value: bytes, consistency: int, session: bytes, request: RequestId | None = None) -> None:
-        self.key, self.value, self.session, self.request = key, value, session, request
+    def __init__(
+        self, key: bytes, value: bytes, consistency: int, session: bytes, request: RequestId | None = None
+    ) -> None:
+        self.key = key
+        self.value = value
+        self.session = session
+        self.request = request
         self.consistency = consistency or STRONG
 
 
@@ -39,14 +48,24 @@ class PutCommand:
     """A `PutCommand` with a `put`."""
 
     def __init__(self, hlc: Hlc, key: bytes, value: bytes, request: RequestId | None, age_ms: int) -> None:
-        self.hlc, self.key, self.value, self.request, self.age_ms = hlc, key, value, request, age_ms
+        self.hlc = hlc
+        self.key = key
+        self.value = value
+        self.request = request
+        self.age_ms = age_ms
 
 
 def decode_put(message: bytes) -> SimpleRequest | None:
     """A strong or an eventual one."""
     reader = protobuf.Reader(message)
-    read = SimpleRequest(reader.blob(1), reader.blob(2), reader.number(3), reader.blob(9), _request_id(reader.nested(10)))
-    return read if reader.is_done and read.consistency in (STRONG, EVENTUAL) and _is_plain(read.request) else None
+    read = SimpleRequest(
+        reader.blob(1), reader.blob(2), reader.number(3), reader.blob(9), _request_id(reader.nested(10))
+    )
+    return (
+        read
+        if reader.is_done and read.consistency in (STRONG, EVENTUAL) and _is_plain(read.request)
+        else None
+    )
 
 
 def decode_get(message: bytes) -> SimpleRequest | None:
@@ -59,7 +78,8 @@ def decode_get(message: bytes) -> SimpleRequest | None:
 def decode_command(data: bytes) -> PutCommand | None:
     """Of an entry."""
     reader = protobuf.Reader(data)
-    hlc, operation = reader.fixed(1), reader.nested(3)
+    hlc = reader.fixed(1)
+    operation = reader.nested(3)
     if operation is None:
         return None
     inner = protobuf.Reader(operation)
@@ -69,7 +89,8 @@ def decode_command(data: bytes) -> PutCommand | None:
 
 def encode_command(request: SimpleRequest, hlc: Hlc, traceparent: str, age_ms: int) -> bytes:
     """The entry of a strong put."""
-    out, operation = BytesWriter(), BytesWriter()
+    out = BytesWriter()
+    operation = BytesWriter()
     protobuf.write_bytes(operation, 1, request.key)
     protobuf.write_bytes(operation, 2, request.value)
     protobuf.fixed(out, 1, hlc)

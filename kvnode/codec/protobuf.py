@@ -69,7 +69,8 @@ class Reader:
     __slots__ = ("_at", "_data")
 
     def __init__(self, data: bytes) -> None:
-        self._data, self._at = data, 0
+        self._data = data
+        self._at = 0
 
     @property
     def is_done(self) -> bool:
@@ -101,7 +102,8 @@ class Reader:
         return self._data[self._at - size : self._at]
 
     def _takes(self, tag: int) -> bool:
-        data, at = self._data, self._at
+        data = self._data
+        at = self._at
         if tag < 128:
             if at < len(data) and data[at] == tag:
                 self._at = at + 1
@@ -112,7 +114,10 @@ class Reader:
         return False
 
     def _varint(self) -> int:
-        data, at, value, shift = self._data, self._at, 0, 0
+        data = self._data
+        at = self._at
+        value = 0
+        shift = 0
         while at < len(data) and shift < 63:
             byte: int = data[at]
             at += 1

@@ -18,7 +18,8 @@ _parse: Final = replication_pb2.ShardAppend.FromString
 
 def shard_append(r: Raft, previous: Index, entries: list[Entry]) -> replication_pb2.ShardAppend:
     """With the entries behind `previous`."""
-    out, one = BytesWriter(), BytesWriter()
+    out = BytesWriter()
+    one = BytesWriter()
     protobuf.write_varint(out, 1, r.shard)
     protobuf.write_varint(out, 2, r.term)
     protobuf.write_varint(out, 3, previous)

@@ -35,8 +35,13 @@ ROLES: Final[Mapping[Role, kv_pb2.Role]] = {
 class Responses:
     """Of one node. `token` is always that of the request's session."""
 
-    def __init__(self, me: NodeName, shard_map: ShardMap, clock: Callable[[], Hlc], time: Callable[[], Seconds]) -> None:
-        self._me, self._map, self._clock, self._time = me.encode(), shard_map, clock, time
+    def __init__(
+        self, me: NodeName, shard_map: ShardMap, clock: Callable[[], Hlc], time: Callable[[], Seconds]
+    ) -> None:
+        self._me = me.encode()
+        self._map = shard_map
+        self._clock = clock
+        self._time = time
 
     def served(
         self,
@@ -48,7 +53,8 @@ class Responses:
         hlc: Hlc = 0,
     ) -> bytes:
         """A `Served`. `revision`: what the operation saw, or the applied index; `writes` and `hlc`: see `session.advance`."""
-        out, applied = BytesWriter(), replica.applied
+        out = BytesWriter()
+        applied = replica.applied
         protobuf.write_bytes(out, 1, self._me)
         protobuf.write_varint(out, 2, LEADER if replica.is_leader else ROLES[replica.raft.role])
         protobuf.write_varint(out, 3, consistency)
@@ -64,7 +70,9 @@ class Responses:
         protobuf.write_varint(out, 9, self._map.epoch)
         return out.getvalue()
 
-    def written(self, replica: Replica, token: bytes, result: WriteResult, sequence_prefix: bytes = b"") -> bytes:
+    def written(
+        self, replica: Replica, token: bytes, result: WriteResult, sequence_prefix: bytes = b""
+    ) -> bytes:
         """Encode the `PutResponse` to a strong put. `sequence_prefix` is the request's key if the put was sequential."""
         out = BytesWriter()
         revision = result.revision
@@ -76,15 +84,21 @@ class Responses:
 
     def accepted(self, replica: Replica, token: bytes, write: Write, acks: int) -> bytes:
         """The `PutResponse` to an eventual put."""
-        out, sequence = BytesWriter(), write.sequence
-        protobuf.write_bytes(out, 2, (operation_id(replica.shard, replica.me, sequence) + self._map.operation_suffix).encode())
+        out = BytesWriter()
+        sequence = write.sequence
+        protobuf.write_bytes(
+            out, 2, (operation_id(replica.shard, replica.me, sequence) + self._map.operation_suffix).encode()
+        )
         protobuf.write_varint(out, 3, acks)
-        protobuf.write_message(out, 15, self.served(replica, EVENTUAL, token, None, {replica.me: sequence}, write.hlc))
+        protobuf.write_message(
+            out, 15, self.served(replica, EVENTUAL, token, None, {replica.me: sequence}, write.hlc)
+        )
         return out.getvalue()
 
     def shown(self, replica: Replica, token: bytes, key: bytes, level: int) -> bytes:
         """The `GetResponse` to a get that the replica may serve."""
-        out, seen = BytesWriter(), read_key(replica, key, tentative=level in (EVENTUAL, SESSION))
+        out = BytesWriter()
+        seen = read_key(replica, key, tentative=level in (EVENTUAL, SESSION))
         if seen is not None and (value := seen.version.value) is not None:
             version = seen.version
             protobuf.write_varint(out, 1, 1)
@@ -99,7 +113,9 @@ class Responses:
             protobuf.write_varint(out, 11, version.lease)
         # (A tentative deletion is something that the session has seen, too.)
         writes = {seen.tentative.origin: seen.tentative.sequence} if seen and seen.tentative else None
-        protobuf.write_message(out, 15, self.served(replica, level, token, writes=writes, hlc=seen.version.hlc if seen else 0))
+        protobuf.write_message(
+            out, 15, self.served(replica, level, token, writes=writes, hlc=seen.version.hlc if seen else 0)
+        )
         return out.getvalue()
 
 

@@ -39,7 +39,9 @@ class _Waiter:
     __slots__ = ("future", "since", "transaction")
 
     def __init__(self, transaction: bytes, since: Seconds, future: asyncio.Future[None]) -> None:
-        self.transaction, self.since, self.future = transaction, since, future
+        self.transaction = transaction
+        self.since = since
+        self.future = future
 
 
 class _KeyQueue:
@@ -61,7 +63,8 @@ class ContentionQueue:
     """Of one node, for the keys that it leads."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, check_serving: Callable[[], None]) -> None:
-        self._loop, self._check_serving = loop, check_serving
+        self._loop = loop
+        self._check_serving = check_serving
         self._lines: dict[bytes, _KeyQueue] = {}
         self._held: dict[bytes, list[bytes]] = {}
         """Transaction -> the keys that it has a turn with."""
@@ -85,7 +88,8 @@ class ContentionQueue:
         Raises `Conflict` at once for one that does not want to wait, and after `WAIT` for one that does, `Overloaded` for one
         that would wait in vain, and `NoLeader`.
         """
-        line, transaction = self._lines.get(key), turn.transaction
+        line = self._lines.get(key)
+        transaction = turn.transaction
         if line is not None and line.holder != transaction:
             if not turn.wait:
                 raise self._conflict(replica, key)
@@ -100,13 +104,21 @@ class ContentionQueue:
                 self._begin(line, key, transaction)
             self.prolong(key, transaction)
 
-    async def _stand(self, line: _KeyQueue, replica: Replica, key: bytes, turn: kv_pb2.Turn, context: RequestContext) -> None:
+    async def _stand(
+        self, line: _KeyQueue, replica: Replica, key: bytes, turn: kv_pb2.Turn, context: RequestContext
+    ) -> None:
         self._check_serving()
-        now, shard = self._loop.time(), replica.shard
+        now = self._loop.time()
+        shard = replica.shard
         place = _Waiter(turn.transaction, now - turn.waited_ms / 1000, self._loop.create_future())
         before = 1 + sum(other.since <= place.since for other in line.places)
         within = turn.within_ms / 1000 if turn.within_ms else context.deadline - now
-        limits.admit(len(line.places) + 1, limits.TURNS_PER_KEY_MAX, f"transactions stand in line for key {key!r}", shard=shard)
+        limits.admit(
+            len(line.places) + 1,
+            limits.TURNS_PER_KEY_MAX,
+            f"transactions stand in line for key {key!r}",
+            shard=shard,
+        )
         if before * line.pace > within:
             busy = f"{before} transactions stand in line for key {key!r}, which takes some {before * line.pace:.1f} s"
             error = Overloaded(f"{busy}; nothing was read", shard=shard)
@@ -114,7 +126,9 @@ class ContentionQueue:
             raise error
         insort(line.places, place, key=lambda one: one.since)
         try:
-            await wait_for_change(place.future, min(context.deadline, now + WAIT), [replica.waits], ShardWaiters.for_leader)
+            await wait_for_change(
+                place.future, min(context.deadline, now + WAIT), [replica.waits], ShardWaiters.for_leader
+            )
         except BaseException:
             if line.holder == place.transaction:
                 self._next(line, key)

@@ -48,7 +48,8 @@ class _Line:
 
     def conflicts(self, wanted: Locks, me: Txn | None) -> tuple[Txn, ...]:
         """Who is in the way of `wanted`."""
-        locks, claims = self.replica.machine.transactions.locks, self.claims
+        locks = self.replica.machine.transactions.locks
+        claims = self.claims
         if not locks and not claims:
             return ()
         return locks.conflicts(wanted, me) + claims.conflicts(wanted, me)
@@ -85,10 +86,15 @@ class LockWaitQueue:
     """Of one node, over all its shards."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, clock: Callable[[], Hlc], check_serving: Callable[[], None] = lambda: None
+        self,
+        loop: asyncio.AbstractEventLoop,
+        clock: Callable[[], Hlc],
+        check_serving: Callable[[], None] = lambda: None,
     ) -> None:
         """`check_serving` raises where it would be in vain to wait: the node stops."""
-        self._loop, self._clock, self._check_serving = loop, clock, check_serving
+        self._loop = loop
+        self._clock = clock
+        self._check_serving = check_serving
         self.lines: dict[Shard, _Line] = {}
         self.pace: Seconds = 0.0
         """What a transaction takes from its turn to its decision, in the mean of the latest."""
@@ -167,18 +173,25 @@ class LockWaitQueue:
             if me is not None:
                 line.claim(me, wanted)
             return
-        wound_at, latest = self._loop.time() + max(WOUND_AFTER, WOUND_AFTER_PACES * self.pace), context.deadline
+        wound_at = self._loop.time() + max(WOUND_AFTER, WOUND_AFTER_PACES * self.pace)
+        latest = context.deadline
         context.timeline.enter(LOCK_WAIT)
-        hot = next((key for key in (*wanted.writes, *wanted.reads) if line.conflicts(Locks(writes=(key,)), me)), b"")
+        hot = next(
+            (key for key in (*wanted.writes, *wanted.reads) if line.conflicts(Locks(writes=(key,)), me)), b""
+        )
         context.timeline.wait_for_key(hot, len(line.queue))
         while True:
             if me is not None and replica.machine.transactions.end_of(me) is not None:
                 return
             now = self._loop.time()
             if now >= latest:
-                raise DeadlineExpired(self._late(replica, line.conflicts(wanted, me)) + "; nothing was stored")
+                raise DeadlineExpired(
+                    self._late(replica, line.conflicts(wanted, me)) + "; nothing was stored"
+                )
             if not replica.takes_proposals:
-                raise NoLeader(f"shard {replica.shard}: this node no longer leads it; try again", shard=replica.shard)
+                raise NoLeader(
+                    f"shard {replica.shard}: this node no longer leads it; try again", shard=replica.shard
+                )
             if me is not None and now >= wound_at:
                 for holder in wounded_by(me, line.conflicts(wanted, me)):
                     self.push(replica.shard, holder)
@@ -197,7 +210,9 @@ class LockWaitQueue:
 
     # ---- reads ------------------------------------------------------------------------------------------------------
 
-    async def until_readable(self, replica: Replica, what: bytes | Interval, index: Index, context: RequestContext) -> None:
+    async def until_readable(
+        self, replica: Replica, what: bytes | Interval, index: Index, context: RequestContext
+    ) -> None:
         """Waits until the transactions that had locked the key, or a key of the interval, for writing by a vote at or below
         `index` have ended on this replica. Raises `DeadlineExpired` naming them."""
         if not replica.machine.transactions.locks:
@@ -233,9 +248,13 @@ class LockWaitQueue:
         if not transactions.locks:
             return None
         reads = Locks((), wanted.writes + wanted.reads, wanted.ranges)
-        return min((transactions.prepared[txn].index for txn in transactions.locks.conflicts(reads)), default=None)
+        return min(
+            (transactions.prepared[txn].index for txn in transactions.locks.conflicts(reads)), default=None
+        )
 
-    async def until_quiet(self, replica: Replica, wanted: Locks, rounds_max: int, context: RequestContext) -> bool:
+    async def until_quiet(
+        self, replica: Replica, wanted: Locks, rounds_max: int, context: RequestContext
+    ) -> bool:
         """Waits until nobody has locked anything of `wanted` for writing, at most so many times; False: still locked."""
         reads = Locks((), wanted.writes + wanted.reads, wanted.ranges)
         for _ in range(rounds_max):
@@ -270,7 +289,11 @@ class LockWaitQueue:
         """Waits until a transaction has ended in the shard, its leader has changed, or the deadline has come."""
         with self._admitted(self._line(replica), context):
             await wait_for_change(
-                self._loop.create_future(), context.deadline, [replica.waits], ShardWaiters.for_end, ShardWaiters.for_leader
+                self._loop.create_future(),
+                context.deadline,
+                [replica.waits],
+                ShardWaiters.for_end,
+                ShardWaiters.for_leader,
             )
 
     @contextmanager
@@ -288,6 +311,10 @@ class LockWaitQueue:
         if not holders:
             return f"shard {replica.shard}: the deadline passed while older transactions waited for what was asked for"
         prepared = replica.machine.transactions.prepared.get(holders[0])
-        who = f"transaction {holders[0]}" + (f" (its anchor is shard {prepared.command.anchor})" if prepared else "")
+        who = f"transaction {holders[0]}" + (
+            f" (its anchor is shard {prepared.command.anchor})" if prepared else ""
+        )
         more = f" and {len(holders) - 1} more" if len(holders) > 1 else ""
-        return f"shard {replica.shard}: the deadline passed while {who}{more} held a lock on what was asked for"
+        return (
+            f"shard {replica.shard}: the deadline passed while {who}{more} held a lock on what was asked for"
+        )

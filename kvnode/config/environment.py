@@ -12,7 +12,9 @@ from pydantic import BaseModel
 from pydantic_settings import BaseSettings, EnvSettingsSource
 
 
-def read_environment(model: type[BaseModel], environ: Mapping[str, str], prefix: str, delimiter: str) -> dict[str, Any]:
+def read_environment(
+    model: type[BaseModel], environ: Mapping[str, str], prefix: str, delimiter: str
+) -> dict[str, Any]:
     """The settings in `environ`, by sections, which are the fields of `model`. Raises ValueError (SettingsError) where what
     stands for a whole table is not JSON.
     """
@@ -23,7 +25,9 @@ def read_environment(model: type[BaseModel], environ: Mapping[str, str], prefix:
 class _Source(EnvSettingsSource):
     """Reads a given environment instead of the process's."""
 
-    def __init__(self, settings: type[BaseSettings], environ: Mapping[str, str], prefix: str, delimiter: str) -> None:
+    def __init__(
+        self, settings: type[BaseSettings], environ: Mapping[str, str], prefix: str, delimiter: str
+    ) -> None:
         self._environ = {name.lower(): value for name, value in environ.items()}
         super().__init__(settings, env_prefix=prefix, env_nested_delimiter=delimiter)
 

@@ -14,7 +14,9 @@ from pydantic import AfterValidator, BeforeValidator, Field, SecretStr
 from kvcommon.addresses import host_and_port, redact_address
 from kvnode.limits import NODE_NAME
 
-KIB, MIB, GIB = 1024, 1024**2, 1024**3
+KIB = 1024
+MIB = 1024**2
+GIB = 1024**3
 _UNITS = {"": 1, "B": 1, "KIB": KIB, "MIB": MIB, "GIB": GIB, "TIB": 1024**4}
 _NAME = re.compile(NODE_NAME)
 
@@ -29,7 +31,11 @@ def _size(value: object) -> object:
     match = re.fullmatch(r"\s*(\d+(?:\.\d+)?)\s*([A-Za-z]*)\s*", value)
     if not match or match[2].upper() not in _UNITS:
         raise ValueError('must be a number of bytes, or text as "64MiB"')
-    return int(float(match[1]) * _UNITS[match[2].upper()]) if "." in match[1] else int(match[1]) * _UNITS[match[2].upper()]
+    return (
+        int(float(match[1]) * _UNITS[match[2].upper()])
+        if "." in match[1]
+        else int(match[1]) * _UNITS[match[2].upper()]
+    )
 
 
 def _address(value: str) -> str:

@@ -70,7 +70,11 @@ class Section(BaseModel):
     @field_validator("*", mode="before")
     @classmethod
     def _truth_is_no_number(cls, value: object, info: ValidationInfo) -> object:
-        if isinstance(value, bool) and info.field_name and cls.model_fields[info.field_name].annotation is not bool:
+        if (
+            isinstance(value, bool)
+            and info.field_name
+            and cls.model_fields[info.field_name].annotation is not bool
+        ):
             raise ValueError("must be a number or text")
         return value
 
@@ -334,7 +338,9 @@ class Config(Section):
         return self
 
     @classmethod
-    def load(cls, path: Path | str | None, flags: Mapping[str, str], environ: Mapping[str, str], preset: str = "") -> Config:
+    def load(
+        cls, path: Path | str | None, flags: Mapping[str, str], environ: Mapping[str, str], preset: str = ""
+    ) -> Config:
         """The configuration from `preset` < TOML file < credentials < `KVNODE_SECTION__FIELD` in `environ` < `flags`.
 
         `flags` map "section.field" to text; credentials are files of that name in `environ`'s CREDENTIALS_DIRECTORY.
@@ -349,7 +355,9 @@ class Config(Section):
         """As `load`, and with it where each value came from."""
         if preset and preset not in PRESETS:
             raise ConfigError([f"unknown preset {preset!r}; there are: {', '.join(PRESETS)}"])
-        layers = read_layers(Config, (preset, PRESETS.get(preset, {})), Path(path) if path else None, flags, environ)
+        layers = read_layers(
+            Config, (preset, PRESETS.get(preset, {})), Path(path) if path else None, flags, environ
+        )
         try:
             return Config.model_validate(layers.tree), layers
         except ValidationError as error:
@@ -384,7 +392,8 @@ class Config(Section):
             ),
             replication=Replication(entries_retained=rng.choice((1, 16, 256, 4096))),
             eventual=Eventual(
-                replicate_interval_ms=rng.choice((0, 1, 5, 50)), relay_after_ms=heartbeat_ms * rng.randint(1, 20)
+                replicate_interval_ms=rng.choice((0, 1, 5, 50)),
+                relay_after_ms=heartbeat_ms * rng.randint(1, 20),
             ),
             transactions=Transactions(push_after_ms=rng.choice((200, 500, 1000, 2000))),
             storage=Storage(
@@ -403,7 +412,10 @@ class Config(Section):
         for section, values in self.model_dump(mode="json").items():
             tables = {name: value for name, value in values.items() if isinstance(value, dict)}
             plain = {name: value for name, value in values.items() if name not in tables}
-            for table, items in ((section, plain), *((f"{section}.{name}", value) for name, value in tables.items())):
+            for table, items in (
+                (section, plain),
+                *((f"{section}.{name}", value) for name, value in tables.items()),
+            ):
                 lines += ["", f"[{table}]"]
                 for name, value in items.items():
                     comment = f"  # {origins.origin(f'{table}.{name}')}" if origins else ""

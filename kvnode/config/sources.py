@@ -28,7 +28,9 @@ CREDENTIALS_DIRECTORY = "CREDENTIALS_DIRECTORY"
 DEFAULT = "default"
 """Origin of what nobody set."""
 
-_OF_KUBERNETES = re.compile(r"(.+_)?(SERVICE_(HOST|PORT(_.+)?)|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)")
+_OF_KUBERNETES = re.compile(
+    r"(.+_)?(SERVICE_(HOST|PORT(_.+)?)|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)"
+)
 """Behind the prefix: what Kubernetes sets in every container for services called kvnode, kvnode-log, ..."""
 
 Tree = dict[str, Any]
@@ -64,7 +66,11 @@ class ConfigSources:
 
 
 def read_layers(
-    model: type[BaseModel], preset: tuple[str, Tree], path: Path | None, flags: Mapping[str, str], environ: Mapping[str, str]
+    model: type[BaseModel],
+    preset: tuple[str, Tree],
+    path: Path | None,
+    flags: Mapping[str, str],
+    environ: Mapping[str, str],
 ) -> ConfigSources:
     """Read and merge all layers for `model`, whose fields are the sections.
 
@@ -92,7 +98,9 @@ def explain(error: ValidationError, model: type[BaseModel], layers: ConfigSource
     for detail in error.errors():
         cause = detail.get("ctx", {}).get("error")
         if isinstance(cause, ConflictingSettings):
-            problems.extend(f"{path}: {message} (from {layers.origin(path)})" for path, message in cause.found)
+            problems.extend(
+                f"{path}: {message} (from {layers.origin(path)})" for path, message in cause.found
+            )
         else:
             problems.append(_problem(detail, model, layers))
     return ConfigError(problems)
@@ -123,7 +131,8 @@ def _kind(location: Sequence[str]) -> str:
 
 
 def _suggestion(location: Sequence[str], model: type[BaseModel]) -> str:
-    name, siblings = location[-1], list(_fields(model, location[:-1]))
+    name = location[-1]
+    siblings = list(_fields(model, location[:-1]))
     homes = [section for section in model.model_fields if name in _fields(model, [section])]
     if homes:
         return f"; {name} belongs to [{homes[0]}]"
@@ -154,7 +163,9 @@ def _put(tree: Tree, setting: tuple[str, ...], value: Any, origin: str) -> None:
     for depth, part in enumerate(setting[:-1], 1):
         tree = tree.setdefault(part, {})
         if not isinstance(tree, dict):
-            raise ConfigError([f"{'.'.join(setting)}: {'.'.join(setting[:depth])} is a value, not a table (from {origin})"])
+            raise ConfigError(
+                [f"{'.'.join(setting)}: {'.'.join(setting[:depth])} is a value, not a table (from {origin})"]
+            )
     tree[setting[-1]] = value
 
 
@@ -174,7 +185,9 @@ def _file(path: Path | None) -> Iterator[_Leaf]:
         raise ConfigError([f"{path}: not valid TOML: {error}"]) from error
     for name, value in tree.items():
         if not isinstance(value, Mapping):
-            raise ConfigError([f"{name}: stands outside of any section; put it below a [section] line (from {path})"])
+            raise ConfigError(
+                [f"{name}: stands outside of any section; put it below a [section] line (from {path})"]
+            )
     for setting, value in _leaves(tree):
         yield setting, str(path), value
 
@@ -189,11 +202,17 @@ def _environment(model: type[BaseModel], environ: Mapping[str, str]) -> Iterator
         ours[name] = value
         section, delimiter, _ = short.lower().partition(ENVIRONMENT_DELIMITER)
         if delimiter and section not in model.model_fields:
-            problems.append(f"{section}: unknown section (from environment {name}){_suggestion([section], model)}")
+            problems.append(
+                f"{section}: unknown section (from environment {name}){_suggestion([section], model)}"
+            )
         elif not delimiter and (meant := _meant(model, short)):
-            problems.append(f"{name}: sets nothing; two underscores stand between section and field: did you mean {meant}?")
+            problems.append(
+                f"{name}: sets nothing; two underscores stand between section and field: did you mean {meant}?"
+            )
         elif section in model.model_fields and not delimiter and not value.lstrip().startswith("{"):
-            problems.append(f"{name}: [{section}] is a section, not a setting; write {name}{ENVIRONMENT_DELIMITER}FIELD")
+            problems.append(
+                f"{name}: [{section}] is a section, not a setting; write {name}{ENVIRONMENT_DELIMITER}FIELD"
+            )
     if problems:
         raise ConfigError(problems)
     if not ours:
@@ -211,7 +230,9 @@ def _environment(model: type[BaseModel], environ: Mapping[str, str]) -> Iterator
 def _meant(model: type[BaseModel], short: str) -> str:
     """The variable that was meant by one with too few underscores; empty for what is not a setting, but somebody else's."""
     known = {
-        f"{section}_{field}".upper(): (section, field) for section in model.model_fields for field in _fields(model, [section])
+        f"{section}_{field}".upper(): (section, field)
+        for section in model.model_fields
+        for field in _fields(model, [section])
     }
     close = difflib.get_close_matches(short, known, n=1, cutoff=0.9)
     return ENVIRONMENT_PREFIX + ENVIRONMENT_DELIMITER.join(known[close[0]]).upper() if close else ""
@@ -227,7 +248,9 @@ def _credentials(directory: str) -> Iterator[_Leaf]:
     except OSError as error:
         raise ConfigError([f"{error.filename}: the credential cannot be read: {error.strerror}"]) from error
     except UnicodeDecodeError as error:
-        raise ConfigError([f"{file}: the credential is not UTF-8 text: {error.reason}"]) from None  # (and is not shown)
+        raise ConfigError(
+            [f"{file}: the credential is not UTF-8 text: {error.reason}"]
+        ) from None  # (and is not shown)
     yield from _texts(texts, "credential ")
 
 

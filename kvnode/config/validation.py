@@ -20,12 +20,18 @@ def contradictions(config: Config) -> list[tuple[str, str]]:
 
 
 def _security(config: Config) -> Iterator[tuple[str, str]]:
-    security, listen = config.security, config.node.listen
-    anybody = "security.open_to_everyone = true: whoever reaches the port may read, change and delete everything"
+    security = config.security
+    listen = config.node.listen
+    anybody = (
+        "security.open_to_everyone = true: whoever reaches the port may read, change and delete everything"
+    )
     if not is_loopback(listen) and not security.open_to_everyone:
         if not security.credentials:
             ways = f"Either security.credentials, which `kvctl cert new` writes; or {anybody}"
-            yield "node.listen", f"{listen} can be reached from other machines, and nothing protects it. {ways}"
+            yield (
+                "node.listen",
+                f"{listen} can be reached from other machines, and nothing protects it. {ways}",
+            )
         elif security.plain != "refuse":
             yield "security.plain", f"is {security.plain!r}, which at {listen} takes {anybody}"
     if security.credentials and security.plain != "refuse" and config.node.transport == "grpcio":
@@ -36,14 +42,18 @@ def _security(config: Config) -> Iterator[tuple[str, str]]:
 
 
 def _members(config: Config) -> Iterator[tuple[str, str]]:
-    node, cluster = config.node, config.cluster
+    node = config.node
+    cluster = config.cluster
     if node.advertise.rpartition(":")[0] in _WILDCARDS:
         yield "node.advertise", f"others cannot reach {node.advertise}; say an address of this host"
     if node.name not in cluster.members:
         yield "cluster.members", f"lacks this node, {node.name!r}; there are: {', '.join(cluster.members)}"
     elif cluster.members[node.name] != node.advertise:
         listed = cluster.members[node.name]
-        yield "node.advertise", f"is {node.advertise!r}, but cluster.members lists {node.name!r} at {listed!r}"
+        yield (
+            "node.advertise",
+            f"is {node.advertise!r}, but cluster.members lists {node.name!r} at {listed!r}",
+        )
     owners: dict[str, str] = {}
     for name, address in cluster.members.items():
         if owners.setdefault(address, name) != name:
@@ -51,7 +61,8 @@ def _members(config: Config) -> Iterator[tuple[str, str]]:
 
 
 def _timings(config: Config) -> Iterator[tuple[str, str]]:
-    detection, election = config.failure_detection, config.election
+    detection = config.failure_detection
+    election = config.election
     heartbeats_ms = 3 * detection.heartbeat_interval_ms
     if detection.silence_ms_min < heartbeats_ms:
         why = f"must be at least three heartbeats ({heartbeats_ms} ms)"

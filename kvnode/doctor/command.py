@@ -29,7 +29,9 @@ from kvnode.doctor.resources import check_files, check_memory
 from kvnode.doctor.settings import check_invalid, check_readable, check_settings
 from kvnode.doctor.target import Target, look
 
-HEALTHY, PROBLEMS, INTERRUPTED = 0, 1, 130
+HEALTHY = 0
+PROBLEMS = 1
+INTERRUPTED = 130
 
 
 def examine(load: Callable[[], Config], config_path: str, uid: int | None, output: str) -> int:
@@ -48,7 +50,12 @@ def examine(load: Callable[[], Config], config_path: str, uid: int | None, outpu
         findings = check(subject)
     except KeyboardInterrupt:
         return INTERRUPTED
-    about = {"node": config.node.name, "cluster": config.cluster.id, "config": config_path, "user": subject.user}
+    about = {
+        "node": config.node.name,
+        "cluster": config.cluster.id,
+        "config": config_path,
+        "user": subject.user,
+    }
     return _answer(findings, output, about, config.node.name)
 
 
@@ -64,7 +71,8 @@ def check(subject: Target) -> list[Finding]:
         *attempt("file system", check_file_system, subject),
     ]
     own, answers, others, sync_time = asyncio.run(_wait(subject))
-    is_running, cluster = bool(subject.pid) or is_member(config, config.node.name, own), cluster_of(config, answers)
+    is_running = bool(subject.pid) or is_member(config, config.node.name, own)
+    cluster = cluster_of(config, answers)
     return [
         *here,
         *attempt("data format", check_contents, subject, is_running, cluster),
@@ -88,7 +96,9 @@ async def _wait(
     with _progress(f"asking {len(asked) - 1} peers, timing the disk …"):
         timed = asyncio.create_task(check_sync_time_bounded(subject))
         shown = credentials_of(config)
-        answers = await asyncio.gather(*(ask(address, config.node.transport, credentials=shown) for address in asked.values()))
+        answers = await asyncio.gather(
+            *(ask(address, config.node.transport, credentials=shown) for address in asked.values())
+        )
         named = dict(zip(asked, answers, strict=True))
         own = named.pop(config.node.name)
         others = [*await check_ports(subject, own), *judge_peers(config, named)]

@@ -27,13 +27,19 @@ from kvnode.storage.store import LmdbStore
 from kvnode.storage.wal import Wal
 from kvnode.types import Seconds
 
-FORMAT, IDENTITY, LOG, STORE = "data format", "identity", "log", "store"
+FORMAT = "data format"
+IDENTITY = "identity"
+LOG = "log"
+STORE = "store"
 READ_MAX: Seconds = 2.0
 """The log is read for so long; a node that has much to replay does it at its start."""
 
 
 def check_contents(
-    subject: Target, is_running: bool, cluster: ProbeResult | None = None, clock: Callable[[], float] = time.monotonic
+    subject: Target,
+    is_running: bool,
+    cluster: ProbeResult | None = None,
+    clock: Callable[[], float] = time.monotonic,
 ) -> list[Finding]:
     """Format, identity, log and store of what is there; only the format while the node runs. Blocks for `READ_MAX`, about.
 
@@ -46,7 +52,10 @@ def check_contents(
         try:
             found = check_format(disk, subject.path)
             if is_running:
-                return [*found, skipped(LOG, "the node runs, and has read its log and its store when it started")]
+                return [
+                    *found,
+                    skipped(LOG, "the node runs, and has read its log and its store when it started"),
+                ]
             read = _check_log(subject, disk, clock, cluster)
             if holder(subject.path):
                 return [*found, skipped(LOG, "the node was started while its log was read")]
@@ -71,7 +80,9 @@ def check_format(disk: RealDisk, path: str) -> list[Finding]:
     return [ok(FORMAT, f"{mark.version}" + (f", written by kvnode {mark.release}" if mark.release else ""))]
 
 
-def _check_log(subject: Target, disk: ReadOnlyDisk, clock: Callable[[], float], cluster: ProbeResult | None) -> list[Finding]:
+def _check_log(
+    subject: Target, disk: ReadOnlyDisk, clock: Callable[[], float], cluster: ProbeResult | None
+) -> list[Finding]:
     log = Wal(disk, subject.config.storage.segment_size_bytes)
     budget = _Budget(log.recover(), clock)
     try:
@@ -95,7 +106,8 @@ class _Budget:
     """As many of the records as can be read in time."""
 
     def __init__(self, records: Iterable[Record], clock: Callable[[], float]) -> None:
-        self._records, self._clock = records, clock
+        self._records = records
+        self._clock = clock
         self.exhausted = False
         """Whether all were read."""
 
@@ -109,7 +121,8 @@ class _Budget:
 
 
 def _check_identity(subject: Target, recovered: Recovered) -> list[Finding]:
-    config, identity = subject.config, recovered.identity
+    config = subject.config
+    identity = recovered.identity
     if identity is None:
         return [skipped(IDENTITY, "what was read of the log does not say whose it is")]
     try:
@@ -118,17 +131,37 @@ def _check_identity(subject: Target, recovered: Recovered) -> list[Finding]:
         found, _, advice = error.message.partition(": ")
         return [problem(IDENTITY, found, advice[:1].upper() + advice[1:])]
     if not identity.node:
-        return [ok(IDENTITY, f"for {config.node.name} of cluster {identity.cluster_id}, which has not taken it in yet")]
-    return [ok(IDENTITY, f"node {identity.node} of cluster {identity.cluster_id}, incarnation {identity.incarnation}")]
+        return [
+            ok(
+                IDENTITY,
+                f"for {config.node.name} of cluster {identity.cluster_id}, which has not taken it in yet",
+            )
+        ]
+    return [
+        ok(
+            IDENTITY,
+            f"node {identity.node} of cluster {identity.cluster_id}, incarnation {identity.incarnation}",
+        )
+    ]
 
 
 def _judge_log(subject: Target, log: Wal, recovered: Recovered, is_whole: bool) -> list[Finding]:
     size = size_text(log.size_bytes)
     if not is_whole:
-        return [ok(LOG, f"{recovered.records} records, the first {size}, are whole; the rest was not read, for want of time")]
+        return [
+            ok(
+                LOG,
+                f"{recovered.records} records, the first {size}, are whole; the rest was not read, for want of time",
+            )
+        ]
     whole = ok(LOG, f"{recovered.records} records in {size}, all whole")
     if not os.path.isdir(os.path.join(subject.path, STORE_NAME)):
-        return [whole, warning(STORE, "there is a log, and no store", "Restore the whole data directory, if there was one")]
+        return [
+            whole,
+            warning(
+                STORE, "there is a log, and no store", "Restore the whole data directory, if there was one"
+            ),
+        ]
     try:
         return [whole, _check_store(subject, recovered)]
     except (KvnodeError, DiskFailed) as error:
@@ -138,11 +171,15 @@ def _judge_log(subject: Target, log: Wal, recovered: Recovered, is_whole: bool) 
 
 def _check_store(subject: Target, recovered: Recovered) -> Finding:
     """Whether each shard's log continues what the store holds. Raises Corrupt."""
-    store = LmdbStore(os.path.join(subject.path, STORE_NAME), subject.config.storage.store_size_bytes_max, is_read_only=True)
+    store = LmdbStore(
+        os.path.join(subject.path, STORE_NAME), subject.config.storage.store_size_bytes_max, is_read_only=True
+    )
     try:
         for shard in range(subject.config.cluster.shards):
             flushed = StateMachine.position(store.get(shard, META))
-            recovered.shard(shard).log(shard, flushed.index, flushed.term, subject.config.replication.entries_retained)
+            recovered.shard(shard).log(
+                shard, flushed.index, flushed.term, subject.config.replication.entries_retained
+            )
         return ok(STORE, f"{size_text(store.size_bytes)}; the log continues it in every shard")
     finally:
         store.close()

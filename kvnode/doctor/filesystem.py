@@ -19,8 +19,11 @@ from kvnode.storage.directory import STORE_NAME, obstacle, user_name
 from kvnode.storage.disk import BALLAST_NAME, DiskUsage, RealDisk
 from kvnode.storage.store_copy import read_used_bytes
 
-DIRECTORY, SPACE, FILE_SYSTEM = "data directory", "disk space", "file system"
-NEARLY_FULL_SIZE_BYTES, NEARLY_FULL_SHARE = 2 * GIB, 0.1
+DIRECTORY = "data directory"
+SPACE = "disk space"
+FILE_SYSTEM = "file system"
+NEARLY_FULL_SIZE_BYTES = 2 * GIB
+NEARLY_FULL_SHARE = 0.1
 """With less than both free, say so in time. (The alert `KvnodeDiskNearlyFull` fires at the first.)"""
 NEARLY_FULL_STORE_SHARE = 0.8
 """The share of the store's limit at which the alert `KvnodeStoreNearlyFull` fires, too."""
@@ -59,7 +62,9 @@ def check_directory(subject: Target) -> list[Finding]:
     if said:
         found, _, cure = said.partition(": ")
         return [problem(DIRECTORY, found, cure[:1].upper() + cure[1:])]
-    users = f"of user {subject.user}" + ("" if subject.is_mine else f", looked at by {user_name(os.geteuid())}")
+    users = f"of user {subject.user}" + (
+        "" if subject.is_mine else f", looked at by {user_name(os.geteuid())}"
+    )
     use = f"in use by process {subject.pid}" if subject.pid else "not in use"
     mode = stat.S_IMODE(os.stat(path).st_mode)
     if mode & 0o007:
@@ -69,15 +74,20 @@ def check_directory(subject: Target) -> list[Finding]:
 
 
 def _missing(subject: Target) -> Finding:
-    path, above = subject.path, existing(subject.path)
+    path = subject.path
+    above = existing(subject.path)
     what = f"{path} is not there yet; the first start makes it"
     know = "If this node has run before, its file system is not mounted: do not start it before it is"
-    may = as_user(subject.uid, lambda: "yes" if os.path.isdir(above) and os.access(above, os.W_OK | os.X_OK) else "no")
+    may = as_user(
+        subject.uid, lambda: "yes" if os.path.isdir(above) and os.access(above, os.W_OK | os.X_OK) else "no"
+    )
     if may is None:
         return skipped(DIRECTORY, f"{what}, if {subject.user} may write to {above}", know)
     if may != "yes":
         found = f"{path} is not there, and {subject.user} may not make it in {above}; a unit with StateDirectory= does"
-        return warning(DIRECTORY, found, f"Without such a unit, as root: install -d -o {subject.user} -m 700 {path}")
+        return warning(
+            DIRECTORY, found, f"Without such a unit, as root: install -d -o {subject.user} -m 700 {path}"
+        )
     return ok(DIRECTORY, f"{what} for user {subject.user}", know)
 
 
@@ -93,19 +103,24 @@ def existing(path: str) -> str:
 
 def check_space(subject: Target) -> list[Finding]:
     """Free space against what the node needs to go on: its ballast and the next segments; the quota; inodes."""
-    storage, path = subject.config.storage, existing(subject.path)
+    storage = subject.config.storage
+    path = existing(subject.path)
     try:
         status = os.statvfs(path)
         used, needed = _used_and_needed(subject)
     except OSError as error:
         return [skipped(SPACE, f"{error.filename}: {error.strerror}", subject.who_may_look)]
-    size, free = status.f_blocks * status.f_frsize, status.f_bavail * status.f_frsize
+    size = status.f_blocks * status.f_frsize
+    free = status.f_bavail * status.f_frsize
     if status.f_files and not status.f_favail:
-        return [problem(SPACE, f"the file system of {path} has no inodes left", "Delete files of others there")]
+        return [
+            problem(SPACE, f"the file system of {path} has no inodes left", "Delete files of others there")
+        ]
     what = f"{size_text(free)} of {size_text(size)} free"
     if storage.quota_bytes:
         what += f", {size_text(used)} of the quota of {size_text(storage.quota_bytes)} used"
-        size, free = min(size, storage.quota_bytes), min(free, max(0, storage.quota_bytes - used))
+        size = min(size, storage.quota_bytes)
+        free = min(free, max(0, storage.quota_bytes - used))
     more = "Delete what does not belong to kvnode, enlarge the file system, or raise storage.quota_bytes"
     if free < needed:
         found = f"{what}; the next segments and the ballast take {size_text(needed)}, and without them writes are refused"
@@ -114,7 +129,11 @@ def check_space(subject: Target) -> list[Finding]:
     capacity = capacity_of(usage, storage)
     if capacity.is_too_small:
         found = f"{what}; two log segments and the ballast leave the store a limit of {size_text(capacity.limit_bytes)}"
-        return [problem(SPACE, found, f"{more}; or lower storage.segment_size_bytes and storage.ballast_size_bytes")]
+        return [
+            problem(
+                SPACE, found, f"{more}; or lower storage.segment_size_bytes and storage.ballast_size_bytes"
+            )
+        ]
     used_bytes = read_used_bytes(os.path.join(path, STORE_NAME))
     if used_bytes is not None:
         what += f"; the store uses {size_text(used_bytes)} of its limit of {size_text(capacity.limit_bytes)}"
@@ -146,7 +165,10 @@ def _used_and_needed(subject: Target) -> tuple[int, int]:
     names = _usage(subject).sizes
     used = sum(names.values())
     segments = any(re.fullmatch(r"log-\d{16}", name) for name in names)
-    missing = [0 if BALLAST_NAME in names else storage.ballast_size_bytes, 0 if segments else storage.segment_size_bytes]
+    missing = [
+        0 if BALLAST_NAME in names else storage.ballast_size_bytes,
+        0 if segments else storage.segment_size_bytes,
+    ]
     return used, sum(missing) + (0 if "log-spare" in names else storage.segment_size_bytes)
 
 
@@ -179,14 +201,17 @@ def find_mount(mountinfo: str, path: str) -> Mount | None:
     found = None
     for line in mountinfo.splitlines():
         mounted, separator, of_super = line.partition(" - ")
-        words, more = mounted.split(), of_super.split()
+        words = mounted.split()
+        more = of_super.split()
         if not separator or len(words) < 6 or len(more) < 3:
             continue
         point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), words[4])
         if path != point and not path.startswith(point.rstrip("/") + "/"):
             continue
         if found is None or len(point) >= len(found.point):
-            found = Mount(point, more[0], more[1], frozenset(words[5].split(",")) | frozenset(more[2].split(",")))
+            found = Mount(
+                point, more[0], more[1], frozenset(words[5].split(",")) | frozenset(more[2].split(","))
+            )
     return found
 
 
@@ -195,13 +220,19 @@ def judge_mount(mount: Mount) -> Finding:
     what = f"{mount.kind} on {mount.point}"
     if mount.kind in _OF_MEMORY:
         found = f"{what}: in memory. A reboot empties it, and a node without its data is a new node, which the others refuse"
-        return warning(FILE_SYSTEM, found, "Put node.data_dir on a disk; in memory only for trying things out")
+        return warning(
+            FILE_SYSTEM, found, "Put node.data_dir on a disk; in memory only for trying things out"
+        )
     if mount.kind in _OF_A_CONTAINER:
         found = f"{what}: a container's own layer, which goes with the container"
         return warning(FILE_SYSTEM, found, "Put node.data_dir on a volume")
     if mount.kind in _OF_A_NETWORK:
-        found = f"{what}: over a network. Syncs are slow, locks may not hold, and an outage of it stops the node"
-        return warning(FILE_SYSTEM, found, "Put node.data_dir on a disk of this host: kvnode replicates by itself")
+        found = (
+            f"{what}: over a network. Syncs are slow, locks may not hold, and an outage of it stops the node"
+        )
+        return warning(
+            FILE_SYSTEM, found, "Put node.data_dir on a disk of this host: kvnode replicates by itself"
+        )
     if {"nobarrier", "barrier=0"} & mount.options:
         found = f"{what} without write barriers: a power failure may lose what was acknowledged"
         return warning(FILE_SYSTEM, found, "Mount it with barriers, unless a battery backs the disk's cache")

@@ -56,7 +56,13 @@ def attempt(name: str, run: Callable[..., list[Finding]], *arguments: object) ->
     try:
         return run(*arguments)
     except Exception as error:
-        return [skipped(name, f"could not be looked at: {error!r}", "See the kernel log, if it is an error of the disk")]
+        return [
+            skipped(
+                name,
+                f"could not be looked at: {error!r}",
+                "See the kernel log, if it is an error of the disk",
+            )
+        ]
 
 
 def size_text(size_bytes: float) -> str:

@@ -42,7 +42,9 @@ def check_sync_time(subject: Target) -> list[Finding]:
     try:
         return [judge(measure(where))]
     except OSError as error:
-        return [skipped(NAME, f"cannot write a probe file in {where}: {error.strerror}", subject.who_may_look)]
+        return [
+            skipped(NAME, f"cannot write a probe file in {where}: {error.strerror}", subject.who_may_look)
+        ]
 
 
 async def check_sync_time_bounded(subject: Target) -> list[Finding]:
@@ -83,14 +85,21 @@ def measure(directory: str, clock: Callable[[], float] = time.perf_counter) -> l
 
 def judge(durations: Sequence[Seconds]) -> Finding:
     """What the durations mean for a node."""
-    half, most = percentile(durations, 50), percentile(durations, 99)
+    half = percentile(durations, 50)
+    most = percentile(durations, 99)
     what = f"{len(durations)} writes of 4 KiB: p50 {half * 1000:.2f} ms, p99 {most * 1000:.2f} ms"
     if most > TOO_SLOW or len(durations) < BIG_ENOUGH:
         found = f"{what}; above {TOO_SLOW * 1000:.0f} ms leaders will lose their leadership whenever there is load"
-        return problem(NAME, found, "Use a disk that syncs fast (an SSD with power-loss protection), shared with nobody")
+        return problem(
+            NAME, found, "Use a disk that syncs fast (an SSD with power-loss protection), shared with nobody"
+        )
     if most > SLOW:
-        found = f"{what}; every strong write waits so long for two disks, and above {SLOW * 1000:.0f} ms it shows"
-        return warning(NAME, found, "Use a disk that syncs faster, or see who else writes to it (`iostat -x 1`)")
+        found = (
+            f"{what}; every strong write waits so long for two disks, and above {SLOW * 1000:.0f} ms it shows"
+        )
+        return warning(
+            NAME, found, "Use a disk that syncs faster, or see who else writes to it (`iostat -x 1`)"
+        )
     return ok(NAME, what)
 
 

@@ -71,5 +71,9 @@ def judge_kernel_clock(clock: KernelClock, max_clock_skew_ms: int) -> Finding:
         return warning(NAME, found, ADVICE)
     if clock.error_ms_max > max_clock_skew_ms:
         found = f"kept, but wrong by up to {clock.error_ms_max:.0f} ms, and clock.max_clock_skew_ms is {max_clock_skew_ms}"
-        return warning(NAME, found, "See why the time service hears nothing: `chronyc tracking`, `timedatectl timesync-status`")
+        return warning(
+            NAME,
+            found,
+            "See why the time service hears nothing: `chronyc tracking`, `timedatectl timesync-status`",
+        )
     return ok(NAME, f"kept by a time service, wrong by {clock.error_ms_max:.0f} ms at most")

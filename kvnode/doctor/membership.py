@@ -19,7 +19,9 @@ MEMBERSHIP = "membership"
 ADDRESSES = "addresses"
 
 
-def check_running(subject: Target, own: ProbeResult | ProbeFailure, cluster: ProbeResult | None) -> list[Finding]:
+def check_running(
+    subject: Target, own: ProbeResult | ProbeFailure, cluster: ProbeResult | None
+) -> list[Finding]:
     """Of a node that runs, by what is said at its port, `own`; of one that does not its data directory tells."""
     config = subject.config
     if isinstance(own, ProbeResult) and is_member(config, config.node.name, own):
@@ -35,19 +37,25 @@ def check_running(subject: Target, own: ProbeResult | ProbeFailure, cluster: Pro
 
 def judge_newcomer(config: Config, cluster: ProbeResult | None) -> list[Finding]:
     """What `cluster`, the word of one of its nodes, means for this one, whose data directory is empty; None: nobody answers."""
-    me, address = config.node.name, config.node.advertise
+    me = config.node.name
+    address = config.node.advertise
     if cluster is None or me in cluster.invited:
         return []
     if me not in cluster.members:
         found = f"{config.cluster.id} has no member {me}: with its empty data directory it serves nothing until it is taken in"
         return [problem(MEMBERSHIP, found, f"To take it in: kvctl node add {me}={address}")]
     found = f"{me} is a member with another data directory: with this empty one it serves nothing"
-    return [problem(MEMBERSHIP, found, f"Correct node.data_dir; or, if the other one is lost: kvctl node replace {me}")]
+    return [
+        problem(
+            MEMBERSHIP, found, f"Correct node.data_dir; or, if the other one is lost: kvctl node replace {me}"
+        )
+    ]
 
 
 def judge_way_back(config: Config, members: Mapping[str, str]) -> list[Finding]:
     """Whether this node, a member beside these, would ask any of them if its disk were lost."""
-    me, others = config.node.name, unconfigured_peers(config, members)
+    me = config.node.name
+    others = unconfigured_peers(config, members)
     if not others:
         return []
     found = (

@@ -25,20 +25,32 @@ def judge_peers(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure
         return [skipped("peers", "cluster.members names nobody else")]
     cluster = cluster_of(config, answers)
     findings = [
-        skipped(f"peer {name}", f"{config.cluster.members[name]}: the cluster has no member {name}, so nothing depends on it")
+        skipped(
+            f"peer {name}",
+            f"{config.cluster.members[name]}: the cluster has no member {name}, so nothing depends on it",
+        )
         if cluster is not None and name not in cluster.members
         else judge_peer(config, name, answer)
         for name, answer in answers.items()
     ]
     told = {
-        name: answer for name, answer in answers.items() if isinstance(answer, ProbeResult) and is_member(config, name, answer)
+        name: answer
+        for name, answer in answers.items()
+        if isinstance(answer, ProbeResult) and is_member(config, name, answer)
     }
     return [*findings, judge_clocks(config.clock.max_clock_skew_ms, told)]
 
 
 def cluster_of(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> ProbeResult | None:
     """The word of one of its nodes, by configured name, about the configured cluster; None: none of them answers."""
-    return next((one for name, one in answers.items() if isinstance(one, ProbeResult) and is_member(config, name, one)), None)
+    return next(
+        (
+            one
+            for name, one in answers.items()
+            if isinstance(one, ProbeResult) and is_member(config, name, one)
+        ),
+        None,
+    )
 
 
 def is_member(config: Config, name: str, answer: ProbeResult | ProbeFailure) -> bool:
@@ -52,29 +64,48 @@ def running_peers(config: Config) -> list[str]:
     credentials = credentials_of(config)
 
     async def ask_all() -> list[ProbeResult | ProbeFailure]:
-        return await asyncio.gather(*(ask(one, config.node.transport, credentials=credentials) for one in others.values()))
+        return await asyncio.gather(
+            *(ask(one, config.node.transport, credentials=credentials) for one in others.values())
+        )
 
-    return [name for name, answer in zip(others, asyncio.run(ask_all()), strict=True) if is_member(config, name, answer)]
+    return [
+        name
+        for name, answer in zip(others, asyncio.run(ask_all()), strict=True)
+        if is_member(config, name, answer)
+    ]
 
 
 def judge_peer(config: Config, name: str, answer: ProbeResult | ProbeFailure) -> Finding:
     """Whether `answer` is that of the member `name`."""
     address = config.cluster.members[name]
-    title, where = f"peer {name}", f"{address}: "
+    title = f"peer {name}"
+    where = f"{address}: "
     if isinstance(answer, ProbeFailure):
         if answer.is_new:
             return ok(title, where + answer.reason)
         if answer.advice:
             return problem(title, where + answer.reason, answer.advice)
         if answer.is_refused:
-            return warning(title, where + answer.reason, f"Start {name}, or correct its address here if it runs")
+            return warning(
+                title, where + answer.reason, f"Start {name}, or correct its address here if it runs"
+            )
         if answer.is_other:
-            advice = f"See what runs there: a node that hangs is silent, too. Or correct cluster.members.{name}"
+            advice = (
+                f"See what runs there: a node that hangs is silent, too. Or correct cluster.members.{name}"
+            )
             return problem(title, where + answer.reason, advice)
-        return problem(title, where + answer.reason, f"Correct cluster.members.{name}, or see to the network and its firewalls")
+        return problem(
+            title,
+            where + answer.reason,
+            f"Correct cluster.members.{name}, or see to the network and its firewalls",
+        )
     if answer.cluster_id != config.cluster.id:
         found = f"{where}node {answer.name} of cluster {answer.cluster_id}, not of {config.cluster.id}"
-        return problem(title, found, f"Correct cluster.members.{name} or cluster.id: nodes of two clusters refuse each other")
+        return problem(
+            title,
+            found,
+            f"Correct cluster.members.{name} or cluster.id: nodes of two clusters refuse each other",
+        )
     if answer.name != name:
         found = f"{where}answers as {answer.name}"
         return problem(title, found, f"Correct cluster.members.{name}")
@@ -83,7 +114,9 @@ def judge_peer(config: Config, name: str, answer: ProbeResult | ProbeFailure) ->
         return problem(title, found, "Correct [cluster] here")
     what = f"{where}kvnode {answer.version}, answers in {answer.round_trip * 1000:.1f} ms"
     if answer.version != __version__:
-        return ok(title, f"{what}; this is {__version__}", "Different releases work together while an upgrade rolls")
+        return ok(
+            title, f"{what}; this is {__version__}", "Different releases work together while an upgrade rolls"
+        )
     return ok(title, what)
 
 
@@ -91,9 +124,11 @@ def judge_clocks(max_clock_skew_ms: int, answers: Mapping[str, ProbeResult]) -> 
     """Whether the peers' clocks are near enough to this one's; what a round trip leaves open counts for them."""
     if not answers:
         return skipped(CLOCKS, "no peer answers")
-    shown, worst = [], 0.0
+    shown = []
+    worst = 0.0
     for name, answer in answers.items():
-        ahead_ms, open_ms = answer.clock_ahead * 1000, answer.round_trip * 1000 / 2 + 1
+        ahead_ms = answer.clock_ahead * 1000
+        open_ms = answer.round_trip * 1000 / 2 + 1
         shown.append(f"{name} {ahead_ms:+.0f} ms (±{open_ms:.0f})")
         worst = max(worst, abs(ahead_ms) - open_ms)
     what = f"{', '.join(shown)}; clock.max_clock_skew_ms is {max_clock_skew_ms}"

@@ -24,7 +24,8 @@ from kvnode.doctor.target import Target
 from kvnode.types import Seconds
 from kvwire.core import addresses
 
-PORT, METRICS_PORT = "port", "metrics port"
+PORT = "port"
+METRICS_PORT = "metrics port"
 METRICS_MAX: Seconds = 1.0
 _UNPRIVILEGED = Path("/proc/sys/net/ipv4/ip_unprivileged_port_start")
 _LISTENS = "0A"
@@ -45,9 +46,7 @@ def check_port(subject: Target, answer: ProbeResult | ProbeFailure) -> Finding:
     error = bind(listen)
     if error is None:
         if subject.pid:
-            found = (
-                f"{listen} is free, although process {subject.pid} has the data directory: it is starting, or listens elsewhere"
-            )
+            found = f"{listen} is free, although process {subject.pid} has the data directory: it is starting, or listens elsewhere"
             return warning(PORT, found, "See its log; restart it if the configuration was changed")
         return _free(subject, PORT, listen, "node.listen")
     if error.errno != errno.EADDRINUSE:
@@ -59,14 +58,19 @@ def check_port(subject: Target, answer: ProbeResult | ProbeFailure) -> Finding:
 
 def judge_holder(config: Config, answer: ProbeResult | ProbeFailure, process: str) -> Finding:
     """Who has the node's port, from what is said there; `process` may name who listens."""
-    listen, by = config.node.listen, f" by {process}" if process else ""
-    advice = "Stop it, or give this node another port, if no cluster knows it yet (node.listen, cluster.members)"
+    listen = config.node.listen
+    by = f" by {process}" if process else ""
+    advice = (
+        "Stop it, or give this node another port, if no cluster knows it yet (node.listen, cluster.members)"
+    )
     if isinstance(answer, ProbeFailure) and answer.advice:
         return problem(PORT, f"{listen} is taken{by}, and {answer.reason}", answer.advice)
     if isinstance(answer, ProbeFailure):
         return problem(PORT, f"{listen} is taken{by}, and no kvnode answers there: {answer.reason}", advice)
     if not is_member(config, config.node.name, answer):
-        return problem(PORT, f"{listen} is taken{by}: node {answer.name} of cluster {answer.cluster_id}", advice)
+        return problem(
+            PORT, f"{listen} is taken{by}: node {answer.name} of cluster {answer.cluster_id}", advice
+        )
     return ok(PORT, f"{listen} is this node's: kvnode {answer.version}, up for {_duration(answer.uptime)}")
 
 
@@ -88,10 +92,13 @@ async def _check_metrics_port(subject: Target) -> Finding:
 
 
 def _free(subject: Target, name: str, listen: str, setting: str) -> Finding:
-    port, lowest = int(listen.rpartition(":")[2]), _lowest_unprivileged()
+    port = int(listen.rpartition(":")[2])
+    lowest = _lowest_unprivileged()
     if port < lowest and subject.uid != 0:
         found = f"{listen} is free, but below {lowest}: only root may listen there, and the node runs as {subject.user}"
-        return problem(name, found, f"Set {setting} to a port from {lowest} on, or give the unit CAP_NET_BIND_SERVICE")
+        return problem(
+            name, found, f"Set {setting} to a port from {lowest} on, or give the unit CAP_NET_BIND_SERVICE"
+        )
     return ok(name, f"{listen} is free")
 
 
@@ -137,7 +144,9 @@ async def metrics_of(address: str) -> str:
 
 def holder_of_port(listen: str, proc: Path = Path("/proc")) -> str:
     """Who listens on the port, as "process 17 (nginx)"; empty where this user may not know."""
-    wanted = {f"socket:[{inode}]" for name in ("tcp", "tcp6") for inode in _listening(proc / "net" / name, listen)}
+    wanted = {
+        f"socket:[{inode}]" for name in ("tcp", "tcp6") for inode in _listening(proc / "net" / name, listen)
+    }
     for entry in sorted(proc.glob("[0-9]*")) if wanted else ():
         try:
             if any(os.readlink(descriptor) in wanted for descriptor in (entry / "fd").iterdir()):
@@ -156,14 +165,20 @@ def _listening(table: Path, listen: str) -> Iterator[str]:
         return
     for words in (line.split() for line in lines):
         address, _, number = words[1].rpartition(":")
-        if words[3] == _LISTENS and int(number, 16) == int(port) and _overlap(host.strip("[]"), decode_address(address)):
+        if (
+            words[3] == _LISTENS
+            and int(number, 16) == int(port)
+            and _overlap(host.strip("[]"), decode_address(address))
+        ):
             yield words[9]
 
 
 def decode_address(text: str) -> str:
     """An address from the kernel's table: words of 32 bits, each in this host's order of bytes."""
     words = (int(text[at : at + 8], 16).to_bytes(4, sys.byteorder) for at in range(0, len(text), 8))
-    return socket.inet_ntop(socket.AF_INET if len(text) == 8 else socket.AF_INET6, b"".join(words)).removeprefix("::ffff:")
+    return socket.inet_ntop(
+        socket.AF_INET if len(text) == 8 else socket.AF_INET6, b"".join(words)
+    ).removeprefix("::ffff:")
 
 
 def _overlap(wanted: str, held: str) -> bool:

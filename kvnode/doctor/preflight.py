@@ -32,7 +32,11 @@ def check_host(config: Config, *, with_certificates: bool) -> None:
     """
     # Root checks on behalf of the service, which runs as the owner of the data directory. Other users check for themselves.
     subject = look(config, "", uid=os.geteuid() or None)
-    problems = [*_data_directory_problems(subject), *_address_problems(subject), *_span_file_problems(subject)]
+    problems = [
+        *_data_directory_problems(subject),
+        *_address_problems(subject),
+        *_span_file_problems(subject),
+    ]
     if with_certificates:
         try:
             load_tls(config)

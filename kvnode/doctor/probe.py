@@ -82,7 +82,9 @@ async def ask(
         async with asyncio.timeout(ASK_MAX):
             await asyncio.get_running_loop().getaddrinfo(host, int(port), type=socket.SOCK_STREAM)
             step = "no connection"
-            _, writer = await asyncio.open_connection(host, int(port), happy_eyeballs_delay=NEXT_ADDRESS_AFTER)
+            _, writer = await asyncio.open_connection(
+                host, int(port), happy_eyeballs_delay=NEXT_ADDRESS_AFTER
+            )
             writer.close()
             step = "connected, but nothing of kvnode answers" + " with TLS and the same authority" * bool(
                 credentials.authorities
@@ -98,15 +100,21 @@ async def ask(
             return ProbeFailure(refusal.message[:WORDS_MAX], is_new=True)
         if isinstance(refusal, PermissionDenied | Unauthenticated):
             advice = "Check security.credentials, and run the doctor as a user who can read that directory"
-            return ProbeFailure(f"a kvnode answers, but denies access: {refusal.message[:WORDS_MAX]}", advice=advice)
+            return ProbeFailure(
+                f"a kvnode answers, but denies access: {refusal.message[:WORDS_MAX]}", advice=advice
+            )
         if refusal is None and (problem := explain_tls_failure(error.details() or "", credentials)):
-            return ProbeFailure(f"TLS fails: {problem.cause}", advice=problem.advice[0].upper() + problem.advice[1:])
+            return ProbeFailure(
+                f"TLS fails: {problem.cause}", advice=problem.advice[0].upper() + problem.advice[1:]
+            )
         return ProbeFailure(f"{step} ({_in_words(error)})", is_other=True)
     except OSError as error:
         return ProbeFailure(f"{step}: {error.strerror or error}")
 
 
-async def _ask_node(address: str, transport: str, wall: Callable[[], Seconds], credentials: Credentials) -> ProbeResult:
+async def _ask_node(
+    address: str, transport: str, wall: Callable[[], Seconds], credentials: Credentials
+) -> ProbeResult:
     async with async_channel(transport, address, OPTIONS, credentials) as channel:
         stub = cluster_pb2_grpc.ClusterStub(channel)
         topology: cluster_pb2.TopologyResponse = await stub.Topology(cluster_pb2.TopologyRequest())
@@ -127,7 +135,10 @@ async def _ask_node(address: str, transport: str, wall: Callable[[], Seconds], c
         received - sent,
         (timed.at_ms + 0.5) / 1000 - (sent + received) / 2,
         frozenset(node_of(one.member.name)[:TEXT_MAX] for one in members if one.waits_for),
-        tuple((node_of(name)[:TEXT_MAX], address[:TEXT_MAX]) for name, address in sorted(status.unreachable_peers.items())),
+        tuple(
+            (node_of(name)[:TEXT_MAX], address[:TEXT_MAX])
+            for name, address in sorted(status.unreachable_peers.items())
+        ),
         status.split_restore[:REPORT_MAX],
     )
 
@@ -138,4 +149,8 @@ def _in_words(error: grpc.RpcError) -> str:
     if not isinstance(code, grpc.StatusCode):
         return "an error"
     details = getattr(error, "details", lambda: "")() or ""
-    return code.name if code is grpc.StatusCode.UNAVAILABLE or not details else f"{code.name}: {details[:WORDS_MAX]}"
+    return (
+        code.name
+        if code is grpc.StatusCode.UNAVAILABLE or not details
+        else f"{code.name}: {details[:WORDS_MAX]}"
+    )

@@ -23,10 +23,14 @@ def show(findings: Sequence[Finding], subject: str, output: TextIO) -> None:
     """Lines for people: how it is, what was looked at, what was found, and below it what to do; a summary last."""
     is_terminal = output.isatty()
     width = max(WIDTH_MIN, shutil.get_terminal_size().columns) if is_terminal else 0
-    print("\n".join(lines(findings, subject, width, is_terminal and "NO_COLOR" not in os.environ)), file=output)
+    print(
+        "\n".join(lines(findings, subject, width, is_terminal and "NO_COLOR" not in os.environ)), file=output
+    )
 
 
-def lines(findings: Sequence[Finding], subject: str, width: int = 0, is_coloured: bool = False) -> Iterator[str]:
+def lines(
+    findings: Sequence[Finding], subject: str, width: int = 0, is_coloured: bool = False
+) -> Iterator[str]:
     """The report, line by line; `width` 0: nothing is wrapped."""
     names = max(len(finding.name) for finding in findings)
     levels = max(len(level) for level in Severity)

@@ -19,7 +19,8 @@ from kvnode.doctor.finding import Finding, ok, problem, size_text, skipped, warn
 from kvnode.doctor.target import Target
 from kvnode.routing.shard_map import make_shard_map
 
-FILES, MEMORY = "open files", "memory"
+FILES = "open files"
+MEMORY = "memory"
 OWN_FILES = 128
 """Files of a node besides connections: the log's segments, the store, snapshots, the event loops; with room to spare."""
 PEER_CONNECTIONS = 4
@@ -40,10 +41,12 @@ def files_needed(config: Config) -> tuple[int, int]:
 
 def check_files(subject: Target, proc: Path = Path("/proc")) -> list[Finding]:
     """The limit of open files against what the node may need."""
-    limit, whose = None, "in this shell; a service has its own, LimitNOFILE="
+    limit = None
+    whose = "in this shell; a service has its own, LimitNOFILE="
     if subject.pid:
         try:
-            limit, whose = soft_limit((proc / str(subject.pid) / "limits").read_text()), f"of process {subject.pid}"
+            limit = soft_limit((proc / str(subject.pid) / "limits").read_text())
+            whose = f"of process {subject.pid}"
         except OSError:
             whose = f"in this shell; those of process {subject.pid} may not be read by this user"
     if limit is None:
@@ -59,7 +62,9 @@ def judge_files(limit: int, whose: str, least: int, most: int) -> Finding:
         found = f"at most {shown} ({whose}); the node alone needs {least}, and stops when it cannot open its log's next file"
         return problem(FILES, found, advice)
     if 0 <= limit < most:
-        found = f"at most {shown} ({whose}); with all the connections that it admits a node has up to {most} open"
+        found = (
+            f"at most {shown} ({whose}); with all the connections that it admits a node has up to {most} open"
+        )
         return warning(FILES, found, advice)
     return ok(FILES, f"at most {shown} ({whose}), enough for {most}")
 
@@ -77,21 +82,27 @@ def soft_limit(text: str) -> int:
 
 def memory_needed(config: Config) -> tuple[int, int]:
     """Bytes for an idle node whose tables are full, and for one whose logs' tails and queues are full, too."""
-    placed = make_shard_map(config.cluster.members, config.cluster.shards, config.cluster.replication_factor).replicas
+    placed = make_shard_map(
+        config.cluster.members, config.cluster.shards, config.cluster.replication_factor
+    ).replicas
     shards = sum(config.node.name in replicas for replicas in placed)
     least = PROCESS_SIZE_BYTES + 2 * config.storage.memtable_size_bytes
     return least, least + shards * limits.LOG_TAIL_SIZE_BYTES_MAX + limits.PROPOSED_SIZE_BYTES_MAX
 
 
-def check_memory(subject: Target, proc: Path = Path("/proc"), cgroups: Path = Path("/sys/fs/cgroup")) -> list[Finding]:
+def check_memory(
+    subject: Target, proc: Path = Path("/proc"), cgroups: Path = Path("/sys/fs/cgroup")
+) -> list[Finding]:
     """What is available, here and in the control group, against what the node may need; what it has already counts, too."""
     least, most = memory_needed(subject.config)
     try:
-        available, where = _available(proc), "of this host"
+        available = _available(proc)
+        where = "of this host"
         own = _resident(proc, subject.pid)
         for room, group in _rooms(proc, cgroups, subject.pid):
             if room < available:
-                available, where = room, f"of control group {group}"
+                available = room
+                where = f"of control group {group}"
     except (OSError, ValueError) as error:
         return [skipped(MEMORY, f"cannot be read: {error}")]
     return [judge_memory(available + own, where, least, most)]
@@ -102,7 +113,9 @@ def judge_memory(available: int, where: str, least: int, most: int) -> Finding:
     what = f"{size_text(available)} {where} available"
     advice = "Add memory, or lower storage.memtable_size_bytes and the number of shards on this node"
     if available < least:
-        return problem(MEMORY, f"{what}; full memory tables alone take the node to {size_text(least)}", advice)
+        return problem(
+            MEMORY, f"{what}; full memory tables alone take the node to {size_text(least)}", advice
+        )
     if available < most:
         found = f"{what}; with a lagging follower in every shard a node grows to {size_text(most)}"
         return warning(MEMORY, found, advice)

@@ -17,12 +17,17 @@ from kvnode.doctor.target import Target, as_user
 
 NAME = "configuration"
 _WILDCARDS = ("0.0.0.0", "[::]")
-_COPIES_CHANGE = "before the first start of the cluster; a cluster that runs has it changed by: kvctl node copies {}"
+_COPIES_CHANGE = (
+    "before the first start of the cluster; a cluster that runs has it changed by: kvctl node copies {}"
+)
 
 
 def check_invalid(error: ConfigError) -> list[Finding]:
     """Every mistake of a configuration that cannot be used."""
-    return [problem(NAME, text, "Correct it; `kvnode config check` says whether it can be used") for text in error.problems]
+    return [
+        problem(NAME, text, "Correct it; `kvnode config check` says whether it can be used")
+        for text in error.problems
+    ]
 
 
 def check_settings(config: Config, source: str) -> list[Finding]:
@@ -39,11 +44,16 @@ def check_readable(subject: Target) -> list[Finding]:
     if not path or as_user(subject.uid, lambda: "yes" if os.access(path, os.R_OK) else "no") in ("yes", None):
         return []
     found = f"{path} cannot be read by {subject.user}, whom the node runs as"
-    return [problem(NAME, found, f"As root: chgrp {subject.user} {path} && chmod 640 {path}, and see to its directory")]
+    return [
+        problem(
+            NAME, found, f"As root: chgrp {subject.user} {path} && chmod 640 {path}, and see to its directory"
+        )
+    ]
 
 
 def _redundancy(config: Config) -> Iterator[Finding]:
-    cluster, members = config.cluster, len(config.cluster.members)
+    cluster = config.cluster
+    members = len(config.cluster.members)
     if members == 2:
         found = "cluster.members has two: with either of them down a cluster of two serves half of its keys"
         yield warning(NAME, found, "Use three members: from then on one of them may be down")
@@ -51,33 +61,45 @@ def _redundancy(config: Config) -> Iterator[Finding]:
         found = "cluster.replication_factor is 1: in a cluster founded so each shard is on one node, and lost with it"
         yield warning(NAME, found, f"Set it to 3 {_COPIES_CHANGE.format(3)}")
     elif cluster.replication_factor % 2 == 0 and members != 2:
-        fewer, more = cluster.replication_factor - 1, cluster.replication_factor + 1
+        fewer = cluster.replication_factor - 1
+        more = cluster.replication_factor + 1
         found = f"cluster.replication_factor is {cluster.replication_factor}: it survives no more failures than {fewer} does"
         better = more if more <= members else fewer
         yield warning(NAME, found, f"Set it to {better} {_COPIES_CHANGE.format(better)}")
     if members > 1 and cluster.shards < 2 * members:
         found = f"cluster.shards is {cluster.shards} for {members} nodes: their leaders cannot spread the writes evenly"
-        yield warning(NAME, found, f"Set it to {2 * members} or more before the first start; it cannot be changed later")
+        yield warning(
+            NAME, found, f"Set it to {2 * members} or more before the first start; it cannot be changed later"
+        )
 
 
 def _addresses(config: Config) -> Iterator[Finding]:
-    node, members = config.node, config.cluster.members
+    node = config.node
+    members = config.cluster.members
     remote = [name for name, address in members.items() if name != node.name and not is_loopback(address)]
     if remote and is_loopback(node.listen):
         found = f"node.listen is {node.listen}, which {', '.join(remote)} cannot reach from other hosts"
         yield problem(NAME, found, "Set node.listen to this host's address in the network of the cluster")
     elif remote and is_loopback(node.advertise):
         found = f"node.advertise is {node.advertise}, which means another host on {', '.join(remote)}"
-        yield problem(NAME, found, "Set node.advertise, and cluster.members on all nodes, to an address that others can reach")
+        yield problem(
+            NAME,
+            found,
+            "Set node.advertise, and cluster.members on all nodes, to an address that others can reach",
+        )
     local = [name for name, address in members.items() if name != node.name and is_loopback(address)]
     if local and not is_loopback(node.advertise):
         found = f"cluster.members has {', '.join(local)} on this host's loopback, and this node at {node.advertise}"
         yield warning(NAME, found, "Give every member an address that all others reach")
     if is_open(node.listen) and not config.security.credentials:
         found = f"node.listen is {node.listen}: anyone who can reach this host can read and write everything"
-        yield warning(NAME, found, "Give it certificates (kvctl cert new), or listen on an address of a private network")
+        yield warning(
+            NAME, found, "Give it certificates (kvctl cert new), or listen on an address of a private network"
+        )
     if config.metrics.listen and is_open(config.metrics.listen):
-        found = f"metrics.listen is {config.metrics.listen}: anyone who can reach this host can read the metrics"
+        found = (
+            f"metrics.listen is {config.metrics.listen}: anyone who can reach this host can read the metrics"
+        )
         yield warning(NAME, found, "Listen on 127.0.0.1 or on the address that Prometheus uses")
 
 

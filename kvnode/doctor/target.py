@@ -45,7 +45,9 @@ class Target:
         return "Run the doctor as root" + (f" or as {self.user}" if self.uid else "")
 
 
-def look(config: Config, config_path: str, uid: int | None = None, locks: Path = Path("/proc/locks")) -> Target:
+def look(
+    config: Config, config_path: str, uid: int | None = None, locks: Path = Path("/proc/locks")
+) -> Target:
     """What can be known from here. `uid`: the service's user where the caller knows it."""
     path = os.path.abspath(config.node.data_dir)
     pid = holder(path, locks)
@@ -104,7 +106,8 @@ def _become(uid: int) -> None:
         entry = pwd.getpwuid(uid)
         gid, groups = entry.pw_gid, os.getgrouplist(entry.pw_name, entry.pw_gid)
     except KeyError:
-        gid, groups = uid, []
+        gid = uid
+        groups = []
     os.setgroups(groups)
     os.setresgid(gid, gid, gid)
     os.setresuid(uid, uid, uid)
@@ -127,6 +130,8 @@ def _owner(path: str) -> int | None:
 
 def _has_open(pid: int, path: str) -> bool:
     try:
-        return any(os.path.realpath(entry.path) == os.path.realpath(path) for entry in os.scandir(f"/proc/{pid}/fd"))
+        return any(
+            os.path.realpath(entry.path) == os.path.realpath(path) for entry in os.scandir(f"/proc/{pid}/fd")
+        )
     except OSError:
         return False

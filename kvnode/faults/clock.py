@@ -20,7 +20,8 @@ class FaultyClock:
     """Unix milliseconds, as a function."""
 
     def __init__(self, wall_ms: Callable[[], int], now: Callable[[], Seconds]) -> None:
-        self._wall_ms, self._now = wall_ms, now
+        self._wall_ms = wall_ms
+        self._now = now
         self._errors: Sequence[ClockError] = ()
 
     def set(self, errors: Sequence[ClockError]) -> None:

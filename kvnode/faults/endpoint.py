@@ -20,7 +20,8 @@ class FaultyEndpoint:
     """`PeerEndpoint` before another one."""
 
     def __init__(self, endpoint: PeerEndpoint, links: Links) -> None:
-        self._endpoint, self._links = endpoint, links
+        self._endpoint = endpoint
+        self._links = links
         self._lanes = OrderedDelays(links.loop)
 
     async def handle(self, request: Any) -> Any:
@@ -65,7 +66,9 @@ class FaultyEndpoint:
         """Raises `Unavailable` when the fault ends, so that a stream stalls no longer; or when nobody waits any more."""
         task = asyncio.current_task()
         assert task is not None
-        task.add_done_callback(lambda done: done.cancelled() or done.exception())  # (its stream may be gone by then)
+        task.add_done_callback(
+            lambda done: done.cancelled() or done.exception()
+        )  # (its stream may be gone by then)
         sender = request.message.from_node
         if isinstance(request, failure_detection_pb2.HeartbeatRequest):
             # Its sender gives up soon; and to be refused, or reset, would tell it that something listens here, or died.

@@ -51,19 +51,26 @@ class Injector:
 
     def __init__(self, me: NodeName, ports: Environment) -> None:
         """`ports` are the real ones; the node gets `self.ports`, and its peers `endpoint`."""
-        self._me, self._loop = me, ports.loop
+        self._me = me
+        self._loop = ports.loop
         self.peers: Callable[[], Collection[NodeName]] = tuple
         """The other members."""
         self._links = Links(ports.loop, random.Random())
-        self._disk, self._clock = FaultyDisk(ports.disk), FaultyClock(ports.wall_ms, ports.loop.time)
+        self._disk = FaultyDisk(ports.disk)
+        self._clock = FaultyClock(ports.wall_ms, ports.loop.time)
         self._active: dict[str, _Active] = {}
         self._last_id = 0
         self.ports = replace(
-            ports, disk=self._disk, wall_ms=self._clock, transport=FaultyTransport(ports.transport, self._links)
+            ports,
+            disk=self._disk,
+            wall_ms=self._clock,
+            transport=FaultyTransport(ports.transport, self._links),
         )
         self.on_disk_full: Callable[[], None] = lambda: None
         """Told when the disk becomes full: a node finds out by itself only when the space that it reserved is used up."""
-        logger.warning("FAULT INJECTION IS ENABLED: anyone who can reach this node can break it (faults.enabled)")
+        logger.warning(
+            "FAULT INJECTION IS ENABLED: anyone who can reach this node can break it (faults.enabled)"
+        )
 
     def endpoint(self, endpoint: PeerEndpoint) -> FaultyEndpoint:
         """The node's endpoint, with the faults before it."""
@@ -77,7 +84,8 @@ class Injector:
         self._last_id += 1
         fault = fault_pb2.InjectedFault()
         fault.CopyFrom(wanted)
-        fault.id, fault.duration_ms = str(self._last_id), wanted.duration_ms or DURATION_MS_DEFAULT
+        fault.id = str(self._last_id)
+        fault.duration_ms = wanted.duration_ms or DURATION_MS_DEFAULT
         timer = self._loop.call_later(fault.duration_ms / 1000, self._end, fault.id, "its time is over")
         active = self._active[fault.id] = _Active(fault, self._loop.time(), timer)
         self._apply()
@@ -115,7 +123,9 @@ class Injector:
         delay = sum(disk.delay_ms for disk in disks) / 1000
         self._disk.set(DiskFaults(delay, any(disk.full for disk in disks), any(disk.fail for disk in disks)))
         clocks = by_kind.get("clock", ())
-        self._clock.set([ClockError(c.fault.clock.offset_ms, (c.fault.clock.rate or 1) - 1, c.since) for c in clocks])
+        self._clock.set(
+            [ClockError(c.fault.clock.offset_ms, (c.fault.clock.rate or 1) - 1, c.since) for c in clocks]
+        )
 
 
 def _words(fault: fault_pb2.InjectedFault) -> dict[str, object]:

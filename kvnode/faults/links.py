@@ -16,7 +16,8 @@ from kvnode.runtime.waiters import resolve
 from kvnode.types import NodeName, Seconds
 
 Direction = fault_pb2.LinkDirection
-IN, OUT = fault_pb2.LINK_DIRECTION_IN, fault_pb2.LINK_DIRECTION_OUT
+IN = fault_pb2.LINK_DIRECTION_IN
+OUT = fault_pb2.LINK_DIRECTION_OUT
 BOTH_WAYS = (fault_pb2.LINK_DIRECTION_UNSPECIFIED, fault_pb2.LINK_DIRECTION_BOTH)
 ORDERED = (failure_detection_pb2.HeartbeatRequest, replication_pb2.AppendRequest)
 """Requests that arrive in the order of the calls, unless lost (`peer.transport`)."""
@@ -28,7 +29,8 @@ class Links:
     """All links of this node."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: random.Random) -> None:
-        self.loop, self._rng = loop, rng
+        self.loop = loop
+        self._rng = rng
         self._faults: Mapping[str, fault_pb2.LinkFault] = {}
         self._waiting: dict[asyncio.Future[None], NodeName] = {}
 
@@ -95,7 +97,8 @@ class DelaySlot:
     """A place in a lane. Whoever has one must `leave` it, however it ends."""
 
     def __init__(self, before: asyncio.Future[None] | None, left: asyncio.Future[None]) -> None:
-        self._before, self._left = before, left
+        self._before = before
+        self._left = left
 
     async def come(self) -> None:
         """Waits until those before have left."""

@@ -23,7 +23,9 @@ class FaultyTransport(PostsByCall):
 
     def __init__(self, transport: Transport, links: Links) -> None:
         super().__init__()
-        self._transport, self._links, self._loop = transport, links, links.loop
+        self._transport = transport
+        self._links = links
+        self._loop = links.loop
         self._lanes = OrderedDelays(links.loop)
 
     async def call(self, to: NodeName, request: Any, timeout: Seconds) -> Any:
@@ -129,7 +131,8 @@ class _UntilCut:
     """Parts of a snapshot, until the link is cut."""
 
     def __init__(self, requests: AsyncIterable[Any], is_cut: Callable[[], bool]) -> None:
-        self._requests, self._is_cut = requests, is_cut
+        self._requests = requests
+        self._is_cut = is_cut
         self.cut = False
 
     async def __aiter__(self) -> AsyncIterator[Any]:

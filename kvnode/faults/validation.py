@@ -13,11 +13,15 @@ DURATION_MS_MAX = 3_600_000
 DELAY_MS_MAX = 60_000
 CLOCK_ERROR_MS_MAX = 600_000
 """How wrong the wall clock may become, by all faults together. The simulator's clocks jump as far."""
-CLOCK_RATE_MIN, CLOCK_RATE_MAX = 0.5, 2.0
+CLOCK_RATE_MIN = 0.5
+CLOCK_RATE_MAX = 2.0
 
 
 def check(
-    fault: fault_pb2.InjectedFault, me: NodeName, peers: Collection[NodeName], active: Iterable[fault_pb2.InjectedFault]
+    fault: fault_pb2.InjectedFault,
+    me: NodeName,
+    peers: Collection[NodeName],
+    active: Iterable[fault_pb2.InjectedFault],
 ) -> None:
     """Raises `InvalidRequest` for a fault that says nothing, or too much. `active`: those that last."""
     kind = fault.WhichOneof("fault")
@@ -37,9 +41,13 @@ def check(
 def _check_link(link: fault_pb2.LinkFault, me: NodeName, peers: Collection[NodeName]) -> None:
     if link.peer and link.peer not in peers:
         what = "this node itself" if link.peer == me else "unknown"
-        raise InvalidRequest("fault.link.peer", f"{link.peer!r} is {what}: the peers of {me} are {', '.join(peers) or 'none'}")
+        raise InvalidRequest(
+            "fault.link.peer", f"{link.peer!r} is {what}: the peers of {me} are {', '.join(peers) or 'none'}"
+        )
     if link.direction not in fault_pb2.LinkDirection.values():
-        raise InvalidRequest("fault.link.direction", f"{link.direction} is not a direction; expected BOTH, OUT or IN")
+        raise InvalidRequest(
+            "fault.link.direction", f"{link.direction} is not a direction; expected BOTH, OUT or IN"
+        )
     if not 0 <= link.loss <= 1:  # (also of what is not a number)
         raise InvalidRequest("fault.link.loss", f"is {link.loss}, must be from 0 to 1")
     _at_most("fault.link.delay_ms", link.delay_ms, DELAY_MS_MAX, "a minute")
@@ -51,7 +59,9 @@ def _check_link(link: fault_pb2.LinkFault, me: NodeName, peers: Collection[NodeN
 def _check_clock(fault: fault_pb2.InjectedFault, active: Iterable[fault_pb2.InjectedFault]) -> None:
     clock = fault.clock
     if clock.rate and not CLOCK_RATE_MIN <= clock.rate <= CLOCK_RATE_MAX:
-        raise InvalidRequest("fault.clock.rate", f"is {clock.rate}, must be from {CLOCK_RATE_MIN} to {CLOCK_RATE_MAX}")
+        raise InvalidRequest(
+            "fault.clock.rate", f"is {clock.rate}, must be from {CLOCK_RATE_MIN} to {CLOCK_RATE_MAX}"
+        )
     if not clock.offset_ms and clock.rate in (0.0, 1.0):
         raise InvalidRequest("fault.clock", "changes nothing: give offset_ms or rate")
     error_ms = sum(clock_error_ms_max(one) for one in (fault, *active))

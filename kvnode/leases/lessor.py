@@ -50,7 +50,9 @@ class Lessor:
     """Call `step` every 50 ms."""
 
     def __init__(self, local: LocalReplicas, monotonic: Callable[[], Seconds]) -> None:
-        self._local, self._monotonic, self._loop = local, monotonic, local.driver.loop
+        self._local = local
+        self._monotonic = monotonic
+        self._loop = local.driver.loop
         self._next: dict[Shard, Tick] = {}
         self._last: dict[Shard, Tick] = {}
 
@@ -72,10 +74,17 @@ class Lessor:
         replica = self._local.replicas.get(shard)
         if replica is None or not replica.is_leader:
             if shard in self._next:
-                self._next.pop(shard).set_exception(NoLeader(f"shard {shard}: its leader has changed; try again", shard=shard))
+                self._next.pop(shard).set_exception(
+                    NoLeader(f"shard {shard}: its leader has changed; try again", shard=shard)
+                )
             return
-        expiry, raft = replica.machine.expiry, replica.raft
-        if replica.lease_clock.term != raft.term and not expiry.is_idle and replica.applied >= raft.term_start_index:
+        expiry = replica.machine.expiry
+        raft = replica.raft
+        if (
+            replica.lease_clock.term != raft.term
+            and not expiry.is_idle
+            and replica.applied >= raft.term_start_index
+        ):
             replica.lease_clock.start(raft.term, expiry.age_ms, self._monotonic)
         age_ms = replica.age_ms()
         is_busy = shard in self._last and not self._last[shard].is_over
@@ -85,13 +94,17 @@ class Lessor:
         if shard not in self._next and not expiry.is_idle and space is not None and space.is_flush_behind():
             return  # Expiring many keys at once could make the next flush too large to fit.
         runs = age_ms > 0 and not expiry.is_idle
-        if shard in self._next or (runs and (age_ms >= expiry.age_ms + AGE_LOGGED_EVERY_MS or expiry.has_due(age_ms))):
+        if shard in self._next or (
+            runs and (age_ms >= expiry.age_ms + AGE_LOGGED_EVERY_MS or expiry.has_due(age_ms))
+        ):
             self._propose(replica, age_ms)
 
     def _propose(self, replica: Replica, age_ms: int) -> None:
         shard = replica.shard
         tick = self._last[shard] = self._next.pop(shard, Tick())
-        tick.on_full = lambda: self._step(shard)  # The tick outlives a replica that moves away, and must not keep it in memory.
+        tick.on_full = lambda: self._step(
+            shard
+        )  # The tick outlives a replica that moves away, and must not keep it in memory.
         expire = replication_pb2.ExpireCommand(renew=list(tick.leases))
         command = replication_pb2.Command(hlc=replica.clock(), age_ms=age_ms, expire=expire)
         replica.propose([(tick, command.SerializeToString())], self._loop.time())

@@ -31,16 +31,23 @@ class LeaseRouter:
     """All of them may be asked again, whatever became of the first attempt."""
 
     def __init__(self, router: Router, timekeeper: Lessor, clock_drift_max: float) -> None:
-        self._router, self._local, self._timekeeper, self._drift = router, router.local, timekeeper, clock_drift_max
+        self._router = router
+        self._local = router.local
+        self._timekeeper = timekeeper
+        self._drift = clock_drift_max
 
     async def _at_leader(self, shard: Shard, serve: Serve[T], request: Any, context: RequestContext) -> T:
         leader = await self._router.leader(shard, context, for_write=True)
         if leader != self._router.me:
-            forwarded: T = await self._router.forward(leader, request, context, not isinstance(request, kv_pb2.LeasesRequest))
+            forwarded: T = await self._router.forward(
+                leader, request, context, not isinstance(request, kv_pb2.LeasesRequest)
+            )
             return forwarded
         return await serve(self._local.replica(shard), request, context)
 
-    async def _at_leaders(self, requests: Mapping[Shard, Any], serve: Serve[T], context: RequestContext) -> list[T]:
+    async def _at_leaders(
+        self, requests: Mapping[Shard, Any], serve: Serve[T], context: RequestContext
+    ) -> list[T]:
         if len(requests) > 1:
             context.timeline.enter(COLLECT)
             context = context.untimed()
@@ -57,13 +64,17 @@ class LeaseRouter:
         """One entry."""
         return await self._at_leader(self._router.map.shard_of(request.key), self._grant, request, context)
 
-    async def _grant(self, replica: Replica, request: kv_pb2.GrantRequest, context: RequestContext) -> kv_pb2.GrantResponse:
+    async def _grant(
+        self, replica: Replica, request: kv_pb2.GrantRequest, context: RequestContext
+    ) -> kv_pb2.GrantResponse:
         count = len(replica.machine.expiry.leases.living) + 1
         limits.admit(count, limits.LEASES_PER_SHARD_MAX, "leases live", shard=replica.shard)
         grant = replication_pb2.GrantCommand(ttl_ms=request.ttl_ms, shard=replica.shard, owner=request.owner)
         lease: Any = await self._local.propose(replica, replication_pb2.Command(grant=grant), context)
         served = self._local.served(replica, STRONG, b"")
-        return kv_pb2.GrantResponse(lease=lease, ttl_ms=request.ttl_ms, clock_drift_max=self._drift, served=served)
+        return kv_pb2.GrantResponse(
+            lease=lease, ttl_ms=request.ttl_ms, clock_drift_max=self._drift, served=served
+        )
 
     async def renew(self, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
         """In each shard with the next entry of its `Lessor`."""
@@ -72,9 +83,13 @@ class LeaseRouter:
             parts.setdefault(shard_of_lease(lease), []).append(lease)
         requests = {shard: kv_pb2.RenewRequest(leases=leases) for shard, leases in parts.items()}
         answers = await self._at_leaders(requests, self._renew, replace(context, is_renewal=True))
-        return kv_pb2.RenewResponse(ended=[lease for answer in answers for lease in answer.ended], served=answers[0].served)
+        return kv_pb2.RenewResponse(
+            ended=[lease for answer in answers for lease in answer.ended], served=answers[0].served
+        )
 
-    async def _renew(self, replica: Replica, request: kv_pb2.RenewRequest, context: RequestContext) -> kv_pb2.RenewResponse:
+    async def _renew(
+        self, replica: Replica, request: kv_pb2.RenewRequest, context: RequestContext
+    ) -> kv_pb2.RenewResponse:
         """Put only living leases into the log, so that invented ids take no room there (invariant 21).
 
         A new or deposed leader may lack a grant. So a lease counts as ended only if it is unknown after an entry or a ReadIndex
@@ -89,7 +104,9 @@ class LeaseRouter:
         ended = [lease for lease in rest if lease not in renewed]
         return kv_pb2.RenewResponse(ended=ended, served=self._local.served(replica, STRONG, b""))
 
-    async def _renew_living(self, replica: Replica, leases: Sequence[int], context: RequestContext) -> set[int] | None:
+    async def _renew_living(
+        self, replica: Replica, leases: Sequence[int], context: RequestContext
+    ) -> set[int] | None:
         """Return the leases that were renewed, or None if the replica knows none of them and has written no entry."""
         living = replica.machine.expiry.leases.living
         known = [lease for lease in leases if lease in living]
@@ -105,7 +122,9 @@ class LeaseRouter:
         """As many entries as its keys take."""
         return await self._at_leader(shard_of_lease(request.lease), self._revoke, request, context)
 
-    async def _revoke(self, replica: Replica, request: kv_pb2.RevokeRequest, context: RequestContext) -> kv_pb2.RevokeResponse:
+    async def _revoke(
+        self, replica: Replica, request: kv_pb2.RevokeRequest, context: RequestContext
+    ) -> kv_pb2.RevokeResponse:
         command = replication_pb2.Command(revoke=replication_pb2.RevokeCommand(lease=request.lease))
         await self._wait_for_flush(context)
         outcome: Any = await self._local.propose(replica, command, context)
@@ -115,7 +134,9 @@ class LeaseRouter:
                 await self._wait_for_flush(context)
                 outcome = await self._local.propose(replica, command, context)
         except KvnodeError as error:
-            raise OutcomeUnknown(f"lease {request.lease} has ended, and its keys are still being deleted: {error}") from error
+            raise OutcomeUnknown(
+                f"lease {request.lease} has ended, and its keys are still being deleted: {error}"
+            ) from error
         return kv_pb2.RevokeResponse(found=found, served=self._local.served(replica, STRONG, b""))
 
     async def _wait_for_flush(self, context: RequestContext) -> None:
@@ -123,7 +144,9 @@ class LeaseRouter:
         space = self._local.intake.space
         while space is not None and space.is_flush_behind():
             if self._local.driver.time() + FLUSH_POLL_INTERVAL >= context.deadline:
-                raise Overloaded(f"{self._router.me} is short of space, and must flush before it revokes a lease; try again")
+                raise Overloaded(
+                    f"{self._router.me} is short of space, and must flush before it revokes a lease; try again"
+                )
             await asyncio.sleep(FLUSH_POLL_INTERVAL)
 
     async def leases(self, request: kv_pb2.LeasesRequest, context: RequestContext) -> kv_pb2.LeasesResponse:
@@ -132,14 +155,23 @@ class LeaseRouter:
         requests = {shard: kv_pb2.LeasesRequest(after=request.after, shard=shard) for shard in shards}
         answers = await self._at_leaders(requests, self._leases, context)
         found = sorted((one for answer in answers for one in answer.leases), key=lambda one: one.lease)
-        return kv_pb2.LeasesResponse(leases=found[: limits.LEASES_PAGE_MAX], count=sum(answer.count for answer in answers))
+        return kv_pb2.LeasesResponse(
+            leases=found[: limits.LEASES_PAGE_MAX], count=sum(answer.count for answer in answers)
+        )
 
-    async def _leases(self, replica: Replica, request: kv_pb2.LeasesRequest, context: RequestContext) -> kv_pb2.LeasesResponse:
+    async def _leases(
+        self, replica: Replica, request: kv_pb2.LeasesRequest, context: RequestContext
+    ) -> kv_pb2.LeasesResponse:
         await self._router.read_index(replica, context)
         expiry = replica.machine.expiry
-        ids, age_ms = sorted(expiry.leases.living), max(replica.age_ms(), expiry.age_ms)
-        response, first = kv_pb2.LeasesResponse(count=len(ids)), bisect_right(ids, request.after)
+        ids = sorted(expiry.leases.living)
+        age_ms = max(replica.age_ms(), expiry.age_ms)
+        response = kv_pb2.LeasesResponse(count=len(ids))
+        first = bisect_right(ids, request.after)
         for lease in ids[first : first + limits.LEASES_PAGE_MAX]:
-            one, keys = expiry.leases.living[lease], list(islice(expiry.keys_of(lease), KEYS_LISTED))
-            response.leases.add(lease=lease, ttl_ms=one.ttl_ms, left_ms=max(0, one.expires - 1 - age_ms), keys=keys)
+            one = expiry.leases.living[lease]
+            keys = list(islice(expiry.keys_of(lease), KEYS_LISTED))
+            response.leases.add(
+                lease=lease, ttl_ms=one.ttl_ms, left_ms=max(0, one.expires - 1 - age_ms), keys=keys
+            )
         return response

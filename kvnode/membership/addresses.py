@@ -63,7 +63,9 @@ class Addresses:
         routes = {}
         for name, mapped in peers_in(node.map, node.me.node).items():
             known = self._routes.get(name)
-            routes[name] = known if known and known.mapped == mapped else _Route(mapped, mapped, node.loop.time())
+            routes[name] = (
+                known if known and known.mapped == mapped else _Route(mapped, mapped, node.loop.time())
+            )
         self._routes = routes
         self._apply()
         self._log_mismatches()
@@ -93,7 +95,9 @@ class Addresses:
         node.transport.guessed = [name for name in self._routes if self._is_guess(name)]
         is_confirmed = self._reachability.is_address_confirmed or not self._routes
         if is_confirmed and node.shard_map.address(node.me.node) != self._own:
-            node.keeper.report_address(members_pb2.Admission(name=node.me.node, uid=node.identity.uid, address=self._own))
+            node.keeper.report_address(
+                members_pb2.Admission(name=node.me.node, uid=node.identity.uid, address=self._own)
+            )
 
     def _next_address(self, name: NodeName, route: _Route, link: Link) -> str:
         configured = self._node.config.cluster.members.get(node_of(name), "")
@@ -105,7 +109,9 @@ class Addresses:
 
     def _apply(self) -> None:
         for name, route in self._routes.items():
-            self._reachability.links[name].other_address = "" if route.address == route.mapped else route.address
+            self._reachability.links[name].other_address = (
+                "" if route.address == route.mapped else route.address
+            )
         addresses = {name: route.address for name, route in self._routes.items()}
         self._node.transport.set_peers(awaited_members(self._node.map) | addresses)
 
@@ -144,7 +150,9 @@ class Addresses:
         heard_at = self._detector.last_heard(peer)
         has_left = heard_at is None or self._detector.state(peer) == message_pb2.NODE_STATE_INACTIVE
         if not link.is_failing or not (has_left or now - (heard_at or 0.0) >= self._reachability.patience):
-            raise Unavailable(f"{peer} is accepted at {advertised} as soon as it is certain that it has stopped at {previous}")
+            raise Unavailable(
+                f"{peer} is accepted at {advertised} as soon as it is certain that it has stopped at {previous}"
+            )
 
     def _log_reachability(self, name: NodeName, route: _Route, now: Seconds) -> None:
         link = self._reachability.links[name]
@@ -165,7 +173,11 @@ class Addresses:
         mapped = {node_of(member.name): member.address for member in node.map.members}
         mapped[node.config.node.name] = node.shard_map.address(node.me.node)
         configured = {**node.config.cluster.members, node.config.node.name: self._own}
-        found = {name: (address, mapped[name]) for name, address in configured.items() if mapped.get(name, address) != address}
+        found = {
+            name: (address, mapped[name])
+            for name, address in configured.items()
+            if mapped.get(name, address) != address
+        }
         for name, (address, in_map) in found.items():
             if self._mismatches.get(name) != (address, in_map):
                 logger.warning(
@@ -177,5 +189,9 @@ class Addresses:
                 )
         for name in self._mismatches:
             if name not in found and name in mapped:
-                logger.info("the cluster map now has the configured address of a member", member=name, address=mapped[name])
+                logger.info(
+                    "the cluster map now has the configured address of a member",
+                    member=name,
+                    address=mapped[name],
+                )
         self._mismatches = found

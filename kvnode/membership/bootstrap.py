@@ -71,8 +71,12 @@ class Bootstrapper:
         say: Callable[[str], None] = lambda text: None,
     ) -> None:
         """`new_history` makes 64 random bits. `say` is told what this node waits for, when that changes."""
-        self._config, self._uid, self._transport, self._loop = config, uid, transport, loop
-        self._new_history, self._say = new_history, say
+        self._config = config
+        self._uid = uid
+        self._transport = transport
+        self._loop = loop
+        self._new_history = new_history
+        self._say = say
         self._name: NodeName = config.node.name
         self._others = [name for name in config.cluster.members if name != self._name]
         self._founding = founding(config)
@@ -83,7 +87,8 @@ class Bootstrapper:
     async def run(self) -> ClusterMap:
         """Until there is a map that has this data directory. Raises `WrongCluster` if this node does not fit into the
         cluster."""
-        began, interval = self._loop.time(), ASK_INTERVAL
+        began = self._loop.time()
+        interval = ASK_INTERVAL
         while True:
             answers = await asyncio.gather(*(self._ask(name) for name in self._others))
             known = self._judge(dict(zip(self._others, answers, strict=True)))
@@ -101,17 +106,25 @@ class Bootstrapper:
             logger.warning("waits to become a member", why=self.waits_for)
 
     def _seal(self, message: Any, to: NodeName) -> Any:
-        config, envelope = self._config, message.message
-        envelope.from_node, envelope.to_node, envelope.type = self._name, to, message_pb2.MESSAGE_TYPE_CONTROL
-        envelope.cluster_id, envelope.from_uid = config.cluster.id, self._uid
+        config = self._config
+        envelope = message.message
+        envelope.from_node = self._name
+        envelope.to_node = to
+        envelope.type = message_pb2.MESSAGE_TYPE_CONTROL
+        envelope.cluster_id = config.cluster.id
+        envelope.from_uid = self._uid
         return message
 
     async def _ask(self, name: NodeName) -> members_pb2.IntroduceResponse | str:
         """Its answer, or why there is none."""
         node = self._config.node
-        request = members_pb2.IntroduceRequest(address=node.advertise, zone=node.zone, founding=self._founding)
+        request = members_pb2.IntroduceRequest(
+            address=node.advertise, zone=node.zone, founding=self._founding
+        )
         try:
-            answer: members_pb2.IntroduceResponse = await self._transport.call(name, self._seal(request, name), ASK_TIMEOUT)
+            answer: members_pb2.IntroduceResponse = await self._transport.call(
+                name, self._seal(request, name), ASK_TIMEOUT
+            )
         except PeerUnreachable as error:
             return (
                 "nobody listens there"
@@ -159,10 +172,14 @@ class Bootstrapper:
                 what = f"{self._name} has been a member with another data directory, and this one is empty"
                 self.waits_for = f"{what}. If the other one is lost: kvctl node replace {self._name}"
             elif before is not None:
-                self.waits_for = f"{self._name} is expected, and will be taken in as soon as shard 0 has a leader"
+                self.waits_for = (
+                    f"{self._name} is expected, and will be taken in as soon as shard 0 has a leader"
+                )
             else:
                 what = f"{self._name} is no member of {self._config.cluster.id} yet"
-                self.waits_for = f"{what}. To take it in: kvctl node add {self._name}={self._config.node.advertise}"
+                self.waits_for = (
+                    f"{what}. To take it in: kvctl node add {self._name}={self._config.node.advertise}"
+                )
             return None
         if not cluster_version.is_supported(latest.level):
             raise WrongCluster(

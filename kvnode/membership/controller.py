@@ -24,7 +24,14 @@ from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement import changes
 from kvnode.protocol.placement.changes import JoinCandidate, LivenessView
-from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, member_of, member_with, node_of, successor
+from kvnode.protocol.placement.cluster_map import (
+    REMOVE,
+    ClusterMap,
+    member_of,
+    member_with,
+    node_of,
+    successor,
+)
 from kvnode.protocol.placement.rebalancer import next_moves
 from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.messages import NotSent
@@ -47,7 +54,8 @@ TELL_PAUSE: Seconds = 0.5
 CHANGE_TIMEOUT: Seconds = 5.0
 WAITING_KEPT: Seconds = 5.0
 """How long a newcomer is remembered that asks no more: it asks twice a second."""
-ACTIVE, RECOVERING = message_pb2.NODE_STATE_ACTIVE, message_pb2.NODE_STATE_RECOVERING
+ACTIVE = message_pb2.NODE_STATE_ACTIVE
+RECOVERING = message_pb2.NODE_STATE_RECOVERING
 
 
 class ClusterMapController:
@@ -65,9 +73,14 @@ class ClusterMapController:
     ) -> None:
         """`founding`: what this node's configuration says of the cluster. `on_map` makes the node follow a newer map."""
         self.map = cluster_map
-        self._founding, self._local, self._envelopes, self._transport = founding, local, envelopes, transport
-        self._detector, self._on_map = detector, on_map
-        self._driver, self._loop = local.driver, local.driver.loop
+        self._founding = founding
+        self._local = local
+        self._envelopes = envelopes
+        self._transport = transport
+        self._detector = detector
+        self._on_map = on_map
+        self._driver = local.driver
+        self._loop = local.driver.loop
         self._tasks = BackgroundTasks(self._loop, self._driver.fatal)
         self._told: dict[NodeName, int] = {}
         """The epoch that each member has, as it said."""
@@ -100,7 +113,9 @@ class ClusterMapController:
             return
         self.map = cluster_map
         self.waiting()  # Who is a member by now waits no more, not even when it has been removed again.
-        self._written = self._driver.write_node_record(NodeRecord(MAP_RECORD, cluster_map.SerializeToString()))
+        self._written = self._driver.write_node_record(
+            NodeRecord(MAP_RECORD, cluster_map.SerializeToString())
+        )
         self._envelopes.lives.forget_others([member.uid for member in cluster_map.members])
         names = [member.name for member in cluster_map.members]
         self._told = {name: epoch for name, epoch in self._told.items() if name in names}
@@ -148,8 +163,13 @@ class ClusterMapController:
         )
 
     def _well(self) -> list[NodeName]:
-        mine, detector = self._envelopes.me, self._detector
-        return [name for name in self._heard() if name == mine or (detector.state(name) == ACTIVE and detector.healthy(name))]
+        mine = self._envelopes.me
+        detector = self._detector
+        return [
+            name
+            for name in self._heard()
+            if name == mine or (detector.state(name) == ACTIVE and detector.healthy(name))
+        ]
 
     def _heard(self) -> list[NodeName]:
         serving = (ACTIVE, RECOVERING)
@@ -161,7 +181,9 @@ class ClusterMapController:
         if not self._decides:
             return ""
         well = self._well()
-        ill = [one.name for one in self.map.members if one.name not in well and one.uid and one.plan != REMOVE]
+        ill = [
+            one.name for one in self.map.members if one.name not in well and one.uid and one.plan != REMOVE
+        ]
         arriving = [
             name
             for shard in self.map.shards
@@ -177,7 +199,11 @@ class ClusterMapController:
 
     def _tell_all(self) -> None:
         for member in self.map.members:
-            if member.name != self._envelopes.me and member.uid and self._told.get(member.name) != self.map.epoch:
+            if (
+                member.name != self._envelopes.me
+                and member.uid
+                and self._told.get(member.name) != self.map.epoch
+            ):
                 self._maybe_tell(member.name)
 
     def _maybe_tell(self, name: NodeName) -> None:
@@ -187,7 +213,9 @@ class ClusterMapController:
             self._telling[name] = None
             self._tasks.start(self._tell_once(name), f"tell {name} the map")
 
-    def on_heartbeat_response(self, peer: NodeName, response: failure_detection_pb2.HeartbeatResponse) -> None:
+    def on_heartbeat_response(
+        self, peer: NodeName, response: failure_detection_pb2.HeartbeatResponse
+    ) -> None:
         """Adopt the peer's map if it is newer. Send this node's if that is newer, because the peer may be unable to call."""
         if response.HasField("map") and response.map.history == self.map.history:
             self.adopt(response.map)
@@ -210,7 +238,9 @@ class ClusterMapController:
 
     async def exchange(self) -> list[NodeName]:
         """Tells all members the map now, and learns theirs; answers those who were not reached."""
-        names = [member.name for member in self.map.members if member.uid and member.name != self._envelopes.me]
+        names = [
+            member.name for member in self.map.members if member.uid and member.name != self._envelopes.me
+        ]
         reached = await asyncio.gather(*map(self._tell, names))
         return [name for name, is_reached in zip(names, reached, strict=True) if not is_reached]
 
@@ -240,7 +270,9 @@ class ClusterMapController:
             newcomer = JoinCandidate(envelope.from_uid, request.address, request.zone)
             self._waiting[envelope.from_node] = newcomer, self._loop.time()
             self._admit(envelope.from_node, newcomer)
-        response = members_pb2.IntroduceResponse(map=self.map, founding=self._founding, level_max=level.newest())
+        response = members_pb2.IntroduceResponse(
+            map=self.map, founding=self._founding, level_max=level.newest()
+        )
         if 0 < request.prepare_level <= level.newest() and not self.prepare_level(request.prepare_level):
             response.level_max = self.map.level
         return response
@@ -250,7 +282,9 @@ class ClusterMapController:
         member = member_of(self.map, node)
         # Of several restored clusters, each would admit the node and take its next empty directory for a lost disk.
         if member is not None and not member.uid and not self._local.intake.refusal:
-            come = members_pb2.Admission(name=member.name, uid=newcomer.uid, address=newcomer.address, zone=newcomer.zone)
+            come = members_pb2.Admission(
+                name=member.name, uid=newcomer.uid, address=newcomer.address, zone=newcomer.zone
+            )
             self._ask(f"admit {member.name}", members_pb2.ChangeRequest(admission=come))
 
     def waiting(self) -> dict[str, JoinCandidate]:
@@ -302,12 +336,16 @@ class ClusterMapController:
         finally:
             del self._reporting[what]
 
-    async def on_change(self, request: members_pb2.ChangeRequest, until: Seconds = 0.0) -> members_pb2.ChangeResponse:
+    async def on_change(
+        self, request: members_pb2.ChangeRequest, until: Seconds = 0.0
+    ) -> members_pb2.ChangeResponse:
         """Somebody wants the map changed: only the leader of shard 0 can do that. Raises `NotLeader`, `ChangeRefused`."""
         if not self._decides:
             replica = self._local.replicas.get(0)
             known = replica.raft.leader if replica else self.map.shards[0].now.voters[0]
-            raise NotLeader(f"{self._envelopes.me} does not lead shard 0", shard=0, leader="", leader_name=known)
+            raise NotLeader(
+                f"{self._envelopes.me} does not lead shard 0", shard=0, leader="", leader_name=known
+            )
         if request.HasField("access"):
             return members_pb2.ChangeResponse(access=await self._change_access(request))
         answer = cluster_pb2.ChangeMembersResponse()
@@ -378,8 +416,12 @@ class ClusterMapController:
 
     async def _require_level(self, following: int, *, prepare: bool) -> None:
         """Raise `ChangeRefused` unless all other members support the level. With `prepare`, they raise their directories."""
-        members = [member.name for member in self.map.members if member.uid and member.name != self._envelopes.me]
-        request = members_pb2.IntroduceRequest(map=self.map, founding=self._founding, prepare_level=following if prepare else 0)
+        members = [
+            member.name for member in self.map.members if member.uid and member.name != self._envelopes.me
+        ]
+        request = members_pb2.IntroduceRequest(
+            map=self.map, founding=self._founding, prepare_level=following if prepare else 0
+        )
         for name in members:
             asked = members_pb2.IntroduceRequest()
             asked.CopyFrom(request)
@@ -390,9 +432,13 @@ class ClusterMapController:
                     f"{name} does not answer ({error}): start it, or remove it, before the upgrade ends"
                 ) from error
             if node_of(response.message.from_node) != node_of(name):
-                raise ChangeRefused(f"{response.message.from_node} answers at the address of {name}: wait for kvctl health")
+                raise ChangeRefused(
+                    f"{response.message.from_node} answers at the address of {name}: wait for kvctl health"
+                )
             if response.level_max < following and prepare:
-                raise ChangeRefused(f"{name} has no disk space to get ready, or has just returned to the previous release")
+                raise ChangeRefused(
+                    f"{name} has no disk space to get ready, or has just returned to the previous release"
+                )
             if response.level_max < following:
                 raise ChangeRefused(f"{name} does not run the new release yet: restart it with that first")
 
@@ -408,7 +454,9 @@ class ClusterMapController:
                 following = make(known)
                 if following.epoch == known.epoch:
                     return known
-                command = replication_pb2.Command(cluster=members_pb2.ClusterCommand(expected_epoch=known.epoch, map=following))
+                command = replication_pb2.Command(
+                    cluster=members_pb2.ClusterCommand(expected_epoch=known.epoch, map=following)
+                )
                 result = await self._local.propose(replica, command, RequestContext(until, 0))
                 if not isinstance(result, MapChanged):
                     raise Unavailable("shard 0 did not take the map")

@@ -30,7 +30,9 @@ def first_index(last_known: Index, known_at_ms: int, now_ms: int) -> Index:
         known_at_ms: The date of that data, in Unix milliseconds.
         now_ms: This host's time, in Unix milliseconds.
     """
-    lost_max = UNKNOWN_ENTRIES if is_clock_behind(known_at_ms, now_ms) else max(0, now_ms - known_at_ms) * 1000
+    lost_max = (
+        UNKNOWN_ENTRIES if is_clock_behind(known_at_ms, now_ms) else max(0, now_ms - known_at_ms) * 1000
+    )
     return max(now_ms * 1000, last_known + lost_max + 1)
 
 

@@ -17,7 +17,12 @@ from kvnode.storage.wal import Wal
 
 
 def load_cluster_map(
-    config: Config, recovered: Recovered, given: ClusterMap | None, log: Wal, disk: Disk, new_uid: Callable[[], str]
+    config: Config,
+    recovered: Recovered,
+    given: ClusterMap | None,
+    log: Wal,
+    disk: Disk,
+    new_uid: Callable[[], str],
 ) -> ClusterMap:
     """The latest map that the data directory has, or `given`, which is written down then. A new directory gets its id.
 
@@ -42,7 +47,9 @@ def load_cluster_map(
     return given
 
 
-def next_incarnation(config: Config, recovered: Recovered, cluster_map: ClusterMap, log: Wal, mark: int) -> Identity:
+def next_incarnation(
+    config: Config, recovered: Recovered, cluster_map: ClusterMap, log: Wal, mark: int
+) -> Identity:
     """Which member this is, and the next of its lives, durably; `mark`: 63 random bits, see `peer.incarnations`."""
     known = recovered.identity
     assert known is not None

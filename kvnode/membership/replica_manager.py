@@ -64,8 +64,14 @@ class ReplicaManager:
         shard_map: ShardMap,
         cluster_level: int,
     ) -> None:
-        self._me, self._config, self._store, self._clock = me, config, store, clock
-        self._rng, self._loop, self._map, self._level = rng, loop, shard_map, cluster_level
+        self._me = me
+        self._config = config
+        self._store = store
+        self._clock = clock
+        self._rng = rng
+        self._loop = loop
+        self._map = shard_map
+        self._level = cluster_level
         self.replicas: dict[Shard, Replica] = {}
         self.stored: dict[Shard, Replica] = {}
         """Those whose rows are on this disk, and are flushed: also one that was given up, and still has something to do."""
@@ -91,7 +97,8 @@ class ReplicaManager:
         position = StateMachine.position(self._store.get(shard, META))
         log = found.log(shard, position.index, position.term, self._config.replication.entries_retained)
         table = self.tables[shard] = Table(shard, self._store)
-        election, eventual = self._config.election, self._config.eventual
+        election = self._config.election
+        eventual = self._config.eventual
         settings = RaftSettings(
             election_timeout_min=election.timeout_ms_min / 1000,
             election_timeout_max=election.timeout_ms_max / 1000,
@@ -114,13 +121,17 @@ class ReplicaManager:
             now=now,
             floor=self._floors.get(shard, (0, 0)),
         )
-        replica.on_configured, replica.is_of_next_level = self.serve_if_due, self._level > cluster_version.MAX_SUPPORTED
+        replica.on_configured = self.serve_if_due
+        replica.is_of_next_level = self._level > cluster_version.MAX_SUPPORTED
         replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)
         replica.restore_held(found.eventual, now)
 
     def has_left(self, shard: Shard, found: ShardRecovery) -> bool:
         """Whether the disk still has something of a shard: this node was giving it up when it stopped, and must go on."""
-        return bool(found.eventual or any(entry.index for entry in found.entries)) or self._store.get(shard, META) is not None
+        return (
+            bool(found.eventual or any(entry.index for entry in found.entries))
+            or self._store.get(shard, META) is not None
+        )
 
     # ---- while it runs ----------------------------------------------------------------------------------------------
 
@@ -134,7 +145,10 @@ class ReplicaManager:
     ) -> None:
         """Who works on the replicas. `on_serving` is told of each that clients may use."""
         self._on_serving = on_serving
-        self._driver, self._flusher, self._store_worker, self._transport = driver, flusher, store_worker, transport
+        self._driver = driver
+        self._flusher = flusher
+        self._store_worker = store_worker
+        self._transport = transport
         self._tasks = BackgroundTasks(driver.loop, driver.fatal)
         for replica in self.replicas.values():
             self.serve_if_due(replica)
@@ -142,7 +156,8 @@ class ReplicaManager:
     def serve_if_due(self, replica: Replica) -> None:
         """Clients may use a replica once it votes: by then it has its data. One that only follows may be used once the
         cluster's map says that it holds the shard."""
-        me, shard = self._me.node, replica.shard
+        me = self._me.node
+        shard = replica.shard
         if shard not in self.serving and (me in replica.raft.voters or me in self._map.replicas[shard]):
             self.serving[shard] = replica
             self._on_serving(replica)
@@ -183,7 +198,8 @@ class ReplicaManager:
 
     async def _delete(self, replica: Replica) -> None:
         await self._hand_on(replica)
-        shard, raft = replica.shard, replica.raft
+        shard = replica.shard
+        raft = replica.raft
         async with self._flusher.lock:  # (A snapshot that is being installed leaves its mark first.)
             self._hard_states[shard] = HardState(raft.term, raft.vote)
             self._floors[shard] = max(raft.floor, (raft.log.last_term, raft.log.last_index))
@@ -222,8 +238,11 @@ class ReplicaManager:
             for peer in holders:
                 # (As if they had waited for long: nobody else may come by for them.)
                 late = self._loop.time() + 2 * holder.relay_after
-                room, size = limits.EVENTUAL_BATCH_WRITES_MAX, limits.EVENTUAL_BATCH_SIZE_BYTES_MAX
-                request = replication_pb2.ReplicateEventualRequest(batches=holder.batches_for(peer, "", room, size, late))
+                room = limits.EVENTUAL_BATCH_WRITES_MAX
+                size = limits.EVENTUAL_BATCH_SIZE_BYTES_MAX
+                request = replication_pb2.ReplicateEventualRequest(
+                    batches=holder.batches_for(peer, "", room, size, late)
+                )
                 try:
                     response = await self._transport.call(peer, request, HAND_ON_TIMEOUT)
                 except (PeerUnreachable, KvnodeError):

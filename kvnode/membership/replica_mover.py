@@ -31,22 +31,32 @@ class ReplicaMover:
     ) -> None:
         """`report` has the leader of shard 0 told that a shard is where it shall be, or stays; it may be called again and
         again."""
-        self._driver, self._replicas, self._detector, self._report = driver, replicas, detector, report
+        self._driver = driver
+        self._replicas = replicas
+        self._detector = detector
+        self._report = report
 
     def step(self, cluster_map: members_pb2.ClusterMap) -> None:
         """To be called regularly."""
         for shard, replica in self._replicas.items():
             if replica.is_leader and leader.may_configure(replica.raft):
-                place, known = cluster_map.shards[shard], replica.raft.configuration
-                if is_in_vain(cluster_map, shard) and known.voters == tuple(place.now.voters) and not known.outgoing:
+                place = cluster_map.shards[shard]
+                known = replica.raft.configuration
+                if (
+                    is_in_vain(cluster_map, shard)
+                    and known.voters == tuple(place.now.voters)
+                    and not known.outgoing
+                ):
                     # (Once it has new voters it is finished first: they may be needed to know what was committed.)
                     self._report(members_pb2.Moved(shard=shard, replicas=place.next, abandoned=True))
                 else:
                     self._move(replica, place)
 
     def _move(self, replica: Replica, place: members_pb2.MapShard) -> None:
-        raft, now = replica.raft, self._driver.loop.time()
-        goal, known = wanted(place), raft.configuration
+        raft = replica.raft
+        now = self._driver.loop.time()
+        goal = wanted(place)
+        known = raft.configuration
 
         def is_close(name: NodeName) -> bool:
             return leader.is_close(raft, name) and self._detector.healthy(name)

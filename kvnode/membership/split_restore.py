@@ -30,7 +30,11 @@ PROBE_TIMEOUT: Seconds = 1.0
 
 def awaited_members(cluster_map: ClusterMap) -> dict[NodeName, str]:
     """Return the addresses of the members that a restore has invited and that have not joined yet."""
-    return {one.name: one.address for one in cluster_map.members if not one.uid and one.name in cluster_map.restored_members}
+    return {
+        one.name: one.address
+        for one in cluster_map.members
+        if not one.uid and one.name in cluster_map.restored_members
+    }
 
 
 class SplitRestoreDetector:
@@ -72,7 +76,11 @@ class SplitRestoreDetector:
         if cluster_map is not self._map:
             self._map = cluster_map
             self._publish()
-        if cluster_map.restored_members and self._loop.time() >= self._probe_at and awaited_members(cluster_map):
+        if (
+            cluster_map.restored_members
+            and self._loop.time() >= self._probe_at
+            and awaited_members(cluster_map)
+        ):
             self._probe_at = float("inf")
             self._tasks.start(self._probe_all(), "probe awaited members")
 
@@ -84,7 +92,9 @@ class SplitRestoreDetector:
         # Members that have been admitted are asked too: an empty node is admitted by every restored cluster that it reaches.
         names = [member.name for member in self._map.members if member.name != self._me]
         histories = await asyncio.gather(*map(self._probe, names))
-        conflicting = {name: one for name, one in zip(names, histories, strict=True) if one not in (0, self._map.history)}
+        conflicting = {
+            name: one for name, one in zip(names, histories, strict=True) if one not in (0, self._map.history)
+        }
         self._has_majority = 2 * (1 + histories.count(self._map.history)) > 1 + len(names)
         is_news = bool(conflicting) and conflicting != self.conflicting
         self.conflicting = conflicting
@@ -111,9 +121,7 @@ class SplitRestoreDetector:
             return ""
         others = ", ".join(self.conflicting)
         if self._has_majority:
-            repair = (
-                f"{self._me} belongs to the majority: keep its data, and restart only {others} with an empty data directory"
-            )
+            repair = f"{self._me} belongs to the majority: keep its data, and restart only {others} with an empty data directory"
         elif 2 * max(Counter(self.conflicting.values()).values()) > len(self._map.members):
             repair = f"The others are a majority: keep their data, and restart only {self._me} with an empty data directory"
         else:
@@ -126,7 +134,9 @@ class SplitRestoreDetector:
     def _publish(self) -> None:
         awaited = awaited_members(self._map)
         members = [member.name for member in self._map.members]
-        self.conflicting = {name: history for name, history in self.conflicting.items() if awaited and name in members}
+        self.conflicting = {
+            name: history for name, history in self.conflicting.items() if awaited and name in members
+        }
         if not awaited or self._has_majority:
             self._on_refusal("")
         elif not self._has_probed:

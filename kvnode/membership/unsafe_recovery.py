@@ -58,7 +58,8 @@ def examine(log: Wal, store: Store, where: str) -> Survivor:
     stored = store.get(0, CLUSTER_MAP)
     maps = [recovered.cluster_map, *([members_pb2.ClusterMap.FromString(stored)] if stored else [])]
     latest = max(maps, key=lambda one: one.epoch)
-    me, ends = recovered.identity.node, {}
+    me = recovered.identity.node
+    ends = {}
     for shard, place in enumerate(latest.shards):
         # (Of a shard that is on its way here only a part may have come.)
         if me in [*place.now.voters, *place.now.followers]:
@@ -69,7 +70,9 @@ def examine(log: Wal, store: Store, where: str) -> Survivor:
     return Survivor(me, recovered.identity.cluster_id, latest, recovered, ends)
 
 
-def force_new_cluster(survivor: Survivor, log: Wal, store: Store, history: int, now_ms: int, trust_users: bool) -> None:
+def force_new_cluster(
+    survivor: Survivor, log: Wal, store: Store, history: int, now_ms: int, trust_users: bool
+) -> None:
     """Make this node the whole cluster. After a crash or an error it may be repeated.
 
     Args:
@@ -105,16 +108,22 @@ def _last_entries(survivor: Survivor, shard: Shard, new_map: ClusterMap) -> list
     term = max(survivor.recovered.shard(shard).hard_state.term, last_term) + 1
     hlc = survivor.recovered.clock_bound
     configure = replication_pb2.Command(hlc=hlc, configure=Configuration((survivor.me,)).to_command())
-    configure.begins_history = new_map.level >= cluster_version.EXPIRY  # Tokens and lease ids of what is lost name nothing new.
+    configure.begins_history = (
+        new_map.level >= cluster_version.EXPIRY
+    )  # Tokens and lease ids of what is lost name nothing new.
     entries = [Entry(last + 1, term, ENTRY_CONFIGURATION, configure.SerializeToString())]
     if shard == 0:
         # This map replaces whichever one the log has come to.
-        change = replication_pb2.Command(hlc=hlc, cluster=members_pb2.ClusterCommand(expected_epoch=0, map=new_map))
+        change = replication_pb2.Command(
+            hlc=hlc, cluster=members_pb2.ClusterCommand(expected_epoch=0, map=new_map)
+        )
         entries.append(Entry(last + 2, term, ENTRY_COMMAND, change.SerializeToString()))
     return entries
 
 
-def _rows_at(index: Index, survivor: Survivor, shard: Shard, store: Store, last_entries: list[Entry]) -> Iterable[Change]:
+def _rows_at(
+    index: Index, survivor: Survivor, shard: Shard, store: Store, last_entries: list[Entry]
+) -> Iterable[Change]:
     """Apply the shard's whole log in memory. Return the changed rows, with `index` as the applied index."""
     table = Table(shard, store)
     machine = StateMachine(table)

@@ -35,19 +35,26 @@ class BackgroundTracer:
     """Of one node."""
 
     def __init__(self, me: NodeName, observer: Telemetry) -> None:
-        self._me, self._observer = me, observer
-        self._recorder, self._spans = observer.recorder, observer.spans
+        self._me = me
+        self._observer = observer
+        self._recorder = observer.recorder
+        self._spans = observer.spans
 
     def watch(self, driver: Driver, membership: Liveness, snapshots: Snapshots) -> None:
         """Hears of what these do."""
-        self._loop, self._replicas = driver.loop, driver.replicas
+        self._loop = driver.loop
+        self._replicas = driver.replicas
         self._recovered = {shard: replica.raft.log.last_index for shard, replica in driver.replicas.items()}
         """Entries up to here may be applied for the second time: the life before told of them."""
-        driver.on_settled, driver.on_disk_moves_again = self.on_settled, self.on_disk_moves_again
+        driver.on_settled = self.on_settled
+        driver.on_disk_moves_again = self.on_disk_moves_again
         membership.on_leadership = self.on_leadership
-        snapshots.on_sent, snapshots.on_installed = self.on_snapshot_sent, self.on_snapshot_installed
+        snapshots.on_sent = self.on_snapshot_sent
+        snapshots.on_installed = self.on_snapshot_installed
 
-    def _ended(self, name: str, seconds: Seconds, attributes: dict[str, Any], *, failed: bool = False) -> None:
+    def _ended(
+        self, name: str, seconds: Seconds, attributes: dict[str, Any], *, failed: bool = False
+    ) -> None:
         """Something took `seconds`, until now."""
         now = self._observer.clock()
         self._recorder.episode(name, now - max(seconds, 0.0), now, attributes, failed=failed)
@@ -63,15 +70,22 @@ class BackgroundTracer:
             "kvnode.leader.previous": leadership.previous,
             "kvnode.cause": _CAUSES.get(leadership.cause, "not known"),
         }
-        ago, since = self._loop.time() - leadership.serves_since, leadership.leaderless_since
+        ago = self._loop.time() - leadership.serves_since
+        since = leadership.leaderless_since
         end = self._observer.clock() - max(ago, 0.0)
-        self._recorder.episode("kvnode.election", end - max(leadership.serves_since - since, 0.0), end, attributes)
+        self._recorder.episode(
+            "kvnode.election", end - max(leadership.serves_since - since, 0.0), end, attributes
+        )
 
     def on_disk_moves_again(self, seconds: Seconds) -> None:
         """A write of the log hung for so long that this node's leaders stepped down."""
-        self._ended("kvnode.disk_stall", seconds, {"kvnode.cause": "a write of the log did not end"}, failed=True)
+        self._ended(
+            "kvnode.disk_stall", seconds, {"kvnode.cause": "a write of the log did not end"}, failed=True
+        )
 
-    def on_snapshot_sent(self, shard: Shard, to: NodeName, index: Index, success: bool, seconds: Seconds) -> None:
+    def on_snapshot_sent(
+        self, shard: Shard, to: NodeName, index: Index, success: bool, seconds: Seconds
+    ) -> None:
         """A follower's next entry was no longer in this leader's log."""
         attributes = {
             "kvnode.shard": shard,
@@ -95,11 +109,15 @@ class BackgroundTracer:
         """A write's event leaves for a watch; the trace is the time since its apply, in the observer's clock."""
         if (link := _link(traceparent)) is not None:
             attributes = {"kvnode.shard": shard, "kvnode.watch.blocked_us": blocked_us}
-            self._recorder.episode("kvnode.watch.deliver", applied_at, self._observer.clock(), attributes, links=[link])
+            self._recorder.episode(
+                "kvnode.watch.deliver", applied_at, self._observer.clock(), attributes, links=[link]
+            )
 
     # ---- eventual writes ---------------------------------------------------------------------------------------------
 
-    def on_replicated(self, peer: NodeName, writes: Sequence[replication_pb2.EventualWrite], sent: float) -> None:
+    def on_replicated(
+        self, peer: NodeName, writes: Sequence[replication_pb2.EventualWrite], sent: float
+    ) -> None:
         """A peer holds them too; `sent`: when they left, in the observer's clock."""
         links = [link for write in writes if (link := _link(write.traceparent))]
         if links:
@@ -113,7 +131,9 @@ class BackgroundTracer:
             is_superseded = one.superseded is not None
             if one.index <= self._recovered.get(shard, 0):
                 continue
-            if link is None and not (is_superseded and one.write.origin.node == self._me and self._recorder.allows()):
+            if link is None and not (
+                is_superseded and one.write.origin.node == self._me and self._recorder.allows()
+            ):
                 continue
             now = self._observer.clock()
             attributes: dict[str, Any] = {

@@ -20,8 +20,13 @@ class ChildSpan:
 
     __slots__ = ("_after", "_attributes", "_stage", "_timeline", "_token")
 
-    def __init__(self, timeline: Timeline, stage: str, after: str, attributes: Attributes | None = None) -> None:
-        self._timeline, self._stage, self._after, self._attributes = timeline, stage, after, attributes
+    def __init__(
+        self, timeline: Timeline, stage: str, after: str, attributes: Attributes | None = None
+    ) -> None:
+        self._timeline = timeline
+        self._stage = stage
+        self._after = after
+        self._attributes = attributes
         self._token: Token[Context] | None = None
 
     def __enter__(self) -> None:
@@ -31,7 +36,9 @@ class ChildSpan:
         if span is not None:
             self._token = attach(context_of(span))
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         if self._token is not None:
             detach(self._token)
         self._timeline.enter(self._after)

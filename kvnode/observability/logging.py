@@ -48,7 +48,9 @@ def get_logger(component: str) -> FilteringBoundLogger:
     return cast(FilteringBoundLogger, structlog.get_logger(component=component))
 
 
-def configure_logging(config: Log, *, node: str, stream: BinaryIO | None = None, journal: bool | None = None) -> None:
+def configure_logging(
+    config: Log, *, node: str, stream: BinaryIO | None = None, journal: bool | None = None
+) -> None:
     """Set up all logging of this process. `stream` is for tests; by default standard output.
 
     Where that is the systemd journal (`journal`; None: look), each line begins with its priority as "<6>", which the journal
@@ -108,7 +110,9 @@ def add_trace(_logger: WrappedLogger, _method: str, event: EventDict) -> EventDi
 
 def _render_json(_logger: WrappedLogger, _method: str, event: EventDict) -> bytes:
     ordered = {**{name: event.pop(name) for name in _FIRST if name in event}, **event}
-    return json.dumps(ordered, default=_plain, ensure_ascii=False, separators=(",", ":")).encode("utf-8", "backslashreplace")
+    return json.dumps(ordered, default=_plain, ensure_ascii=False, separators=(",", ":")).encode(
+        "utf-8", "backslashreplace"
+    )
 
 
 def _plain(value: object) -> object:

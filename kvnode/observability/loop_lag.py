@@ -61,5 +61,7 @@ class LoopLag:
         lag = max(0.0, lag)
         self.lags.record(int(lag * 1_000_000))
         if now - self._since >= RECENT:
-            self._greatest_before, self._greatest, self._since = self._greatest, 0.0, now
+            self._greatest_before = self._greatest
+            self._greatest = 0.0
+            self._since = now
         self._greatest = max(self._greatest, lag)

@@ -82,8 +82,11 @@ class Recorder:
     """Of one node."""
 
     def __init__(self, clock: Clock, spans: Spans, tracing: Tracing, times: WalTimings, later: Later) -> None:
-        self.clock, self.spans = clock, spans
-        self._tracing, self._times, self._later = tracing, times, later
+        self.clock = clock
+        self.spans = spans
+        self._tracing = tracing
+        self._times = times
+        self._later = later
         self._request_log = None if tracing.is_silent else SlowLog(clock)
         self._pending: deque[tuple[Timeline, str, str, str]] = deque()
         self._is_due = False
@@ -107,7 +110,9 @@ class Recorder:
 
     # ---- a request ---------------------------------------------------------------------------------------------------
 
-    def begin(self, operation: str, consistency: int, span: SpanContext | None, parent: SpanContext | None = None) -> Timeline:
+    def begin(
+        self, operation: str, consistency: int, span: SpanContext | None, parent: SpanContext | None = None
+    ) -> Timeline:
         """A request arrives. `span`: its identity, where it has one; `parent`: whose child it is."""
         # (Enums are open: a number that nobody knows must not make a series of its own.)
         known = consistency if consistency in CONSISTENCIES else 0
@@ -168,8 +173,13 @@ class Recorder:
     def _on_due(self) -> None:
         """Makes the spans of requests that ended long enough ago: of some now, of others in the event loop's next turn."""
         self._is_due = False
-        now, made = self.clock(), 0
-        while self._pending and made < SPANS_AT_ONCE and now - self._pending[0][0].ended > SPANS_AFTER_S - TIMER_BLUR:
+        now = self.clock()
+        made = 0
+        while (
+            self._pending
+            and made < SPANS_AT_ONCE
+            and now - self._pending[0][0].ended > SPANS_AFTER_S - TIMER_BLUR
+        ):
             self._make_spans()
             made += 1
         if made < SPANS_AT_ONCE:
@@ -191,7 +201,8 @@ class Recorder:
             self._batches.setdefault(write.number, (write, []))[1].append(timeline.span)
 
     def _make_spans_of_batches(self) -> None:
-        batches, self._batches = self._batches, {}
+        batches = self._batches
+        self._batches = {}
         for write, requests in batches.values():
             self.spans.log_batch(write, requests)
 
@@ -203,7 +214,9 @@ class Recorder:
         found: dict[tuple[str, int, str], Histogram] = {}
         for (operation, consistency), series in self.series.items():
             found[operation, consistency, ""] = series.whole
-            found.update({(operation, consistency, stage): histogram for stage, histogram in series.stages.items()})
+            found.update(
+                {(operation, consistency, stage): histogram for stage, histogram in series.stages.items()}
+            )
         return found
 
     @property

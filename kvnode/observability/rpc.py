@@ -19,7 +19,14 @@ from kvnode.errors import KvnodeError
 from kvnode.observability.outcomes import outcome_of, status_name
 from kvnode.observability.recorder import Recorder
 from kvnode.observability.stages import Timeline, server_timing
-from kvnode.observability.tracing import TRACEPARENT, TRACESTATE, Tracing, child_of, context_of, span_context_of
+from kvnode.observability.tracing import (
+    TRACEPARENT,
+    TRACESTATE,
+    Tracing,
+    child_of,
+    context_of,
+    span_context_of,
+)
 
 TIMING: Final = "x-kvnode-timing"
 HOPS: Final = "kvnode-hops"
@@ -58,11 +65,14 @@ class RpcInstrumentation:
     """Of one node."""
 
     def __init__(self, recorder: Recorder, tracing: Tracing) -> None:
-        self._recorder, self._tracing = recorder, tracing
+        self._recorder = recorder
+        self._tracing = tracing
 
     def arrive(self, operation: str, consistency: int, headers: Headers, call: Any) -> Timeline:
         """A call arrives, in the task that serves it alone."""
-        remote = span_context_of(headers.traceparent, headers.tracestate or None) if headers.traceparent else None
+        remote = (
+            span_context_of(headers.traceparent, headers.tracestate or None) if headers.traceparent else None
+        )
         span = self._tracing.begin() if remote is None else child_of(remote)
         if span is not None:
             attach(context_of(span))  # It ends with the task.
@@ -80,7 +90,11 @@ class RpcInstrumentation:
         remote = None
         if call.head.metadata:
             headers = headers_of(call.head.metadata)
-            remote = span_context_of(headers.traceparent, headers.tracestate or None) if headers.traceparent else None
+            remote = (
+                span_context_of(headers.traceparent, headers.tracestate or None)
+                if headers.traceparent
+                else None
+            )
         span = self._tracing.begin_sampled() if remote is None else child_of(remote)
         timeline = self._recorder.begin(operation, consistency, span, remote)
         timeline.peer = call.link.peer
@@ -95,14 +109,18 @@ class RpcInstrumentation:
         outcome, status = outcome_of(error)
         self._recorder.end(timeline, outcome, status)
 
-    def operation(self, operation: str, consistency: int, batch: Timeline, traceparent: str, number: int) -> Timeline:
+    def operation(
+        self, operation: str, consistency: int, batch: Timeline, traceparent: str, number: int
+    ) -> Timeline:
         """One operation of a batch, in a task of its own."""
         timeline = self.part(operation, consistency, batch, traceparent, number)
         if timeline.span is not None:
             attach(context_of(timeline.span))
         return timeline
 
-    def part(self, operation: str, consistency: int, batch: Timeline, traceparent: str, number: int) -> Timeline:
+    def part(
+        self, operation: str, consistency: int, batch: Timeline, traceparent: str, number: int
+    ) -> Timeline:
         """The same without a task; a `traceparent` of its own makes it part of that trace."""
         remote = span_context_of(traceparent) if traceparent else None
         span = None if remote is None else child_of(remote)
@@ -118,7 +136,9 @@ class RpcInstrumentation:
         """An operation of a batch got no answer: its call ended first."""
         self._recorder.end(timeline, *outcome_of(error))
 
-    def leave(self, timeline: Timeline, error: BaseException | None, headers: Headers) -> tuple[tuple[str, str], ...]:
+    def leave(
+        self, timeline: Timeline, error: BaseException | None, headers: Headers
+    ) -> tuple[tuple[str, str], ...]:
         """A call is answered, or has failed: its trailing metadata."""
         self._recorder.end(timeline, *outcome_of(error))
         return ((TIMING, server_timing(timeline)),) if headers.wants_timing else ()

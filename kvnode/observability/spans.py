@@ -32,15 +32,20 @@ CONSISTENCIES: dict[int, str] = {
     kv_pb2.CONSISTENCY_SESSION: "session",
     kv_pb2.CONSISTENCY_BOUNDED: "bounded",
 }
-_OK, _ERROR = Status(), Status(StatusCode.ERROR)
+_OK = Status()
+_ERROR = Status(StatusCode.ERROR)
 
 
 class Spans:
     """Of one node."""
 
-    def __init__(self, tracing: Tracing, times: WalTimings, wall_ns: Callable[[], int] = time.time_ns) -> None:
+    def __init__(
+        self, tracing: Tracing, times: WalTimings, wall_ns: Callable[[], int] = time.time_ns
+    ) -> None:
         """`wall_ns`: Unix nanoseconds."""
-        self._tracing, self._times, self._wall_ns = tracing, times, wall_ns
+        self._tracing = tracing
+        self._times = times
+        self._wall_ns = wall_ns
         self.failed_nodes: Callable[[], Sequence[str]] = tuple
         """Who is FAILED now, as this node sees it."""
         self._scope = InstrumentationScope("kvnode", tracing.version)
@@ -61,12 +66,17 @@ class Spans:
         made = [self._stage(span, stage) for stage in timeline.stages()]
         for aside in timeline.asides or ():
             of_aside = dict(aside.attributes)
-            made.append(self._span(aside.name, _sampled(aside.span), aside.parent, aside.start, aside.end, of_aside))
+            made.append(
+                self._span(aside.name, _sampled(aside.span), aside.parent, aside.start, aside.end, of_aside)
+            )
         if timeline.log is not None:
             shard, index = timeline.log
             commit = self._times.commit_of(shard, index)
             appends = self._times.appends_of(shard, index)
-            made += [self._append(span, peer, one, commit is not None and commit.by == peer) for peer, one in appends.items()]
+            made += [
+                self._append(span, peer, one, commit is not None and commit.by == peer)
+                for peer, one in appends.items()
+            ]
         # Last, as a span that ended last: exporters cut where a batch is full, and who finds a request finds all its parts.
         made.append(
             self._span(
@@ -86,13 +96,19 @@ class Spans:
         attributes: dict[str, Any] = {"kvnode.kept": why}
         if timeline.peer is not None:
             address, port = _peer(timeline.peer)
-            attributes |= {"rpc.system.name": "grpc", "rpc.method": method_of(timeline), "rpc.response.status_code": status}
+            attributes |= {
+                "rpc.system.name": "grpc",
+                "rpc.method": method_of(timeline),
+                "rpc.response.status_code": status,
+            }
             attributes |= self._tracing.server
             attributes |= {"network.peer.address": address, "network.peer.port": port}
         if timeline.operation.isalpha():
             attributes |= {"db.system.name": "kvnode", "db.operation.name": timeline.operation.capitalize()}
         if timeline.consistency:
-            attributes["kvnode.consistency"] = CONSISTENCIES.get(timeline.consistency, str(timeline.consistency))
+            attributes["kvnode.consistency"] = CONSISTENCIES.get(
+                timeline.consistency, str(timeline.consistency)
+            )
         if timeline.shard is not None:
             attributes["kvnode.shard"] = timeline.shard
         if timeline.attributes:
@@ -115,8 +131,11 @@ class Spans:
         span = _sampled(stage.span) if stage.span else child_of(parent)
         return self._span(stage.name, span, parent, stage.start, stage.end, attributes)
 
-    def _append(self, parent: SpanContext, peer: str, append: FollowerAppend, is_decisive: bool) -> ReadableSpan:
-        timing, whole_us = append.timing, int((append.answered - append.sent) * 1e6)
+    def _append(
+        self, parent: SpanContext, peer: str, append: FollowerAppend, is_decisive: bool
+    ) -> ReadableSpan:
+        timing = append.timing
+        whole_us = int((append.answered - append.sent) * 1e6)
         attributes = {
             "kvnode.node": peer,
             "kvnode.quorum": is_decisive,
@@ -159,7 +178,9 @@ class Spans:
         self._compare_clocks()
         span = child_of(_sampled(parent)) if parent else root()
         status = _ERROR if failed else _OK
-        self._tracing.emit([self._span(name, span, parent, start, end, attributes, status=status, links=links)])
+        self._tracing.emit(
+            [self._span(name, span, parent, start, end, attributes, status=status, links=links)]
+        )
 
     def _compare_clocks(self) -> None:
         """The wall clock may have been set, and the other one stands still while the machine sleeps. (Between such events both

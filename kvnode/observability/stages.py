@@ -87,14 +87,34 @@ class Timeline:
     """One request, from its arrival on. Made by `Recorder.begin`, ended by `Recorder.end`."""
 
     __slots__ = (
-        *("_attributes", "_clock", "_current", "_pieces", "_span", "asides", "attributes", "began", "consistency", "ended"),
+        *(
+            "_attributes",
+            "_clock",
+            "_current",
+            "_pieces",
+            "_span",
+            "asides",
+            "attributes",
+            "began",
+            "consistency",
+            "ended",
+        ),
         *("hops", "log", "operation", "parent", "peer", "shard", "span"),
     )
 
-    def __init__(self, clock: Clock, operation: str, consistency: int, span: SpanContext | None, parent: SpanContext | None):
+    def __init__(
+        self,
+        clock: Clock,
+        operation: str,
+        consistency: int,
+        span: SpanContext | None,
+        parent: SpanContext | None,
+    ):
         self._clock = clock
-        self.operation, self.consistency = operation, consistency
-        self.span, self.parent = span, parent
+        self.operation = operation
+        self.consistency = consistency
+        self.span = span
+        self.parent = parent
         """Its identity in traces (None: that of its batch's trace, given when it is wanted), and whose child it is."""
         self.began = self.ended = clock()
         self._current = ADMISSION
@@ -112,10 +132,14 @@ class Timeline:
         self.log: tuple[Shard, Index] | None = None
         """Where in which log it went."""
 
-    def enter(self, stage: str, attributes: Attributes | None = None, span: SpanContext | None = None) -> None:
+    def enter(
+        self, stage: str, attributes: Attributes | None = None, span: SpanContext | None = None
+    ) -> None:
         """The present stage ends now; another begins."""
         self._pieces.append((self._current, self._clock(), self._attributes, self._span))
-        self._current, self._attributes, self._span = stage, attributes, span
+        self._current = stage
+        self._attributes = attributes
+        self._span = span
 
     def proposed(self, times: WalTimings, shard: Shard, index: Index) -> None:
         """A proposal's way through the log has ended, well or not: what was one stage since LOG_QUEUE began becomes several.
@@ -124,11 +148,14 @@ class Timeline:
         """
         now = self._clock()
         began = self._pieces[-1][1] if self._pieces else self.began
-        self.shard, self.log = shard, (shard, index)
-        write, commit = times.write_of(shard, index), times.commit_of(shard, index)
+        self.shard = shard
+        self.log = (shard, index)
+        write = times.write_of(shard, index)
+        commit = times.commit_of(shard, index)
         # (Not committed: it was given up, and now is as far as it came.)
         committed = now if commit is None else min(commit.at, now)
-        pieces, at = self._pieces, began
+        pieces = self._pieces
+        at = began
         if write is not None:
             # (Also where the followers have committed it before: it is applied only when it is durable here.)
             at = min(max(write.submitted, at), now)
@@ -143,7 +170,9 @@ class Timeline:
             pieces.append((waited_for, at, {"kvnode.quorum.node": commit.by} if commit else None, None))
         if commit is not None:
             pieces.append((APPLY, max(min(times.applied_at(shard, index) or now, now), at), None, None))
-        self._current, self._attributes, self._span = REPLY, None, None
+        self._current = REPLY
+        self._attributes = None
+        self._span = None
 
     def accepted(self, times: WalTimings, shard: Shard, sequence: int) -> None:
         """The same for an eventual write that is durable here, called in LOG_QUEUE; the next stage is REPLY."""
@@ -196,7 +225,8 @@ class Timeline:
         if parent is None or not self.is_recorded:
             yield
             return
-        span, start = child_of(parent), self._clock()
+        span = child_of(parent)
+        start = self._clock()
         token = attach(context_of(span))
         try:
             yield
@@ -231,7 +261,9 @@ class _Untimed(Timeline):
     def __init__(self) -> None:
         super().__init__(lambda: 0.0, "", 0, None, None)
 
-    def enter(self, stage: str, attributes: Attributes | None = None, span: SpanContext | None = None) -> None:
+    def enter(
+        self, stage: str, attributes: Attributes | None = None, span: SpanContext | None = None
+    ) -> None:
         """See `Timeline.enter`."""
 
     def proposed(self, times: WalTimings, shard: Shard, index: Index) -> None:
@@ -255,4 +287,6 @@ UNTIMED: Final[Timeline] = _Untimed()
 def server_timing(timeline: Timeline) -> str:
     """The stages in the syntax of W3C Server-Timing, durations in milliseconds: "total;dur=4.1, admission;dur=0.2"."""
     whole = f"total;dur={(timeline.ended - timeline.began) * 1000:.3f}"
-    return ", ".join([whole, *(f"{name};dur={seconds * 1000:.3f}" for name, seconds in timeline.sums().items())])
+    return ", ".join(
+        [whole, *(f"{name};dur={seconds * 1000:.3f}" for name, seconds in timeline.sums().items())]
+    )

@@ -23,7 +23,8 @@ class Telemetry:
         wall_ms: Callable[[], int] = lambda: 0,
     ) -> None:
         """`later` is the event loop's `call_later`; `wall_ms` tells Unix milliseconds."""
-        self.clock, self.wall_ms = clock, wall_ms
+        self.clock = clock
+        self.wall_ms = wall_ms
         self.tracing = tracing or Tracing(TracingSettings(sample_ratio=0, kept_per_second_max=0), silent=True)
         self.times = WalTimings(clock)
         self.spans = Spans(self.tracing, self.times)

@@ -9,11 +9,13 @@ class TokenBucket:
     """Full at first."""
 
     def __init__(self) -> None:
-        self._used, self._at = 0.0, 0.0
+        self._used = 0.0
+        self._at = 0.0
 
     def take(self, now: Seconds, per_second: float) -> bool:
         """Whether there is a token, which is used up then."""
-        self._used, self._at = max(0.0, self._used - (now - self._at) * per_second), now
+        self._used = max(0.0, self._used - (now - self._at) * per_second)
+        self._at = now
         if not per_second or self._used + 1 > max(1.0, per_second):
             return False
         self._used += 1

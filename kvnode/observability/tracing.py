@@ -32,7 +32,8 @@ from kvnode.observability.token_bucket import TokenBucket
 from kvnode.process.startup_errors import cannot_write_spans
 from kvnode.types import Seconds
 
-TRACEPARENT, TRACESTATE = "traceparent", "tracestate"
+TRACEPARENT = "traceparent"
+TRACESTATE = "tracestate"
 
 Metadata = Sequence[tuple[str, str | bytes]]
 
@@ -67,9 +68,12 @@ class Tracing:
         silent: bool = False,
     ) -> None:
         """Spans go where `settings` say, and to `exporters` (of tests). Raises OSError if its file cannot be opened."""
-        self.settings, self.is_silent = settings, silent
+        self.settings = settings
+        self.is_silent = silent
         host, _, port = address.rpartition(":")
-        self.server: dict[str, AttributeValue] = {"server.address": host.strip("[]"), "server.port": int(port)} if port else {}
+        self.server: dict[str, AttributeValue] = (
+            {"server.address": host.strip("[]"), "server.port": int(port)} if port else {}
+        )
         """Of every call's span."""
         identity = {"service.name": "kvnode", "service.instance.id": node, "service.version": __version__}
         self.resource = Resource.create(identity)
@@ -105,7 +109,11 @@ class Tracing:
 
     def latest(self, trace_id: int = 0, spans_max: int = 0) -> list[str]:
         """The latest spans, or those of one trace, as OTLP JSON lines; at most so many spans, 0: all that are kept."""
-        found = [span for span in list(self._latest) if not trace_id or (span.context and span.context.trace_id == trace_id)]
+        found = [
+            span
+            for span in list(self._latest)
+            if not trace_id or (span.context and span.context.trace_id == trace_id)
+        ]
         wanted = found[-spans_max:] if spans_max else found
         return [as_line(wanted[at : at + SPANS_PER_LINE]) for at in range(0, len(wanted), SPANS_PER_LINE)]
 
@@ -124,7 +132,9 @@ def _exporters(settings: TracingSettings) -> list[SpanExporter]:
     exporters: list[SpanExporter] = []
     if settings.file:
         try:
-            exporters.append(JsonLinesExporter(Path(settings.file), settings.file_size_bytes_max, settings.files_kept))
+            exporters.append(
+                JsonLinesExporter(Path(settings.file), settings.file_size_bytes_max, settings.files_kept)
+            )
         except OSError as error:
             raise cannot_write_spans(settings.file, error) from error
     if settings.otlp_endpoint:
@@ -133,7 +143,9 @@ def _exporters(settings: TracingSettings) -> list[SpanExporter]:
 
         endpoint = settings.otlp_endpoint
         secret = headers(settings.otlp_headers)
-        exporters.append(OTLPSpanExporter(endpoint=endpoint, insecure=endpoint.startswith("http://"), headers=secret))
+        exporters.append(
+            OTLPSpanExporter(endpoint=endpoint, insecure=endpoint.startswith("http://"), headers=secret)
+        )
     return exporters
 
 
@@ -177,7 +189,9 @@ def span_context_of(parent: object, state: object = None) -> SpanContext | None:
 def metadata_of(span_context: SpanContext) -> list[tuple[str, str]]:
     """W3C metadata of a valid span context."""
     parent = (TRACEPARENT, traceparent_of(span_context))
-    return [parent, (TRACESTATE, span_context.trace_state.to_header())] if span_context.trace_state else [parent]
+    return (
+        [parent, (TRACESTATE, span_context.trace_state.to_header())] if span_context.trace_state else [parent]
+    )
 
 
 def traceparent_of(span_context: SpanContext) -> str:
@@ -204,4 +218,6 @@ def root(flags: TraceFlags = SAMPLED) -> SpanContext:
 
 def child_of(parent: SpanContext) -> SpanContext:
     """A new identity in the trace of `parent`, and as sampled as that is."""
-    return SpanContext(parent.trace_id, _IDS.getrandbits(64) or 1, False, parent.trace_flags, parent.trace_state or None)
+    return SpanContext(
+        parent.trace_id, _IDS.getrandbits(64) or 1, False, parent.trace_flags, parent.trace_state or None
+    )

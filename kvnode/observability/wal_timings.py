@@ -25,7 +25,9 @@ class LogWrite:
     __slots__ = ("began", "done", "fsync_s", "number", "records", "submitted", "write_s")
 
     def __init__(self, number: int, records: int, submitted: float) -> None:
-        self.number, self.records, self.submitted = number, records, submitted
+        self.number = number
+        self.records = records
+        self.submitted = submitted
         self.began = 0.0
         """When the log's thread took it up; 0: not yet."""
         self.write_s = self.fsync_s = 0.0
@@ -38,14 +40,21 @@ class IndexTimestamp:
     """Something reached an index; `by`: whose word completed the quorum."""
 
     def __init__(self, index: Index, at: float, by: NodeName = "") -> None:
-        self.index, self.at, self.by = index, at, by
+        self.index = index
+        self.at = at
+        self.by = by
 
 
 class FollowerAppend:
     """A follower holds everything up to an index."""
 
-    def __init__(self, index: Index, sent: float, answered: float, timing: replication_pb2.AppendTiming) -> None:
-        self.index, self.sent, self.answered, self.timing = index, sent, answered, timing
+    def __init__(
+        self, index: Index, sent: float, answered: float, timing: replication_pb2.AppendTiming
+    ) -> None:
+        self.index = index
+        self.sent = sent
+        self.answered = answered
+        self.timing = timing
 
 
 class _Memory:
@@ -69,7 +78,8 @@ class _Memory:
         if number < self._numbers[last]:
             # A new leader's log may be shorter than the old one's: what was remembered is another history.
             self._count = 0
-        self._numbers[self._count % MOMENTS_KEPT], self._kept[self._count % MOMENTS_KEPT] = number, what
+        self._numbers[self._count % MOMENTS_KEPT] = number
+        self._kept[self._count % MOMENTS_KEPT] = what
         self._count += 1
 
     def covering(self, number: int) -> object | None:
@@ -99,7 +109,9 @@ class WalTimings:
         self._appends: dict[tuple[Shard, NodeName], _Memory] = {}
         self.writes = self.records = 0
         """Batches, and the records in them, that are durable."""
-        self.write_durations, self.fsync_durations, self.batch_sizes = Histogram(), Histogram(), Histogram()
+        self.write_durations = Histogram()
+        self.fsync_durations = Histogram()
+        self.batch_sizes = Histogram()
         """Of batches: microseconds, microseconds, records."""
 
     def batch_id(self, write: LogWrite) -> str:
@@ -139,7 +151,9 @@ class WalTimings:
         """Everything up to `index` is applied."""
         _of(self._applies, shard).add(index, IndexTimestamp(index, self.clock()))
 
-    def on_append(self, shard: Shard, peer: NodeName, index: Index, sent: float, timing: replication_pb2.AppendTiming) -> None:
+    def on_append(
+        self, shard: Shard, peer: NodeName, index: Index, sent: float, timing: replication_pb2.AppendTiming
+    ) -> None:
         """A follower says that it holds everything up to `index`."""
         memory = self._appends.get((shard, peer))
         if memory is None:

@@ -31,9 +31,18 @@ class AppendPipeline:
     """Say what you `want`, then `pump`."""
 
     def __init__(
-        self, peer: NodeName, driver: Driver, replicas: dict[Shard, Replica], transport: Transport, times: WalTimings
+        self,
+        peer: NodeName,
+        driver: Driver,
+        replicas: dict[Shard, Replica],
+        transport: Transport,
+        times: WalTimings,
     ) -> None:
-        self.peer, self._driver, self._replicas, self._transport, self._times = peer, driver, replicas, transport, times
+        self.peer = peer
+        self._driver = driver
+        self._replicas = replicas
+        self._transport = transport
+        self._times = times
         self._loop = driver.loop
         self._wanted: dict[Shard, None] = {}
         self._in_flight = 0
@@ -49,7 +58,12 @@ class AppendPipeline:
 
     def pump(self) -> None:
         """Sends what is wanted, as far as the pipeline has room."""
-        while self._wanted and self._in_flight < limits.APPENDS_IN_FLIGHT_MAX and not self._paused and not self._stopped:
+        while (
+            self._wanted
+            and self._in_flight < limits.APPENDS_IN_FLIGHT_MAX
+            and not self._paused
+            and not self._stopped
+        ):
             request = self._next_request(self._loop.time())
             if request is None:
                 return
@@ -59,11 +73,16 @@ class AppendPipeline:
 
     def _next_request(self, now: Seconds) -> replication_pb2.AppendRequest | None:
         request = BytesWriter()
-        wanted, self._wanted = self._wanted, {}
+        wanted = self._wanted
+        self._wanted = {}
         # News of a commit that would soon need a message of its own travels along.
         for other in self._replicas.values():
             due = other.raft.commit_news_at
-            if due is not None and due < now + leader.COMMIT_NEWS_DELAY * 0.7 and other.raft.replicates(self.peer):
+            if (
+                due is not None
+                and due < now + leader.COMMIT_NEWS_DELAY * 0.7
+                and other.raft.replicates(self.peer)
+            ):
                 wanted[other.shard] = None
         for shard in wanted:
             if len(request) > limits.APPEND_SIZE_BYTES_MAX:
@@ -88,7 +107,8 @@ class AppendPipeline:
                 self._driver.run(self._on_appended, answer, sent)
 
     def _on_appended(self, response: replication_pb2.AppendResponse, sent: float) -> None:
-        now, timing = self._loop.time(), response.timing
+        now = self._loop.time()
+        timing = response.timing
         for result in response.results[:]:
             shard = result.shard
             if shard not in self._replicas:  # This node has given it up meanwhile.

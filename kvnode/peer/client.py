@@ -44,8 +44,11 @@ class PeerClient:
         times: WalTimings,
     ) -> None:
         self.peer = peer
-        self._driver, self._replicas, self._transport = driver, replicas, transport
-        self._replicate_interval, self._times = replicate_interval, times
+        self._driver = driver
+        self._replicas = replicas
+        self._transport = transport
+        self._replicate_interval = replicate_interval
+        self._times = times
         self._will_look = False
         self._loop = driver.loop
         self._turn = 0
@@ -73,7 +76,9 @@ class PeerClient:
         self._tasks.start(self._ask(self._replicas[shard], message), f"election to {self.peer}")
 
     async def _ask(self, replica: Replica, message: Any) -> None:
-        raft, response, refused = replica.raft, None, False
+        raft = replica.raft
+        response = None
+        refused = False
         try:
             response = await self._transport.call(self.peer, message, VOTE_TIMEOUT)
         except PeerUnreachable as error:
@@ -105,11 +110,16 @@ class PeerClient:
             self._eventual.clear()
             now = self._loop.time()
             request = replication_pb2.ReplicateEventualRequest()
-            room, size = limits.EVENTUAL_BATCH_WRITES_MAX, limits.EVENTUAL_BATCH_SIZE_BYTES_MAX
+            room = limits.EVENTUAL_BATCH_WRITES_MAX
+            size = limits.EVENTUAL_BATCH_SIZE_BYTES_MAX
             if refusals >= REFUSALS_BEFORE_PROBING:
                 size = PROBE_SIZE_BYTES
             # The shard that came first comes last the next time: a peer that takes nothing for it must not starve the others.
-            replicas = [replica for replica in self._replicas.values() if self.peer in replica.raft.configuration.replicas]
+            replicas = [
+                replica
+                for replica in self._replicas.values()
+                if self.peer in replica.raft.configuration.replicas
+            ]
             self._turn = (self._turn + 1) % max(1, len(replicas))
             for replica in replicas[self._turn :] + replicas[: self._turn]:
                 batches = replica.holder.batches_for(self.peer, replica.raft.leader, room, size, now)
@@ -122,7 +132,11 @@ class PeerClient:
                 advanced = await self._replicate(request)
                 refusals = 0 if advanced else refusals + 1
                 self._eventual.set()
-                pause = self._replicate_interval if advanced else min(max(2 * pause, RETRY_PAUSE_MIN), RETRY_PAUSE)
+                pause = (
+                    self._replicate_interval
+                    if advanced
+                    else min(max(2 * pause, RETRY_PAUSE_MIN), RETRY_PAUSE)
+                )
                 await asyncio.sleep(pause)
 
     async def _wait_for_eventual(self) -> None:
@@ -151,7 +165,9 @@ class PeerClient:
             if held.shard not in self._replicas:
                 continue
             holder = self._replicas[held.shard].holder
-            advanced = holder.on_peer_holds(self.peer, Origin(held.node, held.incarnation), held.held) or advanced
+            advanced = (
+                holder.on_peer_holds(self.peer, Origin(held.node, held.incarnation), held.held) or advanced
+            )
             self.on_held(held.shard)
         return advanced
 

@@ -41,8 +41,12 @@ class Inbound:
         times: WalTimings,
         check: Callable[[Any], None],
     ) -> None:
-        self._driver, self._replicas, self._envelopes, self._heartbeats = driver, replicas, envelopes, heartbeats
-        self._times, self._check = times, check
+        self._driver = driver
+        self._replicas = replicas
+        self._envelopes = envelopes
+        self._heartbeats = heartbeats
+        self._times = times
+        self._check = check
         self._refusal_logged: dict[NodeName, Seconds] = {}
 
     def set_peers(self, peers: Collection[NodeName]) -> None:
@@ -69,20 +73,28 @@ class Inbound:
         try:
             self._check(request)
         except InvalidRequest as error:
-            sender, now = request.message.from_node, self._driver.loop.time()
+            sender = request.message.from_node
+            now = self._driver.loop.time()
             if now - self._refusal_logged.get(sender, -REFUSAL_LOGGED_EVERY) >= REFUSAL_LOGGED_EVERY:
                 self._refusal_logged[sender] = now
                 logger.error(
-                    "refused an invalid message from a peer", sender=sender, kind=type(request).__name__, error=error.message
+                    "refused an invalid message from a peer",
+                    sender=sender,
+                    kind=type(request).__name__,
+                    error=error.message,
                 )
             raise
 
     def take_append(
-        self, request: replication_pb2.AppendRequest, answered: Callable[[replication_pb2.AppendResponse], None]
+        self,
+        request: replication_pb2.AppendRequest,
+        answered: Callable[[replication_pb2.AppendResponse], None],
     ) -> None:
         """Of a request that is checked; the answer is not sealed."""
         appends: list[replication_pb2.ShardAppend] = request.appends[:]
-        now, sender, arrived = self._driver.loop.time(), request.message.from_node, self._times.clock()
+        now = self._driver.loop.time()
+        sender = request.message.from_node
+        arrived = self._times.clock()
 
         def answer(results: list[replication_pb2.ShardAppendResult]) -> None:
             out = BytesWriter()
@@ -96,7 +108,9 @@ class Inbound:
             replica = self._replicas.get(append.shard)
             if replica is None:
                 # The shard is on its way here, or has left: this must not hold up the other shards' appends.
-                refused = replication_pb2.ShardAppendResult(shard=append.shard, term=append.term, out_of_space=True)
+                refused = replication_pb2.ShardAppendResult(
+                    shard=append.shard, term=append.term, out_of_space=True
+                )
                 collector.set_result(refused)
                 continue
             replica.on_append(sender, append, collector, now)

@@ -59,9 +59,14 @@ CHANNEL_OPTIONS: Sequence[tuple[str, Any]] = (
 class _Stream:
     """One open stream: requests in, answers out, in the same order."""
 
-    def __init__(self, peer: NodeName, call: Any, loop: asyncio.AbstractEventLoop, give_up: Callable[[], None]) -> None:
+    def __init__(
+        self, peer: NodeName, call: Any, loop: asyncio.AbstractEventLoop, give_up: Callable[[], None]
+    ) -> None:
         """`give_up` is called when an answer does not come in time."""
-        self.peer, self._call, self._loop, self._give_up = peer, call, loop, give_up
+        self.peer = peer
+        self._call = call
+        self._loop = loop
+        self._give_up = give_up
         self._waiting: deque[tuple[Answered, Seconds]] = deque()
         """Who waits for each answer, and until when; all requests of a stream have the same time."""
         self._watchdog: asyncio.TimerHandle | None = None
@@ -133,7 +138,8 @@ class _Stream:
             self._watchdog.cancel()
         self._call.cancel()
         self._stop()
-        waiting, self._waiting = self._waiting, deque()
+        waiting = self._waiting
+        self._waiting = deque()
         for answered, _ in waiting:
             answered(error)
 
@@ -166,14 +172,18 @@ def translate(peer: NodeName, error: grpc.RpcError, was_open: bool = False) -> E
         return answered
     details = error.details() or ""
     refused = "failed to connect" in details.lower() or "connection refused" in details.lower()
-    return PeerUnreachable(f"{peer}: {error.code().name}: {details}", refused=refused, lost=was_open and not refused)
+    return PeerUnreachable(
+        f"{peer}: {error.code().name}: {details}", refused=refused, lost=was_open and not refused
+    )
 
 
 class _Connection:
     """One channel to a peer, with the streams that are open on it."""
 
     def __init__(self, peer: NodeName, channel: grpc.aio.Channel, loop: asyncio.AbstractEventLoop) -> None:
-        self.peer, self.channel, self._loop = peer, channel, loop
+        self.peer = peer
+        self.channel = channel
+        self._loop = loop
         self.methods = {kind: rpc.on(channel) for kind, rpc in (PEER_RPCS | FORWARDED_RPCS).items()}
         """What calls them, by the type of the request."""
         self._open: dict[type, _Stream] = {}
@@ -194,7 +204,9 @@ class _Connection:
             stream = self._open[kind] = make(self.peer, call, self._loop, give_up)
         return stream
 
-    async def call(self, request: Any, timeout: Seconds, metadata: Sequence[tuple[str, str]] | None = None) -> Any:
+    async def call(
+        self, request: Any, timeout: Seconds, metadata: Sequence[tuple[str, str]] | None = None
+    ) -> Any:
         """Make a unary call. Raises the peer's error or `PeerUnreachable`."""
         self.calls += 1
         try:
@@ -205,7 +217,9 @@ class _Connection:
             task = asyncio.current_task()
             if task is not None and not task.cancelling():
                 # It was not us who was cancelled: the connection was replaced by a new one.
-                raise PeerUnreachable(f"{self.peer}: the connection was closed during the call", lost=True) from None
+                raise PeerUnreachable(
+                    f"{self.peer}: the connection was closed during the call", lost=True
+                ) from None
             raise
         finally:
             self.calls -= 1
@@ -228,9 +242,15 @@ class _Peer:
     stream that got no answer in time takes its connection with it, and the next call opens a new one.
     """
 
-    def __init__(self, name: NodeName, address: str, open_channel: Callable[[], Any], loop: asyncio.AbstractEventLoop) -> None:
-        self.name, self.address, self.open_channel, self._loop = name, address, open_channel, loop
-        self.quick, self.bulk = self._connect(), self._connect()
+    def __init__(
+        self, name: NodeName, address: str, open_channel: Callable[[], Any], loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self.name = name
+        self.address = address
+        self.open_channel = open_channel
+        self._loop = loop
+        self.quick = self._connect()
+        self.bulk = self._connect()
         self._overflow: list[_Connection] = []
         """Further connections for data. They are closed together with `bulk`."""
         self._closing = BackgroundTasks(loop)
@@ -262,7 +282,9 @@ class _Peer:
         else:
             return
         for one in old:
-            self._closing.start(one.close("the connection did not answer in time"), f"close a connection to {self.name}")
+            self._closing.start(
+                one.close("the connection did not answer in time"), f"close a connection to {self.name}"
+            )
 
     def reconnect(self) -> None:
         """New connections for what comes; calls under way end on the old ones."""
@@ -271,7 +293,9 @@ class _Peer:
         self.bulk = self._connect()
         self._overflow = []
         for connection in old:
-            self._closing.start(connection.close("credentials have changed", CALLS_END_WITHIN), f"reconnect to {self.name}")
+            self._closing.start(
+                connection.close("credentials have changed", CALLS_END_WITHIN), f"reconnect to {self.name}"
+            )
 
     async def close(self) -> None:
         """Ends streams and connections."""
@@ -284,13 +308,18 @@ class GrpcTransport:
     """`Transport` over gRPC, carried by `carrier`: "kvwire" or "grpcio"."""
 
     def __init__(
-        self, peers: Mapping[NodeName, str], carrier: str, loop: asyncio.AbstractEventLoop, credentials: Credentials = PLAIN
+        self,
+        peers: Mapping[NodeName, str],
+        carrier: str,
+        loop: asyncio.AbstractEventLoop,
+        credentials: Credentials = PLAIN,
     ) -> None:
         self._credentials = credentials
         self.access_epoch = 0
         """Of the rules by which this node lets requests in."""
         self._peers: dict[NodeName, _Peer] = {}
-        self._carrier, self._loop = carrier, loop
+        self._carrier = carrier
+        self._loop = loop
         self._leaving = BackgroundTasks(loop)
         self.set_peers(peers)
 
@@ -300,7 +329,9 @@ class GrpcTransport:
             self._leaving.start(self._peers.pop(name).close(), f"close the connections to {name}")
         for name, address in addresses.items():
             if name not in self._peers:
-                self._peers[name] = _Peer(name, address, partial(self._open_channel, name, address), self._loop)
+                self._peers[name] = _Peer(
+                    name, address, partial(self._open_channel, name, address), self._loop
+                )
 
     def _open_channel(self, name: NodeName, address: str) -> grpc.aio.Channel:
         return async_channel(self._carrier, address, CHANNEL_OPTIONS, self._credentials, node_of(name))
@@ -314,14 +345,17 @@ class GrpcTransport:
 
     def post(self, to: NodeName, request: Any, timeout: Seconds, answered: Answered) -> None:
         """See `Transport.post`."""
-        peer, kind = self._peers.get(to), type(request)
+        peer = self._peers.get(to)
+        kind = type(request)
         if peer is None:
             answered(_stranger(to))
             return
         connection = peer.connection(kind)
         if connection.backs_off:
             answered = _repeated(answered)
-        connection.stream(kind, partial(self._give_up, peer, connection, kind, timeout)).send(request, timeout, answered)
+        connection.stream(kind, partial(self._give_up, peer, connection, kind, timeout)).send(
+            request, timeout, answered
+        )
 
     def _give_up(self, peer: _Peer, connection: _Connection, kind: type, timeout: Seconds) -> None:
         connection.fail(kind, PeerUnreachable(f"{peer.name} did not answer within {timeout:.1f} s"))
@@ -363,7 +397,9 @@ class GrpcTransport:
     ) -> replication_pb2.InstallSnapshotResponse:
         """See `Transport.install_snapshot`."""
         try:
-            call = self._peer(to).bulk.methods[replication_pb2.InstallSnapshotRequest](requests, timeout=timeout)
+            call = self._peer(to).bulk.methods[replication_pb2.InstallSnapshotRequest](
+                requests, timeout=timeout
+            )
             response: replication_pb2.InstallSnapshotResponse = await call
             return response
         except grpc.RpcError as error:

@@ -46,8 +46,12 @@ class PeerHandler:
     ) -> None:
         """`others`: who answers the requests of two-phase commit, and those about members, by their type. `check` refuses what
         no correct peer sends."""
-        self._driver, self._replicas, self._envelopes = driver, replicas, envelopes
-        self._heartbeats, self._membership, self._snapshots = heartbeats, membership, snapshots
+        self._driver = driver
+        self._replicas = replicas
+        self._envelopes = envelopes
+        self._heartbeats = heartbeats
+        self._membership = membership
+        self._snapshots = snapshots
         self.inbound = Inbound(driver, replicas, envelopes, heartbeats, times, check)
         self._handlers: dict[type, Callable[[Any], Awaitable[Any]]] = {
             failure_detection_pb2.HeartbeatRequest: self._heartbeat,
@@ -114,16 +118,23 @@ class PeerHandler:
             return logged
         return Configuration(tuple(self._envelopes.map.shards[replica.shard].now.voters))
 
-    async def _heartbeat(self, request: failure_detection_pb2.HeartbeatRequest) -> failure_detection_pb2.HeartbeatResponse:
+    async def _heartbeat(
+        self, request: failure_detection_pb2.HeartbeatRequest
+    ) -> failure_detection_pb2.HeartbeatResponse:
         return self._heartbeats.on_heartbeat(request)
 
     async def _gossip(self, request: gossip_pb2.ExchangeRequest) -> gossip_pb2.ExchangeResponse:
         return self._membership.gossip.on_exchange(request, self._driver.loop.time())
 
-    async def _request_vote(self, request: election_pb2.RequestVoteRequest) -> election_pb2.RequestVoteResponse:
-        replica, future = self._replica(request.shard), self._driver.loop.create_future()
+    async def _request_vote(
+        self, request: election_pb2.RequestVoteRequest
+    ) -> election_pb2.RequestVoteResponse:
+        replica = self._replica(request.shard)
+        future = self._driver.loop.create_future()
         if not self._heartbeats.is_introduced_to(self._voters_of(replica)):
-            raise Unavailable(f"{self._envelopes.me} has just started: it votes when a majority knows that it is no old copy")
+            raise Unavailable(
+                f"{self._envelopes.me} has just started: it votes when a majority knows that it is no old copy"
+            )
         replica.raft.on_request_vote(request, future, self._driver.loop.time())
         self._driver.wake(request.shard)
         response: election_pb2.RequestVoteResponse = await future
@@ -139,11 +150,22 @@ class PeerHandler:
         self.inbound.take_append(request, lambda answer: resolve(future, answer))
         return await future
 
-    async def _read_index(self, request: replication_pb2.ReadIndexRequest) -> replication_pb2.ReadIndexResponse:
+    async def _read_index(
+        self, request: replication_pb2.ReadIndexRequest
+    ) -> replication_pb2.ReadIndexResponse:
         replica = self._replica(request.shard)
         if not replica.is_leader:
-            raise NotLeader(f"shard {request.shard}: {self._envelopes.me} does not lead it", shard=request.shard, leader="")
-        limits.admit(len(replica.raft.reads) + 1, limits.READS_PER_SHARD_MAX, "strong reads are waiting", shard=request.shard)
+            raise NotLeader(
+                f"shard {request.shard}: {self._envelopes.me} does not lead it",
+                shard=request.shard,
+                leader="",
+            )
+        limits.admit(
+            len(replica.raft.reads) + 1,
+            limits.READS_PER_SHARD_MAX,
+            "strong reads are waiting",
+            shard=request.shard,
+        )
         future = self._driver.loop.create_future()
         replica.read(future, self._driver.loop.time())
         self._driver.wake(request.shard)
@@ -156,7 +178,9 @@ class PeerHandler:
         held: asyncio.Future[list[replication_pb2.EventualHeld]] = self._driver.loop.create_future()
         # (Of a shard that is not here, or not any more, nothing is held: who sent it asks somebody else.)
         batches = [batch for batch in request.batches if batch.shard in self._replicas]
-        collector: Collector[replication_pb2.EventualHeld] = Collector(len(batches), lambda results: resolve(held, results))
+        collector: Collector[replication_pb2.EventualHeld] = Collector(
+            len(batches), lambda results: resolve(held, results)
+        )
         for batch in batches:
             self._replicas[batch.shard].on_eventual(batch, collector, now)
             self._driver.wake(batch.shard)

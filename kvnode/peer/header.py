@@ -41,8 +41,13 @@ class PeerHeaders:
         observe: Callable[[Hlc], bool],
         lives: IncarnationTracker,
     ) -> None:
-        self.me, self.cluster_id, self.uid, self.incarnation = me, cluster_id, uid, incarnation
-        self.clock, self.observe, self.lives = clock, observe, lives
+        self.me = me
+        self.cluster_id = cluster_id
+        self.uid = uid
+        self.incarnation = incarnation
+        self.clock = clock
+        self.observe = observe
+        self.lives = lives
         self._next_id = 0
         self.check_start: Callable[[NodeName, int, str], None] = lambda peer, mark, address: None
         """May refuse a new start of a peer before it is recorded; see `Addresses.check_start`."""
@@ -51,7 +56,8 @@ class PeerHeaders:
     def follow(self, cluster_map: ClusterMap) -> None:
         """Who is a member from now on."""
         self.map = cluster_map
-        self.level, self.history = cluster_map.level, cluster_map.history
+        self.level = cluster_map.level
+        self.history = cluster_map.history
         self._sealed: dict[tuple[NodeName, type], bytes] = {}
         """What all envelopes of a kind for a member have in common."""
         self.uids = {member.name: member.uid for member in cluster_map.members}
@@ -74,8 +80,10 @@ class PeerHeaders:
 
     def _envelope(self, to: NodeName, kind: message_pb2.MessageType) -> bytes:
         envelope = message_pb2.Message(from_node=self.me, to_node=to, type=kind, history=self.history)
-        envelope.cluster_id, envelope.protocol_version = self.cluster_id, self.level
-        envelope.from_incarnation, envelope.from_uid = self.incarnation, self.uid
+        envelope.cluster_id = self.cluster_id
+        envelope.protocol_version = self.level
+        envelope.from_incarnation = self.incarnation
+        envelope.from_uid = self.uid
         envelope.map_epoch = self.map.epoch
         return envelope.SerializeToString()
 
@@ -121,7 +129,11 @@ class PeerHeaders:
         ):
             self._refuse(message, known)
         marks = message.lives if type(message) in HEARTBEATS else ()
-        if marks and message.address and self.lives.is_new(envelope.from_uid, envelope.from_incarnation, marks):
+        if (
+            marks
+            and message.address
+            and self.lives.is_new(envelope.from_uid, envelope.from_incarnation, marks)
+        ):
             self.check_start(sender, marks[-1], message.address)
         try:
             self.lives.check(sender, envelope.from_uid, envelope.from_incarnation, marks)
@@ -141,7 +153,9 @@ class PeerHeaders:
                 f"this is {self.me}, the message is for {envelope.to_node[:64]!r}: check the addresses in cluster.members"
             )
         if known is None or sender == self.me:
-            raise WrongCluster(f"{sender[:64]!r} is not a peer of {self.me}: its members are {', '.join(self.uids)}")
+            raise WrongCluster(
+                f"{sender[:64]!r} is not a peer of {self.me}: its members are {', '.join(self.uids)}"
+            )
         if known != envelope.from_uid:
             raise WrongCluster(
                 f"{sender} has data directory {envelope.from_uid}, but had {known or 'none'} before: a node that lost its "
@@ -149,4 +163,6 @@ class PeerHeaders:
                 f"kvctl node replace {sender}"
             )
         if not envelope.history:
-            raise WrongCluster(f"{sender[:64]} does not say which founding of {self.cluster_id} it belongs to")
+            raise WrongCluster(
+                f"{sender[:64]} does not say which founding of {self.cluster_id} it belongs to"
+            )

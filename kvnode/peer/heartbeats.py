@@ -57,17 +57,26 @@ class Heartbeats:
         marks: Sequence[int],
     ) -> None:
         """`marks` of this node's latest starts: see `peer.incarnations`."""
-        self._driver, self._replicas, self._envelopes, self._transport = driver, replicas, envelopes, transport
-        self._detector, self._interval = detector, interval
-        self._progress, self._own_state, self._on_news = progress, own_state, on_news
-        self._loop, self._marks = driver.loop, marks
+        self._driver = driver
+        self._replicas = replicas
+        self._envelopes = envelopes
+        self._transport = transport
+        self._detector = detector
+        self._interval = interval
+        self._progress = progress
+        self._own_state = own_state
+        self._on_news = on_news
+        self._loop = driver.loop
+        self._marks = marks
         self._introduced: dict[NodeName, None] = {}
         """Peers that have taken this start of the node for what it is."""
         self._known: dict[NodeName, None] = {}
         """Those who ever have."""
         self._introduction_stamps: dict[NodeName, int] = {}
         """The stamp of the last answer in which this start introduced itself to each peer."""
-        self.on_space_report: Callable[[NodeName, failure_detection_pb2.SpaceReport], None] = lambda peer, report: None
+        self.on_space_report: Callable[[NodeName, failure_detection_pb2.SpaceReport], None] = (
+            lambda peer, report: None
+        )
         self._round = 0
         self._round_wanted = False
         self._due: dict[NodeName, asyncio.TimerHandle | None] = dict.fromkeys(peers)
@@ -89,7 +98,9 @@ class Heartbeats:
         """Peers that have not heard this node's greeting yet, or its goodbye."""
         self._all_heard = asyncio.Event()
         self._stopped = False
-        self.on_response: Callable[[NodeName, failure_detection_pb2.HeartbeatResponse], None] = lambda peer, response: None
+        self.on_response: Callable[[NodeName, failure_detection_pb2.HeartbeatResponse], None] = (
+            lambda peer, response: None
+        )
         """Receives each answer before it confirms a read, so that newer access rules in it apply to that read."""
 
     def start(self) -> None:
@@ -106,12 +117,20 @@ class Heartbeats:
             if timer is not None:
                 timer.cancel()
             self._note_heard(peer)
-            for known in (self._sent_round, self._echoes, self._unheard, self._back, self._refusals, self._reached):
+            for known in (
+                self._sent_round,
+                self._echoes,
+                self._unheard,
+                self._back,
+                self._refusals,
+                self._reached,
+            ):
                 known.pop(peer, None)
             for table in (self._introduced, self._known, self._introduction_stamps, self._refusals_said):
                 table.pop(peer, None)
         for peer in [peer for peer in now if peer not in self._due]:
-            self._due[peer], self._sent_round[peer] = None, 0
+            self._due[peer] = None
+            self._sent_round[peer] = 0
             if not self._stopped:
                 self._beat(peer)
 
@@ -146,7 +165,9 @@ class Heartbeats:
 
     def pump(self) -> None:
         """Starts the round that is wanted, if there is a peer to begin it with."""
-        if self._round_wanted and any(timer is not None and peer in self._reached for peer, timer in self._due.items()):
+        if self._round_wanted and any(
+            timer is not None and peer in self._reached for peer, timer in self._due.items()
+        ):
             self._start_round()
 
     def say_goodbye(self) -> None:
@@ -188,7 +209,8 @@ class Heartbeats:
 
     def _beat(self, peer: NodeName) -> None:
         """Sends a heartbeat; the next one is due an interval later."""
-        timer, self._due[peer] = self._due[peer], None
+        timer = self._due[peer]
+        self._due[peer] = None
         if timer is not None:
             timer.cancel()
         now = self._loop.time()
@@ -199,7 +221,11 @@ class Heartbeats:
         ]
         self._sent_round[peer] = self._round
         request = failure_detection_pb2.HeartbeatRequest(
-            round=self._round, leads=leads, echo=self._echoes.get(peer, 0), progress=self._progress(), state=self._own_state()
+            round=self._round,
+            leads=leads,
+            echo=self._echoes.get(peer, 0),
+            progress=self._progress(),
+            state=self._own_state(),
         )
         self._detector.reachability.fill_request(peer, request)
         if peer not in self._introduced:
@@ -258,7 +284,9 @@ class Heartbeats:
             known.pop(peer, None)
         heard_at = self._loop.time()
         self._echoes[peer] = response.stamp
-        self._detector.on_heard(peer, heard_at, response.message.from_incarnation, response.state, response.progress)
+        self._detector.on_heard(
+            peer, heard_at, response.message.from_incarnation, response.state, response.progress
+        )
         for ack in response.acks[:]:
             replica = self._replicas.get(ack.shard)
             if replica is not None:
@@ -271,18 +299,23 @@ class Heartbeats:
         self._introduced.pop(peer, None)
         if isinstance(error, OldCopy) and error.metadata.get("node") == self._envelopes.me:
             raise error
-        why, now = str(error), self._loop.time()
+        why = str(error)
+        now = self._loop.time()
         if peer not in self._refusals or self._refusals[peer][0] != why:
             self._refusals[peer] = why, now
         elif now >= self._refusals[peer][1] + REFUSAL_SAID_AFTER and self._refusals_said.get(peer) != why:
             self._refusals_said[peer] = why
             logger.error("heartbeat refused", peer=peer, error=why)
 
-    def on_heartbeat(self, request: failure_detection_pb2.HeartbeatRequest) -> failure_detection_pb2.HeartbeatResponse:
+    def on_heartbeat(
+        self, request: failure_detection_pb2.HeartbeatRequest
+    ) -> failure_detection_pb2.HeartbeatResponse:
         """A peer's heartbeat: its shards' followers here listen, and it is told whether they follow."""
         now = self._loop.time()
         sender = request.message.from_node
-        self._detector.on_heard(sender, now, request.message.from_incarnation, request.state, request.progress)
+        self._detector.on_heard(
+            sender, now, request.message.from_incarnation, request.state, request.progress
+        )
         if request.progress.HasField("space"):
             self.on_space_report(sender, request.progress.space)
         if sender in self._unheard:

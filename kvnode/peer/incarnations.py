@@ -31,7 +31,8 @@ class IncarnationTracker:
 
     def __init__(self, known: dict[str, Incarnation], on_news: Callable[[], None]) -> None:
         """`on_news` has `encode()` written to the disk."""
-        self._known, self._on_news = known, on_news
+        self._known = known
+        self._on_news = on_news
 
     def check(self, name: NodeName, uid: str, incarnation: int, marks: Sequence[int]) -> None:
         """A message of that start of a directory; `marks`: those of its latest starts, where it says them.
@@ -71,6 +72,9 @@ class IncarnationTracker:
 def decode_lives(data: bytes) -> dict[str, Incarnation]:
     """What `encode` wrote. Raises `Corrupt`."""
     try:
-        return {str(uid): Incarnation(int(incarnation), int(mark)) for uid, (incarnation, mark) in json.loads(data).items()}
+        return {
+            str(uid): Incarnation(int(incarnation), int(mark))
+            for uid, (incarnation, mark) in json.loads(data).items()
+        }
     except (AttributeError, TypeError, ValueError, OverflowError, RecursionError) as error:
         raise Corrupt(f"the record of the peers' starts cannot be read: {data[:40]!r}") from error

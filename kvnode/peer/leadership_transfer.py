@@ -38,30 +38,49 @@ SUCCESSOR_WAIT_MAX: Seconds = 0.5
 LOOK_INTERVAL: Seconds = 0.02
 """Between two looks at what nobody tells: the states of peers; and before an offer that was refused is repeated."""
 
-ACTIVE, RECOVERING = message_pb2.NODE_STATE_ACTIVE, message_pb2.NODE_STATE_RECOVERING
+ACTIVE = message_pb2.NODE_STATE_ACTIVE
+RECOVERING = message_pb2.NODE_STATE_RECOVERING
 
 
 class LeadershipTransfer:
     """Of one node."""
 
     def __init__(
-        self, driver: Driver, replicas: Mapping[Shard, Replica], detector: FailureDetector, heartbeats: Heartbeats
+        self,
+        driver: Driver,
+        replicas: Mapping[Shard, Replica],
+        detector: FailureDetector,
+        heartbeats: Heartbeats,
     ) -> None:
-        self._driver, self._replicas, self._detector, self._heartbeats = driver, replicas, detector, heartbeats
+        self._driver = driver
+        self._replicas = replicas
+        self._detector = detector
+        self._heartbeats = heartbeats
         self._loop = driver.loop
         self._offered: dict[Shard, NodeName] = {}
         """To whom each leadership was offered the last time."""
 
     # ---- one leadership ---------------------------------------------------------------------------------------------
 
-    def offer(self, replica: Replica, within: Seconds | None = None, among: Collection[NodeName] | None = None) -> bool:
+    def offer(
+        self, replica: Replica, within: Seconds | None = None, among: Collection[NodeName] | None = None
+    ) -> bool:
         """Begins to give a leadership to the healthy follower that is closest behind; rather to one that serves already, and,
         where two are close, to another than last time. `among` limits the choice. False: there is none."""
         raft = replica.raft
-        healthy = [peer for peer in raft.progress if self._detector.healthy(peer) and (among is None or peer in among)]
-        ranked = [[peer for peer in healthy if self._detector.state(peer) == state] for state in (ACTIVE, RECOVERING)]
+        healthy = [
+            peer
+            for peer in raft.progress
+            if self._detector.healthy(peer) and (among is None or peer in among)
+        ]
+        ranked = [
+            [peer for peer in healthy if self._detector.state(peer) == state]
+            for state in (ACTIVE, RECOVERING)
+        ]
         able = ranked[0] or ranked[1]
-        others = [peer for peer in able if peer != self._offered.get(replica.shard) and leader.is_close(raft, peer)]
+        others = [
+            peer for peer in able if peer != self._offered.get(replica.shard) and leader.is_close(raft, peer)
+        ]
         successor = leader.most_advanced_follower(raft, others or able)
         if successor is None or not leader.start_transfer(raft, successor, self._loop.time(), within):
             return False
@@ -74,7 +93,11 @@ class LeadershipTransfer:
         entry of its term, and strong reads, which this leader still serves, would end. (A node with a full disk is not ACTIVE.)
         """
         detector = self._detector
-        well = [peer for peer in replica.raft.progress if detector.healthy(peer) and detector.state(peer) == ACTIVE]
+        well = [
+            peer
+            for peer in replica.raft.progress
+            if detector.healthy(peer) and detector.state(peer) == ACTIVE
+        ]
         return len(well) > len(replica.raft.voters) // 2
 
     # ---- all of them ------------------------------------------------------------------------------------------------
@@ -89,7 +112,9 @@ class LeadershipTransfer:
             if successors:
                 shards.append(shard)
                 if replica.is_leader:
-                    self.offer(replica, among=[name for name in successors if self._detector.state(name) == ACTIVE])
+                    self.offer(
+                        replica, among=[name for name in successors if self._detector.state(name) == ACTIVE]
+                    )
         if shards and not reachability.avoids_leading:
             logger.error(
                 "a majority cannot call this node, so it avoids leading: check its firewall, port mapping and node.advertise",
@@ -115,9 +140,13 @@ class LeadershipTransfer:
         # Requests that came meanwhile wait to hear who leads now, and writes of the time before for their fate: both come from
         # the successors, who cannot reach this node once its server stops. Without that they would hang for the whole grace.
         successor_until = min(until, self._loop.time() + SUCCESSOR_WAIT_MAX)
-        await self._wait_while(lambda replica: not replica.raft.leader or bool(replica.waiting), successor_until)
+        await self._wait_while(
+            lambda replica: not replica.raft.leader or bool(replica.waiting), successor_until
+        )
         await self._heartbeats.wait_heard(until)
-        led = [shard for shard, replica in self._replicas.items() if replica.is_leader and replica.raft.progress]
+        led = [
+            shard for shard, replica in self._replicas.items() if replica.is_leader and replica.raft.progress
+        ]
         if led:
             logger.warning("stops as a leader: nobody took over, so writes wait for an election", shards=led)
 
@@ -131,18 +160,28 @@ class LeadershipTransfer:
 
     def _catching_up(self) -> list[NodeName]:
         replicas = self._replicas.values()
-        peers = dict.fromkeys(voter for replica in replicas for voter in replica.raft.voters if voter != replica.me.node)
-        return [peer for peer in peers if self._detector.state(peer) == RECOVERING and self._detector.healthy(peer)]
+        peers = dict.fromkeys(
+            voter for replica in replicas for voter in replica.raft.voters if voter != replica.me.node
+        )
+        return [
+            peer
+            for peer in peers
+            if self._detector.state(peer) == RECOVERING and self._detector.healthy(peer)
+        ]
 
     async def _give_all_away(self, until: Seconds) -> None:
         within: Seconds | None = None
         while self._loop.time() < until:
             led = [replica for replica in self._replicas.values() if replica.is_leader]
-            offered = [replica for replica in led if replica.raft.transfer is not None or self.offer(replica, within)]
+            offered = [
+                replica for replica in led if replica.raft.transfer is not None or self.offer(replica, within)
+            ]
             if not offered:
                 return
             refused_at = self._loop.time() + LOOK_INTERVAL
-            await self._wait_while(lambda replica: replica.is_leader and replica.raft.transfer is not None, until)
+            await self._wait_while(
+                lambda replica: replica.is_leader and replica.raft.transfer is not None, until
+            )
             within = 2 * (within or offered[0].raft.settings.transfer_within)
             await asyncio.sleep(max(0.0, min(refused_at, until) - self._loop.time()))
 
@@ -150,4 +189,6 @@ class LeadershipTransfer:
         """Waits until no replica's leadership is so any more, or the time has come."""
         while self._loop.time() < until and (waited_for := [r for r in self._replicas.values() if holds(r)]):
             shards = [replica.waits for replica in waited_for]
-            await wait_for_change(self._loop.create_future(), until, shards, ShardWaiters.for_leader, ShardWaiters.for_change)
+            await wait_for_change(
+                self._loop.create_future(), until, shards, ShardWaiters.for_leader, ShardWaiters.for_change
+            )

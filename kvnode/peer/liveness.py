@@ -26,7 +26,8 @@ from kvnode.types import NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
-FAILED, ACTIVE = message_pb2.NODE_STATE_FAILED, message_pb2.NODE_STATE_ACTIVE
+FAILED = message_pb2.NODE_STATE_FAILED
+ACTIVE = message_pb2.NODE_STATE_ACTIVE
 GOSSIP_TIMEOUT: Seconds = 1.0
 
 
@@ -44,8 +45,13 @@ class Liveness:
         probe_timeout: Seconds,
         history: ClusterEventLog,
     ) -> None:
-        self._driver, self._replicas, self._envelopes, self._transport = driver, replicas, envelopes, transport
-        self.detector, self.gossip, self.history = detector, gossip, history
+        self._driver = driver
+        self._replicas = replicas
+        self._envelopes = envelopes
+        self._transport = transport
+        self.detector = detector
+        self.gossip = gossip
+        self.history = history
         self._probe_timeout = probe_timeout
         self._tasks = BackgroundTasks(driver.loop)
         self.on_leadership: Callable[[Shard, Leadership], None] = lambda shard, leadership: None
@@ -91,7 +97,9 @@ class Liveness:
         self.detector.on_probe_result(helper, target, response.alive, self._driver.loop.time())
         self.step()
 
-    async def on_probe(self, request: failure_detection_pb2.ProbeRequest) -> failure_detection_pb2.ProbeResponse:
+    async def on_probe(
+        self, request: failure_detection_pb2.ProbeRequest
+    ) -> failure_detection_pb2.ProbeResponse:
         """A peer asks whether a third node lives; or, as that node, whether this one does."""
         me = self._envelopes.me
         if request.target in ("", me):

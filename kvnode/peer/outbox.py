@@ -24,9 +24,12 @@ class PeerOutbox:
         snapshots: Snapshots,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
-        self._make_link, self._heartbeats, self._snapshots = make_link, heartbeats, snapshots
+        self._make_link = make_link
+        self._heartbeats = heartbeats
+        self._snapshots = snapshots
         self._links = {name: make_link(name) for name in peers}
-        self._ending, self._started = BackgroundTasks(loop), False
+        self._ending = BackgroundTasks(loop)
+        self._started = False
 
     def set_peers(self, peers: Collection[NodeName]) -> None:
         """The cluster's members have changed."""

@@ -26,8 +26,10 @@ from kvapi.v1 import (
     two_phase_commit_pb2,
 )
 
-HEARTBEAT, DATA = message_pb2.MESSAGE_TYPE_HEARTBEAT, message_pb2.MESSAGE_TYPE_DATA
-CONTROL, ELECTION = message_pb2.MESSAGE_TYPE_CONTROL, message_pb2.MESSAGE_TYPE_ELECTION
+HEARTBEAT = message_pb2.MESSAGE_TYPE_HEARTBEAT
+DATA = message_pb2.MESSAGE_TYPE_DATA
+CONTROL = message_pb2.MESSAGE_TYPE_CONTROL
+ELECTION = message_pb2.MESSAGE_TYPE_ELECTION
 
 TYPES: Mapping[str, message_pb2.MessageType] = {
     "FailureDetection": HEARTBEAT,
@@ -66,7 +68,9 @@ class Rpc(NamedTuple):
     def handler(self, behavior: Any) -> grpc.RpcMethodHandler[Any, Any]:
         """What serves it, by a coroutine function or an asynchronous generator."""
         make = getattr(grpc, f"{self.shape}_rpc_method_handler")
-        handler: grpc.RpcMethodHandler[Any, Any] = make(behavior, self.request.FromString, self.response.SerializeToString)
+        handler: grpc.RpcMethodHandler[Any, Any] = make(
+            behavior, self.request.FromString, self.response.SerializeToString
+        )
         return handler
 
 
@@ -74,15 +78,27 @@ def _read(files: Iterable[ModuleType]) -> dict[type, Rpc]:
     table: dict[type, Rpc] = {}
     for service in (service for file in files for service in file.DESCRIPTOR.services_by_name.values()):
         for method in service.methods:
-            sides = ("stream" if streams else "unary" for streams in (method.client_streaming, method.server_streaming))
-            request, response = GetMessageClass(method.input_type), GetMessageClass(method.output_type)
+            sides = (
+                "stream" if streams else "unary"
+                for streams in (method.client_streaming, method.server_streaming)
+            )
+            request = GetMessageClass(method.input_type)
+            response = GetMessageClass(method.output_type)
             kind = TYPES.get(method.name, TYPES[service.name])
             table[request] = Rpc(service.full_name, method.name, request, response, "_".join(sides), kind)
     return table
 
 
 PEER_RPCS = _read(
-    (failure_detection_pb2, gossip_pb2, election_pb2, members_pb2, replication_pb2, two_phase_commit_pb2, cuts_pb2)
+    (
+        failure_detection_pb2,
+        gossip_pb2,
+        election_pb2,
+        members_pb2,
+        replication_pb2,
+        two_phase_commit_pb2,
+        cuts_pb2,
+    )
 )
 """Of the peer protocols, by the type of the request."""
 FORWARDED_RPCS = _read((kv_pb2,))

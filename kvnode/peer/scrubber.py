@@ -38,7 +38,9 @@ class Scrubber:
     """Of one node. Call `step` regularly."""
 
     def __init__(self, node: Node) -> None:
-        self._node, self._loop, self._store = node, node.loop, node.store
+        self._node = node
+        self._loop = node.loop
+        self._store = node.store
         self._tasks = BackgroundTasks(node.loop, node.driver.fatal)
         self._under_way: dict[Shard, None] = {}
         self._scrub_at = node.loop.time() + FIRST_SCRUB_AFTER
@@ -61,7 +63,9 @@ class Scrubber:
         for shard, why in list(self._store.damaged.items()):
             replica = self._node.replicas.get(shard)
             if replica is None:
-                logger.error("a stored row of no shard is damaged: check the disk, and replace this node", why=why)
+                logger.error(
+                    "a stored row of no shard is damaged: check the disk, and replace this node", why=why
+                )
                 self._store.damaged.pop(shard, None)
             elif replica.machine.torn_by is not None and _is_alone(replica):
                 raise Corrupt(f"shard {shard}: {why}, and {ALONE}")
@@ -74,9 +78,12 @@ class Scrubber:
                 self._tasks.start(self._repair(replica), f"repair shard {shard}")
 
     async def _scrub(self) -> None:
-        after, rate = b"", self._node.config.storage.scrub_bytes_per_s
+        after = b""
+        rate = self._node.config.storage.scrub_bytes_per_s
         while True:
-            after, size = await self._node.ports.store_worker.submit(self._store.scrub, after, SCRUB_SLICE_BYTES)
+            after, size = await self._node.ports.store_worker.submit(
+                self._store.scrub, after, SCRUB_SLICE_BYTES
+            )
             self.scrubbed_bytes += size
             await asyncio.sleep(size / rate)
             if not after:
@@ -84,7 +91,8 @@ class Scrubber:
         self._scrub_at = self._loop.time() + SCRUB_PAUSE
 
     async def _repair(self, replica: Replica) -> None:
-        shard, pause = replica.shard, PAUSE_MIN
+        shard = replica.shard
+        pause = PAUSE_MIN
         while self._node.replicas.get(shard) is replica:
             if replica.is_leader:
                 self._node.handover.offer(replica)
@@ -95,13 +103,17 @@ class Scrubber:
                 logger.info("repaired from another replica", shard=shard)
                 break
             if pause == PAUSE_MAX and not _is_alone(replica):
-                logger.error(f"not repaired for a minute or more. If all its replicas are damaged, {ALONE}", shard=shard)
+                logger.error(
+                    f"not repaired for a minute or more. If all its replicas are damaged, {ALONE}",
+                    shard=shard,
+                )
             await asyncio.sleep(pause)
             pause = min(PAUSE_MAX, 2 * pause)
         del self._under_way[shard]
 
     async def _fetch(self, replica: Replica) -> None:
-        leader, request = replica.raft.leader, replication_pb2.RepairRequest(shard=replica.shard)
+        leader = replica.raft.leader
+        request = replication_pb2.RepairRequest(shard=replica.shard)
         asking = self._loop.create_task(self._node.transport.call(leader, request, REPAIR_TIMEOUT))
         replica.awaits_repair = True
         replica.on_damaged()
@@ -119,10 +131,21 @@ class Scrubber:
 
     async def on_repair(self, request: replication_pb2.RepairRequest) -> replication_pb2.RepairResponse:
         """Sends a snapshot that is not behind what the follower has applied."""
-        node, shard, to = self._node, request.shard, request.message.from_node
+        node = self._node
+        shard = request.shard
+        to = request.message.from_node
         replica = node.replicas.get(shard)
-        if replica is None or not replica.is_leader or to not in replica.raft.progress or shard in self._store.damaged:
-            raise NotLeader(f"shard {shard}: {node.me.node} does not lead {to}, or is damaged itself", shard=shard, leader="")
+        if (
+            replica is None
+            or not replica.is_leader
+            or to not in replica.raft.progress
+            or shard in self._store.damaged
+        ):
+            raise NotLeader(
+                f"shard {shard}: {node.me.node} does not lead {to}, or is damaged itself",
+                shard=shard,
+                leader="",
+            )
         confirmed = self._loop.create_future()
         replica.read(confirmed, self._loop.time())
         node.driver.wake(shard)

@@ -75,9 +75,16 @@ class Snapshots:
         space: Space,
     ) -> None:
         self._space = space
-        self._driver, self._replicas, self._tables, self._store, self._disk = driver, replicas, tables, store, disk
-        self._flusher, self._store_worker, self._transport = flusher, store_worker, transport
-        self._background, self._has_failed = background, has_failed
+        self._driver = driver
+        self._replicas = replicas
+        self._tables = tables
+        self._store = store
+        self._disk = disk
+        self._flusher = flusher
+        self._store_worker = store_worker
+        self._transport = transport
+        self._background = background
+        self._has_failed = has_failed
         self.sent = self.not_sent = self.installed = self.not_installed = 0
         """Snapshots since the start: brought to a peer, or not; taken from a leader, or refused."""
         self._staging: dict[Shard, tuple[tuple[NodeName, int, int], Staging]] = {}
@@ -105,7 +112,9 @@ class Snapshots:
         self._wanted += 1
         try:
             async with self._sending:
-                if (replica := self._replicas.get(shard)) is not None:  # This node may have given it up meanwhile.
+                if (
+                    replica := self._replicas.get(shard)
+                ) is not None:  # This node may have given it up meanwhile.
                     await self._send(to, replica)
         finally:
             self._wanted -= 1
@@ -118,8 +127,11 @@ class Snapshots:
     async def _send(self, to: NodeName, replica: Replica) -> None:
         if not replica.is_leader:
             return
-        shard, term = replica.shard, replica.raft.term
-        index, success, began = 0, False, self._driver.loop.time()
+        shard = replica.shard
+        term = replica.raft.term
+        index = 0
+        success = False
+        began = self._driver.loop.time()
         progress = replica.raft.progress.get(to)
         is_urgent = progress is not None and progress.match == self._brought.get((to, shard))
         try:
@@ -151,17 +163,23 @@ class Snapshots:
                 self._driver.wake(shard)
 
     async def _deliver(
-        self, to: NodeName, requests: Iterator[replication_pb2.InstallSnapshotRequest], *, is_urgent: bool = False
+        self,
+        to: NodeName,
+        requests: Iterator[replication_pb2.InstallSnapshotRequest],
+        *,
+        is_urgent: bool = False,
     ) -> replication_pb2.InstallSnapshotResponse:
         """Raises `PeerUnreachable` once the peer takes nothing any more."""
         now = self._driver.loop.time
-        taken_at, patience = now(), STALLED_AFTER
+        taken_at = now()
+        patience = STALLED_AFTER
 
         async def counted() -> AsyncIterator[replication_pb2.InstallSnapshotRequest]:
             nonlocal taken_at, patience
             with suppress(DamagedRow):  # It ends before its last part, and changes nothing.
                 async for request in self._background.on_loop(requests, is_urgent=is_urgent):
-                    taken_at, patience = now(), INSTALL_TIMEOUT if request.done else STALLED_AFTER
+                    taken_at = now()
+                    patience = INSTALL_TIMEOUT if request.done else STALLED_AFTER
                     yield request
 
         sending = asyncio.ensure_future(self._transport.install_snapshot(to, counted(), SEND_TIMEOUT))
@@ -182,7 +200,8 @@ class Snapshots:
     ) -> Iterator[replication_pb2.InstallSnapshotRequest]:
         """The parts, all of one term: a leader that is deposed on the way must not speak in its successor's name."""
         shared = (row for row in rows if not row[0].startswith(LOCAL))
-        offset, waiting = 0, None
+        offset = 0
+        waiting = None
         for data in encode_chunks(shared, limits.SNAPSHOT_CHUNK_SIZE_BYTES):
             if not (replica.is_leader and replica.raft.term == term):
                 return
@@ -194,10 +213,13 @@ class Snapshots:
         last.done = True
         yield last
 
-    async def on_part(self, request: replication_pb2.InstallSnapshotRequest) -> replication_pb2.InstallSnapshotResponse | None:
+    async def on_part(
+        self, request: replication_pb2.InstallSnapshotRequest
+    ) -> replication_pb2.InstallSnapshotResponse | None:
         """A part arrives. The last one, or a refusal, is answered."""
         replica = self._replicas.get(request.shard)
-        sender, now = request.message.from_node, self._driver.loop.time()
+        sender = request.message.from_node
+        now = self._driver.loop.time()
         if replica is None or not replica.raft.on_snapshot_offered(sender, request.term, now):
             return self._answer(request, replica, success=False)
         self._driver.wake(request.shard)
@@ -238,7 +260,11 @@ class Snapshots:
     async def _take_turn(self, shard: Shard) -> bool:
         """Return True if a snapshot of the shard may begin. Where space is short, two at once could both fail forever."""
         now = self._driver.loop.time()
-        others = [other for other in self._last_part_at if other != shard] if self._space.is_short_for_snapshots else []
+        others = (
+            [other for other in self._last_part_at if other != shard]
+            if self._space.is_short_for_snapshots
+            else []
+        )
         for other in others:
             is_installing = other in self._replicas and self._replicas[other].installing
             if is_installing or now < self._last_part_at[other] + ABANDONED_AFTER:
@@ -263,7 +289,9 @@ class Snapshots:
         """An installation ends once it has begun, whoever still waits for its answer: between the store's transaction and
         the state machine's reload nothing may come."""
         replica.installing = True
-        task = self._installs.start(self._install(replica, staging, request), f"install shard {replica.shard}")
+        task = self._installs.start(
+            self._install(replica, staging, request), f"install shard {replica.shard}"
+        )
         assert task is not None
         return task
 
@@ -275,8 +303,11 @@ class Snapshots:
         """Begins no installation any more, and waits for those that have begun."""
         await self._installs.finish()
 
-    async def _install(self, replica: Replica, staging: Staging, request: replication_pb2.InstallSnapshotRequest) -> None:
-        shard, began = replica.shard, self._driver.loop.time()
+    async def _install(
+        self, replica: Replica, staging: Staging, request: replication_pb2.InstallSnapshotRequest
+    ) -> None:
+        shard = replica.shard
+        began = self._driver.loop.time()
         try:
             async with self._flusher.lock:
                 if self._replicas.get(shard) is not replica:
@@ -318,7 +349,9 @@ class Snapshots:
         )
 
 
-def _request(shard: Shard, term: Term, header: Position, offset: int, data: bytes) -> replication_pb2.InstallSnapshotRequest:
+def _request(
+    shard: Shard, term: Term, header: Position, offset: int, data: bytes
+) -> replication_pb2.InstallSnapshotRequest:
     return replication_pb2.InstallSnapshotRequest(
         shard=shard,
         term=term,

@@ -18,7 +18,11 @@ from kvnode.errors import KvnodeError
 from kvnode.peer.header import PeerHeaders
 from kvnode.types import NodeName, Seconds
 
-READ_RESPONSES = (replication_pb2.ReadIndexResponse, two_phase_commit_pb2.CollectResponse, cuts_pb2.ReadCutResponse)
+READ_RESPONSES = (
+    replication_pb2.ReadIndexResponse,
+    two_phase_commit_pb2.CollectResponse,
+    cuts_pb2.ReadCutResponse,
+)
 """The peers' answers from which a node serves a client's read."""
 
 
@@ -28,7 +32,9 @@ class PeerUnreachable(Exception):
 
     def __init__(self, message: str, refused: bool = False, lost: bool = False) -> None:
         super().__init__(message)
-        self.refused, self.lost, self.repeated = refused, lost, False
+        self.refused = refused
+        self.lost = lost
+        self.repeated = False
 
 
 Answered = Callable[[Any], None]
@@ -100,8 +106,12 @@ class CheckedTransport:
     """A transport that seals requests, and checks answers as requests are on arrival: a node that came back without its disk
     under its old name must not be counted in a quorum, whoever asked first; and what no correct peer answers is refused."""
 
-    def __init__(self, transport: Transport, envelopes: PeerHeaders, check_answer: Callable[[Any], None]) -> None:
-        self._transport, self._envelopes, self._check_answer = transport, envelopes, check_answer
+    def __init__(
+        self, transport: Transport, envelopes: PeerHeaders, check_answer: Callable[[Any], None]
+    ) -> None:
+        self._transport = transport
+        self._envelopes = envelopes
+        self._check_answer = check_answer
         self.fetch_map: Callable[[NodeName, int], Awaitable[None]]
         """Fetches a peer's map of at least that epoch; set when the node is wired."""
         self.guessed: Collection[NodeName] = ()
@@ -110,7 +120,9 @@ class CheckedTransport:
 
     def post(self, to: NodeName, request: Any, timeout: Seconds, answered: Answered) -> None:
         """See `Transport.post`."""
-        self._transport.post(to, self._envelopes.seal(to, request), timeout, lambda answer: answered(self._checked(answer)))
+        self._transport.post(
+            to, self._envelopes.seal(to, request), timeout, lambda answer: answered(self._checked(answer))
+        )
 
     def _checked(self, answer: Any) -> Any:
         if isinstance(answer, Exception):

@@ -38,7 +38,9 @@ class CertificateReloader:
 
     def __init__(self, config: Config, guard: Authenticator, on_change: Callable[[], None]) -> None:
         """Raises `ConfigError`."""
-        self._config, self._guard, self._on_change = config, guard, on_change
+        self._config = config
+        self._guard = guard
+        self._on_change = on_change
         guard.configure(config.security, load_tls(config))
         self._logged_urgency = Urgency.OK
         self.can_change = config.node.transport == "kvwire"
@@ -58,7 +60,11 @@ class CertificateReloader:
         before = self._guard.tls
         if before and tls and (why := before.why_foreign(tls.path[0])):
             advice = "give all nodes and clients the new authority or trust domain first (docs/security.md)"
-            logger.warning("peers with this node's previous files will refuse its new certificate", why=why, advice=advice)
+            logger.warning(
+                "peers with this node's previous files will refuse its new certificate",
+                why=why,
+                advice=advice,
+            )
         self._config = config
         self._guard.configure(config.security, tls)
         self._on_change()
@@ -85,7 +91,8 @@ class CertificateReloader:
         self._logged_urgency = urgency
 
     async def _look(self) -> str:
-        config, tls = self._config, self._guard.tls
+        config = self._config
+        tls = self._guard.tls
         try:
             if tls is None or await asyncio.to_thread(tls.credentials.renewed) is tls.credentials:
                 return ""

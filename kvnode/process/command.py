@@ -79,10 +79,15 @@ def main(arguments: Sequence[str] | None = None) -> int:
         _load_server()(config, lambda: Config.load(options.config, flags, os.environ, options.preset))
     elif options.action == "check":
         members = f"{len(config.cluster.members)} member{'s' if len(config.cluster.members) > 1 else ''}"
-        print(f"ok: node {config.node.name} of cluster {config.cluster.id}, {members}, {config.cluster.shards} shards")
+        print(
+            f"ok: node {config.node.name} of cluster {config.cluster.id}, {members}, {config.cluster.shards} shards"
+        )
     elif options.output == "json":
         names = [f"{section}.{name}" for section, values in config.model_dump().items() for name in values]
-        document = {"config": config.model_dump(mode="json"), "origins": {name: origins.origin(name) for name in names}}
+        document = {
+            "config": config.model_dump(mode="json"),
+            "origins": {name: origins.origin(name) for name in names},
+        }
         print(json.dumps(document, indent=2))
     else:
         print(config.to_toml(origins), end="")
@@ -135,19 +140,29 @@ class _Parser(argparse.ArgumentParser):
 def _parser() -> argparse.ArgumentParser:
     source = _Parser(add_help=False)
     source.add_argument("--config", metavar="FILE", help="TOML file with the settings")
-    source.add_argument("--preset", default="", choices=["", *PRESETS], metavar="NAME", help=f"one of: {', '.join(PRESETS)}")
-    parser = _Parser("kvnode", description="A replicated key-value store, one process a node.", epilog=_EPILOG)
+    source.add_argument(
+        "--preset", default="", choices=["", *PRESETS], metavar="NAME", help=f"one of: {', '.join(PRESETS)}"
+    )
+    parser = _Parser(
+        "kvnode", description="A replicated key-value store, one process a node.", epilog=_EPILOG
+    )
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     commands.add_parser("run", parents=[source], epilog=_EPILOG, help="run this node until SIGTERM")
     recover = commands.add_parser(
         "recover", parents=[source], epilog=_EPILOG, help="go on alone when most disks are lost for good"
     )
-    recover.add_argument("--yes", default="", metavar="CLUSTER_ID", help="do it; without this it only says what would be lost")
+    recover.add_argument(
+        "--yes", default="", metavar="CLUSTER_ID", help="do it; without this it only says what would be lost"
+    )
     restore = commands.add_parser(
         "restore", parents=[source], epilog=_EPILOG, help="make a new cluster of a backup, on one node"
     )
-    restore.add_argument("file", metavar="FILE", help="of kvctl backup or kvnode salvage; - is standard input")
-    restore.add_argument("--serve-alone", action="store_true", help="take writes before the other nodes have their copies")
+    restore.add_argument(
+        "file", metavar="FILE", help="of kvctl backup or kvnode salvage; - is standard input"
+    )
+    restore.add_argument(
+        "--serve-alone", action="store_true", help="take writes before the other nodes have their copies"
+    )
     restore.add_argument(
         "--on-every-node",
         action="store_true",
@@ -159,18 +174,40 @@ def _parser() -> argparse.ArgumentParser:
             action="store_true",
             help="do not suspend users: you are sure that none was deleted or restricted in the time that is lost",
         )
-    salvage = commands.add_parser("salvage", help="write a backup to standard output, from the data directories that are left")
-    salvage.add_argument("directories", nargs="+", metavar="DIR", help="of nodes that do not run; they are only read")
-    salvage.add_argument("--yes", default="", metavar="CLUSTER_ID", help="do it; without this it only says what may be lost")
+    salvage = commands.add_parser(
+        "salvage", help="write a backup to standard output, from the data directories that are left"
+    )
+    salvage.add_argument(
+        "directories", nargs="+", metavar="DIR", help="of nodes that do not run; they are only read"
+    )
+    salvage.add_argument(
+        "--yes", default="", metavar="CLUSTER_ID", help="do it; without this it only says what may be lost"
+    )
     config = commands.add_parser("config", help="check or print the settings")
     actions = config.add_subparsers(dest="action", required=True, metavar="ACTION")
-    check = actions.add_parser("check", parents=[source], epilog=_EPILOG, help="say whether the node can start on this host")
-    check.add_argument("--settings-only", action="store_true", help="do not look at this host's files and addresses")
-    check.add_argument("--without-credentials", action="store_true", help="leave out systemd's: only the node may read them")
-    dump = actions.add_parser("dump", parents=[source], epilog=_EPILOG, help="print all settings and where each came from")
-    dump.add_argument("-o", "--output", choices=["toml", "json"], default="toml", help="format (default: toml)")
-    doctor = commands.add_parser("doctor", parents=[source], epilog=_EPILOG, help="look for what is wrong, or will be")
-    doctor.add_argument("--user", type=_uid, metavar="USER", help="who the node runs as (default: who has its data directory)")
-    doctor.add_argument("-o", "--output", choices=["table", "json"], default="table", help="format (default: table)")
+    check = actions.add_parser(
+        "check", parents=[source], epilog=_EPILOG, help="say whether the node can start on this host"
+    )
+    check.add_argument(
+        "--settings-only", action="store_true", help="do not look at this host's files and addresses"
+    )
+    check.add_argument(
+        "--without-credentials", action="store_true", help="leave out systemd's: only the node may read them"
+    )
+    dump = actions.add_parser(
+        "dump", parents=[source], epilog=_EPILOG, help="print all settings and where each came from"
+    )
+    dump.add_argument(
+        "-o", "--output", choices=["toml", "json"], default="toml", help="format (default: toml)"
+    )
+    doctor = commands.add_parser(
+        "doctor", parents=[source], epilog=_EPILOG, help="look for what is wrong, or will be"
+    )
+    doctor.add_argument(
+        "--user", type=_uid, metavar="USER", help="who the node runs as (default: who has its data directory)"
+    )
+    doctor.add_argument(
+        "-o", "--output", choices=["table", "json"], default="table", help="format (default: table)"
+    )
     commands.add_parser("version", help="print the version")
     return parser

@@ -89,9 +89,13 @@ def run_node(config: Config, load: LoadConfig) -> None:
     `load` reads the configuration again, for SIGHUP; it raises ConfigError where that cannot be used.
     """
     configure_logging(config.log, node=config.node.name)
-    if not _has_terminal():  # Until a reload is possible there is nothing to reload; by default SIGHUP ends a process.
+    if (
+        not _has_terminal()
+    ):  # Until a reload is possible there is nothing to reload; by default SIGHUP ends a process.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    if os.getpid() == 1:  # Of a container: what runs there beside the node, and loses its parent, is left to process 1.
+    if (
+        os.getpid() == 1
+    ):  # Of a container: what runs there beside the node, and loses its parent, is left to process 1.
         signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         code = runner.run(_run(config, load))
@@ -109,7 +113,9 @@ class Process:
 
     def __init__(self, config: Config, load: LoadConfig, manager: SystemdNotifier) -> None:
         """Within the running event loop."""
-        self._config, self._load, self._manager = config, load, manager
+        self._config = config
+        self._load = load
+        self._manager = manager
         self._loop = asyncio.get_running_loop()
         self._over: asyncio.Future[int] = self._loop.create_future()
         self._fatal: asyncio.Future[BaseException] = self._loop.create_future()
@@ -143,14 +149,17 @@ class Process:
     def _on_fatal(self, error: BaseException) -> None:
         if not self._fatal.done():
             self._fatal.set_result(error)
-        logger.critical("fatal: the node stops, nothing is acknowledged any more", error=repr(error), exc_info=error)
+        logger.critical(
+            "fatal: the node stops, nothing is acknowledged any more", error=repr(error), exc_info=error
+        )
         self._end(exit_code(error))
 
     # ---- start ------------------------------------------------------------------------------------------------------
 
     async def _start(self) -> None:
         """Until the log is replayed and the port is bound. Raises what makes that impossible."""
-        config, loop = self._config, self._loop
+        config = self._config
+        loop = self._loop
         sys.setswitchinterval(THREAD_SWITCH_INTERVAL)
         # Frozen objects are never collected, so this comes before the replicas exist: they may move to another node.
         gc.collect()
@@ -166,7 +175,8 @@ class Process:
                 f"{config.node.data_dir}; to join again, start with an empty one, and: kvctl node add "
                 f"{config.node.name}={config.node.advertise}"
             )
-        node.on_removed, node.on_map = self._on_removed, self._on_map
+        node.on_removed = self._on_removed
+        node.on_map = self._on_map
         self._on_map(node.map)
         self._server = Server(
             self._new_port(),
@@ -190,9 +200,13 @@ class Process:
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup)
         gc.set_threshold(ALLOCATIONS_PER_COLLECTION)
         self._tasks.start(collect_periodically(), "garbage collection")
-        logger.info("serving", listen=config.node.listen, port=port, **shown, version=__version__, pid=os.getpid())
+        logger.info(
+            "serving", listen=config.node.listen, port=port, **shown, version=__version__, pid=os.getpid()
+        )
         self._health = loop.create_task(self._report_leadership(), name="health")
-        self._supervision = Supervision(self._manager, loop, self._status, lambda: node.ticks, ports.log_worker)
+        self._supervision = Supervision(
+            self._manager, loop, self._status, lambda: node.ticks, ports.log_worker
+        )
         self._supervision.start()
 
     async def _make_node(self, ports: Environment) -> Node:
@@ -242,14 +256,19 @@ class Process:
             self._port.renew()
 
     def _on_removed(self) -> None:
-        logger.warning("the cluster has let this node go: it holds nothing any more, and its data directory may be deleted")
+        logger.warning(
+            "the cluster has let this node go: it holds nothing any more, and its data directory may be deleted"
+        )
         self._end(OK)
 
     def _open(self) -> Environment:
         """The world as the node will see it. Raises OSError, `OutOfSpace`, `Corrupt`, `UnusableDirectory`."""
-        config, loop = self._config, self._loop
+        config = self._config
+        loop = self._loop
         directory = Path(config.node.data_dir)
-        peers = {name: address for name, address in config.cluster.members.items() if name != config.node.name}
+        peers = {
+            name: address for name, address in config.cluster.members.items() if name != config.node.name
+        }
         take(directory)  # and hold it until this process ends
         self._tracing = tracing = Tracing(config.tracing, config.node.name, config.node.advertise)
         self._disk = RealDisk(directory, config.storage.quota_bytes, config.storage.ballast_size_bytes)
@@ -274,7 +293,11 @@ class Process:
         """Begins to measure the process; what serves it, if anything shall, and where."""
         node = self._node
         sources = node.metrics.sources
-        sources.wire, sources.loop_lag, sources.gc_pauses = self._server.port.wire, LoopLag(self._loop), GcPauses()
+        sources.wire, sources.loop_lag, sources.gc_pauses = (
+            self._server.port.wire,
+            LoopLag(self._loop),
+            GcPauses(),
+        )
         sources.guard = self._guard
         sources.loop_lag.start()
         sources.gc_pauses.start()
@@ -288,7 +311,9 @@ class Process:
     async def _report_leadership(self) -> None:
         while True:
             self._warn_if_alone()
-            self._server.set_health({LEADER_SERVICE: any(replica.is_leader for replica in self._node.replicas.values())})
+            self._server.set_health(
+                {LEADER_SERVICE: any(replica.is_leader for replica in self._node.replicas.values())}
+            )
             await asyncio.sleep(HEALTH_INTERVAL)
 
     def _warn_if_alone(self) -> None:
@@ -303,7 +328,10 @@ class Process:
 
     def _status(self) -> str:
         node = self._node
-        return status_line(node.state, not node.space.has_room(node.me.node), node.replicas, self._loop.time()) + self._note
+        return (
+            status_line(node.state, not node.space.has_room(node.me.node), node.replicas, self._loop.time())
+            + self._note
+        )
 
     def _on_hangup(self) -> None:
         if _has_terminal():  # It was run by hand, and its terminal is gone.
@@ -315,9 +343,14 @@ class Process:
         """Applies what can be applied of the configuration as it is now, and says what cannot."""
         self._manager.reloading()
         try:
-            applied, waiting = reload.apply(reload.Running(self._node, self._disk, self._certificates), self._load())
+            applied, waiting = reload.apply(
+                reload.Running(self._node, self._disk, self._certificates), self._load()
+            )
         except ConfigError as error:
-            logger.error("not reloaded: the configuration cannot be used; all stays as it was", problems=list(error.problems))
+            logger.error(
+                "not reloaded: the configuration cannot be used; all stays as it was",
+                problems=list(error.problems),
+            )
             self._note = "; the configuration was not reloaded: it cannot be used, see the journal"
         else:
             logger.info("reloaded", applied=[str(change) for change in applied])
@@ -340,7 +373,9 @@ class Process:
         late = TimeoutError(f"not done after {STOP_MAX} s")
         error = self._fatal.result() if self._fatal.done() else stop.exception() if stop.done() else late
         if error is not None:
-            logger.critical("not stopped in good order: what was not acknowledged may be lost", error=str(error))
+            logger.critical(
+                "not stopped in good order: what was not acknowledged may be lost", error=str(error)
+            )
             return exit_code(error)
         self._node.observer.recorder.flush()
         self._guard.audit.flush()

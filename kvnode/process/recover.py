@@ -52,7 +52,9 @@ def recover(config: Config, confirmed: str, trust_users: bool) -> int:
         if confirmed != survivor.cluster_id:
             print(f"Nothing was changed. To do it: kvnode recover … --yes {survivor.cluster_id}")
             return USAGE if confirmed else OK
-        force_new_cluster(survivor, log, store, random.getrandbits(63) or 1, time.time_ns() // 1_000_000, trust_users)
+        force_new_cluster(
+            survivor, log, store, random.getrandbits(63) or 1, time.time_ns() // 1_000_000, trust_users
+        )
         log.close()
         store.close()
         print(
@@ -67,13 +69,18 @@ def recover(config: Config, confirmed: str, trust_users: bool) -> int:
 
 def _price(survivor: Survivor, trust_users: bool) -> str:
     """What is lost, in words."""
-    me, others = survivor.me, ", ".join(survivor.others) or "nobody"
+    me = survivor.me
+    others = ", ".join(survivor.others) or "nobody"
     seen = survivor.recovered.alive_ms / 1000
     ran = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(seen)) if seen else "an unknown time"
-    lines = [f"{me} would go on alone with what it has: {len(survivor.ends)} of {len(survivor.cluster_map.shards)} shards."]
+    lines = [
+        f"{me} would go on alone with what it has: {len(survivor.ends)} of {len(survivor.cluster_map.shards)} shards."
+    ]
     if survivor.missing:
         numbers = ", ".join(map(str, survivor.missing))
-        lines.append(f"Shards {numbers} have no copy here, so this cannot be done: `kvnode salvage` takes several nodes.")
+        lines.append(
+            f"Shards {numbers} have no copy here, so this cannot be done: `kvnode salvage` takes several nodes."
+        )
         return "\n".join(lines)
     lines += [
         f"- It ran last at {ran}. Strong writes that were acknowledged later are lost, and of those just before it the ones "

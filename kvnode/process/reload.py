@@ -36,8 +36,10 @@ def _quota(running: Running, config: Config) -> None:
 
 
 def _flushes(running: Running, config: Config) -> None:
-    flusher, storage = running.node.flusher, config.storage
-    flusher.memtable_size_bytes, flusher.interval = storage.memtable_size_bytes, storage.flush_interval_s
+    flusher = running.node.flusher
+    storage = config.storage
+    flusher.memtable_size_bytes = storage.memtable_size_bytes
+    flusher.interval = storage.flush_interval_s
     space = running.node.space
     space.storage = space.storage.model_copy(update={"memtable_size_bytes": storage.memtable_size_bytes})
 
@@ -68,7 +70,9 @@ class Change(NamedTuple):
 
 def changes(running: Config, wanted: Config) -> list[Change]:
     """What differs, by setting, in the order of the sections."""
-    before, after = running.model_dump(), wanted.model_dump()  # (in which secrets are told apart, and not shown)
+    # (in which secrets are told apart, and not shown)
+    before = running.model_dump()
+    after = wanted.model_dump()
     return [
         Change(f"{section}.{name}", old, after[section][name])
         for section, values in before.items()
@@ -83,9 +87,12 @@ def apply(running: Running, wanted: Config) -> tuple[list[Change], list[Change]]
     applied: list[Change] = []
     waiting: list[Change] = []
     secured = node.config.model_copy(update={"security": wanted.security})
-    if running.certificates.can_change and _is_valid(secured):  # First, as it may raise; and all its settings or none.
+    if running.certificates.can_change and _is_valid(
+        secured
+    ):  # First, as it may raise; and all its settings or none.
         running.certificates.configure(secured)
-        applied, node.config = changes(node.config, secured), secured
+        applied = changes(node.config, secured)
+        node.config = secured
     for change in changes(node.config, wanted):
         mixed = _with(node.config, wanted, change.setting)
         if change.setting in RELOADABLE and _is_valid(mixed):

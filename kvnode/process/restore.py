@@ -37,7 +37,9 @@ FindPeers = Callable[[Config], list[str]]
 _TROUBLES = (KvnodeError, UnusableDirectory, DiskFailed, OutOfSpace, OSError)
 
 
-def restore(config: Config, file: str, serves_alone: bool, trust_users: bool, running_peers: FindPeers | None) -> int:
+def restore(
+    config: Config, file: str, serves_alone: bool, trust_users: bool, running_peers: FindPeers | None
+) -> int:
     """Run the command and return its exit code. The file "-" is standard input. `running_peers` is set for --on-every-node."""
     if running_peers is not None and (reason := _why_not_here(config, running_peers)):
         while file == "-" and sys.stdin.buffer.read(MIB):  # The writer of the pipe would fail otherwise.
@@ -52,7 +54,9 @@ def restore(config: Config, file: str, serves_alone: bool, trust_users: bool, ru
             header = backup.header
             restoring.check(config, header)
             history = random.getrandbits(64) or 1
-            cluster_map = restoring.first_map(config, header, uuid.uuid4().hex, history, now_ms, serves_alone, trust_users)
+            cluster_map = restoring.first_map(
+                config, header, uuid.uuid4().hex, history, now_ms, serves_alone, trust_users
+            )
             _restore(config, backup, cluster_map, now_ms)
     except InvalidBackup as bad:
         return _fail(f"{'the input' if file == '-' else file} {bad}. Nothing was restored", UNUSABLE_DATA)
@@ -61,7 +65,9 @@ def restore(config: Config, file: str, serves_alone: bool, trust_users: bool, ru
     except _TROUBLES as error:
         return _fail(f"{error}. Nothing was restored", exit_code(error))
     taken = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(header.taken_ms / 1000))
-    print(f"Restored {backup.keys:,} keys of {header.cluster_id}, as of {taken}, in {time.monotonic() - began:.1f} s.")
+    print(
+        f"Restored {backup.keys:,} keys of {header.cluster_id}, as of {taken}, in {time.monotonic() - began:.1f} s."
+    )
     print(*_next_steps(config, header, cluster_map, now_ms), sep="\n")
     return OK
 
@@ -84,7 +90,9 @@ def _belongs_to_cluster(directory: Path) -> bool:
         return False
     disk = ReadOnlyDisk(str(directory))
     try:
-        return any(isinstance(record, NodeRecord) and record.kind == MAP_RECORD for record in Wal(disk).recover())
+        return any(
+            isinstance(record, NodeRecord) and record.kind == MAP_RECORD for record in Wal(disk).recover()
+        )
     except Corrupt:
         return False  # The restore then refuses the directory, as it is not empty.
     finally:
@@ -116,7 +124,9 @@ def _restore(config: Config, backup: BackupFile, cluster_map: ClusterMap, now_ms
     with ExitStack() as stack:
         stack.callback(os.close, take(directory))
         if _has_data(directory):
-            raise UnusableDirectory(f"{directory} is not empty: move it aside, since it may be worth something")
+            raise UnusableDirectory(
+                f"{directory} is not empty: move it aside, since it may be worth something"
+            )
         try:
             disk = RealDisk(directory, config.storage.quota_bytes, 0)
             with closing(LmdbStore(directory / STORE_NAME, config.storage.store_size_bytes_max)) as store:
@@ -131,10 +141,15 @@ def salvage(directories: Sequence[str], confirmed: str) -> int:
     """Runs the command and returns its exit code; `confirmed`: the cluster's id, as typed."""
     try:
         with ExitStack() as stack:
-            found = Salvage([_remains(path, stack) for path in dict.fromkeys(map(os.path.realpath, directories))])
+            found = Salvage(
+                [_remains(path, stack) for path in dict.fromkeys(map(os.path.realpath, directories))]
+            )
             print(*found.header.losses, sep="\n", file=sys.stderr)
             if confirmed != found.header.cluster_id or sys.stdout.isatty():
-                return _fail(f"nothing was written. To do it: kvnode salvage … --yes {found.header.cluster_id} > FILE", USAGE)
+                return _fail(
+                    f"nothing was written. To do it: kvnode salvage … --yes {found.header.cluster_id} > FILE",
+                    USAGE,
+                )
             sys.stdout.buffer.writelines(encoded(found.header, _counted(found.chunks())))
             sys.stdout.buffer.flush()
     except _TROUBLES as error:
@@ -156,7 +171,9 @@ def _remains(path: str, stack: ExitStack) -> SurvivingDataDir:
     store.skipped = {}
     for shard in range(recovered.identity.shards):
         deque(store.scan(shard, b"", None), maxlen=0)
-    return SurvivingDataDir(recovered.identity, recovered.cluster_map, recovered, store, store.skipped, troubles)
+    return SurvivingDataDir(
+        recovered.identity, recovered.cluster_map, recovered, store, store.skipped, troubles
+    )
 
 
 def _as_far_as_whole(records: Iterator[Record], path: str, troubles: list[str]) -> Iterator[Record]:
@@ -168,7 +185,8 @@ def _as_far_as_whole(records: Iterator[Record], path: str, troubles: list[str]) 
 
 def _counted(chunks: Iterable[BackupChunk]) -> Iterator[BackupChunk]:
     """On a terminal it says how far it is."""
-    keys, is_shown = 0, sys.stderr.isatty()
+    keys = 0
+    is_shown = sys.stderr.isatty()
     for chunk in chunks:
         keys += len(chunk.keys)
         if is_shown:

@@ -22,7 +22,9 @@ class SystemdNotifier:
 
     def __init__(self, environ: Mapping[str, str]) -> None:
         self._address = _address(environ.get("NOTIFY_SOCKET", ""))
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) if self._address else None
+        self._socket = (
+            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) if self._address else None
+        )
         if self._socket:
             self._socket.setblocking(False)
         self.watchdog_timeout: Seconds = _watchdog_timeout(environ) if self._socket else 0.0
@@ -83,6 +85,7 @@ def _address(name: str) -> str:
 
 def _watchdog_timeout(environ: Mapping[str, str]) -> Seconds:
     """WATCHDOG_USEC, if it is meant for this very process and not for a child of it."""
-    microseconds, process = environ.get("WATCHDOG_USEC", ""), environ.get("WATCHDOG_PID", "")
+    microseconds = environ.get("WATCHDOG_USEC", "")
+    process = environ.get("WATCHDOG_PID", "")
     meant = not process or process == str(os.getpid())
     return int(microseconds) / _MICROSECONDS if meant and microseconds.isdecimal() else 0.0

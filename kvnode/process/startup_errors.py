@@ -36,7 +36,9 @@ def cannot_listen(listen: str, setting: str, error: BaseException) -> OSError:
 
 def cannot_write_spans(file: str, error: OSError) -> OSError:
     """The error for `tracing.file`."""
-    return OSError(f"cannot write spans to {file}: {error.strerror}: make its directory, or correct tracing.file")
+    return OSError(
+        f"cannot write spans to {file}: {error.strerror}: make its directory, or correct tracing.file"
+    )
 
 
 def cannot_start(error: BaseException) -> str:

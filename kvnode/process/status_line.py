@@ -16,7 +16,9 @@ STALENESS_TOLD_MIN: Seconds = 2.0
 SHARDS_NAMED_MAX = 8
 
 
-def status_line(state: message_pb2.NodeState, out_of_space: bool, replicas: Mapping[Shard, Replica], now: Seconds) -> str:
+def status_line(
+    state: message_pb2.NodeState, out_of_space: bool, replicas: Mapping[Shard, Replica], now: Seconds
+) -> str:
     """As in "ACTIVE: leads 3 of 8 shards, term 12, lag 0 entries".
 
     The term is the highest, the lag what is committed and not applied here, of all shards together. What is wrong is said
@@ -33,7 +35,10 @@ def status_line(state: message_pb2.NodeState, out_of_space: bool, replicas: Mapp
     ages = {shard: replica.staleness(now) for shard, replica in replicas.items() if replica.raft.leader}
     if stale := [shard for shard, age in ages.items() if age is None or age > STALENESS_TOLD_MIN]:
         known = [age for age in ages.values() if age is not None]
-        parts.append(f"{_shards(stale)} not up to date" + (f" for {max(known):.0f} s" if known and max(known) >= 1 else ""))
+        parts.append(
+            f"{_shards(stale)} not up to date"
+            + (f" for {max(known):.0f} s" if known and max(known) >= 1 else "")
+        )
     return f"{message_pb2.NodeState.Name(state).removeprefix('NODE_STATE_')}: {', '.join(parts)}"
 
 

@@ -30,7 +30,9 @@ _RECORDS_BETWEEN_LOOKS = 64
 R = TypeVar("R")
 
 
-def replaying(records: Iterable[R], manager: SystemdNotifier, clock: Callable[[], Seconds] = time.monotonic) -> Iterator[R]:
+def replaying(
+    records: Iterable[R], manager: SystemdNotifier, clock: Callable[[], Seconds] = time.monotonic
+) -> Iterator[R]:
     """The log's records as they come; meanwhile the manager hears how far the replay is, and waits for as long as it moves."""
     began = told = clock()
     manager.extend_timeout(REPLAY_STEP_MAX)
@@ -55,8 +57,11 @@ class Supervision:
         log_worker: Worker,
     ) -> None:
         """`status` is one line for people; `ticks` counts what the node's ticker did."""
-        self._manager, self._loop = manager, loop
-        self._status, self._ticks, self._log_worker = status, ticks, log_worker
+        self._manager = manager
+        self._loop = loop
+        self._status = status
+        self._ticks = ticks
+        self._log_worker = log_worker
         self._tasks: list[asyncio.Task[None]] = []
 
     def start(self) -> None:

@@ -81,7 +81,11 @@ class HybridLogicalClock:
         # The wall may be past the bound (a jump forward, a slow disk). Stamps then wait below it, and only count.
         reachable_ms = min(wall_ms, physical_ms(self._bound) - BOUND_RESERVE_MS)
         stamp = max(stamp_at(reachable_ms), self._last + 1)
-        invariant(stamp < self._bound, "the clock's bound %s is used up: a new bound must be durable first", self._bound)
+        invariant(
+            stamp < self._bound,
+            "the clock's bound %s is used up: a new bound must be durable first",
+            self._bound,
+        )
         self._last = stamp
         return stamp
 
@@ -141,4 +145,6 @@ class HybridLogicalClock:
     @staticmethod
     def _check_wall(wall_ms: int) -> None:
         # One second of room at the top, so that a bound always fits 64 bits too.
-        invariant(0 <= wall_ms <= WALL_MS_MAX - 2 * BOUND_AHEAD_MS, "wall time %s ms does not fit 48 bits", wall_ms)
+        invariant(
+            0 <= wall_ms <= WALL_MS_MAX - 2 * BOUND_AHEAD_MS, "wall time %s ms does not fit 48 bits", wall_ms
+        )

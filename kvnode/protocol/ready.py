@@ -33,14 +33,16 @@ class Answer:
     """The answer to the peer's request that came with `token`."""
 
     def __init__(self, token: Any, message: Any) -> None:
-        self.token, self.message = token, message
+        self.token = token
+        self.message = message
 
 
 class Reply:
     """The outcome of a local request that came with `token`: a result, or a `KvnodeError`."""
 
     def __init__(self, token: Any, result: Any) -> None:
-        self.token, self.result = token, result
+        self.token = token
+        self.result = result
 
 
 class DurableMark(Value):
@@ -48,7 +50,9 @@ class DurableMark(Value):
 
     __slots__ = ("eventual", "hard_term", "index", "term")
 
-    def __init__(self, index: Index, term: Term, hard_term: Term, eventual: tuple[tuple[str, int, int], ...]) -> None:
+    def __init__(
+        self, index: Index, term: Term, hard_term: Term, eventual: tuple[tuple[str, int, int], ...]
+    ) -> None:
         self.index = index
         self.term = term
         """Of the last entry written, or zeros."""

@@ -62,7 +62,9 @@ class RequestContext:
 
     def with_timeline(self, timeline: Timeline) -> RequestContext:
         """Return the context of a part of the request that has its own timeline."""
-        return RequestContext(self.deadline, self.hops, timeline, self.parked, self.caller_deadline, self.user, self.is_renewal)
+        return RequestContext(
+            self.deadline, self.hops, timeline, self.parked, self.caller_deadline, self.user, self.is_renewal
+        )
 
     @property
     def may_forward(self) -> bool:

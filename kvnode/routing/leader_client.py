@@ -22,7 +22,15 @@ PAUSE_MIN: Seconds = 0.01
 PAUSE_MAX: Seconds = 0.2
 ATTEMPT_MAX: Seconds = 2.0
 """A leader that does not answer for so long may be frozen: perhaps there is another by then."""
-RETRYABLE = ("NO_LEADER", "NOT_LEADER", "WRONG_SHARD", "UNAVAILABLE", "OUTCOME_UNKNOWN", "OVERLOADED", "DEADLINE_EXCEEDED")
+RETRYABLE = (
+    "NO_LEADER",
+    "NOT_LEADER",
+    "WRONG_SHARD",
+    "UNAVAILABLE",
+    "OUTCOME_UNKNOWN",
+    "OVERLOADED",
+    "DEADLINE_EXCEEDED",
+)
 
 
 class LeaderClient:
@@ -38,15 +46,22 @@ class LeaderClient:
         loop: asyncio.AbstractEventLoop,
         rng: random.Random,
     ) -> None:
-        self._me, self._map, self._leader_of = me, shard_map, leader_of
-        self._handlers, self._transport = handlers, transport
-        self._loop, self._rng = loop, rng
+        self._me = me
+        self._map = shard_map
+        self._leader_of = leader_of
+        self._handlers = handlers
+        self._transport = transport
+        self._loop = loop
+        self._rng = rng
         self._hints: dict[Shard, NodeName] = {}
 
     async def ask(self, shard: Shard, request: Any, until: Seconds) -> Any:
         """The shard's leader's answer. Raises `NotSent` or `InDoubt` when the time is over, and errors that no other attempt
         would mend."""
-        in_doubt, last, attempt, tried = False, "no time was left", 0, ""
+        in_doubt = False
+        last = "no time was left"
+        attempt = 0
+        tried = ""
         while True:
             now = self._loop.time()
             if now >= until:
@@ -57,7 +72,8 @@ class LeaderClient:
             except PeerUnreachable as error:
                 in_doubt = in_doubt or not error.refused
                 self._hints.pop(shard, None)
-                last, tried = str(error), node
+                last = str(error)
+                tried = node
             except KvnodeError as error:
                 # (A handler's own deadline may have passed with the entry in the log, or before: see `LocalReplicas.propose`.)
                 in_doubt = in_doubt or not error.definite
@@ -65,7 +81,8 @@ class LeaderClient:
                     if in_doubt:
                         raise InDoubt(f"shard {shard}: {error.message}") from error
                     raise
-                last, tried = error.message, node
+                last = error.message
+                tried = node
                 self._learn(shard, error)
             attempt += 1
             pause = min(PAUSE_MAX, PAUSE_MIN * 2 ** min(attempt, 6)) * self._rng.uniform(0.5, 1.0)

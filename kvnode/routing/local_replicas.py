@@ -65,8 +65,10 @@ class LocalReplicas:
         shard_map: ShardMap,
     ) -> None:
         """`replicas` are those that may serve."""
-        self.driver, self.replicas = driver, replicas
-        self._me, self._transport = me, transport
+        self.driver = driver
+        self.replicas = replicas
+        self._me = me
+        self._transport = transport
         self.map = shard_map
         self._times = driver.times
         self._loop = driver.loop
@@ -115,13 +117,17 @@ class LocalReplicas:
             if not isinstance(result, Locked):
                 return result
 
-    async def propose(self, replica: Replica, command: replication_pb2.Command, context: RequestContext) -> ApplyResult:
+    async def propose(
+        self, replica: Replica, command: replication_pb2.Command, context: RequestContext
+    ) -> ApplyResult:
         """Proposes a command on this leader and waits until it is applied."""
         self._check_deadline(context)
         future = self._loop.create_future()
         index = self.intake.start(replica, command, future, context.timeline)
         try:
-            result: ApplyResult = await wait_for_outcome(future, context.deadline, lambda: self.late_write(replica))
+            result: ApplyResult = await wait_for_outcome(
+                future, context.deadline, lambda: self.late_write(replica)
+            )
             return result
         finally:
             context.timeline.proposed(self._times, replica.shard, index)
@@ -160,7 +166,9 @@ class LocalReplicas:
             index = await self._ask_index(replica.shard, leader_name, context)
             self.intake.check_serving()
             if replica.raft.disk_full and index > replica.raft.log.stable:
-                raise Unavailable(f"shard {replica.shard}: {self._me} is behind, and has no disk space; use another node")
+                raise Unavailable(
+                    f"shard {replica.shard}: {self._me} is behind, and has no disk space; use another node"
+                )
             replica.waits.for_applied(index, future)
         self.driver.wake(replica.shard)
         try:
@@ -175,9 +183,13 @@ class LocalReplicas:
         try:
             response = await self._transport.call(leader_name, request, context.deadline - self._loop.time())
         except NotLeader as error:
-            raise NoLeader(f"shard {shard}: {leader_name} no longer leads it; try again", shard=shard) from error
+            raise NoLeader(
+                f"shard {shard}: {leader_name} no longer leads it; try again", shard=shard
+            ) from error
         except PeerUnreachable as error:
-            raise NoLeader(f"shard {shard}: its leader {leader_name} does not answer: {error}", shard=shard) from error
+            raise NoLeader(
+                f"shard {shard}: its leader {leader_name} does not answer: {error}", shard=shard
+            ) from error
         index: Index = response.index
         return index
 
@@ -192,7 +204,14 @@ class LocalReplicas:
     # ---- eventual ---------------------------------------------------------------------------------------------------
 
     async def accept(
-        self, replica: Replica, key: bytes, change: Change, acks: int, token: bytes, context: RequestContext, ttl: Ttl = NO_TTL
+        self,
+        replica: Replica,
+        key: bytes,
+        change: Change,
+        acks: int,
+        token: bytes,
+        context: RequestContext,
+        ttl: Ttl = NO_TTL,
     ) -> tuple[Write, int]:
         """Accepts an eventual write here; answers it, and how many replicas hold it durably.
 
@@ -221,7 +240,11 @@ class LocalReplicas:
             self.driver.outbox.want_eventual(at_once=True)
         try:
             # The replicas are not counted again: the shard may have left and come back, to another holder.
-            with Timer(self._loop, context.deadline, lambda: resolve(future, self._late_acks(replica, sequence, acks))):
+            with Timer(
+                self._loop,
+                context.deadline,
+                lambda: resolve(future, self._late_acks(replica, sequence, acks)),
+            ):
                 await asyncio.wait((future,), timeout=ACKS_PARKED_AFTER)
                 with nullcontext() if future.done() else context.parked:
                     return await future
@@ -241,7 +264,9 @@ class LocalReplicas:
 
     def on_held(self, shard: Shard) -> None:
         """A peer holds more of this node's writes: who waits for that?"""
-        waiters, replica = self._ack_waiters.get(shard), self.driver.replicas.get(shard)  # (Also a learner.)
+        # (Also a learner.)
+        waiters = self._ack_waiters.get(shard)
+        replica = self.driver.replicas.get(shard)
         if not waiters or replica is None:
             return
         still = []
@@ -301,9 +326,11 @@ class LocalReplicas:
                 if now >= until:
                     return False
                 if now < began + SESSION_POLLED_AFTER:
-                    wake_at, news = began + SESSION_POLLED_AFTER, ShardWaiters.for_change
+                    wake_at = began + SESSION_POLLED_AFTER
+                    news = ShardWaiters.for_change
                 else:
-                    wake_at, news = now + min(SESSION_POLL_INTERVAL_MAX, (now - began) / 4), ShardWaiters.for_leader
+                    wake_at = now + min(SESSION_POLL_INTERVAL_MAX, (now - began) / 4)
+                    news = ShardWaiters.for_leader
                 await wait_for_change(self._loop.create_future(), min(until, wake_at), [replica.waits], news)
                 if seen is not None:
                     session.check_history(replica, seen)
@@ -322,4 +349,6 @@ class LocalReplicas:
         hlc: Hlc = 0,
     ) -> kv_pb2.Served:
         """What an answer says about itself. `revision`: what the operation saw, or the applied index."""
-        return kv_pb2.Served.FromString(self.responses.served(replica, consistency, token, revision, writes, hlc))
+        return kv_pb2.Served.FromString(
+            self.responses.served(replica, consistency, token, revision, writes, hlc)
+        )

@@ -40,7 +40,10 @@ class Proposer:
     """Of one node."""
 
     def __init__(self, me: NodeName, driver: Driver, clock: Callable[[], Hlc], shard_map: ShardMap) -> None:
-        self._me, self.driver, self._clock, self._map = me, driver, clock, shard_map
+        self._me = me
+        self.driver = driver
+        self._clock = clock
+        self._map = shard_map
         self.proposed_size_bytes = 0
         """Of the proposals of all shards whose fate is not known yet."""
         self.serving = True
@@ -106,7 +109,9 @@ class Proposer:
         version = replica.machine.version(key)
         return version is not None and version.value is not None
 
-    def start(self, replica: Replica, command: replication_pb2.Command, token: Any, timeline: Timeline) -> Index:
+    def start(
+        self, replica: Replica, command: replication_pb2.Command, token: Any, timeline: Timeline
+    ) -> Index:
         """Proposes a command, whose outcome goes to `token`; answers its place in the log. Raises why it cannot be written
         now."""
         self._admit(replica, is_map=command.HasField("cluster"))
@@ -117,7 +122,9 @@ class Proposer:
             command.age_ms = age_ms
         if traceparent := timeline.traceparent:
             command.traceparent = traceparent
-        return self._propose(replica, command.SerializeToString(), self._growth_of(replica, command), token, timeline)
+        return self._propose(
+            replica, command.SerializeToString(), self._growth_of(replica, command), token, timeline
+        )
 
     def start_plain(self, replica: Replica, put: kv.SimpleRequest, token: Any, timeline: Timeline) -> Index:
         """The same for a plain put."""
@@ -131,13 +138,20 @@ class Proposer:
         self.check_writable()
         if self._map.is_restoring and not is_map:
             raise Unavailable(RESTORING)
-        limits.admit(len(replica.waiting) + 1, limits.PROPOSALS_PER_SHARD_MAX, "writes are waiting", shard=replica.shard)
+        limits.admit(
+            len(replica.waiting) + 1,
+            limits.PROPOSALS_PER_SHARD_MAX,
+            "writes are waiting",
+            shard=replica.shard,
+        )
 
     def _may_be_alone(self, replica: Replica) -> bool:
         """With a damaged row: then it must not propose what it could not apply."""
         return replica.shard in self.damaged or len(replica.raft.voters) == 1
 
-    def _propose(self, replica: Replica, data: bytes, growth: Growth, token: Any, timeline: Timeline) -> Index:
+    def _propose(
+        self, replica: Replica, data: bytes, growth: Growth, token: Any, timeline: Timeline
+    ) -> Index:
         size = self.proposed_size_bytes + len(data)
         limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
         self._check_space(replica, growth, len(data))

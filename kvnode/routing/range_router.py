@@ -29,8 +29,10 @@ from kvnode.types import Index, Shard
 if TYPE_CHECKING:
     from kvnode.routing.router import Router
 
-STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
-SESSION, BOUNDED = kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_BOUNDED
+STRONG = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
+SESSION = kv_pb2.CONSISTENCY_SESSION
+BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
 
 
 READ_AGAIN_MAX = 3
@@ -41,12 +43,17 @@ class RangeRouter:
     """`KV.Range`, on checked requests."""
 
     def __init__(self, router: Router) -> None:
-        self._router, self._local = router, router.local
+        self._router = router
+        self._local = router.local
 
     async def range(self, request: kv_pb2.RangeRequest, context: RequestContext) -> kv_pb2.RangeResponse:
         """Reads a page of a range, or counts it: every shard's part here or on another node, merged by key."""
         start, end = range_bounds(request)
-        shards = [request.shard] if request.HasField("shard") else shards_of_prefix(request.prefix, self._router.map.shards)
+        shards = (
+            [request.shard]
+            if request.HasField("shard")
+            else shards_of_prefix(request.prefix, self._router.map.shards)
+        )
         if len(shards) > 1:
             context.timeline.enter(COLLECT)
         each = context.untimed() if len(shards) > 1 else context
@@ -58,7 +65,9 @@ class RangeRouter:
                 parts[at] = await self._prepare_part(shard, request, each)
         if len(shards) > 1:
             context.timeline.enter(REPLY)
-        local = [self._local.replica(shard) for shard, part in zip(shards, parts, strict=True) if part is None]
+        local = [
+            self._local.replica(shard) for shard, part in zip(shards, parts, strict=True) if part is None
+        ]
         remote = [part for part in parts if part is not None]
         tentative = request.consistency in (EVENTUAL, SESSION)
         response = kv_pb2.RangeResponse(reverse=request.reverse)
@@ -70,7 +79,9 @@ class RangeRouter:
             await self._read_page(response, request, Interval(start, end), local, remote, context)
         for replica in local:
             writes = replica.holder.positions() if tentative else None
-            response.served.append(self._local.served(replica, request.consistency, request.session, writes=writes))
+            response.served.append(
+                self._local.served(replica, request.consistency, request.session, writes=writes)
+            )
         for part in remote:
             response.served.extend(part.served)
         return response
@@ -91,13 +102,22 @@ class RangeRouter:
             for replica in local:
                 self._local.check_holds(replica)
             cut = [part for part in remote if part.next_page_token]
-            rows: list[Iterator[tuple[bytes, Any]]] = [scan(replica, *wanted, tentative, request.reverse) for replica in local]
+            rows: list[Iterator[tuple[bytes, Any]]] = [
+                scan(replica, *wanted, tentative, request.reverse) for replica in local
+            ]
             rows.extend(iter([(item.key, item) for item in part.items]) for part in remote)
-            self._fill_page(response, request, heapq.merge(*rows, key=lambda row: row[0], reverse=request.reverse), cut)
-            seen, last = wanted, response.next_page_token
+            self._fill_page(
+                response, request, heapq.merge(*rows, key=lambda row: row[0], reverse=request.reverse), cut
+            )
+            seen = wanted
+            last = response.next_page_token
             if last:
                 seen = Interval(last, wanted.end) if request.reverse else Interval(wanted.start, last + b"\0")
-            torn = [(replica, vote) for replica in local if (vote := self._torn_by(replica, seen, request)) is not None]
+            torn = [
+                (replica, vote)
+                for replica in local
+                if (vote := self._torn_by(replica, seen, request)) is not None
+            ]
             if not torn:
                 return
             for replica, vote in torn:
@@ -117,9 +137,12 @@ class RangeRouter:
         part.shard = replica.shard
         leader = await self._router.leader(replica.shard, context, for_write=True)
         if leader != self._router.me:
-            forwarded: kv_pb2.RangeResponse = await self._router.forward(leader, part, context, is_write=False)
+            forwarded: kv_pb2.RangeResponse = await self._router.forward(
+                leader, part, context, is_write=False
+            )
             return forwarded
-        locks, me = self._local.locks, self._local.locks.age()
+        locks = self._local.locks
+        me = self._local.locks.age()
         response = kv_pb2.RangeResponse(reverse=request.reverse)
         try:
             await locks.until_free(replica, Locks(ranges=(wanted,)), context, me, me)
@@ -132,7 +155,11 @@ class RangeRouter:
     def _torn_by(self, replica: Replica, seen: Interval, request: kv_pb2.RangeRequest) -> Index | None:
         """The first vote of a transaction under way that is older than a row which was seen: its own rows are missing, so that
         the page would be no one state of the shard."""
-        vote = self._local.locks.lowest_vote(replica, Locks(ranges=(seen,))) if request.consistency == STRONG else None
+        vote = (
+            self._local.locks.lowest_vote(replica, Locks(ranges=(seen,)))
+            if request.consistency == STRONG
+            else None
+        )
         if vote is None:
             return None
         machine = replica.machine
@@ -149,7 +176,9 @@ class RangeRouter:
         self, shard: Shard, request: kv_pb2.RangeRequest, context: RequestContext
     ) -> kv_pb2.RangeResponse | None:
         replica = self._local.replicas.get(shard)
-        forward_to = await self._router.prepare_read(shard, replica, request, Interval(*range_bounds(request)), context)
+        forward_to = await self._router.prepare_read(
+            shard, replica, request, Interval(*range_bounds(request)), context
+        )
         if not forward_to:
             return None
         part = kv_pb2.RangeRequest()
@@ -159,7 +188,9 @@ class RangeRouter:
             context = replace(context, deadline=max(context.deadline, context.caller_deadline))
         response: kv_pb2.RangeResponse = await self._router.forward_read(forward_to, part, context)
         if response.reverse != request.reverse:
-            raise Unavailable(f"{forward_to} has an older version, which cannot read a range backwards; upgrade it first")
+            raise Unavailable(
+                f"{forward_to} has an older version, which cannot read a range backwards; upgrade it first"
+            )
         return response
 
     async def _count(self, replica: Replica, start: bytes, end: bytes | None, tentative: bool) -> int:
@@ -168,7 +199,9 @@ class RangeRouter:
             self._local.check_holds(replica)
             scanned = 0
             for key, seen in scan(replica, start, end, tentative):
-                scanned, total, last = scanned + 1, total + (seen is not None), key
+                scanned = scanned + 1
+                total = total + (seen is not None)
+                last = key
                 if scanned == SCAN_ROWS_PER_TURN:
                     break
             if scanned < SCAN_ROWS_PER_TURN:
@@ -199,9 +232,12 @@ class RangeRouter:
                 or scanned == limits.RANGE_ROWS_SCANNED_MAX
                 or (known_to is not None and is_behind(key, known_to))
             ):
-                response.next_page_token = known_to if known_to is not None and is_behind(key, known_to) else last
+                response.next_page_token = (
+                    known_to if known_to is not None and is_behind(key, known_to) else last
+                )
                 break
-            scanned, last = scanned + 1, key
+            scanned = scanned + 1
+            last = key
             if row is not None:
                 item = row if isinstance(row, kv_pb2.KeyValue) else key_value(key, row, request.keys_only)
                 response.items.append(item)

@@ -9,7 +9,8 @@ from kvnode.shard.read import VisibleVersion
 
 def range_bounds(request: kv_pb2.RangeRequest) -> tuple[bytes, bytes | None]:
     """The [start, end) that prefix, bounds and page token mean together; end None: no bound."""
-    start, end = request.start, request.end or None
+    start = request.start
+    end = request.end or None
     if request.prefix:
         start = max(start, request.prefix)
         after = prefix_interval(request.prefix).end

@@ -44,8 +44,10 @@ from kvnode.shard.superseded import parse_operation_id
 from kvnode.shard.waiters import ShardWaiters
 from kvnode.types import Index, NodeName, Origin, Seconds, Shard
 
-STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
-SESSION, BOUNDED = kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_BOUNDED
+STRONG = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
+SESSION = kv_pb2.CONSISTENCY_SESSION
+BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
 LEADER_WAIT_MAX: Seconds = 3.0
 """How long a request waits for a shard that has no leader; an election takes about one second."""
 HOPELESS_WAIT_SHARE = 0.5
@@ -61,14 +63,24 @@ class Router:
     """The operations of `KV`, on validated requests."""
 
     def __init__(
-        self, me: NodeName, shard_map: ShardMap, local: LocalReplicas, transport: Transport, healthy: Callable[[NodeName], bool]
+        self,
+        me: NodeName,
+        shard_map: ShardMap,
+        local: LocalReplicas,
+        transport: Transport,
+        healthy: Callable[[NodeName], bool],
     ) -> None:
-        self.me, self.map, self.local = me, shard_map, local
-        self._transport, self._healthy = transport, healthy
+        self.me = me
+        self.map = shard_map
+        self.local = local
+        self._transport = transport
+        self._healthy = healthy
         self._loop = local.driver.loop
         self._forwards = limits.SharedLimit("requests are forwarded", node=me)
         self._leader_waits = limits.SharedLimit("requests wait for leaders", node=me)
-        self._slots: dict[NodeName, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(limits.FORWARDS_PER_PEER_MAX))
+        self._slots: dict[NodeName, asyncio.Semaphore] = defaultdict(
+            lambda: asyncio.Semaphore(limits.FORWARDS_PER_PEER_MAX)
+        )
         self.ranges = RangeRouter(self)
         self.range = self.ranges.range
 
@@ -118,18 +130,24 @@ class Router:
         until_hopeless = min(until, now + HOPELESS_WAIT_SHARE * (context.deadline - now))
         while not (known := self.leader_now(shard, for_write)):
             if not self.local.intake.serving:
-                message = f"{self.me} is stopping, and does not know who leads shard {shard} now; use another node"
+                message = (
+                    f"{self.me} is stopping, and does not know who leads shard {shard} now; use another node"
+                )
                 raise Unavailable(message, shard=shard)
             if 2 * len(self.local.silent(replica)) >= len(replica.raft.voters):
                 until = until_hopeless
             if self._loop.time() >= until:
                 why = self.local.who_is_silent(replica) or ": an election is under way"
-                raise NoLeader(f"shard {shard} has no leader that {self.me} knows{why}; try again", shard=shard)
+                raise NoLeader(
+                    f"shard {shard} has no leader that {self.me} knows{why}; try again", shard=shard
+                )
             if not context.is_renewal:
                 self._leader_waits.acquire(context.user, limits.FORWARDS_IN_FLIGHT_MAX)
             context.timeline.enter(LEADER_WAIT)
             try:
-                await wait_for_change(self._loop.create_future(), until, [replica.waits], ShardWaiters.for_leader)
+                await wait_for_change(
+                    self._loop.create_future(), until, [replica.waits], ShardWaiters.for_leader
+                )
             finally:
                 if not context.is_renewal:
                     self._leader_waits.release(context.user)
@@ -159,7 +177,9 @@ class Router:
             async with asyncio.timeout_at(context.deadline if slots.locked() else None):
                 await slots.acquire()
         except TimeoutError:
-            raise DeadlineExpired(f"the deadline passed in the queue of forwards to {to}; nothing was stored") from None
+            raise DeadlineExpired(
+                f"the deadline passed in the queue of forwards to {to}; nothing was stored"
+            ) from None
 
     async def forward_read(self, to: NodeName, request: Any, context: RequestContext) -> Any:
         """Forward a get or a range. A read that may wait there for a session or a turn counts as parked, not as a forward."""
@@ -187,7 +207,9 @@ class Router:
                     "read the key before you write again",
                     node=to,
                 ) from error
-            raise NoLeader(f"{self.me} cannot forward the request to {to}: {error}; try again", node=to) from error
+            raise NoLeader(
+                f"{self.me} cannot forward the request to {to}: {error}; try again", node=to
+            ) from error
 
     # ---- writes -----------------------------------------------------------------------------------------------------
 
@@ -195,11 +217,15 @@ class Router:
         """Writes a key."""
         return self._write(request, request.value, kv_pb2.PutResponse, context)
 
-    def delete(self, request: kv_pb2.DeleteRequest, context: RequestContext) -> Awaitable[kv_pb2.DeleteResponse]:
+    def delete(
+        self, request: kv_pb2.DeleteRequest, context: RequestContext
+    ) -> Awaitable[kv_pb2.DeleteResponse]:
         """Deletes a key."""
         return self._write(request, None, kv_pb2.DeleteResponse, context)
 
-    async def _write(self, request: Any, value: bytes | None, response: Callable[..., Any], context: RequestContext) -> Any:
+    async def _write(
+        self, request: Any, value: bytes | None, response: Callable[..., Any], context: RequestContext
+    ) -> Any:
         """Has a key written, or deleted where `value` is None: by the shard's leader, or an eventual write by any replica."""
         shard = self.map.shard_of(request.key)
         to = await self._writer(shard, request, context)
@@ -208,10 +234,14 @@ class Router:
         replica = self.local.replica(shard)
         if request.consistency == EVENTUAL:
             ttl = NO_TTL if value is None else Ttl(request.ttl_ms, request.keep_ttl)
-            write, acks = await self.local.accept(replica, request.key, value, request.acks, request.session, context, ttl)
+            write, acks = await self.local.accept(
+                replica, request.key, value, request.acks, request.session, context, ttl
+            )
             return response(**self.accepted(replica, request, write, acks))
         is_sequential = value is not None and request.sequential
-        wanted = Locks(writes=(request.key + replica.machine.sequence_suffix if is_sequential else request.key,))
+        wanted = Locks(
+            writes=(request.key + replica.machine.sequence_suffix if is_sequential else request.key,)
+        )
         result = await self.local.execute(replica, self.command(request, value), wanted, context)
         return self._written(replica, request, value, write_result(result))
 
@@ -221,18 +251,27 @@ class Router:
             return self.me if shard in self.local.replicas else self.nearest(shard)
         return self.leader_now(shard, for_write=True) or await self.leader(shard, context, for_write=True)
 
-    async def increment(self, request: kv_pb2.IncrementRequest, context: RequestContext) -> kv_pb2.IncrementResponse:
+    async def increment(
+        self, request: kv_pb2.IncrementRequest, context: RequestContext
+    ) -> kv_pb2.IncrementResponse:
         """Adds to a number. A strong increment is a transaction of one entry, so no lock outlives it."""
         shard = self.map.shard_of(request.key)
         to = await self._writer(shard, request, context)
         if to != self.me:
             forwarded: kv_pb2.IncrementResponse = await self.forward(to, request, context, is_write=True)
             return forwarded
-        replica, by = self.local.replica(shard), request.by if request.HasField("by") else 1
+        replica = self.local.replica(shard)
+        by = request.by if request.HasField("by") else 1
         if request.consistency == EVENTUAL:
             number_of(request.key, replica.machine.version(request.key))
             write, acks = await self.local.accept(
-                replica, request.key, by, request.acks, request.session, context, Ttl(request.ttl_ms, keeps_ttl(request))
+                replica,
+                request.key,
+                by,
+                request.acks,
+                request.session,
+                context,
+                Ttl(request.ttl_ms, keeps_ttl(request)),
             )
             return kv_pb2.IncrementResponse(**self.accepted(replica, request, write, acks))
         bare = kv_pb2.IncrementRequest(key=request.key, by=by, ttl_ms=request.ttl_ms)
@@ -251,12 +290,16 @@ class Router:
         if len(done) != 1 or not done[0].HasField("increment"):
             raise InvalidRequest("request", "this id belongs to another request, which was no increment")
         response = done[0].increment
-        response.served.CopyFrom(self.local.served(replica, STRONG, request.session, revision=response.revision))
+        response.served.CopyFrom(
+            self.local.served(replica, STRONG, request.session, revision=response.revision)
+        )
         return response
 
     def accepted(self, replica: Replica, request: Any, write: Write, acks: int) -> dict[str, Any]:
         """The fields of the answer to an eventual write."""
-        put = kv_pb2.PutResponse.FromString(self.local.responses.accepted(replica, request.session, write, acks))
+        put = kv_pb2.PutResponse.FromString(
+            self.local.responses.accepted(replica, request.session, write, acks)
+        )
         return {"operation_id": put.operation_id, "acks": put.acks, "served": put.served}
 
     @staticmethod
@@ -267,7 +310,9 @@ class Router:
         write.key = request.key
         if value is not None:
             write.value = value
-            write.ttl_ms, write.lease, write.sequential = request.ttl_ms, request.lease, request.sequential
+            write.ttl_ms = request.ttl_ms
+            write.lease = request.lease
+            write.sequential = request.sequential
             write.keep_ttl = request.keep_ttl
         if request.HasField("if_revision"):
             write.if_revision = request.if_revision
@@ -280,7 +325,9 @@ class Router:
             served = self.local.served(replica, STRONG, request.session, revision=result.revision)
             return kv_pb2.DeleteResponse(revision=result.revision, served=served, found=result.existed)
         prefix = request.key if request.sequential else b""
-        return kv_pb2.PutResponse.FromString(self.local.responses.written(replica, request.session, result, prefix))
+        return kv_pb2.PutResponse.FromString(
+            self.local.responses.written(replica, request.session, result, prefix)
+        )
 
     # ---- reads ------------------------------------------------------------------------------------------------------
 
@@ -298,7 +345,9 @@ class Router:
 
     async def _get_in_turn(self, request: kv_pb2.GetRequest, context: RequestContext) -> kv_pb2.GetResponse:
         """Reads a key that the caller may write: on the shard's leader, who knows whose turn it is."""
-        shard, turn, turns = self.map.shard_of(request.key), request.turn, self.local.turns
+        shard = self.map.shard_of(request.key)
+        turn = request.turn
+        turns = self.local.turns
         leader = await self.leader(shard, context, for_write=True)
         if leader != self.me:
             response: kv_pb2.GetResponse = await self.forward_read(leader, request, context)
@@ -350,7 +399,8 @@ class Router:
             if level == SESSION:
                 # An eventual write that only another replica holds: no read index brings it here.
                 raise Unavailable(
-                    f"shard {shard}: {self.me} does not have everything that the session has seen yet; try again", shard=shard
+                    f"shard {shard}: {self.me} does not have everything that the session has seen yet; try again",
+                    shard=shard,
                 )
             # (A leader that is behind a bound has not heard a majority for so long: it must ask, too.)
         if index is None:
@@ -376,7 +426,11 @@ class Router:
         now = self._loop.time()
         if request.consistency == BOUNDED:
             staleness = replica.staleness(now)
-            return replica.applied if staleness is not None and staleness * 1000 <= request.max_staleness_ms else None
+            return (
+                replica.applied
+                if staleness is not None and staleness * 1000 <= request.max_staleness_ms
+                else None
+            )
         seen = session.position(session.decode(request.session), replica.shard) if request.session else None
         # The leader has nobody to forward to: what it does not hold it waits for.
         share = SESSION_WAIT_SHARE if context.may_forward and not replica.is_leader else 1.0
@@ -398,7 +452,9 @@ class Router:
 
     # ---- what became of an eventual write ---------------------------------------------------------------------------
 
-    async def operation(self, request: kv_pb2.OperationRequest, context: RequestContext) -> kv_pb2.OperationResponse:
+    async def operation(
+        self, request: kv_pb2.OperationRequest, context: RequestContext
+    ) -> kv_pb2.OperationResponse:
         """What became of an eventual write, as this node, or another replica, knows it."""
         try:
             shard, origin, sequence = parse_operation_id(request.operation_id)
@@ -413,13 +469,20 @@ class Router:
                 f"operation {request.operation_id[:200]} is from another cluster, or from before a restore; read the key"
             )
         if not 0 <= shard < self.map.shards:
-            raise InvalidRequest("operation_id", f"there is no shard {shard}, the cluster has {self.map.shards}")
+            raise InvalidRequest(
+                "operation_id", f"there is no shard {shard}, the cluster has {self.map.shards}"
+            )
         replica = self.local.replicas.get(shard)
         if replica is None:
-            response: kv_pb2.OperationResponse = await self.forward(self.nearest(shard), request, context, is_write=False)
+            response: kv_pb2.OperationResponse = await self.forward(
+                self.nearest(shard), request, context, is_write=False
+            )
             return response
         known = self._operation(replica, origin, sequence)
-        if known.state in (kv_pb2.OPERATION_STATE_APPLIED, kv_pb2.OPERATION_STATE_SUPERSEDED) or not context.may_forward:
+        if (
+            known.state in (kv_pb2.OPERATION_STATE_APPLIED, kv_pb2.OPERATION_STATE_SUPERSEDED)
+            or not context.may_forward
+        ):
             return known
         # Others may know more: the leader has applied the most, and who accepted the write knows whether it exists. So the
         # answers of different nodes do not go back in time, as long as these two can be asked.
@@ -441,7 +504,8 @@ class Router:
         superseded = machine.superseded.get((origin, sequence))
         if superseded is not None:
             response.state = kv_pb2.OPERATION_STATE_SUPERSEDED
-            response.revision, response.key = superseded.revision, superseded.key
+            response.revision = superseded.revision
+            response.key = superseded.key
             response.reason, response.superseded_by = superseded.outcome
         elif machine.waiting and machine.waiting.has(origin, sequence):
             response.state = kv_pb2.OPERATION_STATE_PENDING

@@ -27,7 +27,9 @@ def decode(token: bytes) -> kv_pb2.SessionToken:
     Clients join the tokens of overlapping operations by concatenation: a shard may come more than once.
     """
     if len(token) > limits.SESSION_TOKEN_SIZE_BYTES_MAX:
-        raise InvalidRequest("session", f"the token has {len(token)} bytes; the limit is {limits.SESSION_TOKEN_SIZE_BYTES_MAX}")
+        raise InvalidRequest(
+            "session", f"the token has {len(token)} bytes; the limit is {limits.SESSION_TOKEN_SIZE_BYTES_MAX}"
+        )
     return _parsed(token)
 
 
@@ -115,7 +117,12 @@ def _has(replica: Replica, origin: Origin, sequence: int) -> bool:
 
 
 def advance(
-    token: bytes, replica: Replica, generation: int, revision: Index, writes: dict[Origin, int] | None, hlc: Hlc
+    token: bytes,
+    replica: Replica,
+    generation: int,
+    revision: Index,
+    writes: dict[Origin, int] | None,
+    hlc: Hlc,
 ) -> bytes:
     """The token after an operation on the replica's shard that saw `revision`, eventual `writes` without a place yet, and a
     version stamped `hlc`."""
@@ -136,7 +143,9 @@ def joined(tokens: Iterable[bytes]) -> bytes:
     return kv_pb2.SessionToken(positions=_by_shard(whole).values()).SerializeToString()
 
 
-def _encode(replica: Replica, generation: int, revision: Index, needed: dict[Origin, int] | None, hlc: Hlc) -> bytes:
+def _encode(
+    replica: Replica, generation: int, revision: Index, needed: dict[Origin, int] | None, hlc: Hlc
+) -> bytes:
     """A token of one position."""
     origins: list[bytes] = []
     if needed is not None:
@@ -146,7 +155,8 @@ def _encode(replica: Replica, generation: int, revision: Index, needed: dict[Ori
                 revision = max(revision, replica.applied)
             else:
                 origins.append(_encode_origin(origin, sequence))
-    seen, token = BytesWriter(), BytesWriter()
+    seen = BytesWriter()
+    token = BytesWriter()
     protobuf.write_varint(seen, 1, replica.shard)
     protobuf.write_varint(seen, 2, revision)
     for encoded in origins:

@@ -43,7 +43,9 @@ class ShardMap:
 
     def follow(self, cluster_map: ClusterMap) -> None:
         """Becomes what a newer map says. Nodes that do not serve a shard yet are left out."""
-        self.epoch, self.level, self.is_restoring = cluster_map.epoch, cluster_map.level, cluster_map.restoring
+        self.epoch = cluster_map.epoch
+        self.level = cluster_map.level
+        self.is_restoring = cluster_map.restoring
         self.generation = cluster_map.history % GENERATION_MAX + 1
         self.has_lost_history = cluster_map.has_lost_history
         self.operation_suffix = f"@{self.generation:x}" if cluster_map.restored_members else ""
@@ -64,7 +66,9 @@ class ShardMap:
         return self.members.get(node, "")
 
 
-def make_shard_map(members: Mapping[NodeName, str], shards: int, replication_factor: int, epoch: int = 1) -> ShardMap:
+def make_shard_map(
+    members: Mapping[NodeName, str], shards: int, replication_factor: int, epoch: int = 1
+) -> ShardMap:
     """Of a cluster that is founded by these members."""
     dealt = deal(dict.fromkeys(members, ""), shards, replication_factor)
     return ShardMap(epoch, dict(members), tuple((*voters, *followers) for voters, followers in dealt))

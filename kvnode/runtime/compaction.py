@@ -38,7 +38,14 @@ class Compaction:
     """Runs at most one compaction and one repack at a time, and remembers how the last compaction ended."""
 
     def __init__(
-        self, driver: Driver, disk: Disk, store: Store, worker: Worker, space: Space, flusher: Flusher, background: Pacer
+        self,
+        driver: Driver,
+        disk: Disk,
+        store: Store,
+        worker: Worker,
+        space: Space,
+        flusher: Flusher,
+        background: Pacer,
     ) -> None:
         self._disk = disk
         self._store = store
@@ -71,11 +78,17 @@ class Compaction:
         async with self._repack_lock:
             # The pages that a step frees cannot be reused while an old reader exists, so each step would grow the file.
             while self._is_repack_due() and not self._store.usage().has_old_reader:
-                size_bytes = min(max(self._space.capacity.reserve_bytes // 32, REPACK_STEP_SIZE_BYTES_MIN), STEP_SIZE_BYTES)
+                size_bytes = min(
+                    max(self._space.capacity.reserve_bytes // 32, REPACK_STEP_SIZE_BYTES_MIN), STEP_SIZE_BYTES
+                )
                 try:
-                    position = await self._worker.submit(self._store.repack, self._repack_position, size_bytes, self._pace)
+                    position = await self._worker.submit(
+                        self._store.repack, self._repack_position, size_bytes, self._pace
+                    )
                 except OutOfSpace:
-                    self._repack_position = self._repack_position or b"\0"  # The pass stays due if its first step failed.
+                    self._repack_position = (
+                        self._repack_position or b"\0"
+                    )  # The pass stays due if its first step failed.
                     return
                 self._repack_position = position
                 if not position:
@@ -96,7 +109,9 @@ class Compaction:
         if not self._is_repack_due():
             self._make_room()
         usage = self._store.usage()
-        self.status = cluster_pb2.CompactionStatus(running=True, total_bytes=usage.used_bytes, before_bytes=usage.file_bytes)
+        self.status = cluster_pb2.CompactionStatus(
+            running=True, total_bytes=usage.used_bytes, before_bytes=usage.file_bytes
+        )
         self._space.is_compacting = True
         self._tasks.start(self._run(), "compact the store")
 
@@ -116,7 +131,9 @@ class Compaction:
 
     def _margin_bytes(self) -> int:
         """Return the free space that the copy must leave to flushes."""
-        return max(MARGIN_BYTES_MIN, min(self._space.capacity.reserve_bytes, self._space.usage.used_bytes) // 4)
+        return max(
+            MARGIN_BYTES_MIN, min(self._space.capacity.reserve_bytes, self._space.usage.used_bytes) // 4
+        )
 
     def _pace(self, rows: Iterable[Row]) -> Iterable[Row]:
         return self._background.on_thread(rows, self._flusher.lock.locked)
@@ -130,7 +147,9 @@ class Compaction:
                 await self._repack()  # Partly empty pages count as in use, but the copy will not have them.
                 self._make_room()
             await self._worker.submit(self._store.begin_compaction)
-            while (copied_bytes := await self._worker.submit(self._store.compact, STEP_SIZE_BYTES, self._pace)) is not None:
+            while (
+                copied_bytes := await self._worker.submit(self._store.compact, STEP_SIZE_BYTES, self._pace)
+            ) is not None:
                 status.copied_bytes = min(copied_bytes, status.total_bytes)
                 if self._disk.usage().free_bytes < self._margin_bytes():
                     raise CopyFailed("the file system has filled up; delete keys or other files first")

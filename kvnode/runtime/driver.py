@@ -70,7 +70,8 @@ class Driver:
         on_fatal: Callable[[BaseException], None],
         times: WalTimings | None = None,
     ) -> None:
-        self.replicas, self.loop = replicas, loop
+        self.replicas = replicas
+        self.loop = loop
         self.time: Callable[[], Seconds] = loop.time
         self.times = times or WalTimings(lambda: 0.0)
         self.outbox: Outbox | None = None
@@ -81,7 +82,9 @@ class Driver:
         """Told whenever a shard that somebody watches may have applied, or come to hold, something."""
         self.on_disk_moves_again: Callable[[Seconds], None] = lambda seconds: None
         self.batches_written = 0
-        self._log, self._log_worker, self._on_fatal = log, log_worker, on_fatal
+        self._log = log
+        self._log_worker = log_worker
+        self._on_fatal = on_fatal
         self._dirty: dict[Shard, None] = {}
         self._scheduled = False
         self._context = contextvars.copy_context()
@@ -93,7 +96,8 @@ class Driver:
         self._roles: dict[Shard, tuple[bool, Term, NodeName]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due: Seconds = 0.0
-        self._stalled, self._stalled_since = False, 0.0
+        self._stalled = False
+        self._stalled_since = 0.0
         self._blocked: WalBatch | None = None
         """Entries and eventual writes that wait for space."""
         self._idle_waiters: list[asyncio.Future[None]] = []
@@ -171,7 +175,9 @@ class Driver:
                 self._stalled_since = self._writing_since
             else:
                 self.on_disk_moves_again(self.time() - self._stalled_since)
-            logger.warning("disk stalled" if stalled else "disk moves again", waited_ms=round(self.disk_wait * 1000))
+            logger.warning(
+                "disk stalled" if stalled else "disk moves again", waited_ms=round(self.disk_wait * 1000)
+            )
             for shard, replica in self.replicas.items():
                 replica.raft.on_disk_stalled(stalled, self.time())
                 self.wake(shard)
@@ -189,7 +195,8 @@ class Driver:
         if self._stopped:
             return
         now = self.time()
-        dirty, self._dirty = self._dirty, {}
+        dirty = self._dirty
+        self._dirty = {}
         for shard in dirty:
             replica = self.replicas.get(shard)
             if replica is None:  # This node has given it up.
@@ -214,7 +221,8 @@ class Driver:
             self._arm(now)
 
     def _collect(self, shard: Shard, replica: Replica, ready: Ready) -> None:
-        outbox, batch = self.outbox, self._next
+        outbox = self.outbox
+        batch = self._next
         assert outbox is not None
         self._log_role(shard, replica)
         # Duty 1 of `protocol/ready.py`: requests do not wait for this node's disk.
@@ -259,7 +267,8 @@ class Driver:
         if self._timer is None or due < self._timer_due:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer, self._timer_due = self.loop.call_at(due, self._on_timer), due
+            self._timer = self.loop.call_at(due, self._on_timer)
+            self._timer_due = due
 
     def _on_timer(self) -> None:
         now = self.time()
@@ -279,7 +288,8 @@ class Driver:
     def _start_write(self) -> None:
         if self._writing is not None:
             return
-        batch, self._next = self._next, WalBatch()
+        batch = self._next
+        self._next = WalBatch()
         if self._blocked is not None:
             batch = batch.set_aside(self._blocked)
         self._submit(batch)
@@ -298,7 +308,8 @@ class Driver:
         """On the log's thread."""
         write.began = self.times.clock()
         self._log.write(records)
-        write.write_s, write.fsync_s = self.times.clock() - write.began, self._log.sync_s
+        write.write_s = self.times.clock() - write.began
+        write.fsync_s = self._log.sync_s
 
     def _on_written(self, batch: WalBatch, write: LogWrite, future: asyncio.Future[None]) -> None:
         # (Looked at in any case: an error that nobody takes is reported as one that went unnoticed, long after the stop.)
@@ -328,7 +339,8 @@ class Driver:
             replica.on_durable(mark, now)
             self.times.on_commit(replica.shard, replica.raft.commit, replica.me.node)
             if mark.eventual:
-                eventual, led_elsewhere = True, led_elsewhere or not replica.is_leader
+                eventual = True
+                led_elsewhere = led_elsewhere or not replica.is_leader
             self.wake(replica.shard)
         for answer in batch.answers:
             resolve(answer.token, answer.message)
@@ -339,7 +351,8 @@ class Driver:
         if eventual and self.outbox:
             self.outbox.want_eventual(at_once=led_elsewhere)
         if self._idle_waiters and not self._has_work:
-            waiters, self._idle_waiters = self._idle_waiters, []
+            waiters = self._idle_waiters
+            self._idle_waiters = []
             for waiter in waiters:
                 resolve(waiter, None)
 
@@ -381,7 +394,8 @@ class Driver:
         if self._writing is not None:
             self.loop.call_later(SPACE_RETRY_INTERVAL, self._retry)
             return
-        batch, self._blocked = self._blocked, None
+        batch = self._blocked
+        self._blocked = None
         if batch is not None:
             self._submit(batch)
 

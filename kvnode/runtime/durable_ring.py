@@ -43,15 +43,20 @@ class Kind(NamedTuple):
 class DurableRing(Generic[Event]):
     """The events of one kind. Feed it with `append`; a flush takes `rows` and says `on_flushed`."""
 
-    def __init__(self, driver: Driver, kind: Kind, rows: Iterable[tuple[bytes, bytes]], logged: Iterable[bytes] = ()) -> None:
+    def __init__(
+        self, driver: Driver, kind: Kind, rows: Iterable[tuple[bytes, bytes]], logged: Iterable[bytes] = ()
+    ) -> None:
         """From the store's rows of the kind, in order, and the records of the log. Raises `Corrupt`."""
-        self._driver, self._kind = driver, kind
+        self._driver = driver
+        self._kind = kind
         with readable(f"a stored {kind.message.DESCRIPTOR.name}"):
             found = {_number(key, kind.row): row for key, row in rows}
             self._flushed = self._in_flush = self._next = max(found, default=-1) + 1
             """Numbers of the first event that the store does not have, of the same once the flush under way is done, and of the
             next event."""
-            for number, data in sorted((NUMBER.unpack_from(record)[0], record[NUMBER.size :]) for record in logged):
+            for number, data in sorted(
+                (NUMBER.unpack_from(record)[0], record[NUMBER.size :]) for record in logged
+            ):
                 if number >= self._next:
                     found[number] = data
                     self._next = number + 1
@@ -69,7 +74,9 @@ class DurableRing(Generic[Event]):
     def append(self, event: Event) -> None:
         """Records an event. It is on disk with the next batch of the log."""
         self._events.append((self._next, event))
-        self._driver.write_node_record(NodeRecord(self._kind.record, NUMBER.pack(self._next) + event.SerializeToString()))
+        self._driver.write_node_record(
+            NodeRecord(self._kind.record, NUMBER.pack(self._next) + event.SerializeToString())
+        )
         self._next += 1
 
     def rows(self) -> list[tuple[bytes, bytes | None]]:
@@ -78,7 +85,9 @@ class DurableRing(Generic[Event]):
         for number, event in self._events:
             if number >= self._flushed:
                 rows.append((self._key(number), event.SerializeToString()))
-        for number in range(max(0, self._flushed - limits.EVENTS_KEPT), min(self._flushed, self._next - limits.EVENTS_KEPT)):
+        for number in range(
+            max(0, self._flushed - limits.EVENTS_KEPT), min(self._flushed, self._next - limits.EVENTS_KEPT)
+        ):
             rows.append((self._key(number), None))
         self._in_flush = self._next
         return rows

@@ -41,7 +41,9 @@ class ClusterEventLog:
         wall_ms: Callable[[], int],
     ) -> None:
         """From disk. Raises `Corrupt`."""
-        self._me, self._driver, self._wall_ms = me, driver, wall_ms
+        self._me = me
+        self._driver = driver
+        self._wall_ms = wall_ms
         self._last_alive_ms = recovered.alive_ms
         """Of the life before; told with the first word about this one."""
         self._alive_due: Seconds = 0.0
@@ -84,12 +86,14 @@ class ClusterEventLog:
             **{"from": transition.from_state},
         )
         if mine:
-            event.last_alive_ms, self._last_alive_ms = self._last_alive_ms, 0
+            event.last_alive_ms = self._last_alive_ms
+            self._last_alive_ms = 0
         self.events.append(event)
 
     def on_leadership(self, shard: Shard, leadership: Leadership) -> None:
         """A node leads a shard: this one, which could serve from `leadership.serves_since` on, or one that is followed here."""
-        serves, since = leadership.serves_since, leadership.leaderless_since
+        serves = leadership.serves_since
+        since = leadership.leaderless_since
         self.leaderships.append(
             cluster_pb2.LeadershipEvent(
                 shard=shard,

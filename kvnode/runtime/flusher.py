@@ -74,13 +74,21 @@ class Flusher:
         space: Space,
     ) -> None:
         """`shards`: how many the cluster has."""
-        self._driver, self._replicas, self._tables = driver, replicas, tables
-        self._log, self._store, self._disk = log, store, disk
-        self._log_worker, self._store_worker = log_worker, store_worker
-        self.memtable_size_bytes, self.interval = memtable_size_bytes, interval
+        self._driver = driver
+        self._replicas = replicas
+        self._tables = tables
+        self._log = log
+        self._store = store
+        self._disk = disk
+        self._log_worker = log_worker
+        self._store_worker = store_worker
+        self.memtable_size_bytes = memtable_size_bytes
+        self.interval = interval
         """What is too large, and too old, to stay in memory; may be changed at any time."""
         self._entries_retained = entries_retained
-        self._node, self._shards, self._background = node, shards, background
+        self._node = node
+        self._shards = shards
+        self._background = background
         self._retry_at: Seconds = 0.0
         self.lock = asyncio.Lock()
         self.replaced: dict[Shard, Index] = {}
@@ -105,7 +113,11 @@ class Flusher:
         """Whether the tables are large enough, or old enough, to be flushed; after a full disk not at once again."""
         if self._driver.loop.time() < self._retry_at:
             return False
-        if self.is_full or self._space.has_flush_failed or self._space.wants_flush(self._log.size_bytes - self._log_size_bytes):
+        if (
+            self.is_full
+            or self._space.has_flush_failed
+            or self._space.wants_flush(self._log.size_bytes - self._log_size_bytes)
+        ):
             return True
         age = self._driver.loop.time() - self._flushed_at
         if age >= SHORT_INTERVAL and (self._log.is_short or self._space.is_log_pinned):
@@ -135,7 +147,8 @@ class Flusher:
             segment = self._log.active_segment
             self._log_size_bytes = self._log.size_bytes
             # (Those that are held now: some may come, or go, meanwhile.)
-            replicas, tables = dict(self._replicas), dict(self._tables)
+            replicas = dict(self._replicas)
+            tables = dict(self._tables)
             # Nothing in the log is kept for a shard that is not held here any more.
             flushed = dict.fromkeys(range(self._shards), NOT_HELD)
             replaced = dict(self.replaced)
@@ -195,9 +208,15 @@ class Flusher:
         """
         pinning = [self._replicas[shard] for shard in self._log.pinned_by if shard in self._replicas]
         # Entries that are written behind a snapshot's mark would revive the log that the snapshot has replaced.
-        stalled = [replica for replica in pinning if replica.applied == replica.flushed and not replica.installing]
+        stalled = [
+            replica for replica in pinning if replica.applied == replica.flushed and not replica.installing
+        ]
         size_bytes = sum(replica.raft.log.size_bytes_after(replica.flushed) for replica in stalled)
-        room_bytes = 0 if self._driver.out_of_space else min(self._space.storage.segment_size_bytes, self._log.room_bytes) // 2
+        room_bytes = (
+            0
+            if self._driver.out_of_space
+            else min(self._space.storage.segment_size_bytes, self._log.room_bytes) // 2
+        )
         self._space.is_log_pinned = bool(stalled) and size_bytes > room_bytes
         if not self._space.is_log_pinned:
             for replica in stalled:
@@ -212,10 +231,15 @@ class Flusher:
         """
         try:
             self._store.commit(
-                {shard: self._background.on_thread(part[shard], lambda: self._is_urgent or not gives_way) for shard in part}
+                {
+                    shard: self._background.on_thread(part[shard], lambda: self._is_urgent or not gives_way)
+                    for shard in part
+                }
             )
         except OutOfSpace:
-            self._store.commit({shard: self._background.on_thread(part[shard], lambda: True) for shard in part})
+            self._store.commit(
+                {shard: self._background.on_thread(part[shard], lambda: True) for shard in part}
+            )
 
     # ---- a full disk ------------------------------------------------------------------------------------------------
 
@@ -238,7 +262,11 @@ class Flusher:
         """Gives the ballast back, so that a flush can finish and the log be cut."""
         self._disk.release_ballast()
         is_too_soon = self._driver.loop.time() < self._retry_at  # (Blocked writes ask four times a second.)
-        if not is_too_soon and not self.lock.locked() and any(table.size_bytes for table in self._tables.values()):
+        if (
+            not is_too_soon
+            and not self.lock.locked()
+            and any(table.size_bytes for table in self._tables.values())
+        ):
             await self.flush()
 
     async def _maybe_leave_full_disk(self) -> None:
@@ -263,7 +291,8 @@ def _parts(
     for shard, of_shard in rows.items():
         if size >= size_bytes and sizes.get(shard):
             yield part
-            part, size = {}, 0
+            part = {}
+            size = 0
         part[shard] = of_shard
         size += sizes.get(shard, 0)
     yield part

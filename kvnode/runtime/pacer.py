@@ -32,14 +32,20 @@ class Pacer:
 
     def __init__(self, clock: Clock, served: Callable[[], int], share: float) -> None:
         """`served`: any number that grows with the work for callers."""
-        self._clock, self._served, self._share = clock, served, share
-        self._seen, self._idle_at, self._free_at = served(), 0.0, 0.0
+        self._clock = clock
+        self._served = served
+        self._share = share
+        self._seen = served()
+        self._idle_at = 0.0
+        self._free_at = 0.0
 
     def pause(self, began: Seconds) -> Seconds:
         """How long to rest after the slice that ends now."""
-        now, served = self._clock(), self._served()
+        now = self._clock()
+        served = self._served()
         if served != self._seen:
-            self._seen, self._idle_at = served, now + IDLE_AFTER
+            self._seen = served
+            self._idle_at = now + IDLE_AFTER
         if now >= self._idle_at:
             return 0.0
         self._free_at = max(self._free_at, began) + min(now - began, COUNTED_MAX) / self._share

@@ -21,8 +21,12 @@ def collect(driver: Driver, detector: FailureDetector, space: Space, *, is_due: 
                 return
             followers = replica.raft.progress
             live = [
-                name for name in followers if detector.state(name) != NODE_STATE_FAILED and not space.blocks_collection(name)
+                name
+                for name in followers
+                if detector.state(name) != NODE_STATE_FAILED and not space.blocks_collection(name)
             ]
             with suppress(DamagedRow):  # Until it is repaired.
-                replica.maybe_collect(live, driver.time(), count_max, waits_for_pending=not space.is_full_of_tombstones)
+                replica.maybe_collect(
+                    live, driver.time(), count_max, waits_for_pending=not space.is_full_of_tombstones
+                )
             driver.wake(shard)

@@ -26,7 +26,9 @@ async def close(node: Node, until: Seconds) -> bool:
     """Whether all is flushed and closed by `until`."""
     done = await _in_time(node.driver.drained(), until, "the log hangs: unacknowledged writes may be lost")
     # (What comes after the flush is small, and worth more: else the next start's clock is seconds ahead.)
-    done = done and await _in_time(_flush(node), until - SEAL_MAX, "not flushed: the next start replays the log")
+    done = done and await _in_time(
+        _flush(node), until - SEAL_MAX, "not flushed: the next start replays the log"
+    )
     node.driver.stop()
     done = await _in_time(_seal_clock(node), until, "the next start's clock is seconds ahead") and done
     await _in_time(node.transport.close(), until, "connections to peers are not closed")

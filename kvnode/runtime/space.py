@@ -63,12 +63,16 @@ class FileGrowth:
     def is_excessive(self, usage: StoreUsage, limit_bytes: int, reserve_bytes: int) -> bool:
         """Return True if the file has grown into the reserve since its free pages last had a chance to become usable."""
         base = self._base
-        has_shrunk = usage.used_bytes <= base.used_bytes - reserve_bytes // 8 or usage.file_bytes < base.file_bytes
+        has_shrunk = (
+            usage.used_bytes <= base.used_bytes - reserve_bytes // 8 or usage.file_bytes < base.file_bytes
+        )
         is_nearly_empty = usage.used_bytes < reserve_bytes // 8 and not usage.has_old_reader
         if has_shrunk or is_nearly_empty or (base.has_old_reader and not usage.has_old_reader):
             self._base = usage
             return False
-        self._base = base._replace(used_bytes=max(base.used_bytes, usage.used_bytes), has_old_reader=usage.has_old_reader)
+        self._base = base._replace(
+            used_bytes=max(base.used_bytes, usage.used_bytes), has_old_reader=usage.has_old_reader
+        )
         return usage.file_bytes > max(limit_bytes + reserve_bytes // 2, base.file_bytes + reserve_bytes // 8)
 
 
@@ -148,7 +152,9 @@ class Space:
         reserve_bytes = self.capacity.reserve_bytes
         self.usage = self._store.usage()
         replicas = self._driver.replicas.values()
-        self._unflushed_held_bytes = sum(replica.unflushed_held_bytes for replica in replicas if replica.holder.size)
+        self._unflushed_held_bytes = sum(
+            replica.unflushed_held_bytes for replica in replicas if replica.holder.size
+        )
         memtable_bytes = sum(table.unflushed_bytes for table in self._tables.values())
         self.used_bytes = self.usage.used_bytes + memtable_bytes + self._unflushed_held_bytes
         self._pinned_log_bytes = self._log.size_bytes if self.is_log_pinned else 0
@@ -163,7 +169,9 @@ class Space:
         self._log.allowance_bytes = self.capacity.directory_bytes - store_bytes
         is_stuck = self._driver.out_of_space or now < self._stuck_until
         for replica in replicas:
-            replica.raft.on_disk_full(self._driver.out_of_space or now < self._overrun_until.get(replica.shard, now))
+            replica.raft.on_disk_full(
+                self._driver.out_of_space or now < self._overrun_until.get(replica.shard, now)
+            )
         self._step_eventual()
         unapplied_bytes = sum(replica.raft.log.size_bytes_after(replica.applied) for replica in replicas)
         self._growth_room_bytes = limit_bytes + 3 * reserve_bytes // 8 - self.used_bytes - unapplied_bytes
@@ -174,9 +182,13 @@ class Space:
             is_full=self.is_full or is_stuck,
             is_stuck=is_stuck,
             eventual_room_bytes=0 if is_stuck else max(0, room_bytes),
-            has_pending_writes=any(replica.holder.has_own_writes for replica in replicas if replica.holder.size),
+            has_pending_writes=any(
+                replica.holder.has_own_writes for replica in replicas if replica.holder.size
+            ),
         )
-        self.is_restricted = self.is_full or self.is_flush_behind() or any(peer.is_full for peer in self._peers.values())
+        self.is_restricted = (
+            self.is_full or self.is_flush_behind() or any(peer.is_full for peer in self._peers.values())
+        )
 
     def _measure(self, now: Seconds) -> None:
         self._measured_at = now
@@ -193,7 +205,9 @@ class Space:
             for name, report in self._peers.items()
             if any(name in one.raft.configuration.replicas for one in replicas)
         }
-        self._peer_room_bytes = {name: size for name, size in self._peer_room_bytes.items() if name in self._peers}
+        self._peer_room_bytes = {
+            name: size for name, size in self._peer_room_bytes.items() if name in self._peers
+        }
         with suppress(DamagedRow):  # Until it is repaired.
             self.is_full_of_tombstones = self._has_mostly_tombstones()
 
@@ -212,7 +226,9 @@ class Space:
             self.is_restricted = True
             logger.error("the store is full", error=self._explain())
         elif self.is_full and not is_full:
-            logger.info("the store has room again", used_bytes=self.used_bytes, limit_bytes=self.capacity.limit_bytes)
+            logger.info(
+                "the store has room again", used_bytes=self.used_bytes, limit_bytes=self.capacity.limit_bytes
+            )
         self.is_full = is_full
 
     def _on_too_large(self) -> None:
@@ -228,7 +244,9 @@ class Space:
             self._stuck_since[peer] = self._driver.time()
         self._peers[peer] = report
         # Only half is used: other leaders get the same report, and it does not include the entries that are in flight.
-        self._peer_room_bytes[peer] = report.eventual_room_bytes // 2 if report.HasField("eventual_room_bytes") else UNLIMITED
+        self._peer_room_bytes[peer] = (
+            report.eventual_room_bytes // 2 if report.HasField("eventual_room_bytes") else UNLIMITED
+        )
 
     def has_room(self, name: NodeName) -> bool:
         """Return False if this node, or that peer, is full or cannot take entries."""
@@ -241,7 +259,10 @@ class Space:
         votes = {name: self.has_room(name) for name in replica.raft.voters}
         if all(votes.values()):
             return True
-        votes = {name: has_room and (name == self._me or self._detector.routable(name)) for name, has_room in votes.items()}
+        votes = {
+            name: has_room and (name == self._me or self._detector.routable(name))
+            for name, has_room in votes.items()
+        }
         return replica.raft.configuration.has_won(votes)
 
     def should_hand_over(self, replica: Replica) -> bool:
@@ -249,7 +270,9 @@ class Space:
         if self._driver.out_of_space:
             return True
         # Replicas with equal disks fill up together, and their reports take a moment to arrive.
-        return self._driver.time() > self._full_since + 2 * MEASURE_INTERVAL and self.majority_has_room(replica)
+        return self._driver.time() > self._full_since + 2 * MEASURE_INTERVAL and self.majority_has_room(
+            replica
+        )
 
     def blocks_collection(self, peer: NodeName) -> bool:
         """Return True if waiting for the peer to apply deletes would keep tombstones that it or this node has no room for."""
@@ -274,7 +297,11 @@ class Space:
             if is_committed and self._backlog_room_bytes <= 0:
                 return count
             excess_bytes = size_bytes - self._growth_room_bytes
-            if excess_bytes > 0 and adds_data(entry.data) and not self._must_take(replica, is_committed, excess_bytes):
+            if (
+                excess_bytes > 0
+                and adds_data(entry.data)
+                and not self._must_take(replica, is_committed, excess_bytes)
+            ):
                 self._on_overrun(replica)
                 return count
             self._growth_room_bytes -= size_bytes
@@ -323,7 +350,9 @@ class Space:
         replica = self._driver.replicas[shard]
         room_bytes = self.headroom_bytes
         if self.is_restricted and replica.is_leader and not replica.holder.wants_places:
-            room_bytes = max(room_bytes, min(room_bytes + self.capacity.reserve_bytes // 8, self.bytes_to_sequence(shard)))
+            room_bytes = max(
+                room_bytes, min(room_bytes + self.capacity.reserve_bytes // 8, self.bytes_to_sequence(shard))
+            )
         return min(room_bytes, self._step_room_bytes)
 
     def on_held(self, size_bytes: int) -> None:
@@ -336,9 +365,13 @@ class Space:
         raft = self._driver.replicas[shard].raft
         rooms = {name: self._peer_room_bytes.get(name, UNLIMITED) for name in raft.voters}
         room_bytes = min(rooms.values())
-        reachable = {name: size for name, size in rooms.items() if name == self._me or self._detector.routable(name)}
+        reachable = {
+            name: size for name, size in rooms.items() if name == self._me or self._detector.routable(name)
+        }
         for size_bytes in reachable.values():
-            if size_bytes > room_bytes and raft.configuration.has_won({n: reachable.get(n, -1) >= size_bytes for n in rooms}):
+            if size_bytes > room_bytes and raft.configuration.has_won(
+                {n: reachable.get(n, -1) >= size_bytes for n in rooms}
+            ):
                 room_bytes = size_bytes
         return min(room_bytes, self._step_room_bytes) - self._sequencing_bytes
 
@@ -366,8 +399,12 @@ class Space:
                 self._on_too_large()
             if self.is_full:
                 if self.majority_has_room(replica):
-                    raise Unavailable(f"{self._me} is full, but the other replicas of shard {replica.shard} are not; try again")
-                raise NoSpace(self._explain(), used_bytes=self.used_bytes, limit_bytes=self.capacity.limit_bytes)
+                    raise Unavailable(
+                        f"{self._me} is full, but the other replicas of shard {replica.shard} are not; try again"
+                    )
+                raise NoSpace(
+                    self._explain(), used_bytes=self.used_bytes, limit_bytes=self.capacity.limit_bytes
+                )
             if not self.majority_has_room(replica):
                 full = ", ".join(name for name in sorted(replica.raft.voters) if not self.has_room(name))
                 raise NoSpace(
@@ -376,16 +413,26 @@ class Space:
                     shard=replica.shard,
                 )
         elif growth is Growth.RESIDUE and self.is_full:
-            if self.used_bytes - self._used_when_settled > max(self.capacity.reserve_bytes // 2, FLUSH_SIZE_BYTES_MIN):
-                raise NoSpace(f"{self._me} is full and has used half of its reserve: it only accepts deletes of existing keys")
+            if self.used_bytes - self._used_when_settled > max(
+                self.capacity.reserve_bytes // 2, FLUSH_SIZE_BYTES_MIN
+            ):
+                raise NoSpace(
+                    f"{self._me} is full and has used half of its reserve: it only accepts deletes of existing keys"
+                )
         if self.is_flush_behind():
-            raise Overloaded(f"{self._me} is short of space, and must flush before it accepts more writes; try again")
+            raise Overloaded(
+                f"{self._me} is short of space, and must flush before it accepts more writes; try again"
+            )
 
     def _explain(self) -> str:
         capacity = self.capacity
-        found = f"{self._me} is full: its store uses {mib(self.used_bytes)}, and {capacity.bound} limits it to "
+        found = (
+            f"{self._me} is full: its store uses {mib(self.used_bytes)}, and {capacity.bound} limits it to "
+        )
         found += mib(capacity.limit_bytes)
-        advice = "enlarge the file system" if capacity.bound == "the file system" else f"raise {capacity.bound}"
+        advice = (
+            "enlarge the file system" if capacity.bound == "the file system" else f"raise {capacity.bound}"
+        )
         if capacity.is_too_small:
             storage = self.storage
             return (
@@ -399,7 +446,9 @@ class Space:
         elif self.has_flush_failed:
             found += ", but its last flush did not fit"
         elif self._pinned_log_bytes:
-            found += f", but its log takes another {mib(self._pinned_log_bytes)} until all its shards commit again"
+            found += (
+                f", but its log takes another {mib(self._pinned_log_bytes)} until all its shards commit again"
+            )
         return f"{found}. {STILL_WORKS}. Delete keys, or {advice}"
 
     def check_snapshot(self, replica: Replica, sender: NodeName, size_bytes: int) -> None:
@@ -421,7 +470,11 @@ class Space:
 
     def _will_fit(self, replica: Replica, sender: NodeName) -> bool:
         """Return True if a snapshot replaces rows, whose size is unknown, and everything that its sender holds would fit."""
-        return replica.applied > 0 and sender in self._peers and self._peers[sender].used_bytes <= self._snapshot_bytes_max()
+        return (
+            replica.applied > 0
+            and sender in self._peers
+            and self._peers[sender].used_bytes <= self._snapshot_bytes_max()
+        )
 
     def on_snapshot_refused(self, replica: Replica, sender: NodeName) -> None:
         """Record that a snapshot did not fit, so that the leaders stop counting on this node."""

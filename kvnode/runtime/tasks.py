@@ -10,9 +10,12 @@ from typing import Any
 class BackgroundTasks:
     """Of one owner, which stops them."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, on_error: Callable[[BaseException], None] | None = None) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, on_error: Callable[[BaseException], None] | None = None
+    ) -> None:
         """`on_error` is told what a task failed with; without it, asyncio logs that."""
-        self._loop, self._on_error = loop, on_error
+        self._loop = loop
+        self._on_error = on_error
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self.closed = False
         """Whether none is started any more."""

@@ -19,7 +19,9 @@ class Timer:
 
     __slots__ = ("_handle",)
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, when: Seconds, callback: Callable[..., object], *args: object) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, when: Seconds, callback: Callable[..., object], *args: object
+    ) -> None:
         self._handle = loop.call_at(when, callback, *args)
 
     def __enter__(self) -> None:
@@ -41,7 +43,10 @@ def _deliver_late(future: asyncio.Future[T], late: Callable[[], object]) -> None
 
 
 async def wait_for_change(
-    future: asyncio.Future[None], until: Seconds, shards: Sequence[ShardWaiters], *kinds: Callable[[ShardWaiters, object], None]
+    future: asyncio.Future[None],
+    until: Seconds,
+    shards: Sequence[ShardWaiters],
+    *kinds: Callable[[ShardWaiters, object], None],
 ) -> None:
     """Waits until one of the shards has news of these kinds (`ShardWaiters.for_change`, …), or until the time has come; raises
     `Unavailable` when this node stops."""

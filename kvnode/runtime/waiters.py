@@ -36,7 +36,8 @@ class Collector(Generic[T]):
     def __init__(self, count: int, whole: Callable[[list[T]], None]) -> None:
         """`whole` gets them in the order of their arrival; at once if there are none."""
         self._results: list[T] = []
-        self._missing, self._whole = count, whole
+        self._missing = count
+        self._whole = whole
         if not count:
             whole([])
 

@@ -22,14 +22,27 @@ from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.shard.row_validation import readable
-from kvnode.storage.records import NODE_KINDS_KEPT, EntryRecord, EventualRecord, HardStateRecord, NodeRecord, Record
+from kvnode.storage.records import (
+    NODE_KINDS_KEPT,
+    EntryRecord,
+    EventualRecord,
+    HardStateRecord,
+    NodeRecord,
+    Record,
+)
 from kvnode.types import Entry, HardState, Hlc, Index, Shard, Term
 
-IDENTITY_RECORD, CLOCK_RECORD, PEERS_RECORD, ALIVE_RECORD, MAP_RECORD, FORMER_RECORD = 1, 2, 3, 4, 5, 6
+IDENTITY_RECORD = 1
+CLOCK_RECORD = 2
+PEERS_RECORD = 3
+ALIVE_RECORD = 4
+MAP_RECORD = 5
+FORMER_RECORD = 6
 """Kinds of node records of which the latest counts. PEERS: which starts of the others were met (`peer.incarnations`). ALIVE: that
 the node runs, and when, in Unix milliseconds. MAP: the cluster's. FORMER: where the logs of shards ended that this node gave
 away."""
-NODE_EVENT_RECORD, LEADERSHIP_RECORD = 17, 18
+NODE_EVENT_RECORD = 17
+LEADERSHIP_RECORD = 18
 """Kinds of which all count: `runtime.durable_ring`'s."""
 SNAPSHOT_MARK = int(replication_pb2.ENTRY_KIND_UNSPECIFIED)
 """Kind of the log record that a snapshot's installation leaves: an entry's place, (index, term), without the entry."""
@@ -186,7 +199,9 @@ def _on_node_record(found: Recovered, record: NodeRecord) -> None:
     if record.kind == IDENTITY_RECORD:
         found.identity = Identity.decode(record.data)
     elif record.kind == CLOCK_RECORD:
-        found.clock_bound = int(record.data)  # (The latest: the last word of a life that stopped cleanly is lower.)
+        found.clock_bound = int(
+            record.data
+        )  # (The latest: the last word of a life that stopped cleanly is lower.)
     elif record.kind == PEERS_RECORD:
         found.lives = decode_lives(record.data)
     elif record.kind == MAP_RECORD:

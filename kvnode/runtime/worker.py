@@ -45,7 +45,8 @@ class ThreadWorker:
     def _run(self) -> None:
         while (job := self._jobs.get()) is not None:
             future, function = job
-            result, error = None, None
+            result = None
+            error = None
             try:
                 result = function()
             except BaseException as raised:

@@ -30,8 +30,11 @@ class Audit:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, wall_clock: Callable[[], float] = time.time) -> None:
         self._wall_clock = wall_clock
-        self.counts, self.lost = Counter(dict.fromkeys(EVENTS, 0)), Counter(dict.fromkeys(EVENTS, 0))
-        self._loop, self._context, self._is_due = loop, contextvars.copy_context(), False
+        self.counts = Counter(dict.fromkeys(EVENTS, 0))
+        self.lost = Counter(dict.fromkeys(EVENTS, 0))
+        self._loop = loop
+        self._context = contextvars.copy_context()
+        self._is_due = False
         self._waiting: dict[str, deque[dict[str, Any]]] = {event: deque() for event in EVENTS}
         self._logger = structlog.wrap_logger(None, wrapper_class=structlog.BoundLogger, component="audit")
 
@@ -41,7 +44,9 @@ class Audit:
         if len(self._waiting[event]) >= WAITING_MAX:
             self.lost[event] += 1
             return
-        self._waiting[event].append({**facts, "number": self.counts[event], "at_ms": int(self._wall_clock() * 1000)})
+        self._waiting[event].append(
+            {**facts, "number": self.counts[event], "at_ms": int(self._wall_clock() * 1000)}
+        )
         if not self._is_due:
             self._is_due = True
             self._loop.call_soon(self._step, context=self._context)

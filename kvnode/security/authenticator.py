@@ -38,11 +38,13 @@ class Authenticator:
     """Identifies the callers of one process. `wall_clock` returns the Unix time in seconds."""
 
     def __init__(self, settings: Security, audit: Audit, wall_clock: Callable[[], float] = time.time) -> None:
-        self.settings, self.audit = settings, audit
+        self.settings = settings
+        self.audit = audit
         self.wall_clock = wall_clock
         self.active_calls = ActiveCalls(wall_clock)
         self.tls: Tls | None = None
-        self.map, self.rules = ClusterMap(), AccessRules()
+        self.map = ClusterMap()
+        self.rules = AccessRules()
         self.is_informed = False
         """Whether its peers were asked for the rules since the start: those on the disk may have a token that is revoked."""
         self.plain_calls = 0
@@ -60,7 +62,8 @@ class Authenticator:
     def follow(self, cluster_map: ClusterMap) -> None:
         """Apply the rules of a newer map, also to the calls in flight."""
         has_new_rules = cluster_map.access.epoch != self.rules.epoch
-        self.map, self.rules = cluster_map, cluster_map.access
+        self.map = cluster_map
+        self.rules = cluster_map.access
         self._tokens = {token.id: token for token in self.rules.tokens}
         self._known.clear()
         if has_new_rules:
@@ -72,10 +75,14 @@ class Authenticator:
             return False
         return self.map.has_lost_history or node in map(node_of, self.map.taken)
 
-    def identify(self, connection: Mapping[str, Sequence[bytes]], metadata: Iterable[tuple[str, Any]], peer: str) -> Principal:
+    def identify(
+        self, connection: Mapping[str, Sequence[bytes]], metadata: Iterable[tuple[str, Any]], peer: str
+    ) -> Principal:
         """`connection` and `peer` as grpc's `auth_context()` and `peer()`. Raises `Unauthenticated`; `PermissionDenied` for
         what only nodes say; `Unavailable` where another node knows better."""
-        authorization, is_forwarded, epoch = "", False, "0"
+        authorization = ""
+        is_forwarded = False
+        epoch = "0"
         for key, value in metadata:
             if key == "authorization":
                 authorization = value
@@ -85,21 +92,32 @@ class Authenticator:
                 epoch = value
         if self.tls is None and "kvt_" not in authorization:
             caller = ANONYMOUS
-        elif b"ssl" not in connection.get("transport_security_type", ()) and self._is_anybody(authorization, peer):
+        elif b"ssl" not in connection.get("transport_security_type", ()) and self._is_anybody(
+            authorization, peer
+        ):
             caller = ANONYMOUS
         else:
             caller = self._authenticate(connection, authorization, peer)
         if is_forwarded and not caller.rights.peer:
             raise PermissionDenied(f"{caller} may not send {HOPS}: only nodes forward")
         if is_forwarded and epoch.isdecimal() and int(epoch[:20]) < self.rules.epoch:
-            raise Unavailable("the node that forwarded the request authorized it by rules that have changed since; try again")
+            raise Unavailable(
+                "the node that forwarded the request authorized it by rules that have changed since; try again"
+            )
         return caller
 
-    def _authenticate(self, connection: Mapping[str, Sequence[bytes]], authorization: str, peer: str) -> Principal:
+    def _authenticate(
+        self, connection: Mapping[str, Sequence[bytes]], authorization: str, peer: str
+    ) -> Principal:
         shown = authorization or connection.get("x509_pem_cert", (b"",))[0]
-        caller, now = self._known.get(shown) or self._recognise(shown), self.wall_clock()
+        caller = self._known.get(shown) or self._recognise(shown)
+        now = self.wall_clock()
         if now >= caller.expires:
-            cure = f"kvctl token new {caller.name}" if caller.token else f"kvctl cert renew CLUSTER {caller.name}"
+            cure = (
+                f"kvctl token new {caller.name}"
+                if caller.token
+                else f"kvctl cert renew CLUSTER {caller.name}"
+            )
             raise Unauthenticated(f"{caller.credential} of {caller} has expired: {cure}")
         self._use(caller.credential, caller, peer, now)
         return caller
@@ -121,7 +139,9 @@ class Authenticator:
             raise Unauthenticated("the call has neither a certificate nor a token")
         if len(self._known) >= REMEMBERED_MAX:
             self._known.clear()
-        caller = self._known[shown] = self._by_token(shown) if isinstance(shown, str) else self._by_certificate(shown)
+        caller = self._known[shown] = (
+            self._by_token(shown) if isinstance(shown, str) else self._by_certificate(shown)
+        )
         return caller
 
     def _by_token(self, authorization: str) -> Principal:
@@ -132,23 +152,30 @@ class Authenticator:
         self._check_informed()
         known = self._tokens.get(form[1])
         if known is None or not hmac.compare_digest(known.sha256, hashlib.sha256(token.encode()).digest()):
-            raise Unauthenticated(f"token {form[1]} is not known: it is wrong, revoked, or of another cluster")
+            raise Unauthenticated(
+                f"token {form[1]} is not known: it is wrong, revoked, or of another cluster"
+            )
         expiry = Expiry(known.expires_ms / 1000, (known.expires_ms - known.created_ms) / 1000)
         return self._user(known.user, f"token {known.id}", [expiry], known.id)
 
     def _by_certificate(self, pem: bytes) -> Principal:
-        from kvcommon.certificates import read_certificates  # (A node without TLS starts without `cryptography`.)
+        from kvcommon.certificates import (
+            read_certificates,  # (A node without TLS starts without `cryptography`.)
+        )
 
         try:
             certificate = read_certificates(pem)[0]
         except ValueError:
             raise Unauthenticated("the certificate cannot be read") from None
-        name, credential = certificate.name, f"certificate {certificate.parsed.serial_number:x}"
+        name = certificate.name
+        credential = f"certificate {certificate.parsed.serial_number:x}"
         tls = self.tls
         if tls is None:
             raise Unauthenticated("this node does not use TLS any more; connect again without credentials")
         if name and (why := tls.why_foreign(certificate)):
-            raise Unauthenticated(f"{credential} of {certificate.kind} {name} does not belong to this cluster: {why}")
+            raise Unauthenticated(
+                f"{credential} of {certificate.kind} {name} does not belong to this cluster: {why}"
+            )
         expiries = tls.expiries_of(certificate)
         if certificate.kind == "node":
             keys = ALL if member_of(self.map, name) is not None else ()
@@ -160,7 +187,9 @@ class Authenticator:
                 min(expiries).ends,
             )
         if not name:
-            raise Unauthenticated("the certificate does not say whose it is, by one alternative name URI:kvnode:user:NAME")
+            raise Unauthenticated(
+                "the certificate does not say whose it is, by one alternative name URI:kvnode:user:NAME"
+            )
         if name != ADMIN:
             self._check_informed()
         return self._user(name, credential, expiries, "")
@@ -168,14 +197,23 @@ class Authenticator:
     def _user(self, name: str, credential: str, expiries: list[Expiry], token: str) -> Principal:
         user = user_of(self.rules, name)
         if user is None:
-            raise Unauthenticated(f"the cluster has no user {name}; an admin makes it: kvctl user set {name} ROLE")
+            raise Unauthenticated(
+                f"the cluster has no user {name}; an admin makes it: kvctl user set {name} ROLE"
+            )
         if user.suspended and not token:
             raise Unauthenticated(
                 f"user {name} is suspended since the cluster was restored; an admin checks its roles and runs: kvctl user "
                 f"resume {name}"
             )
         return Principal(
-            "user", name, rights_of(self.rules, user), credential, min(expiries).ends, token, user.number, tuple(expiries)
+            "user",
+            name,
+            rights_of(self.rules, user),
+            credential,
+            min(expiries).ends,
+            token,
+            user.number,
+            tuple(expiries),
         )
 
     def _check_informed(self) -> None:
@@ -196,7 +234,9 @@ class Authenticator:
             if caller.kind != "user" or now >= used + IN_USE_S:
                 continue
             # A short-lived certificate that was replaced in time becomes due while it is still remembered here.
-            if most_urgent(caller.expiries, now).urgency(now) and not most_urgent(caller.expiries, used).urgency(used):
+            if most_urgent(caller.expiries, now).urgency(now) and not most_urgent(
+                caller.expiries, used
+            ).urgency(used):
                 continue
             whose = "token" if caller.token else "user", caller.name
             found[whose] = most_urgent([found.get(whose, caller.expiries[0]), *caller.expiries], now)

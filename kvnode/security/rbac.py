@@ -6,7 +6,14 @@ import re
 from operator import attrgetter
 from typing import Any
 
-from kvapi.v1.access_pb2 import AccessRole, AccessRules, AccessToken, AccessUser, ChangeAccessRequest, UserNames
+from kvapi.v1.access_pb2 import (
+    AccessRole,
+    AccessRules,
+    AccessToken,
+    AccessUser,
+    ChangeAccessRequest,
+    UserNames,
+)
 from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
 from kvnode.errors import ChangeRefused, InvalidRequest, PermissionDenied
@@ -14,7 +21,8 @@ from kvnode.security.principal import ALL, Permissions
 
 ADMIN = "admin"
 """A user and a role that exist from the founding on: nothing to race for, and nothing to lose."""
-ADMIN_USER, ADMIN_ROLE = AccessUser(name=ADMIN, roles=[ADMIN]), AccessRole(name=ADMIN, write=ALL, operate=True, admin=True)
+ADMIN_USER = AccessUser(name=ADMIN, roles=[ADMIN])
+ADMIN_ROLE = AccessRole(name=ADMIN, write=ALL, operate=True, admin=True)
 USERS_MAX = 1_000
 SIZE_BYTES_MAX = 256 * 1024
 """Of all rules: they are part of the map, which is replaced whole."""
@@ -43,7 +51,11 @@ def check_admin(rules: AccessRules, by: AccessToken) -> None:
     """Raises `PermissionDenied` for a wish that a node has let in by older rules than these."""
     if by.user:
         user = user_of(rules, by.user)
-        if user is None or not rights_of(rules, user).admin or (by.id and all(one.id != by.id for one in rules.tokens)):
+        if (
+            user is None
+            or not rights_of(rules, user).admin
+            or (by.id and all(one.id != by.id for one in rules.tokens))
+        ):
             raise PermissionDenied(f"user {by.user[:64]} may not change the cluster any more")
 
 
@@ -62,13 +74,17 @@ def changed(rules: AccessRules, request: ChangeAccessRequest, now_ms: int) -> Ac
         for token in [token.id for token in following.tokens if token.expires_ms + EXPIRED_KEPT_MS < now_ms]:
             _revoke_token(following, token)
     if len(following.users) > USERS_MAX or following.ByteSize() > max(SIZE_BYTES_MAX, rules.ByteSize()):
-        raise ChangeRefused(f"there are at most {USERS_MAX} users, and {SIZE_BYTES_MAX} bytes of rules: delete some first")
+        raise ChangeRefused(
+            f"there are at most {USERS_MAX} users, and {SIZE_BYTES_MAX} bytes of rules: delete some first"
+        )
     for user in following.users:
         is_concerned = user.name == request.set_user.name or request.set_role.name in user.roles
         if is_concerned and (before := user_of(rules, user.name)) is not None:
             writes = rights_of(following, user).write
             if not all(prefix.startswith(writes) for prefix in rights_of(rules, before).write):
-                user.number = _next_number(following)  # Its leases may have keys that are not its own any more.
+                user.number = _next_number(
+                    following
+                )  # Its leases may have keys that are not its own any more.
     following.epoch += 1
     return following
 
@@ -77,7 +93,8 @@ def _set_role(rules: AccessRules, role: AccessRole) -> None:
     _check_name("set_role.name", role.name)
     if any(len(prefix) > limits.KEY_SIZE_BYTES_MAX for prefix in (*role.read, *role.write)):
         raise InvalidRequest(
-            "set_role", f"a prefix is longer than any key, which has at most {limits.KEY_SIZE_BYTES_MAX} bytes"
+            "set_role",
+            f"a prefix is longer than any key, which has at most {limits.KEY_SIZE_BYTES_MAX} bytes",
         )
     _replace(rules.roles, "name", role.name, role)
 
@@ -85,18 +102,24 @@ def _set_role(rules: AccessRules, role: AccessRole) -> None:
 def _delete_role(rules: AccessRules, name: str) -> None:
     _check_name("delete_role", name)
     if holders := [user.name for user in rules.users if name in user.roles]:
-        raise ChangeRefused(f"{name} is a role of {', '.join(holders[:9])}: take it from them first, by kvctl user set")
+        raise ChangeRefused(
+            f"{name} is a role of {', '.join(holders[:9])}: take it from them first, by kvctl user set"
+        )
     _replace(rules.roles, "name", name)
 
 
 def _set_user(rules: AccessRules, user: AccessUser) -> None:
     _check_name("set_user.name", user.name)
     if unknown := set(user.roles) - {ADMIN, *(role.name for role in rules.roles)}:
-        raise InvalidRequest("set_user.roles", f"there is no role {min(unknown)[:64]!r}; kvctl role set makes one")
+        raise InvalidRequest(
+            "set_user.roles", f"there is no role {min(unknown)[:64]!r}; kvctl role set makes one"
+        )
     known = user_of(rules, user.name)
     number = _next_number(rules) if known is None else known.number
     following = AccessUser(name=user.name, roles=sorted(set(user.roles)), number=number)
-    following.suspended = known is not None and known.suspended  # A provisioning script must not resume it unnoticed.
+    following.suspended = (
+        known is not None and known.suspended
+    )  # A provisioning script must not resume it unnoticed.
     _replace(rules.users, "name", user.name, following)
 
 
@@ -121,10 +144,16 @@ def _delete_user(rules: AccessRules, name: str) -> None:
 
 
 def _add_token(rules: AccessRules, token: AccessToken) -> None:
-    if not re.fullmatch("[0-9a-f]{12}", token.id) or len(token.sha256) != 32 or not 0 < token.expires_ms < _YEAR_9000_MS:
+    if (
+        not re.fullmatch("[0-9a-f]{12}", token.id)
+        or len(token.sha256) != 32
+        or not 0 < token.expires_ms < _YEAR_9000_MS
+    ):
         raise InvalidRequest("add_token", "it needs an id of 12 hexadecimal digits, a SHA-256, and an end")
     if user_of(rules, token.user) is None:
-        raise InvalidRequest("add_token.user", f"there is no user {token.user[:64]!r}; kvctl user set makes one")
+        raise InvalidRequest(
+            "add_token.user", f"there is no user {token.user[:64]!r}; kvctl user set makes one"
+        )
     if any(one.id == token.id and one != token for one in rules.tokens):
         raise ChangeRefused(f"another token has the id {token.id}")
     _replace(rules.tokens, "id", token.id, token)
@@ -136,7 +165,9 @@ def _revoke_token(rules: AccessRules, token: str) -> None:
 
 def _check_name(field: str, name: str) -> None:
     if name == ADMIN:
-        raise ChangeRefused("the user and the role admin are as they are; a certificate of admin ends by kvctl cert rotate")
+        raise ChangeRefused(
+            "the user and the role admin are as they are; a certificate of admin ends by kvctl cert rotate"
+        )
     if not _NAME.fullmatch(name):
         raise InvalidRequest(field, "a name has up to 63 letters, digits, '_', '.', '@' or '-'")
 

@@ -13,7 +13,14 @@ from kvclient.errors import InvalidArgument
 from kvcommon.cert_chain import cluster_authorities, expiries, own_authorities, trust_path
 from kvcommon.certificates import Certificate, read_certificates
 from kvcommon.credential_expiry import Expiry, Urgency, most_urgent
-from kvcommon.credentials import ANY_NODE, AUTHORITIES, CERTIFICATE, TRUST_DOMAIN_URI, Credentials, node_dns_name
+from kvcommon.credentials import (
+    ANY_NODE,
+    AUTHORITIES,
+    CERTIFICATE,
+    TRUST_DOMAIN_URI,
+    Credentials,
+    node_dns_name,
+)
 from kvcommon.x509 import GRPCIO_ISSUER_KEY_TYPES, RSA_BITS_MIN, issuer_key_types
 from kvnode.config.settings import Config, ConfigError, Security
 
@@ -31,7 +38,8 @@ class Tls:
 
     def __init__(self, config: Config) -> None:
         """From `security.credentials`. Raises `ConfigError`."""
-        directory, name = config.security.credentials, config.node.name
+        directory = config.security.credentials
+        name = config.node.name
         self._settings = config.security
         self._cures = {
             "node": f"kvctl cert renew {config.cluster.id} {name}",
@@ -43,14 +51,18 @@ class Tls:
                 raise ValueError("is missing")
             own.check_transport(config.node.transport)
             _check_issuer_keys(own, config.node.transport)
-            self._chain, self.authorities = read_certificates(own.certificate), read_certificates(own.authorities)
+            self._chain, self.authorities = (
+                read_certificates(own.certificate),
+                read_certificates(own.authorities),
+            )
             _check_names(self._chain[0], name)
             self.for_peers = peer_credentials(own, config.security)
             _check_trust_domain(self._chain[0], name, config.security)
             context = kvwire.ssl_server_credentials([(own.key, own.certificate)], own.authorities).context
             assert context is not None
             # Who has a token needs no certificate. And no session is resumed: that would skip the look at its certificate.
-            context.verify_mode, context.num_tickets = ssl.CERT_OPTIONAL, 0
+            context.verify_mode = ssl.CERT_OPTIONAL
+            context.num_tickets = 0
             context.options |= ssl.OP_NO_TICKET
             self.context = context
             for asked in (ANY_NODE, f"{name}.{ANY_NODE}"):
@@ -60,9 +72,15 @@ class Tls:
         except InvalidArgument as error:
             raise ConfigError([f"security.{error.message}"]) from None
         except (ValueError, ssl.SSLError) as error:
-            why = f"would be refused: {getattr(error, 'verify_message', error)}" if isinstance(error, ssl.SSLError) else error
+            why = (
+                f"would be refused: {getattr(error, 'verify_message', error)}"
+                if isinstance(error, ssl.SSLError)
+                else error
+            )
             said = f"security.credentials in {directory}: {CERTIFICATE} {why}"
-            raise ConfigError([f"{said}. For one that fits: kvctl cert node {config.cluster.id} {name}"]) from None
+            raise ConfigError(
+                [f"{said}. For one that fits: kvctl cert node {config.cluster.id} {name}"]
+            ) from None
         self.path = trust_path(self._chain, self.authorities)
         """The node's certificate and its issuers, up to the trust anchor."""
         self.issuers = cluster_authorities(self._chain, self.authorities)
@@ -84,7 +102,10 @@ class Tls:
         expiry = most_urgent(by_holder.values(), now)
         whose = "authority" if expiry == by_holder["authority"] else "node"
         urgency = expiry.urgency(now)
-        return urgency, f"the certificate of the {whose} {expiry.describe(now)}: {self.cure(whose)}" if urgency else ""
+        return (
+            urgency,
+            f"the certificate of the {whose} {expiry.describe(now)}: {self.cure(whose)}" if urgency else "",
+        )
 
     def expiries_of(self, certificate: Certificate) -> list[Expiry]:
         """Return the expiries of a caller's certificate and of those of its issuers that this node knows."""
@@ -110,9 +131,14 @@ class Tls:
 
     def _shake_hands(self, asked: str) -> None:
         """With itself, in memory, as client and as server. Raises `ssl.SSLError`."""
-        own, there, back = self.credentials, ssl.MemoryBIO(), ssl.MemoryBIO()
+        own = self.credentials
+        there = ssl.MemoryBIO()
+        back = ssl.MemoryBIO()
         calling = kvwire.ssl_channel_credentials(own.authorities, own.key, own.certificate).context
-        sides = calling.wrap_bio(back, there, server_hostname=asked), self.context.wrap_bio(there, back, server_side=True)
+        sides = (
+            calling.wrap_bio(back, there, server_hostname=asked),
+            self.context.wrap_bio(there, back, server_side=True),
+        )
         for side in sides * 3:
             with contextlib.suppress(ssl.SSLWantReadError):
                 side.do_handshake()
@@ -127,7 +153,9 @@ class Tls:
             if pem not in self._doubted:
                 self._doubted[pem] = True
                 with contextlib.suppress(ValueError):
-                    self._doubted[pem] = not any(map(read_certificates(pem)[0].is_issued_by, self.authorities))
+                    self._doubted[pem] = not any(
+                        map(read_certificates(pem)[0].is_issued_by, self.authorities)
+                    )
             return self._doubted[pem]
         return False
 
@@ -135,9 +163,13 @@ class Tls:
 def _check_issuer_keys(own: Credentials, transport: str) -> None:
     for key_type in issuer_key_types(own.certificate, own.authorities):
         if re.fullmatch(r"RSA.*-\d+", key_type):
-            raise ValueError(f"is from an authority with a key of type {key_type}, but RSA needs {RSA_BITS_MIN} bits or more")
+            raise ValueError(
+                f"is from an authority with a key of type {key_type}, but RSA needs {RSA_BITS_MIN} bits or more"
+            )
         if transport == "grpcio" and key_type not in GRPCIO_ISSUER_KEY_TYPES:
-            raise ValueError(f"is from an authority with a key of type {key_type}, which the transport grpcio does not support")
+            raise ValueError(
+                f"is from an authority with a key of type {key_type}, which the transport grpcio does not support"
+            )
 
 
 def _check_trust_domain(certificate: Certificate, name: str, settings: Security) -> None:
@@ -146,7 +178,9 @@ def _check_trust_domain(certificate: Certificate, name: str, settings: Security)
         return
     domain = settings.trust_domain or named[0]
     hosts = node_dns_name(name, domain), node_dns_name("", domain)
-    if named != [domain] or not {host.lower() for host in hosts} <= {str(one.value).lower() for one in certificate.names}:
+    if named != [domain] or not {host.lower() for host in hosts} <= {
+        str(one.value).lower() for one in certificate.names
+    }:
         raise ValueError(
             f"does not fit the trust domain {domain}: it needs URI:{TRUST_DOMAIN_URI}{domain}, DNS:{hosts[0]} and "
             f"DNS:{hosts[1]}, and no other domain (`kvctl cert renew --trust-domain {domain}` adds them)"
@@ -160,4 +194,6 @@ def _check_names(certificate: Certificate, name: str) -> None:
             f"has no alternative names, only a common name: grpcio takes that, grpcurl and all Go clients do not; {needed}"
         )
     if (certificate.kind, certificate.name) != ("node", name):
-        raise ValueError(f"is that of {f'{certificate.kind} {certificate.name}' if certificate.kind else 'nobody'}; {needed}")
+        raise ValueError(
+            f"is that of {f'{certificate.kind} {certificate.name}' if certificate.kind else 'nobody'}; {needed}"
+        )

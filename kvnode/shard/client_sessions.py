@@ -122,7 +122,8 @@ class ClientSessions:
             session = self._sessions[request.session] = _Session(after=self.horizon)
         self._sessions.move_to_end(request.session)
         self._changed[request.session] = None
-        session.active_at, session.active_index = max(session.active_at, self.time, request.started), index
+        session.active_at = max(session.active_at, self.time, request.started)
+        session.active_index = index
         session.results[request.sequence] = result
         self._grow(session, _size(result))
         if request.acknowledged > session.forgotten:
@@ -166,14 +167,16 @@ class ClientSessions:
 
     def rows_due(self) -> Iterator[tuple[bytes, bytes | None]]:
         """Sessions that changed since the last call, by name; None: gone."""
-        changed, self._changed = self._changed, {}
+        changed = self._changed
+        self._changed = {}
         for name in changed:
             session = self._sessions.get(name)
             yield name, None if session is None else _encode(name, session)
 
     def restore(self, rows: Iterator[bytes], horizon: Hlc, time: Hlc) -> None:
         """From what was stored."""
-        self.horizon, self.time = horizon, time
+        self.horizon = horizon
+        self.time = time
         stored = [replication_pb2.ClientSession.FromString(row) for row in rows]
         for one in sorted(stored, key=lambda session: session.active_index):
             session = _Session(one.after, one.forgotten, one.active_at, one.active_index)

@@ -30,7 +30,9 @@ def number_of(key: bytes, version: Version | None) -> int:
     number = parse(version.value)
     if number is None:
         shown = version.value[:40].decode(errors="replace") + ("…" if len(version.value) > 40 else "")
-        raise NotANumber(f"key {key!r} holds {shown!r}, which is no whole number from -2^63 to 2^63 - 1", key=key)
+        raise NotANumber(
+            f"key {key!r} holds {shown!r}, which is no whole number from -2^63 to 2^63 - 1", key=key
+        )
     return number
 
 

@@ -69,7 +69,12 @@ def effects_of(operations: Operations, state: State) -> Iterator[Write]:
         if which == "put":
             put = operation.put
             old = state.version(put.key)
-            yield Write(put.key, put.value, old, state.expiry.lifetime(put.ttl_ms, put.lease, old if put.keep_ttl else None))
+            yield Write(
+                put.key,
+                put.value,
+                old,
+                state.expiry.lifetime(put.ttl_ms, put.lease, old if put.keep_ttl else None),
+            )
         elif which == "delete":
             yield Write(operation.delete.key, None, state.version(operation.delete.key))
         elif which == "increment":
@@ -78,7 +83,9 @@ def effects_of(operations: Operations, state: State) -> Iterator[Write]:
             total = added(increment, number_of(increment.key, old))
             if total is not None:
                 kept = old if keeps_ttl(increment) else None
-                yield Write(increment.key, b"%d" % total, old, state.expiry.lifetime(increment.ttl_ms, 0, kept))
+                yield Write(
+                    increment.key, b"%d" % total, old, state.expiry.lifetime(increment.ttl_ms, 0, kept)
+                )
 
 
 def keeps_ttl(increment: kv_pb2.IncrementRequest) -> bool:
@@ -93,7 +100,9 @@ def check_puts(operations: Operations, state: State) -> None:
         put = operation.put
         state.expiry.check_lease(put.key, put.lease)
         if put.sequential and list(written_keys(operations)).count(put.key) > 1:
-            raise InvalidRequest("then", f"key {put.key!r} is written twice in one branch, once as a sequential one")
+            raise InvalidRequest(
+                "then", f"key {put.key!r} is written twice in one branch, once as a sequential one"
+            )
 
 
 def locks_of(part: two_phase_commit_pb2.TransactionPart, sequence_suffix: bytes = b"") -> Locks:
@@ -176,7 +185,9 @@ class ReadSet:
             elif which == "increment":
                 result = kv_pb2.BatchResult(increment=self._increment(operation.increment, revision))
             elif which == "get":
-                result = kv_pb2.BatchResult(get=get_response(self._version(operation.get.key), self._state.expiry))
+                result = kv_pb2.BatchResult(
+                    get=get_response(self._version(operation.get.key), self._state.expiry)
+                )
             else:
                 result = kv_pb2.BatchResult(range=self._range(operation.range))
             size += result.ByteSize()
@@ -195,7 +206,9 @@ class ReadSet:
         if total is not None:
             return kv_pb2.IncrementResponse(value=total, revision=revision)
         found = version is not None and version.value is not None
-        return kv_pb2.IncrementResponse(value=number, out_of_bounds=True, revision=version.revision if version and found else 0)
+        return kv_pb2.IncrementResponse(
+            value=number, out_of_bounds=True, revision=version.revision if version and found else 0
+        )
 
     def _range(self, request: kv_pb2.RangeRequest) -> kv_pb2.RangeResponse:
         response = kv_pb2.RangeResponse()
@@ -206,7 +219,9 @@ class ReadSet:
         for key, version in self._state.scan(*prefix_interval(request.prefix)):
             value = version.value if version.value is not None and not request.keys_only else b""
             # (Half of what the part may return: the page ends before it is too much by itself.)
-            large = size > 0 and 2 * (size + len(key) + len(value)) > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX
+            large = (
+                size > 0 and 2 * (size + len(key) + len(value)) > limits.TRANSACTION_RESULTS_SIZE_BYTES_MAX
+            )
             if len(response.items) == limit or large or not self._rows_left:
                 if not last:
                     raise InvalidRequest(
@@ -237,20 +252,24 @@ class ReadSet:
 
 def _holds(compare: kv_pb2.Compare, version: Version | None) -> bool:
     exists = version is not None and version.value is not None
-    operand, operator = compare.WhichOneof("operand"), compare.operator
+    operand = compare.WhichOneof("operand")
+    operator = compare.operator
     equal = operator in EQUAL
     actual: bytes | int
     expected: bytes | int
     if operand == "exists":
         return (exists == compare.exists) is equal
     if operand == "revision":
-        actual, expected = version.revision if version is not None and exists else 0, compare.revision
+        actual = version.revision if version is not None and exists else 0
+        expected = compare.revision
     elif operand == "number":
-        actual, expected = number_of(compare.key, version), compare.number
+        actual = number_of(compare.key, version)
+        expected = compare.number
     else:
         if version is None or version.value is None:
             return operator == kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
-        actual, expected = version.value, compare.value
+        actual = version.value
+        expected = compare.value
     if equal:
         return actual == expected
     if operator == kv_pb2.COMPARE_OPERATOR_NOT_EQUAL:

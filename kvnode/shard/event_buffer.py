@@ -46,7 +46,10 @@ class Source:
     def __init__(self, cause: int, name: str = "", traceparent: str = "", writer: bytes = b"") -> None:
         """`cause`: an `EventCause`; `name`: of a transaction over shards, or of an eventual write without its shard; `writer`:
         a `RequestId.session`."""
-        self.cause, self.name, self.traceparent, self.writer = cause, name, traceparent, writer
+        self.cause = cause
+        self.name = name
+        self.traceparent = traceparent
+        self.writer = writer
 
 
 class Event:
@@ -64,7 +67,11 @@ class Event:
         lost: Superseded | None,
         at: float,
     ) -> None:
-        self.position, self.key, self.row, self.source, self.lost = position, key, row, source, lost
+        self.position = position
+        self.key = key
+        self.row = row
+        self.source = source
+        self.lost = lost
         self.old = old
         """What the key held before; None: it did not exist."""
         self.at = at
@@ -97,9 +104,13 @@ class EventBuffer:
     def reset(self, applied: Index) -> None:
         """The state is that of `applied`, and how it came about is not known."""
         self._drop(len(self.keys))
-        self.floor, self.size_bytes, self._last = applied, 0, 0
+        self.floor = applied
+        self.size_bytes = 0
+        self._last = 0
 
-    def add(self, place: Index, key: bytes, row: bytes, old: Version | None, lost: Superseded | None = None) -> None:
+    def add(
+        self, place: Index, key: bytes, row: bytes, old: Version | None, lost: Superseded | None = None
+    ) -> None:
         """The next event of the entry that is being applied."""
         self._last = max(self._last, behind(place, 0)) + 1
         packed = _pack(row, old, self.source, lost, self.now)
@@ -114,7 +125,9 @@ class EventBuffer:
         Returns:
             The revisions of the writes that took effect, in order.
         """
-        writes = [(at, event) for at in range(first, len(self.keys)) if (event := self.event(at)).lost is None]
+        writes = [
+            (at, event) for at in range(first, len(self.keys)) if (event := self.event(at)).lost is None
+        ]
         later_writes = Counter([event.key for _, event in writes])
         previous: dict[bytes, Version] = {}
         revisions: list[Index] = []
@@ -123,7 +136,9 @@ class EventBuffer:
             version = decode_version(event.row)
             version.revision -= later_writes[event.key]
             old = None if event.old is None else previous.get(event.key, event.old)
-            self._packed[at] = _pack(row_of(version), old, event.source, None, event.at)  # Its size does not change.
+            self._packed[at] = _pack(
+                row_of(version), old, event.source, None, event.at
+            )  # Its size does not change.
             previous[event.key] = version
             revisions.append(version.revision)
         return revisions
@@ -131,12 +146,22 @@ class EventBuffer:
     def event(self, at: int) -> Event:
         """The one at that index of the columns."""
         packed = self._packed[at]
-        reader, now = protobuf.Reader(packed[:-8]), read_f64_le(packed, len(packed) - 8)
-        row, old = reader.blob(1), reader.nested(2)
+        reader = protobuf.Reader(packed[:-8])
+        now = read_f64_le(packed, len(packed) - 8)
+        row = reader.blob(1)
+        old = reader.nested(2)
         source = Source(reader.number(3), reader.blob(4).decode(), reader.blob(5).decode(), reader.blob(6))
         reason: Any = reader.number(7)
         lost = Superseded(reason, reader.fixed(8)) if reason else None
-        return Event(self.positions[at], self.keys[at], row, None if old is None else decode_version(old), source, lost, now)
+        return Event(
+            self.positions[at],
+            self.keys[at],
+            row,
+            None if old is None else decode_version(old),
+            source,
+            lost,
+            now,
+        )
 
     def reaches(self, position: Position) -> bool:
         """Whether everything behind the position is here."""
@@ -164,7 +189,9 @@ class EventBuffer:
         del self.positions[:count], self.keys[:count], self._packed[:count]
 
 
-def _pack(row: bytes, old: Version | None, source: Source, lost: Superseded | None, applied_at: float) -> bytes:
+def _pack(
+    row: bytes, old: Version | None, source: Source, lost: Superseded | None, applied_at: float
+) -> bytes:
     out = BytesWriter()
     protobuf.write_message(out, 1, row)
     if old is not None:

@@ -18,7 +18,10 @@ from kvnode.shard.leases import Leases
 from kvnode.shard.placement import Table
 from kvnode.shard.version import Version
 
-AGE, EXPIRING, LEASED, LEASES = b"a", b"x", b"k", b"q"
+AGE = b"a"
+EXPIRING = b"x"
+LEASED = b"k"
+LEASES = b"q"
 AGE_FIELDS: Final = struct.Struct(">QQQ")
 EXPIRED: Final[int] = kv_pb2.EVENT_CAUSE_EXPIRED
 REVOKED: Final[int] = kv_pb2.EVENT_CAUSE_REVOKED
@@ -85,19 +88,26 @@ class Expiry:
 
     def has_due(self, age_ms: int) -> bool:
         """Whether an entry of that age would find something to end."""
-        return bool(self.leases.ending or self.leases.first_due(age_ms)) or next(self._due_keys(age_ms), None) is not None
+        return (
+            bool(self.leases.ending or self.leases.first_due(age_ms))
+            or next(self._due_keys(age_ms), None) is not None
+        )
 
     def overdue(self) -> Iterator[bytes]:
         """The first keys that entries should have deleted by now."""
         yield from islice(self._due_keys(self.age_ms - OVERDUE_MS), limits.EXPIRE_MAX)
-        yield from islice(chain.from_iterable(map(self.keys_of, sorted(self.leases.ending))), limits.EXPIRE_MAX)
+        yield from islice(
+            chain.from_iterable(map(self.keys_of, sorted(self.leases.ending))), limits.EXPIRE_MAX
+        )
 
     def _due_keys(self, age_ms: int) -> Iterator[bytes]:
-        since, is_first = self._none_before, True
+        since = self._none_before
+        is_first = True
         if self.keys and since <= age_ms:
             for row_key, _ in self._table.scan(EXPIRING + _U64.pack(since), EXPIRING + _U64.pack(age_ms + 1)):
                 if is_first:
-                    self._none_before, is_first = _U64.unpack_from(row_key, 1)[0], False
+                    self._none_before = _U64.unpack_from(row_key, 1)[0]
+                    is_first = False
                 yield row_key[9:]
         if is_first:  # (Not before the scan, which may meet a damaged row.)
             self._none_before = max(since, age_ms + 1)

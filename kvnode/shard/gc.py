@@ -17,7 +17,12 @@ from kvnode.types import NodeName, Origin
 
 
 def due(
-    raft: Raft, machine: StateMachine, holder: PendingWrites, live: Sequence[NodeName], count_max: int, waits_for_pending: bool
+    raft: Raft,
+    machine: StateMachine,
+    holder: PendingWrites,
+    live: Sequence[NodeName],
+    count_max: int,
+    waits_for_pending: bool,
 ) -> list[replication_pb2.Command]:
     """Return commands for the log, without their time. Unless it `waits_for_pending` writes, they may supersede some."""
     commands = []

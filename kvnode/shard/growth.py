@@ -50,4 +50,7 @@ def adds_data(entry_data: bytes) -> bool:
         command = replication_pb2.Command.FromString(entry_data)
     except DecodeError:
         return True
-    return any(not write.deletion for write in command.sequence.writes) or growth_of(command, bool) is Growth.ADDS
+    return (
+        any(not write.deletion for write in command.sequence.writes)
+        or growth_of(command, bool) is Growth.ADDS
+    )

@@ -34,7 +34,8 @@ class Lease:
     __slots__ = ("expires", "ttl_ms")
 
     def __init__(self, ttl_ms: int, expires: int) -> None:
-        self.ttl_ms, self.expires = ttl_ms, expires
+        self.ttl_ms = ttl_ms
+        self.expires = expires
 
 
 class Leases:
@@ -110,7 +111,9 @@ class Leases:
         """The rows that have changed since the last time, by number; None: it is gone."""
         due: list[tuple[int, bytes | None]] = []
         for number in self._changed:
-            due.append((number, b"".join([self._encoded(lease) for lease in sorted(self._rows[number])]) or None))
+            due.append(
+                (number, b"".join([self._encoded(lease) for lease in sorted(self._rows[number])]) or None)
+            )
             if not self._rows[number]:
                 del self._rows[number]
         self._changed = {}

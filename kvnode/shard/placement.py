@@ -7,7 +7,8 @@ from typing import Final, NamedTuple, Protocol
 
 from kvapi.v1 import members_pb2, replication_pb2
 
-CONFIGURATION, CLUSTER_MAP = b"v", b"g"
+CONFIGURATION = b"v"
+CLUSTER_MAP = b"g"
 FIRST_EPOCH: Final = 1
 """Of the map that a cluster is founded with; no log has it."""
 
@@ -18,7 +19,9 @@ class Table(Protocol):
     def get(self, key: bytes) -> bytes | None: ...
     def put(self, key: bytes, value: bytes) -> None: ...
     def delete(self, key: bytes) -> None: ...
-    def scan(self, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]: ...
+    def scan(
+        self, start: bytes, end: bytes | None, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]: ...
 
 
 class MapChanged(NamedTuple):
@@ -33,8 +36,11 @@ class PlacementState:
     def __init__(self, table: Table) -> None:
         """As the table has it."""
         self._table = table
-        configuration, cluster_map = table.get(CONFIGURATION), table.get(CLUSTER_MAP)
-        self.configuration = replication_pb2.ConfigureCommand.FromString(configuration) if configuration else None
+        configuration = table.get(CONFIGURATION)
+        cluster_map = table.get(CLUSTER_MAP)
+        self.configuration = (
+            replication_pb2.ConfigureCommand.FromString(configuration) if configuration else None
+        )
         """The shard's replicas; None: they have never changed."""
         self.cluster_map = members_pb2.ClusterMap.FromString(cluster_map) if cluster_map else None
         """In shard 0; None: it has never changed."""

@@ -12,7 +12,9 @@ class PendingProposal:
     """A proposal on its way through the log."""
 
     def __init__(self, term: Term, token: Any, size_bytes: int) -> None:
-        self.term, self.token, self.size_bytes = term, token, size_bytes
+        self.term = term
+        self.token = token
+        self.size_bytes = size_bytes
 
 
 class Proposals:

@@ -45,7 +45,9 @@ def read_key(replica: Replica, key: bytes, tentative: bool) -> VisibleVersion | 
 
 def _stored(replica: Replica, version: Version) -> VisibleVersion:
     is_timed = version.expires or version.lease
-    return VisibleVersion(version, None, replica.machine.expiry.left_ms(version, replica.age_ms()) if is_timed else None)
+    return VisibleVersion(
+        version, None, replica.machine.expiry.left_ms(version, replica.age_ms()) if is_timed else None
+    )
 
 
 def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVersion | None:
@@ -56,14 +58,19 @@ def _overlay(replica: Replica, key: bytes, version: Version | None) -> VisibleVe
     shown: VisibleVersion | None = None
     current: Current | None = version.current if version else None
     for write in sorted(held, key=lambda w: (w.hlc, w.origin)):
-        stamp, adds = Stamp(write.hlc, write.origin.node, write.origin.incarnation), write.adds
+        stamp = Stamp(write.hlc, write.origin.node, write.origin.incarnation)
+        adds = write.adds
         value = changed(shown.version if shown else version, write.change)
         if adds and value is None:
             continue
         if adds or resolve_conflict(stamp, write.base, current, replica.machine.horizon) is None:
             strong_index = current.strong_index if current else replica.machine.horizon
-            current = Current(current.stamp if current and stamp.is_before(current.stamp) else stamp, 0, strong_index)
-            as_version = Version(0, 0, 0, write.hlc, strong_index, write.origin.node, write.origin.incarnation, value)
+            current = Current(
+                current.stamp if current and stamp.is_before(current.stamp) else stamp, 0, strong_index
+            )
+            as_version = Version(
+                0, 0, 0, write.hlc, strong_index, write.origin.node, write.origin.incarnation, value
+            )
             before = (shown or (version and _stored(replica, version))) if write.keep_ttl else None
             ttl_ms = before.ttl_ms if before and before.ttl_ms is not None else write.ttl_ms or None
             shown = VisibleVersion(as_version, EventualOrigin(write.origin, write.sequence), ttl_ms)

@@ -64,8 +64,12 @@ class Replica:
     ) -> None:
         """`voters` have the shard if neither its log nor its table say anything else. `relay_after`: see `PendingWrites`;
         `gather_for`: how long eventual writes are gathered for an entry of the log; `floor`: see `Raft`."""
-        self.shard, self.me, self.clock = shard, me, clock
-        self.is_of_next_level = False  # (The made-up one of tests: what belongs to a level is proposed only then.)
+        self.shard = shard
+        self.me = me
+        self.clock = clock
+        self.is_of_next_level = (
+            False  # (The made-up one of tests: what belongs to a level is proposed only then.)
+        )
         self.machine = StateMachine(table)
         # What is flushed was committed, whatever commit index the last hard state remembers.
         hard_state = hard_state._replace(commit=max(hard_state.commit, self.machine.applied))
@@ -195,7 +199,14 @@ class Replica:
             self._give_up_waiting(lambda index, waiting: True)
 
     def accept(
-        self, key: bytes, change: Change, above: Hlc, token: object, now: Seconds, traceparent: str = "", ttl: Ttl = NO_TTL
+        self,
+        key: bytes,
+        change: Change,
+        above: Hlc,
+        token: object,
+        now: Seconds,
+        traceparent: str = "",
+        ttl: Ttl = NO_TTL,
     ) -> None:
         """An eventual write of a local client, stamped above `above`: replied with the write once it is durable here."""
         hlc = max(self.clock(), above + 1)
@@ -216,14 +227,20 @@ class Replica:
     def _no_leader(self) -> NoLeader:
         name = self.raft.leader
         where = f"the leader is {name}" if name and name != self.me.node else "it has no leader now"
-        return NoLeader(f"shard {self.shard}: {self.me.node} does not lead it, {where}; try again", shard=self.shard)
+        return NoLeader(
+            f"shard {self.shard}: {self.me.node} does not lead it, {where}; try again", shard=self.shard
+        )
 
     # ---- from peers -------------------------------------------------------------------------------------------------
 
-    def on_append(self, sender: NodeName, append: replication_pb2.ShardAppend, token: object, now: Seconds) -> None:
+    def on_append(
+        self, sender: NodeName, append: replication_pb2.ShardAppend, token: object, now: Seconds
+    ) -> None:
         """A leader's entries. While a snapshot is being installed, or the disk is full, they are refused."""
         if self.installing or (self.raft.disk_full and append.entries and append.term >= self.raft.term):
-            result = replication_pb2.ShardAppendResult(shard=self.shard, term=self.raft.term, out_of_space=True)
+            result = replication_pb2.ShardAppendResult(
+                shard=self.shard, term=self.raft.term, out_of_space=True
+            )
             self.raft.out_answers.append(Answer(token, result))
             return
         is_shortened = self._shorten(append)
@@ -239,7 +256,9 @@ class Replica:
         known = last_index - append.previous_index
         if self.room is None or not 0 <= known < len(append.entries) or append.term < self.raft.term:
             return False
-        count = known + self.room.entries_to_take(self.shard, append.entries[known:], append.commit - last_index)
+        count = known + self.room.entries_to_take(
+            self.shard, append.entries[known:], append.commit - last_index
+        )
         if count == len(append.entries):
             return False
         del append.entries[count:]
@@ -251,7 +270,9 @@ class Replica:
         held = self.machine.sequenced[origin]
         if held != EVERYTHING:
             if self.raft.disk_full:
-                batch = replication_pb2.EventualBatch(node=batch.node, incarnation=batch.incarnation, sequenced=batch.sequenced)
+                batch = replication_pb2.EventualBatch(
+                    node=batch.node, incarnation=batch.incarnation, sequenced=batch.sequenced
+                )
             room = self.room
             room_bytes = UNLIMITED if room is None else room.bytes_to_hold(self.shard)
             # The leader must be able to take a write of any size, or that write would block its origin for ever.
@@ -260,7 +281,9 @@ class Replica:
                 room.on_held(sum(write.growth_bytes for write in writes))
             self._eventual_due.extend(writes)
             held = self.holder.held(origin)
-        answer = replication_pb2.EventualHeld(shard=self.shard, node=origin.node, incarnation=origin.incarnation, held=held)
+        answer = replication_pb2.EventualHeld(
+            shard=self.shard, node=origin.node, incarnation=origin.incarnation, held=held
+        )
         self.raft.out_answers.append(Answer(token, answer))
 
     def lead(self, peer: NodeName, now: Seconds) -> failure_detection_pb2.ShardLead:
@@ -279,7 +302,11 @@ class Replica:
         )
 
     def on_lead(
-        self, sender: NodeName, lead: failure_detection_pb2.ShardLead, heard_after: Seconds | None, now: Seconds
+        self,
+        sender: NodeName,
+        lead: failure_detection_pb2.ShardLead,
+        heard_after: Seconds | None,
+        now: Seconds,
     ) -> bool:
         """A leader's heartbeat; `heard_after`: it was sent after this local time. Answers whether this node follows."""
         follows = self.raft.on_lead(sender, lead, now)
@@ -316,10 +343,13 @@ class Replica:
         """The store holds everything up to `index`, synced: the log may forget all but the last entries before it."""
         self.flushed = max(self.flushed, index)
         self._held_rows.on_flushed()
-        log, floor = self.raft.log, leader.snapshot_floor(self.raft)
-        kept_from, size_max = self.flushed - entries_retained, limits.LOG_TAIL_SIZE_BYTES_MAX
+        log = self.raft.log
+        floor = leader.snapshot_floor(self.raft)
+        kept_from = self.flushed - entries_retained
+        size_max = limits.LOG_TAIL_SIZE_BYTES_MAX
         if floor is not None:
-            kept_from, size_max = min(kept_from, floor), limits.LOG_TAIL_SIZE_BYTES_MAX_FOR_SNAPSHOT
+            kept_from = min(kept_from, floor)
+            size_max = limits.LOG_TAIL_SIZE_BYTES_MAX_FOR_SNAPSHOT
         log.compact(min(self.flushed, max(log.offset, kept_from, log.tail_start(self.flushed, size_max))))
 
     def before_freeze(self) -> Index:
@@ -334,7 +364,10 @@ class Replica:
     def on_snapshot_installed(self, index: Index, term: Term) -> None:
         """The store's rows were replaced by a snapshot up to (index, term): start over from there."""
         self.machine.reload()
-        invariant(self.applied == index, f"shard {self.shard}: a snapshot up to {index} holds the state of {self.applied}")
+        invariant(
+            self.applied == index,
+            f"shard {self.shard}: a snapshot up to {index} holds the state of {self.applied}",
+        )
         self.flushed = self.applied
         self.raft.on_snapshot_installed(index, term, self._configuration())
         for origin, sequence in self.machine.sequenced.items():
@@ -389,14 +422,18 @@ class Replica:
             else:
                 self.waits.for_applied(read.index, read.token)
         raft.out_reads.clear()
-        self._replies.extend(self.waits.released_by_state(self.applied, self._holds_more, self.machine.transactions.releases))
+        self._replies.extend(
+            self.waits.released_by_state(self.applied, self._holds_more, self.machine.transactions.releases)
+        )
         self._holds_more = False
         ready = Ready(raft.deadline)
         if self._deposed_at is not None:
             ready.deadline = min(ready.deadline, self._deposed_at + UNKNOWN_AFTER)
         if self._sequencer.due is not None and self.takes_proposals:
             ready.deadline = min(ready.deadline, self._sequencer.due)
-        hard_state, entries, eventual = raft.hard_state_due(), raft.entries_due(), _drained(self._eventual_due)
+        hard_state = raft.hard_state_due()
+        entries = raft.entries_due()
+        eventual = _drained(self._eventual_due)
         if hard_state or entries or eventual:
             ready.hard_state, ready.entries = hard_state, tuple(entries)
             ready.eventual = tuple(w.encode() for w in eventual)
@@ -410,7 +447,9 @@ class Replica:
         ready.answers = tuple(self._complete(answer) for answer in _drained(raft.out_answers))
         ready.send, ready.snapshot_to = _drained(raft.out_send), _drained(raft.out_snapshot_to)
         ready.accepted, ready.replies = _drained(self._accepted), _drained(self._replies)
-        ready.settled, ready.round_wanted, ready.more = _drained(self.machine.settled), raft.round_wanted, more
+        ready.settled = _drained(self.machine.settled)
+        ready.round_wanted = raft.round_wanted
+        ready.more = more
         if raft.append_wanted:
             ready.append_to = tuple(raft.append_wanted)
             raft.append_wanted.clear()
@@ -436,7 +475,8 @@ class Replica:
             self._deposed_at = None if led_term or not self.waiting else now
 
     def _apply(self) -> bool:
-        machine, raft = self.machine, self.raft
+        machine = self.machine
+        raft = self.raft
         last = raft.applicable
         if self.installing or self.awaits_repair or machine.torn_by is not None or machine.applied >= last:
             return False

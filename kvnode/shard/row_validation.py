@@ -59,10 +59,13 @@ class _Counts:
 
 def checked(rows: Iterable[tuple[bytes, bytes]], expected: Position) -> Iterator[tuple[bytes, bytes]]:
     """The rows, each once it was found to be one; Corrupt, if they are not the whole state at `expected`, in order."""
-    counts, last = _Counts(), b""
+    counts = _Counts()
+    last = b""
     for key, row in rows:
         if not last < key or len(key) > _KEY_SIZE_BYTES_MAX:
-            raise Corrupt(f"a snapshot's row {key[:40]!r} comes behind {last[:40]!r}: rows are missing, or came twice")
+            raise Corrupt(
+                f"a snapshot's row {key[:40]!r} comes behind {last[:40]!r}: rows are missing, or came twice"
+            )
         last = key
         try:
             if not _is_row(key, row, counts):
@@ -77,18 +80,26 @@ def checked(rows: Iterable[tuple[bytes, bytes]], expected: Position) -> Iterator
 
 
 def _check_whole(
-    counts: _Counts, position: tuple[Index, Term], expected: Position, superseded: int, keys: int, tombstones: int
+    counts: _Counts,
+    position: tuple[Index, Term],
+    expected: Position,
+    superseded: int,
+    keys: int,
+    tombstones: int,
 ) -> None:
     if position != tuple(expected):
         raise Corrupt(f"a snapshot up to {expected[0]}, term {expected[1]}, holds the state of {position}")
     came = (counts.keys, counts.tombstones, counts.superseded)
     said = (keys, tombstones, min(superseded, limits.SUPERSEDED_KEPT_PER_SHARD))
     if came != said:
-        raise Corrupt(f"a snapshot holds {came} keys, tombstones and superseded writes, and says that there are {said}")
+        raise Corrupt(
+            f"a snapshot holds {came} keys, tombstones and superseded writes, and says that there are {said}"
+        )
 
 
 def _is_row(key: bytes, row: bytes, counts: _Counts) -> bool:
-    space, rest = key[:1], key[1:]
+    space = key[:1]
+    rest = key[1:]
     if space == b"d":
         counts.keys += decode_version(row).value is not None
         return 0 < len(rest) <= limits.KEY_SIZE_BYTES_MAX

@@ -18,7 +18,9 @@ class Sequencer:
     """Of one replica; it rests unless that leads and has applied everything that earlier leaders committed."""
 
     def __init__(self, holder: PendingWrites, machine: StateMachine, gather_for: Seconds) -> None:
-        self._holder, self._machine, self._gather_for = holder, machine, gather_for
+        self._holder = holder
+        self._machine = machine
+        self._gather_for = gather_for
         self._is_on = False
         self._in_flight: list[float] = []
         """How full each entry is that is under way. One ends where a key comes again, so those of hot keys are small."""
@@ -32,7 +34,9 @@ class Sequencer:
 
     def stop(self) -> None:
         """It leads no more, or anew."""
-        self._is_on, self._in_flight, self.due = False, [], None
+        self._is_on = False
+        self._in_flight = []
+        self.due = None
 
     def on_applied(self) -> None:
         """One of its entries has taken effect."""
@@ -62,7 +66,10 @@ class Sequencer:
             return []
         room_bytes = UNLIMITED if room is None else room.bytes_to_sequence(self._holder.shard)
         writes = self._holder.next_to_sequence(
-            self._machine.sequenced, limits.SEQUENCE_ENTRY_WRITES_MAX, limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX, room_bytes
+            self._machine.sequenced,
+            limits.SEQUENCE_ENTRY_WRITES_MAX,
+            limits.SEQUENCE_ENTRY_SIZE_BYTES_MAX,
+            room_bytes,
         )
         if writes:
             if room is not None:

@@ -49,7 +49,9 @@ class Sequences:
         prefix = self._data_space + key
         number = revision + self.offset
         if number <= FOLLOWED_NUMBER_MAX:
-            newer = self._table.scan(sequential_key(prefix, FOLLOWED_NUMBER_MAX), sequential_key(prefix, number) + b"\0")
+            newer = self._table.scan(
+                sequential_key(prefix, FOLLOWED_NUMBER_MAX), sequential_key(prefix, number) + b"\0"
+            )
             for row_key, _ in islice(newer, SCAN_ROWS_MAX):
                 if _SUFFIX.fullmatch(row_key, len(prefix)):
                     number = _NUMBER_MAX - int(row_key[len(prefix) :], 16) + 1

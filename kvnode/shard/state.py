@@ -51,8 +51,15 @@ from kvnode.shard.version import Version, decode_version, encode_version
 from kvnode.types import Hlc, Index, Origin, Term
 
 DATA: Final = b"d"
-TOMBSTONE, SUPERSEDED, META = b"t", b"s", b"m"
-WAITING, PREPARED, ENDED, CLIENT, HORIZONS, HISTORY = b"w", b"p", b"e", b"c", b"n", b"h"
+TOMBSTONE = b"t"
+SUPERSEDED = b"s"
+META = b"m"
+WAITING = b"w"
+PREPARED = b"p"
+ENDED = b"e"
+CLIENT = b"c"
+HORIZONS = b"n"
+HISTORY = b"h"
 _U64: Final = struct.Struct(">Q")
 _hash: Final[Callable[[bytes, int], int]] = xxhash.xxh3_64_intdigest
 
@@ -110,7 +117,9 @@ class State:
             record = decode_superseded(value)
             self.superseded[record.origin, record.sequence] = record
         horizons = self.table.get(HORIZONS)
-        session_horizon, session_time, horizon, ends = HORIZON_FIELDS.unpack(horizons) if horizons else (0, 0, 0, 0)
+        session_horizon, session_time, horizon, ends = (
+            HORIZON_FIELDS.unpack(horizons) if horizons else (0, 0, 0, 0)
+        )
         self.clients = ClientSessions()
         self.clients.restore(self._rows(CLIENT), session_horizon, session_time)
         # (Whoever waits for an end looks again: it may have come with these rows.)
@@ -132,11 +141,18 @@ class State:
     def before_freeze(self) -> None:
         """Writes what the applied index implies into the table, so that it is flushed in the same transaction."""
         meta = META_FIELDS.pack(
-            self.applied, self.applied_term, self.state_hash, self.horizon, self.superseded_total, self.keys, self.tombstones
+            self.applied,
+            self.applied_term,
+            self.state_hash,
+            self.horizon,
+            self.superseded_total,
+            self.keys,
+            self.tombstones,
         )
         self.table.put(META, meta + self.sequenced.encode())
         self.expiry.before_freeze()
-        clients, transactions = self.clients, self.transactions
+        clients = self.clients
+        transactions = self.transactions
         horizons = (clients.horizon, clients.time, transactions.horizon, transactions.ends)
         if any(horizons):
             self.table.put(HORIZONS, HORIZON_FIELDS.pack(*horizons))
@@ -220,11 +236,14 @@ class State:
 
     def _tombstones(self, up_to: Index) -> Iterator[tuple[bytes, bytes]]:
         # (Not from the beginning: until the next flush that would pass over all that were collected.)
-        return self.table.scan(TOMBSTONE + _U64.pack(min(self.horizon, up_to)), TOMBSTONE + _U64.pack(up_to + 1))
+        return self.table.scan(
+            TOMBSTONE + _U64.pack(min(self.horizon, up_to)), TOMBSTONE + _U64.pack(up_to + 1)
+        )
 
     def _collect(self, horizon: Index) -> None:
         for row_key, _ in list(self._tombstones(horizon)):
-            place, key = _U64.unpack_from(row_key, 1)[0], row_key[9:]
+            place = _U64.unpack_from(row_key, 1)[0]
+            key = row_key[9:]
             self.table.delete(row_key)
             self.tombstones -= 1
             version = self.version(key)
@@ -245,7 +264,11 @@ class State:
 
     def tombstone_bytes(self) -> int:
         """Estimate the size of the tombstones from the oldest ones. Each has two rows that contain its key."""
-        sizes = [len(row_key) for row_key, _ in islice(self._tombstones(self.applied), 64)] if self.tombstones else []
+        sizes = (
+            [len(row_key) for row_key, _ in islice(self._tombstones(self.applied), 64)]
+            if self.tombstones
+            else []
+        )
         return self.tombstones * 2 * (sum(sizes) // max(1, len(sizes)) + 32)
 
     def _remember_superseded(self, record: SupersededRecord) -> None:
@@ -254,7 +277,9 @@ class State:
         self.superseded[record.origin, record.sequence] = record
         if len(self.superseded) > limits.SUPERSEDED_KEPT_PER_SHARD:
             self.superseded.popitem(last=False)
-            self.table.delete(SUPERSEDED + _U64.pack(self.superseded_total - limits.SUPERSEDED_KEPT_PER_SHARD))
+            self.table.delete(
+                SUPERSEDED + _U64.pack(self.superseded_total - limits.SUPERSEDED_KEPT_PER_SHARD)
+            )
         self._mix(record.key)
 
     def _mix(self, data: bytes) -> None:

@@ -13,7 +13,15 @@ from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvcommon.lease_ids import OWNER_MAX
 from kvnode import limits
 from kvnode.codec import kv
-from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, LeaseEnded, NotANumber, Overloaded, SessionExpired
+from kvnode.errors import (
+    CompareFailed,
+    InvalidRequest,
+    KvnodeError,
+    LeaseEnded,
+    NotANumber,
+    Overloaded,
+    SessionExpired,
+)
 from kvnode.invariant import invariant
 from kvnode.protocol.eventual.conflict import NOT_A_NUMBER, Stamp, Superseded, resolve_conflict
 from kvnode.protocol.eventual.write import Sequencing, Write, decode_sequencing, write_of
@@ -58,7 +66,8 @@ class StateMachine(State):
                 self.table.put(HISTORY, _U64.pack(self.history))
             is_named = command.HasField("request") and not command.HasField("decide")
             result = self._execute_once(entry.index, command, command.request if is_named else None)
-        self.applied, self.applied_term = entry.index, entry.term
+        self.applied = entry.index
+        self.applied_term = entry.term
         self._mix(entry.index.to_bytes(8, "big"))
         return result
 
@@ -83,18 +92,24 @@ class StateMachine(State):
 
     def _execute(self, index: Index, command: Command) -> ApplyResult:
         if isinstance(command, kv.PutCommand):
-            self.events.source = Source(WRITE, "", "", b"" if command.request is None else command.request.session)
+            self.events.source = Source(
+                WRITE, "", "", b"" if command.request is None else command.request.session
+            )
             return self._strong(index, command.hlc, command.key, command.value, None)
         if isinstance(command, Sequencing):
             return self._sequence_all(index, command.hlc, command.writes)
         operation = command.WhichOneof("operation")
         writer = command.request.session if command.HasField("request") else b""
-        self.events.source = Source(TRANSACTION if operation == "transact" else WRITE, "", command.traceparent, writer)
+        self.events.source = Source(
+            TRANSACTION if operation == "transact" else WRITE, "", command.traceparent, writer
+        )
         if operation == "put":
             put = command.put
             expected = put.if_revision if put.HasField("if_revision") else None
             key = self.sequences.allocate(put.key, index) if put.sequential else put.key
-            result = self._strong(index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease, put.keep_ttl)
+            result = self._strong(
+                index, command.hlc, key, put.value, expected, put.ttl_ms, put.lease, put.keep_ttl
+            )
             if put.sequential and isinstance(result, WriteResult):
                 result.sequence_offset = self.sequences.offset
             return result
@@ -103,7 +118,9 @@ class StateMachine(State):
             expected = delete.if_revision if delete.HasField("if_revision") else None
             return self._strong(index, command.hlc, delete.key, None, expected)
         if operation == "sequence":
-            return self._sequence_all(index, command.hlc, [write_of(write) for write in command.sequence.writes])
+            return self._sequence_all(
+                index, command.hlc, [write_of(write) for write in command.sequence.writes]
+            )
         if operation == "transact":
             return self._transact(index, command.hlc, command.transact.part)
         if operation == "prepare":
@@ -159,7 +176,9 @@ class StateMachine(State):
             self.expiry.check_lease(key, lease)
         except LeaseEnded as ended:
             return ended
-        self._strong_write(index, index, hlc, key, value, old, self.expiry.lifetime(ttl_ms, lease, old if keep_ttl else None))
+        self._strong_write(
+            index, index, hlc, key, value, old, self.expiry.lifetime(ttl_ms, lease, old if keep_ttl else None)
+        )
         return WriteResult(index, existed)
 
     def _locked(self, wanted: Locks) -> Locked | None:
@@ -178,7 +197,18 @@ class StateMachine(State):
     ) -> None:
         # Deleting an absent key leaves a tombstone too: an eventual write that has not seen it must not undo it.
         # Above what it replaces, whatever the clocks said (docs/protocols/eventual.md).
-        self._write(revision, key, value, old, max(hlc, old.hlc + 1 if old else 0), place, "", 0, lifetime[0], lifetime[1])
+        self._write(
+            revision,
+            key,
+            value,
+            old,
+            max(hlc, old.hlc + 1 if old else 0),
+            place,
+            "",
+            0,
+            lifetime[0],
+            lifetime[1],
+        )
 
     # ---- leases and expiry ------------------------------------------------------------------------------------------
 
@@ -189,7 +219,9 @@ class StateMachine(State):
 
     def _revoke(self, index: Index, lease: int) -> Expired:
         unknown = self._unknown_of([lease])
-        return Expired(unknown, self._delete_due(index, self.expiry.revoke(lease, self.transactions.locks.is_locked)))
+        return Expired(
+            unknown, self._delete_due(index, self.expiry.revoke(lease, self.transactions.locks.is_locked))
+        )
 
     def _expire(self, index: Index, renewed: list[int]) -> Expired:
         """Renewals come first: what has reached the leader in time is not too late."""
@@ -215,7 +247,9 @@ class StateMachine(State):
 
     # ---- transactions -----------------------------------------------------------------------------------------------
 
-    def _transact(self, index: Index, hlc: Hlc, part: two_phase_commit_pb2.TransactionPart) -> bytes | Locked | KvnodeError:
+    def _transact(
+        self, index: Index, hlc: Hlc, part: two_phase_commit_pb2.TransactionPart
+    ) -> bytes | Locked | KvnodeError:
         """A transaction inside this shard."""
         self.sequences.allocate_all(part, index)
         locked = self._locked(locks_of(part))
@@ -237,9 +271,13 @@ class StateMachine(State):
         for key, value, old, lifetime in list(effects_of(branch, self)):
             self._strong_write(revision, place, hlc, key, value, old, lifetime)
 
-    def _prepare(self, index: Index, command: replication_pb2.PrepareCommand) -> Vote | AlreadyResolved | Locked | KvnodeError:
+    def _prepare(
+        self, index: Index, command: replication_pb2.PrepareCommand
+    ) -> Vote | AlreadyResolved | Locked | KvnodeError:
         """Phase one: takes the locks and votes, or changes nothing. While the locks are held, a repeated vote is the same."""
-        transactions, txn, part = self.transactions, txn_of(command.transaction), command.part
+        transactions = self.transactions
+        txn = txn_of(command.transaction)
+        part = command.part
         known = transactions.prepared.get(txn)
         end = transactions.end_of(txn)
         if end is not None:
@@ -253,7 +291,9 @@ class StateMachine(State):
         if locked is not None:
             return locked
         if known is None and transactions.is_full:
-            return Overloaded(f"{len(transactions.prepared)} transactions are prepared in the shard already; try again")
+            return Overloaded(
+                f"{len(transactions.prepared)} transactions are prepared in the shard already; try again"
+            )
         if known is None and any(map(wanted.cover, self.expiry.overdue())):
             # Else transactions that follow each other closely would keep it locked, and alive.
             return Overloaded("a key of the transaction has expired, and is about to be deleted; try again")
@@ -293,7 +333,9 @@ class StateMachine(State):
             return Decision(end, executed=known)
         if isinstance(known, SessionExpired):
             return Decision(end, refused=known)
-        return Decision(end, refused=InvalidRequest("request", "this id belongs to a request that was not a transaction"))
+        return Decision(
+            end, refused=InvalidRequest("request", "this id belongs to a request that was not a transaction")
+        )
 
     def _end(
         self,
@@ -310,7 +352,9 @@ class StateMachine(State):
         if end.committed:
             part = prepared.command.part
             self.events.source = Source(TRANSACTION, str(txn_of(transaction)), part.traceparent, part.writer)
-            self._take_effect(part.then if end.succeeded else part.otherwise, prepared.index, index, end.committed_at)
+            self._take_effect(
+                part.then if end.succeeded else part.otherwise, prepared.index, index, end.committed_at
+            )
         released = locks_of(prepared.command.part) if self.waiting else Locks()
         first_event = len(self.events.keys)
         unlocked = self.waiting.take_unlocked(released, self.transactions.locks.is_locked)
@@ -343,7 +387,8 @@ class StateMachine(State):
 
     def _sequence(self, index: Index, now: Hlc, write: Write) -> int:
         """An eventual write gets its place: here, or where the transaction ends that has its key locked."""
-        origin, sequence = write.origin, write.sequence
+        origin = write.origin
+        sequence = write.sequence
         expected = self.sequenced[origin] + 1
         if sequence < expected:
             return sequence
@@ -357,7 +402,10 @@ class StateMachine(State):
         return sequence
 
     def _eventual(self, index: Index, now: Hlc, write: Write) -> None:
-        origin, key, base, sequence = write.origin, write.key, write.base, write.sequence
+        origin = write.origin
+        key = write.key
+        base = write.base
+        sequence = write.sequence
         old = self.version(key)
         self.events.source = source_of(write)
         # A stamp from a clock far ahead counts as the leader's time plus the tolerated skew.
@@ -382,8 +430,12 @@ class StateMachine(State):
             self._remember_superseded(SupersededRecord(origin, sequence, key, index, lost, hlc))
         else:
             strong_index = old.strong_index if old else self.horizon
-            expires, lease = self.expiry.lifetime(0 if value is None else write.ttl_ms, 0, old if write.keep_ttl else None)
-            self._write(index, key, value, old, hlc, strong_index, origin.node, origin.incarnation, expires, lease)
+            expires, lease = self.expiry.lifetime(
+                0 if value is None else write.ttl_ms, 0, old if write.keep_ttl else None
+            )
+            self._write(
+                index, key, value, old, hlc, strong_index, origin.node, origin.incarnation, expires, lease
+            )
             self.placed.append((origin, sequence, index, key))
             if len(self.placed) > limits.PLACED_KEPT_PER_SHARD:
                 self.placed.popleft()
@@ -391,4 +443,6 @@ class StateMachine(State):
 
 def source_of(write: Write) -> Source:
     """What the events of an eventual write say of it."""
-    return Source(EVENTUAL, f"{write.origin.node}.{write.origin.incarnation}.{write.sequence}", write.traceparent)
+    return Source(
+        EVENTUAL, f"{write.origin.node}.{write.origin.incarnation}.{write.sequence}", write.traceparent
+    )

@@ -38,9 +38,13 @@ None: wait until everything is applied that may be committed by now."""
 
 def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResponse]:
     """Takes the locks and votes."""
-    txn, result = txn_of(request.transaction), None
+    txn = txn_of(request.transaction)
+    result = None
     command = PrepareCommand(
-        transaction=request.transaction, anchor=request.anchor, participants=request.participants, part=request.part
+        transaction=request.transaction,
+        anchor=request.anchor,
+        participants=request.participants,
+        part=request.part,
     )
     while result is None or isinstance(result, Locked):
         yield locks_of(request.part, machine.sequence_suffix)
@@ -49,19 +53,26 @@ def prepare(request: PrepareRequest, machine: StateMachine) -> Steps[PrepareResp
         if end is not None:
             result = AlreadyResolved(end, transactions.horizon)
         elif transactions.is_full and txn not in transactions.prepared:
-            raise Overloaded(f"shard {request.shard} has as many transactions under way as it may", shard=request.shard)
+            raise Overloaded(
+                f"shard {request.shard} has as many transactions under way as it may", shard=request.shard
+            )
         else:
             result = yield Command(prepare=command)
     if isinstance(result, AlreadyResolved):
         state = COMMITTED if result.end.committed else ABORTED
-        return PrepareResponse(state=state, why=f"shard {request.shard}: it was aborted", horizon=result.horizon)
+        return PrepareResponse(
+            state=state, why=f"shard {request.shard}: it was aborted", horizon=result.horizon
+        )
     vote = _expect(result, Vote)
-    return PrepareResponse(state=PREPARED, index=vote.index, matched=vote.matched, then=vote.then, otherwise=vote.otherwise)
+    return PrepareResponse(
+        state=PREPARED, index=vote.index, matched=vote.matched, then=vote.then, otherwise=vote.otherwise
+    )
 
 
 def decide(request: DecideRequest, machine: StateMachine) -> Steps[DecideResponse]:
     """Asks the anchor's log to decide; what it says may differ. FAILED: nobody knows any more how it was decided."""
-    txn, transactions = txn_of(request.transaction), machine.transactions
+    txn = txn_of(request.transaction)
+    transactions = machine.transactions
     ended = transactions.ended.get(txn) or transactions.spreading.get(txn)
     client = request.request if request.HasField("request") else None
     command = DecideCommand(
@@ -70,8 +81,11 @@ def decide(request: DecideRequest, machine: StateMachine) -> Steps[DecideRespons
         succeeded=request.succeeded,
         response=request.response.SerializeToString() if client else b"",
     )
-    decision = Decision(ended) if ended else _expect((yield Command(decide=command, request=client)), Decision)
-    end, refused = decision.end, decision.refused
+    decision = (
+        Decision(ended) if ended else _expect((yield Command(decide=command, request=client)), Decision)
+    )
+    end = decision.end
+    refused = decision.refused
     if isinstance(refused, InvalidRequest):
         raise refused
     if decision.forgotten:
@@ -109,7 +123,8 @@ def resolve(request: ResolveRequest, machine: StateMachine) -> Steps[ResolveResp
         yield None
         if machine.transactions.state_of(txn) is State.INIT:
             raise InvalidRequest(
-                "transaction", f"shard {request.shard} has not voted for {txn}: nothing of it can be committed"
+                "transaction",
+                f"shard {request.shard} has not voted for {txn}: nothing of it can be committed",
             )
     if txn not in machine.transactions.ended:
         command = ResolveCommand(
@@ -119,7 +134,10 @@ def resolve(request: ResolveRequest, machine: StateMachine) -> Steps[ResolveResp
             committed_at=request.committed_at,
         )
         end = _expect((yield Command(resolve=command)), Decision).end
-        invariant(end.committed == request.commit, f"transaction {txn} ended twice in shard {request.shard}, as {end}")
+        invariant(
+            end.committed == request.commit,
+            f"transaction {txn} ended twice in shard {request.shard}, as {end}",
+        )
     return ResolveResponse()
 
 

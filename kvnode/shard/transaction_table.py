@@ -98,7 +98,9 @@ class TransactionTable:
     def end_of(self, txn: Txn) -> TxnOutcome | None:
         """How it ended; of one that is forgotten, aborted; None: it has not ended here."""
         return (
-            self.ended.get(txn) or self.spreading.get(txn) or (TxnOutcome(committed=False) if self.is_forgotten(txn) else None)
+            self.ended.get(txn)
+            or self.spreading.get(txn)
+            or (TxnOutcome(committed=False) if self.is_forgotten(txn) else None)
         )
 
     def is_forgotten(self, txn: Txn) -> bool:
@@ -126,7 +128,9 @@ class TransactionTable:
 
     # ---- changing ---------------------------------------------------------------------------------------------------
 
-    def on_prepare(self, command: replication_pb2.PrepareCommand, index: Index, matched: bool, locks: Locks) -> None:
+    def on_prepare(
+        self, command: replication_pb2.PrepareCommand, index: Index, matched: bool, locks: Locks
+    ) -> None:
         """Takes the locks, which nobody holds."""
         txn = txn_of(command.transaction)
         next_state(PARTICIPANT, self.state_of(txn), Event.PREPARE, f"transaction {txn}")
@@ -138,7 +142,9 @@ class TransactionTable:
         self.size_bytes += prepared.size_bytes
         self.locks.take(txn, locks)
 
-    def on_decide(self, command: replication_pb2.DecideCommand, now: Hlc) -> tuple[TxnOutcome, Prepared | None]:
+    def on_decide(
+        self, command: replication_pb2.DecideCommand, now: Hlc
+    ) -> tuple[TxnOutcome, Prepared | None]:
         """The anchor's decision, or the one that was first; with it, if this ended it, what had been voted for here."""
         txn = txn_of(command.transaction)
         event = Event.COMMIT if command.commit else Event.ABORT
@@ -151,7 +157,9 @@ class TransactionTable:
         end = TxnOutcome(committed=False)
         if after is State.COMMITTED:
             assert prepared is not None
-            others = tuple(shard for shard in prepared.command.participants if shard != prepared.command.anchor)
+            others = tuple(
+                shard for shard in prepared.command.participants if shard != prepared.command.anchor
+            )
             end = TxnOutcome(True, command.succeeded, now, others)
         return self._remember(txn, end), prepared
 
@@ -168,7 +176,9 @@ class TransactionTable:
         event = Event.COMMIT if command.commit else Event.ABORT
         next_state(PARTICIPANT, self.state_of(txn), event, f"transaction {txn}")
         prepared = self._release(txn)
-        return self._remember(txn, TxnOutcome(command.commit, command.succeeded, command.committed_at)), prepared
+        return self._remember(
+            txn, TxnOutcome(command.commit, command.succeeded, command.committed_at)
+        ), prepared
 
     def on_forget(self, txns: Iterable[Txn]) -> None:
         """Every participant has applied these decisions: they may be forgotten in time."""
@@ -211,18 +221,22 @@ class TransactionTable:
 
     def prepared_rows_due(self) -> Iterator[tuple[Txn, bytes | None]]:
         """Votes that changed since the last call; None: ended."""
-        changed, self._changed_prepared = self._changed_prepared, {}
+        changed = self._changed_prepared
+        self._changed_prepared = {}
         for txn in changed:
             one = self.prepared.get(txn)
             if one is None:
                 yield txn, None
             else:
-                row = replication_pb2.PreparedTransaction(command=one.command, index=one.index, matched=one.matched)
+                row = replication_pb2.PreparedTransaction(
+                    command=one.command, index=one.index, matched=one.matched
+                )
                 yield txn, row.SerializeToString()
 
     def ended_rows_due(self) -> Iterator[tuple[int, bytes | None]]:
         """Ends that changed since the last call, by number; None: forgotten."""
-        changed, self._changed_ends = self._changed_ends, {}
+        changed = self._changed_ends
+        self._changed_ends = {}
         for number, txn in changed.items():
             end = None if txn is None else self.ended.get(txn) or self.spreading.get(txn)
             if txn is None or end is None or end.number != number:
@@ -240,12 +254,15 @@ class TransactionTable:
 
     def restore(self, prepared: Iterable[bytes], ended: Iterable[bytes], horizon: Hlc, ends: int) -> None:
         """From what was stored; `ended` in the order of their numbers."""
-        self.horizon, self.ends = horizon, ends
+        self.horizon = horizon
+        self.ends = ends
         for row in prepared:
             one = replication_pb2.PreparedTransaction.FromString(row)
             held = Prepared(one.command, one.index, one.matched, one.command.ByteSize())
             self._hold(txn_of(one.command.transaction), held, locks_of(one.command.part))
         for row in ended:
             old = replication_pb2.EndedTransaction.FromString(row)
-            end = TxnOutcome(old.committed, old.succeeded, old.committed_at, tuple(old.unresolved), old.number)
+            end = TxnOutcome(
+                old.committed, old.succeeded, old.committed_at, tuple(old.unresolved), old.number
+            )
             (self.spreading if end.unresolved else self.ended)[txn_of(old.transaction)] = end

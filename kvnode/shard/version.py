@@ -104,7 +104,8 @@ def encode_version(
     lease: int = 0,
 ) -> bytes:
     """The table row of a `Version` with these fields: a header of 50 bytes, the origin's name, expiry or lease, the value."""
-    out, name = BytesWriter(), node.encode() if node else b""
+    out = BytesWriter()
+    name = node.encode() if node else b""
     flags = _TOMBSTONE if value is None else _LEASED if lease else _EXPIRES if expires else 0
     out.append(flags)
     write_i64_be(out, signed(revision))
@@ -125,7 +126,16 @@ def encode_version(
 def row_of(v: Version) -> bytes:
     """The same of one that is made already."""
     return encode_version(
-        v.revision, v.create_revision, v.version, v.hlc, v.strong_index, v.node, v.incarnation, v.value, v.expires, v.lease
+        v.revision,
+        v.create_revision,
+        v.version,
+        v.hlc,
+        v.strong_index,
+        v.node,
+        v.incarnation,
+        v.value,
+        v.expires,
+        v.lease,
     )
 
 
@@ -133,8 +143,11 @@ def decode_version(row: bytes) -> Version:
     """The reverse. Raises `Corrupt` for a row that is too short to be one."""
     if len(row) < _HEADER_SIZE:
         raise Corrupt(f"a version of {len(row)} bytes is shorter than its header")
-    flags, node_size = row[0], row[_HEADER_SIZE - 1]
-    begin, expires, lease = _HEADER_SIZE + node_size, 0, 0
+    flags = row[0]
+    node_size = row[_HEADER_SIZE - 1]
+    begin = _HEADER_SIZE + node_size
+    expires = 0
+    lease = 0
     if len(row) < begin:
         raise Corrupt(f"a version of {len(row)} bytes ends within its origin's name of {node_size} bytes")
     try:
@@ -148,7 +161,16 @@ def decode_version(row: bytes) -> Version:
         raise Corrupt(f"a version of {len(row)} bytes has flags {flags}, which fit no version")
     value = None if flags & _TOMBSTONE else row[begin:]
     return Version(
-        _at(row, 1), _at(row, 9), _at(row, 17), _at(row, 25), _at(row, 33), node, _at(row, 41), value, expires, lease
+        _at(row, 1),
+        _at(row, 9),
+        _at(row, 17),
+        _at(row, 25),
+        _at(row, 33),
+        node,
+        _at(row, 41),
+        value,
+        expires,
+        lease,
     )
 
 

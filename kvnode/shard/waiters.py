@@ -21,7 +21,8 @@ class ShardWaiters:
         self._for_change: dict[object, None] = {}
         self._for_end: dict[object, None] = {}
         self._for_leader: dict[object, None] = {}
-        self._applied_told, self._releases_told = applied, 0
+        self._applied_told = applied
+        self._releases_told = 0
         self._leader_told: LeaderView = ("", 0, False)
         self._closed: KvnodeError | None = None
 

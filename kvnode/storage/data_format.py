@@ -70,7 +70,10 @@ def version_of(disk: Disk, where: str) -> FormatVersion:
     if (mark := read_mark(disk, where)) is not None:
         return mark
     return FormatVersion(
-        max((_segment_version(disk, name) for name in disk.names() if _SEGMENT_NAME.fullmatch(name)), default=UNMARKED)
+        max(
+            (_segment_version(disk, name) for name in disk.names() if _SEGMENT_NAME.fullmatch(name)),
+            default=UNMARKED,
+        )
     )
 
 
@@ -78,7 +81,9 @@ def check(mark: FormatVersion, where: str) -> None:
     """Raises `UnknownFormat` unless this release reads what `where`, a directory or a file of one, holds."""
     if cluster_version.is_supported(mark.version):
         return
-    release = f"kvnode {mark.release}" if mark.release else f"a release of kvnode that reads format {mark.version}"
+    release = (
+        f"kvnode {mark.release}" if mark.release else f"a release of kvnode that reads format {mark.version}"
+    )
     age = "a newer" if mark.version > cluster_version.newest() else "another"
     reads = (
         f"{cluster_version.MIN_SUPPORTED}"
@@ -130,6 +135,10 @@ def _write(disk: Disk, version: int) -> None:
 def _segment_version(disk: Disk, name: str) -> int:
     head = disk.read(name, 0, frame.HEADER_SIZE_BYTES + _SEGMENT_VERSION.size)
     header = frame.read_header(head, 0)
-    if header is None or header.kind != frame.SEGMENT or len(head) < frame.HEADER_SIZE_BYTES + _SEGMENT_VERSION.size:
+    if (
+        header is None
+        or header.kind != frame.SEGMENT
+        or len(head) < frame.HEADER_SIZE_BYTES + _SEGMENT_VERSION.size
+    ):
         return UNMARKED
     return int(_SEGMENT_VERSION.unpack_from(head, frame.HEADER_SIZE_BYTES)[0])

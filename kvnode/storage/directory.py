@@ -57,7 +57,8 @@ def obstacle(path: str) -> str:
         return f"{where} is not a directory: remove it, or correct node.data_dir"
     if os.statvfs(path).f_flag & os.ST_RDONLY:
         return f"{where} is on a file system that is mounted read-only: see why (kernel log), and mount it for writing"
-    owner, me = status.st_uid, os.geteuid()
+    owner = status.st_uid
+    me = os.geteuid()
     if me == 0 and owner != 0:
         return f"{where} belongs to {user_name(owner)}, who could not use what root makes in it: {_run_as(owner)}"
     if not os.access(path, os.R_OK | os.W_OK | os.X_OK):
@@ -103,7 +104,8 @@ def _odd_file(path: str) -> str:
             wanted = "directory" if is_directory else "regular file"
             return f"{one} is in the way: kvnode needs a {wanted} with that name; move it elsewhere"
         if not os.access(one, os.R_OK | os.W_OK):
-            owner, me = user_name(status.st_uid), user_name(os.geteuid())
+            owner = user_name(status.st_uid)
+            me = user_name(os.geteuid())
             return f"{one} belongs to {owner}, and {me} may not write it: {_give(path)}"
     return ""
 
@@ -115,7 +117,11 @@ def own_files(path: str) -> list[tuple[str, bool]]:
 
 
 def _store_files(path: str) -> list[tuple[str, bool]]:
-    return [(os.path.join(path, name), False) for name in sorted(os.listdir(path))] if os.path.isdir(path) else []
+    return (
+        [(os.path.join(path, name), False) for name in sorted(os.listdir(path))]
+        if os.path.isdir(path)
+        else []
+    )
 
 
 def _run_as(owner: int) -> str:
@@ -124,4 +130,8 @@ def _run_as(owner: int) -> str:
 
 def _give(path: str) -> str:
     user = user_name(os.geteuid()).removeprefix("user ")
-    return f"as root: install -d -o {user} -m 700 {path}" if not os.path.lexists(path) else f"as root: chown -R {user} {path}"
+    return (
+        f"as root: install -d -o {user} -m 700 {path}"
+        if not os.path.lexists(path)
+        else f"as root: chown -R {user} {path}"
+    )

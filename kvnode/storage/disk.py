@@ -167,7 +167,9 @@ class RealDisk:
                     parts.append(part)
                     wanted -= len(part)
             except OSError as error:
-                message = f"cannot read {self._where(name)}: {error.strerror}. Check the disk (kernel log, SMART)"
+                message = (
+                    f"cannot read {self._where(name)}: {error.strerror}. Check the disk (kernel log, SMART)"
+                )
                 raise DiskFailed(message) from error
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
@@ -181,7 +183,9 @@ class RealDisk:
             return
         missing = size_bytes - max(0, old_size_bytes)
         if self.quota_bytes and not ignore_quota and self.quota_bytes - self.used_bytes() < missing:
-            raise OutOfSpace(f"{self._where(name)}: {missing} more bytes would exceed the quota of {self.quota_bytes} bytes")
+            raise OutOfSpace(
+                f"{self._where(name)}: {missing} more bytes would exceed the quota of {self.quota_bytes} bytes"
+            )
         fd = -1
         try:
             fd = self._open(name)

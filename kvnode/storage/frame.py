@@ -36,7 +36,8 @@ import google_crc32c
 from kvnode.storage.disk import SECTOR_SIZE_BYTES
 
 MAGIC: Final = b"kvL1"
-SEGMENT, BATCH = 1, 2
+SEGMENT = 1
+BATCH = 2
 _HEADER: Final = struct.Struct("<4sIIIQQIIHH")
 _FIELDS: Final = struct.Struct("<IIQQIIHH")
 """The header behind its own checksum."""
@@ -79,7 +80,9 @@ def encode_frame(
     parts.append(_PADDING[: frame_size(size_bytes) - HEADER_SIZE_BYTES - size_bytes])
     payload = b"".join(parts)
     zeros = _zero_sectors(payload, SECTOR_SIZE_BYTES - HEADER_SIZE_BYTES)
-    fields = _FIELDS.pack(google_crc32c.value(payload), size_bytes, sequence, log_id, previous_crc, zeros, kind, 0)
+    fields = _FIELDS.pack(
+        google_crc32c.value(payload), size_bytes, sequence, log_id, previous_crc, zeros, kind, 0
+    )
     crc = google_crc32c.value(fields)
     return b"".join((MAGIC, crc.to_bytes(4, "little"), fields, payload)), crc
 
@@ -88,7 +91,9 @@ def read_header(data: bytes, offset: int) -> Header | None:
     """Return the header at `offset`, or None if there is no undamaged one."""
     if data[offset : offset + 4] != MAGIC or offset + HEADER_SIZE_BYTES > len(data):
         return None
-    _, crc, payload_crc, size, sequence, log_id, previous_crc, zeros, kind, _ = _HEADER.unpack_from(data, offset)
+    _, crc, payload_crc, size, sequence, log_id, previous_crc, zeros, kind, _ = _HEADER.unpack_from(
+        data, offset
+    )
     if google_crc32c.value(data[offset + _FIELDS_OFFSET : offset + HEADER_SIZE_BYTES]) != crc:
         return None
     return Header(crc, payload_crc, size, sequence, log_id, previous_crc, zeros, kind)
@@ -97,7 +102,9 @@ def read_header(data: bytes, offset: int) -> Header | None:
 def payload_is_intact(data: bytes, offset: int, header: Header) -> bool:
     """Say whether the payload and the padding of the frame at `offset` are what was written."""
     end = offset + header.frame_size_bytes
-    return end <= len(data) and google_crc32c.value(data[offset + HEADER_SIZE_BYTES : end]) == header.payload_crc
+    return (
+        end <= len(data) and google_crc32c.value(data[offset + HEADER_SIZE_BYTES : end]) == header.payload_crc
+    )
 
 
 def written_end(data: bytes) -> int:
@@ -111,7 +118,9 @@ def written_end(data: bytes) -> int:
     return 0
 
 
-def judge(data: bytes, offset: int, end_of_data: int, sequence: int, log_id: int, previous_crc: int) -> str | None:
+def judge(
+    data: bytes, offset: int, end_of_data: int, sequence: int, log_id: int, previous_crc: int
+) -> str | None:
     """Judge the bytes at `offset` where frame `sequence` should be and cannot be read, in the last segment.
 
     `end_of_data` is the end of what is not zeros, beyond `offset`. Returns None if they are a torn tail, which may be cut, or
@@ -141,7 +150,8 @@ def judge(data: bytes, offset: int, end_of_data: int, sequence: int, log_id: int
 def _zero_sectors(data: bytes, first: int) -> int:
     """Count the all-zero sectors of `data`, the first one beginning at `first`. Mostly one strided copy decides it."""
     firsts = data[first::SECTOR_SIZE_BYTES]
-    count, at = 0, firsts.find(0)
+    count = 0
+    at = firsts.find(0)
     while at >= 0:
         start = first + at * SECTOR_SIZE_BYTES
         count += data[start : start + SECTOR_SIZE_BYTES] == _ZERO_SECTOR

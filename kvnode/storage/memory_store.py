@@ -59,7 +59,9 @@ class MemoryStore:
         rows = self._shards.get(shard)
         return self._checked(shard, key, rows.values[key])[1] if rows and key in rows.values else None
 
-    def scan(self, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False) -> Iterator[tuple[bytes, bytes]]:
+    def scan(
+        self, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
         rows = self._shards.get(shard)
         found = _scan(rows.values, rows.ordered(), start, end, reverse) if rows else ()
         return (self._checked(shard, key, value) for key, value in found)
@@ -79,7 +81,9 @@ class MemoryStore:
 
     def replace(self, shard: Shard, keep: bytes, rows: Iterable[tuple[bytes, bytes]]) -> None:
         old = self._shards.get(shard)
-        values = {key: value for key, value in old.values.items() if keep and key.startswith(keep)} if old else {}
+        values = (
+            {key: value for key, value in old.values.items() if keep and key.startswith(keep)} if old else {}
+        )
         values.update(rows)
         self._install({shard: _Rows(values)})
         self.damaged.pop(shard, None)
@@ -149,14 +153,19 @@ class MemoryStore:
         if self._failed is not None:
             raise DiskFailed(self._failed)
         size_bytes = sum(
-            len(key) + len(value) for rows in {**self._shards, **changed}.values() for key, value in rows.values.items()
+            len(key) + len(value)
+            for rows in {**self._shards, **changed}.values()
+            for key, value in rows.values.items()
         )
         if size_bytes > self.size_bytes_max:
-            raise OutOfSpace(f"{size_bytes} bytes would exceed the store's {self.size_bytes_max} bytes; nothing was changed")
+            raise OutOfSpace(
+                f"{size_bytes} bytes would exceed the store's {self.size_bytes_max} bytes; nothing was changed"
+            )
         if size_bytes - self._size_bytes > self.free_bytes():
             raise OutOfSpace(f"no space for {size_bytes - self._size_bytes} more bytes; nothing was changed")
         if self._fails_next_commit:
-            self._unknown, self._failed = changed, "cannot commit to the store: injected"
+            self._unknown = changed
+            self._failed = "cannot commit to the store: injected"
             raise DiskFailed(self._failed)
         self._shards.update(changed)
         self._size_bytes = size_bytes

@@ -53,17 +53,28 @@ class _Keys:
                 # Timsort finds the sorted run, and merges.
                 keys = self._sorted + new
                 keys.sort()
-            self._sorted, self.new = keys, []
+            self._sorted = keys
+            self.new = []
         return self._sorted
 
 
 class Table:
     """The ordered rows of one shard. Used by one thread, the event loop's."""
 
-    __slots__ = ("_frozen", "_frozen_bytes", "_frozen_keys", "_keys", "_memory", "_shard", "_size_bytes", "_store")
+    __slots__ = (
+        "_frozen",
+        "_frozen_bytes",
+        "_frozen_keys",
+        "_keys",
+        "_memory",
+        "_shard",
+        "_size_bytes",
+        "_store",
+    )
 
     def __init__(self, shard: Shard, store: Store) -> None:
-        self._shard, self._store = shard, store
+        self._shard = shard
+        self._store = store
         self._memory: dict[bytes, bytes | None] = {}
         self._keys = _Keys()
         self._size_bytes = 0
@@ -115,10 +126,14 @@ class Table:
     def view(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """The rows of [start, end) as they are now, whatever is written or flushed while they are read. Copies the memory
         table's dictionary at once, and sorts it when the first row is wanted."""
-        return _viewed({**(self._frozen or {}), **self._memory}, self._store.scan(self._shard, start, end), start, end)
+        return _viewed(
+            {**(self._frozen or {}), **self._memory}, self._store.scan(self._shard, start, end), start, end
+        )
 
     def _scan_back(self, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-        layers: list[Iterator[Change]] = [_overlay(self._memory, self._keys.ordered(), start, end, reverse=True)]
+        layers: list[Iterator[Change]] = [
+            _overlay(self._memory, self._keys.ordered(), start, end, reverse=True)
+        ]
         if self._frozen is not None:
             layers.append(_overlay(self._frozen, self._frozen_keys.ordered(), start, end, reverse=True))
         layers.append(self._store.scan(self._shard, start, end, reverse=True))
@@ -128,7 +143,8 @@ class Table:
         """Begin a flush: return the memory table (None: deleted), which does not change until `thaw`; new writes go to a new
         one."""
         invariant(self._frozen is None, f"shard {self._shard}: a second flush begins before the first ended")
-        self._frozen, self._frozen_keys = self._memory, self._keys
+        self._frozen = self._memory
+        self._frozen_keys = self._keys
         self._frozen_bytes = self._size_bytes
         self._memory, self._keys, self._size_bytes = {}, _Keys(), 0
         return MappingProxyType(self._frozen)
@@ -141,7 +157,9 @@ class Table:
         if not flushed:
             self._memory = {**self._frozen, **self._memory}
             self._keys = _Keys(list(self._memory))
-            self._size_bytes = sum(len(key) + len(value or b"") + ROW_OVERHEAD_BYTES for key, value in self._memory.items())
+            self._size_bytes = sum(
+                len(key) + len(value or b"") + ROW_OVERHEAD_BYTES for key, value in self._memory.items()
+            )
         self._frozen, self._frozen_keys = None, _Keys()
 
     def reset(self) -> None:
@@ -168,7 +186,11 @@ Change = tuple[bytes, bytes | None]
 
 
 def _overlay(
-    values: Mapping[bytes, bytes | None], keys: list[bytes], start: bytes, end: bytes | None, reverse: bool = False
+    values: Mapping[bytes, bytes | None],
+    keys: list[bytes],
+    start: bytes,
+    end: bytes | None,
+    reverse: bool = False,
 ) -> Iterator[Change]:
     found = range(bisect_left(keys, start), len(keys) if end is None else bisect_left(keys, end))
     for at in reversed(found) if reverse else found:
@@ -186,7 +208,8 @@ def _viewed(
 
 def _merge(newer: Iterator[Change], older: Iterator[Change]) -> Iterator[Change]:
     """Merge by key; where both have a key, the newer one counts."""
-    above, below = next(newer, None), next(older, None)
+    above = next(newer, None)
+    below = next(older, None)
     while above is not None and below is not None:
         if below[0] < above[0]:
             yield below
@@ -213,7 +236,9 @@ def _newest(changes: Iterator[Change]) -> Iterator[tuple[bytes, bytes]]:
         last = key
 
 
-def _merge_live(first: Change, newer: Iterator[Change], older: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+def _merge_live(
+    first: Change, newer: Iterator[Change], older: Iterator[tuple[bytes, bytes]]
+) -> Iterator[tuple[bytes, bytes]]:
     """Merge changes over rows, and leave out what is deleted."""
     above: Change | None = first
     for row in older:

@@ -57,7 +57,8 @@ class EventualRecord(Value):
     __slots__ = ("data", "shard")
 
     def __init__(self, shard: Shard, data: bytes) -> None:
-        self.shard, self.data = shard, data
+        self.shard = shard
+        self.data = data
 
     def _fields(self) -> tuple[object, ...]:
         return self.shard, self.data
@@ -149,7 +150,8 @@ def decode_all(data: bytes, offset: int, end: int) -> list[Record]:
     """Return the records between two offsets of `data`, which `encode_into` wrote. Corrupt, if they are none."""
     records: list[Record] = []
     append = records.append
-    length_of, fields_of = _LENGTH.unpack_from, _SHARD_TO_KIND.unpack_from
+    length_of = _LENGTH.unpack_from
+    fields_of = _SHARD_TO_KIND.unpack_from
     try:
         while offset < end:
             (size,) = length_of(data, offset)

@@ -45,11 +45,13 @@ def encode_chunks(rows: Iterable[tuple[bytes, bytes]], chunk_size_bytes: int) ->
 def decode_chunk(data: bytes) -> list[tuple[bytes, bytes]]:
     """Return the rows of a chunk. Corrupt, if it is not made of whole rows."""
     rows: list[tuple[bytes, bytes]] = []
-    offset, end = 0, len(data)
+    offset = 0
+    end = len(data)
     while offset < end:
         if offset + _HEAD_SIZE > end:
             raise Corrupt(f"a snapshot's chunk ends within a row, at byte {offset} of {end}")
-        key_size, value_size = int(read_i16_le(data, offset)), int(read_i32_le(data, offset + 2))
+        key_size = int(read_i16_le(data, offset))
+        value_size = int(read_i32_le(data, offset + 2))
         key_end = offset + _HEAD_SIZE + key_size
         value_end = key_end + value_size
         if value_end > end or key_size <= 0 or value_size < 0:
@@ -94,11 +96,15 @@ class Staging:
         if offset + len(data) <= self._size_bytes:
             return
         if offset != self._size_bytes:
-            raise ValueError(f"{self._name}: a chunk at byte {offset} does not continue the {self._size_bytes} bytes before it")
+            raise ValueError(
+                f"{self._name}: a chunk at byte {offset} does not continue the {self._size_bytes} bytes before it"
+            )
         end = offset + len(data)
         if end > self._reserved_bytes:
             reserved_bytes = -(-end // _RESERVED_SIZE_BYTES) * _RESERVED_SIZE_BYTES
-            reserved_bytes = min(reserved_bytes, end + end // 8)  # A small snapshot must fit on a nearly full disk.
+            reserved_bytes = min(
+                reserved_bytes, end + end // 8
+            )  # A small snapshot must fit on a nearly full disk.
             self._disk.preallocate(self._name, reserved_bytes, self._ignore_quota)
             self._reserved_bytes = reserved_bytes
         self._disk.write(self._name, offset, data)

@@ -152,10 +152,17 @@ class LmdbStore:
         # Read-ahead would fetch the neighbours of pages that are read at random. No writable map: a full disk must be an
         # error, not a SIGBUS.
         self._open = partial(
-            lmdb.open, map_size=map_size_bytes, readahead=False, writemap=False, max_readers=READERS_MAX, max_spare_txns=4
+            lmdb.open,
+            map_size=map_size_bytes,
+            readahead=False,
+            writemap=False,
+            max_readers=READERS_MAX,
+            max_spare_txns=4,
         )
         try:
-            self._env = self._open(self._where, readonly=is_read_only, create=not is_read_only, lock=not is_read_only)
+            self._env = self._open(
+                self._where, readonly=is_read_only, create=not is_read_only, lock=not is_read_only
+            )
         except (lmdb.CorruptedError, lmdb.InvalidError, lmdb.VersionMismatchError) as error:
             raise Corrupt(
                 f"the store in {self._where} is damaged: {error}. The other replicas go on without this node. Check the disk; "
@@ -180,7 +187,9 @@ class LmdbStore:
         self._page_bytes: int = self._env.stat()["psize"]
         self._deleted_rows: int = self._env.stat()["entries"]  # The deletes before a restart are unknown.
         if not is_read_only:
-            sync_entries(self._where)  # (LMDB syncs its files, but not that they are there; the log is cut on their word.)
+            sync_entries(
+                self._where
+            )  # (LMDB syncs its files, but not that they are there; the log is cut on their word.)
 
     def get(self, shard: Shard, key: bytes) -> bytes | None:
         whole = (self._prefixes.get(shard) or self._prefix(shard)) + key
@@ -249,7 +258,9 @@ class LmdbStore:
             raise
         self.damaged.pop(shard, None)
 
-    def _replace(self, txn: lmdb.Transaction, cursor: Any, shard: Shard, keep: bytes, rows: Iterable[Row]) -> None:
+    def _replace(
+        self, txn: lmdb.Transaction, cursor: Any, shard: Shard, keep: bytes, rows: Iterable[Row]
+    ) -> None:
         """Replace the rows. A transaction cannot reuse the pages that it frees, so large rows stay in place if unchanged."""
         prefix = self._prefix(shard)
         large: set[bytes] = set()
@@ -261,12 +272,16 @@ class LmdbStore:
                 large.add(key)
             return key not in large
 
-        if shard in self.damaged:  # First: while its neighbours go, a wrong key could become a signpost of the tree.
+        if (
+            shard in self.damaged
+        ):  # First: while its neighbours go, a wrong key could become a signpost of the tree.
             self._delete(cursor, shard, lambda key, value: False)
         self._delete(cursor, shard, is_unwanted)
         pending = iter(rows)
         while chunk := [self._stored(prefix + key, value) for key, value in islice(pending, CHUNK_ROWS)]:
-            cursor.putmulti([(key, value) for key, value in chunk if key not in large or txn.get(key) != value])
+            cursor.putmulti(
+                [(key, value) for key, value in chunk if key not in large or txn.get(key) != value]
+            )
             large.difference_update(key for key, _ in chunk)
         for key in sorted(large):
             txn.delete(key)
@@ -284,14 +299,19 @@ class LmdbStore:
 
     def _delete(self, cursor: Any, shard: Shard, is_unwanted: Callable[[bytes, bytes], bool]) -> None:
         """Of the shard's rows these, and all that are damaged."""
-        prefix, seen = self._prefix(shard), 0
+        prefix = self._prefix(shard)
+        seen = 0
         found = self._seek(cursor, prefix, False)
         while found:
             key, value = cursor.item()
             if key[:2] > prefix and self._has_its_key(key, value):
                 break
             is_intact = not self._has_checksums or checksums.is_intact(key, value)
-            if (key[:2] == prefix and is_unwanted(key, value)) if is_intact else checksums.shard_of(key, value) == shard:
+            if (
+                (key[:2] == prefix and is_unwanted(key, value))
+                if is_intact
+                else checksums.shard_of(key, value) == shard
+            ):
                 found = cursor.delete() and bool(cursor.key())
             else:
                 found = cursor.next()
@@ -350,7 +370,8 @@ class LmdbStore:
         shard = self._note_damage(key, stored)
         if self.skipped is None:
             raise DamagedRow(
-                f"shard {shard}: a stored row is damaged on this node; other replicas may have it whole", shard=shard
+                f"shard {shard}: a stored row is damaged on this node; other replicas may have it whole",
+                shard=shard,
             )
         self.skipped.setdefault(shard, {})[key[2:]] = None
 
@@ -423,17 +444,23 @@ class LmdbStore:
     def compact(self, size_bytes: int, pace: Pace) -> int | None:
         copy = self._copy
         if copy is None or self.damaged or self._failed is not None:
-            raise CopyFailed("a shard was replaced, moved or found damaged meanwhile; try again when the node is healthy")
+            raise CopyFailed(
+                "a shard was replaced, moved or found damaged meanwhile; try again when the node is healthy"
+            )
         try:
             if not copy.step(self._env, size_bytes, pace):
                 return used_bytes(copy.env)
         except lmdb.Error as error:
-            raise CopyFailed(f"cannot copy the store in {self._where}: {error}; check the disk and its free space") from error
+            raise CopyFailed(
+                f"cannot copy the store in {self._where}: {error}; check the disk and its free space"
+            ) from error
         try:
             copy.install()
             sync_entries(self._where)
         except OSError as error:
-            self._failed = f"cannot replace the store in {self._where}: {error}. Stop the node and check the disk"
+            self._failed = (
+                f"cannot replace the store in {self._where}: {error}. Stop the node and check the disk"
+            )
             raise DiskFailed(self._failed) from error
         self._copy = None
         # The old environment is not closed: its readers keep it alive, and its space is freed when the last one ends.
@@ -468,7 +495,8 @@ class LmdbStore:
         self, txn: lmdb.Transaction, shard: Shard, start: bytes, end: bytes | None, reverse: bool = False
     ) -> Generator[Row, None, None]:
         prefix = self._prefix(shard)
-        first, behind = prefix + start, successor(prefix) if end is None else prefix + end
+        first = prefix + start
+        behind = successor(prefix) if end is None else prefix + end
         try:
             cursor = txn.cursor()
             if not self._seek(cursor, behind if reverse else first, reverse):
@@ -497,8 +525,12 @@ class LmdbStore:
         except lmdb.Error as error:
             if self._is_full(error):
                 self._release_pages()
-                raise OutOfSpace(f"no space for a transaction in {self._where}: {error}; nothing was changed") from error
-            self._failed = f"cannot commit to the store in {self._where}: {error}. Stop the node and check the disk"
+                raise OutOfSpace(
+                    f"no space for a transaction in {self._where}: {error}; nothing was changed"
+                ) from error
+            self._failed = (
+                f"cannot commit to the store in {self._where}: {error}. Stop the node and check the disk"
+            )
             raise DiskFailed(self._failed) from error
         finally:
             with self._lock:

@@ -46,8 +46,10 @@ class _Segment:
     __slots__ = ("largest", "name", "number", "size_bytes", "used_bytes")
 
     def __init__(self, number: int, size_bytes: int) -> None:
-        self.number, self.name = number, f"log-{number:016d}"
-        self.size_bytes, self.used_bytes = size_bytes, 0
+        self.number = number
+        self.name = f"log-{number:016d}"
+        self.size_bytes = size_bytes
+        self.used_bytes = 0
         self.largest: dict[Shard, Index] = {}
 
 
@@ -55,10 +57,14 @@ class Wal:
     """The log in the files of `disk`. Call `recover` first and exhaust it; only then may `write` be called."""
 
     def __init__(
-        self, disk: Disk, segment_size_bytes: int = SEGMENT_SIZE_BYTES_DEFAULT, clock: Callable[[], float] = lambda: 0.0
+        self,
+        disk: Disk,
+        segment_size_bytes: int = SEGMENT_SIZE_BYTES_DEFAULT,
+        clock: Callable[[], float] = lambda: 0.0,
     ) -> None:
         """`clock`, in seconds, tells how long syncs take."""
-        self._disk, self._clock = disk, clock
+        self._disk = disk
+        self._clock = clock
         self.sync_s = 0.0
         """How long the last write's sync took."""
         self.level = data_format.VERSION
@@ -102,7 +108,11 @@ class Wal:
         count = max(2, (self.allowance_bytes or 0) // self._segment_size_bytes)
         segments = list(self._segments.values())
         active_bytes = min(segments[-1].used_bytes, self._segment_size_bytes) if segments else 0
-        return count * self._segment_size_bytes - sum(segment.size_bytes for segment in segments[:-1]) - active_bytes
+        return (
+            count * self._segment_size_bytes
+            - sum(segment.size_bytes for segment in segments[:-1])
+            - active_bytes
+        )
 
     def _may_reserve(self) -> bool:
         allowance_bytes = self.allowance_bytes
@@ -122,7 +132,9 @@ class Wal:
         nothing is changed then. Raises DiskFailed.
         """
         invariant(not self._segments and not self._recovered, "a log is recovered once")
-        data, tail, written_end = b"", 0, 0
+        data = b""
+        tail = 0
+        written_end = 0
         numbers = self._segment_numbers()
         for number in numbers:
             segment = _Segment(number, 0)
@@ -131,7 +143,11 @@ class Wal:
             yield from self._recover_first_frame(segment, data)
             while True:
                 header = frame.read_header(data, segment.used_bytes)
-                if header is None or not self._follows(header) or not frame.payload_is_intact(data, segment.used_bytes, header):
+                if (
+                    header is None
+                    or not self._follows(header)
+                    or not frame.payload_is_intact(data, segment.used_bytes, header)
+                ):
                     break
                 tail = segment.used_bytes
                 yield from self._recover_frame(segment, data, header, header.payload_size_bytes, 0)
@@ -143,7 +159,9 @@ class Wal:
         numbers = sorted(int(match[1]) for name in self._disk.names() if (match := _NAME.fullmatch(name)))
         for before, number in pairwise(numbers):
             if number != before + 1:
-                raise self._corrupt(f"log-{before + 1:016d}", 0, f"the file is missing, while segment {number} exists")
+                raise self._corrupt(
+                    f"log-{before + 1:016d}", 0, f"the file is missing, while segment {number} exists"
+                )
         return numbers
 
     def _recover_first_frame(self, segment: _Segment, data: bytes) -> Iterator[Record]:
@@ -157,12 +175,18 @@ class Wal:
             raise self._corrupt(segment.name, 0, found)
         oldest = not self._segments
         if oldest:
-            self._log_id, self._sequence, self._chain_crc = header.log_id, header.sequence, header.previous_crc
+            self._log_id = header.log_id
+            self._sequence = header.sequence
+            self._chain_crc = header.previous_crc
         elif not self._follows(header):
-            raise self._corrupt(segment.name, 0, f"frame {header.sequence} does not follow frame {self._sequence - 1}")
+            raise self._corrupt(
+                segment.name, 0, f"frame {header.sequence} does not follow frame {self._sequence - 1}"
+            )
         segment.size_bytes = size_bytes
         self._segments[number] = self._active = segment
-        kept = self._recover_frame(segment, data, header, header.payload_size_bytes - _SEGMENT.size, _SEGMENT.size)
+        kept = self._recover_frame(
+            segment, data, header, header.payload_size_bytes - _SEGMENT.size, _SEGMENT.size
+        )
         for record in kept:
             if oldest:
                 yield record
@@ -181,7 +205,8 @@ class Wal:
             raise self._corrupt(segment.name, segment.used_bytes, error.message) from error
         self._account(segment, found)
         segment.used_bytes += header.frame_size_bytes
-        self._sequence, self._chain_crc = header.sequence + 1, header.crc
+        self._sequence = header.sequence + 1
+        self._chain_crc = header.crc
         return found
 
     def _judge_tail(self, segment: _Segment, data: bytes, written_end: int, last: bool) -> None:
@@ -190,7 +215,9 @@ class Wal:
         if written_end <= offset:
             return
         if not last:
-            raise self._corrupt(segment.name, offset, f"frame {self._sequence} is damaged, and another segment follows")
+            raise self._corrupt(
+                segment.name, offset, f"frame {self._sequence} is damaged, and another segment follows"
+            )
         damage = frame.judge(data, offset, written_end, self._sequence, self._log_id, self._chain_crc)
         if damage is not None:
             raise self._corrupt(segment.name, offset, damage)
@@ -220,7 +247,9 @@ class Wal:
             "Nothing was changed, and the other replicas go on without this node. Do not delete the file alone. "
             "Check the disk; " + RESTORE
         )
-        return Corrupt(f"log file {name} is damaged at byte {offset}: {found}. {advice}", file=name, offset=offset)
+        return Corrupt(
+            f"log file {name} is damaged at byte {offset}: {found}. {advice}", file=name, offset=offset
+        )
 
     # Writing.
 
@@ -235,7 +264,11 @@ class Wal:
             return
         parts: list[bytes] = []
         size_bytes = records.encode_into(parts, batch)
-        invariant(size_bytes <= frame.PAYLOAD_SIZE_BYTES_MAX, "a batch of %s bytes is written to the log", size_bytes)
+        invariant(
+            size_bytes <= frame.PAYLOAD_SIZE_BYTES_MAX,
+            "a batch of %s bytes is written to the log",
+            size_bytes,
+        )
         self._make_room(frame.frame_size(size_bytes), batch)
         segment = self._active
         assert segment is not None
@@ -259,14 +292,18 @@ class Wal:
         if not self._spare_size_bytes:
             self.reserve_spare()
         if not self._spare_size_bytes:
-            bulky = not self._is_starting and any(isinstance(record, EntryRecord | EventualRecord) for record in batch)
+            bulky = not self._is_starting and any(
+                isinstance(record, EntryRecord | EventualRecord) for record in batch
+            )
             # A node that cannot start cannot be emptied, so the last quarter of the reserve is kept for starts (invariant 31).
             start_bytes = 0 if self._is_starting else self._reserve_size_bytes // 4
             if size_bytes <= room - (self._reserve_size_bytes if bulky else start_bytes):
                 return
             is_only_segment = self.allowance_bytes is not None and len(self._segments) == 1
             if not (is_only_segment or (self._is_starting and self._segments)):
-                raise OutOfSpace(f"no space for the next log segment of {self._segment_size_bytes} bytes; nothing was written")
+                raise OutOfSpace(
+                    f"no space for the next log segment of {self._segment_size_bytes} bytes; nothing was written"
+                )
             # The only segment can never be cut. A small one behind it lets the next flush free it, or the node start.
             self._roll(size_bytes)
         elif size_bytes > room:
@@ -318,7 +355,8 @@ class Wal:
         largest = segment.largest
         for record in batch:
             if isinstance(record, EntryRecord):
-                shard, index = record.shard, record.index
+                shard = record.shard
+                index = record.index
                 if index <= self._last_indexes.get(shard, 0):
                     self._supersede(shard, index)
                 largest[shard] = self._last_indexes[shard] = index
@@ -347,7 +385,9 @@ class Wal:
         for number, segment in list(self._segments.items()):
             if segment is self._active or number >= eventual_flushed_before_segment:
                 break
-            if pinned_by := [shard for shard, index in segment.largest.items() if index > flushed.get(shard, 0)]:
+            if pinned_by := [
+                shard for shard, index in segment.largest.items() if index > flushed.get(shard, 0)
+            ]:
                 break
             # One by one, each durably: a crash must not leave a gap between the segments.
             self._disk.remove(segment.name)

@@ -54,8 +54,11 @@ class Coordinators:
         rng: random.Random,
     ) -> None:
         """`vote_within`: whoever has not all votes by then gives up; others would push it anyway."""
-        self._local, self._leaders, self._clock = local, leaders, clock
-        self._vote_within, self._rng = vote_within, rng
+        self._local = local
+        self._leaders = leaders
+        self._clock = clock
+        self._vote_within = vote_within
+        self._rng = rng
         self._loop = local.driver.loop
         self._start_above: Hlc = 0
         self._running = 0
@@ -79,7 +82,9 @@ class Coordinators:
 
     # ---- read-only --------------------------------------------------------------------------------------------------
 
-    async def read(self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext) -> kv_pb2.TxnResponse | None:
+    async def read(
+        self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
+    ) -> kv_pb2.TxnResponse | None:
         """A read-only transaction, without locks: two equal collections, one after the other, were one state at every moment
         between them. None: the keys change too often, take locks."""
         before: dict[Shard, two_phase_commit_pb2.CollectResponse] = {}
@@ -93,9 +98,13 @@ class Coordinators:
             before = found
         return None
 
-    async def _collect(self, parts: ShardedTxn, context: RequestContext) -> dict[Shard, two_phase_commit_pb2.CollectResponse]:
+    async def _collect(
+        self, parts: ShardedTxn, context: RequestContext
+    ) -> dict[Shard, two_phase_commit_pb2.CollectResponse]:
         asked = [
-            self._leaders.ask(shard, two_phase_commit_pb2.CollectRequest(shard=shard, part=part), context.deadline)
+            self._leaders.ask(
+                shard, two_phase_commit_pb2.CollectRequest(shard=shard, part=part), context.deadline
+            )
             for shard, part in parts.parts.items()
         ]
         try:
@@ -107,7 +116,9 @@ class Coordinators:
 
     @staticmethod
     def _read_response(
-        request: kv_pb2.TxnRequest, parts: ShardedTxn, found: dict[Shard, two_phase_commit_pb2.CollectResponse]
+        request: kv_pb2.TxnRequest,
+        parts: ShardedTxn,
+        found: dict[Shard, two_phase_commit_pb2.CollectResponse],
     ) -> kv_pb2.TxnResponse:
         response = joined(request, parts, all(answer.matched for answer in found.values()), found)
         response.served.extend(answer.served for answer in found.values())
@@ -115,26 +126,35 @@ class Coordinators:
 
     # ---- with two-phase commit --------------------------------------------------------------------------------------
 
-    async def run(self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext) -> kv_pb2.TxnResponse:
+    async def run(
+        self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
+    ) -> kv_pb2.TxnResponse:
         """The outcome. Aborted attempts are repeated within the deadline, as old as the first, so that at last nobody is older.
 
         Raises `Conflict`, `DeadlineExpired`, `OutcomeUnknown`, `SessionExpired`, and what a shard refuses for good.
         """
         if self.under_way >= limits.TRANSACTIONS_COORDINATED_MAX:
-            raise Overloaded(f"{limits.TRANSACTIONS_COORDINATED_MAX} transactions are in progress here, which is the maximum")
+            raise Overloaded(
+                f"{limits.TRANSACTIONS_COORDINATED_MAX} transactions are in progress here, which is the maximum"
+            )
         self._running += 1
         try:
-            start, attempt = self._clock(), 0
+            start = self._clock()
+            attempt = 0
             while True:
                 start = max(start, self._start_above)
-                outcome = await self._run_in_turn(request, parts, Txn(start, self._rng.randbytes(16)), context)
+                outcome = await self._run_in_turn(
+                    request, parts, Txn(start, self._rng.randbytes(16)), context
+                )
                 if isinstance(outcome, KvnodeError):
                     raise outcome
                 if not isinstance(outcome, Aborted):
                     return outcome
                 self._start_above = max(self._start_above, outcome.horizon + 1)
                 attempt += 1
-                pause = min(RETRY_PAUSE_MAX, RETRY_PAUSE_MIN * 2 ** min(attempt, 6)) * self._rng.uniform(0.5, 1.0)
+                pause = min(RETRY_PAUSE_MAX, RETRY_PAUSE_MIN * 2 ** min(attempt, 6)) * self._rng.uniform(
+                    0.5, 1.0
+                )
                 if self._loop.time() + pause >= context.deadline:
                     times = "once" if attempt == 1 else f"{attempt} times, the last time"
                     raise Conflict(f"the transaction was aborted {times}: {outcome.why}")
@@ -143,19 +163,29 @@ class Coordinators:
         finally:
             self._running -= 1
 
-    async def _run_in_turn(self, request: kv_pb2.TxnRequest, parts: ShardedTxn, txn: Txn, context: RequestContext) -> Outcome:
+    async def _run_in_turn(
+        self, request: kv_pb2.TxnRequest, parts: ShardedTxn, txn: Txn, context: RequestContext
+    ) -> Outcome:
         """Waits for the anchor's locks first, while nothing is locked elsewhere: transactions that meet on their first key go
         one after the other, and whoever has lost by then costs nobody a vote."""
-        replica, part, locks = self._local.replica(parts.anchor), parts.parts[parts.anchor], self._local.locks
+        replica = self._local.replica(parts.anchor)
+        part = parts.parts[parts.anchor]
+        locks = self._local.locks
         wanted = locks_of(part, replica.machine.sequence_suffix)
         until = context.deadline - SPARE_PACES * locks.pace
         locks.check_time(replica, wanted, until)
         await locks.until_free(replica, wanted, replace(context, deadline=until), txn, txn)
         began = self._loop.time()
         try:
-            if not request.otherwise and has_lost(replica.machine, part) and replica.machine.clients.is_new(request.request):
+            if (
+                not request.otherwise
+                and has_lost(replica.machine, part)
+                and replica.machine.clients.is_new(request.request)
+            ):
                 # (Had it been executed before, this shard would know: the entry that did so is the one that recorded it.)
-                return kv_pb2.TxnResponse(succeeded=False, served=[self._local.served(replica, kv_pb2.CONSISTENCY_STRONG, b"")])
+                return kv_pb2.TxnResponse(
+                    succeeded=False, served=[self._local.served(replica, kv_pb2.CONSISTENCY_STRONG, b"")]
+                )
             outcome = await self._run_once(attempt_of(request, parts, txn), context)
             locks.on_decided(self._loop.time() - began)
             return outcome
@@ -171,7 +201,9 @@ class Coordinators:
             return attempt.outcome
         (decide,) = asks
         with ChildSpan(context.timeline, DECIDE, REPLY):
-            deciding = self._tasks.start(self._decide(attempt, decide, context), f"decide {attempt.machine.txn}")
+            deciding = self._tasks.start(
+                self._decide(attempt, decide, context), f"decide {attempt.machine.txn}"
+            )
             if deciding is None:
                 raise Unavailable("the node is stopping; use another one")
             self.deciding[attempt.machine.txn] = deciding
@@ -185,7 +217,9 @@ class Coordinators:
         until = min(context.deadline - self._local.locks.pace, self._loop.time() + self._vote_within)
         inbox: asyncio.Queue[tuple[ShardRequest, Any]] = asyncio.Queue()
         asking = [
-            self._tasks.start(self._vote(ask, until, context, inbox), f"prepare {attempt.machine.txn} in shard {ask.shard}")
+            self._tasks.start(
+                self._vote(ask, until, context, inbox), f"prepare {attempt.machine.txn} in shard {ask.shard}"
+            )
             for ask in attempt.begin()
         ]
         asks: tuple[ShardRequest, ...] = ()
@@ -205,7 +239,11 @@ class Coordinators:
         return asks
 
     async def _vote(
-        self, ask: ShardRequest, until: Seconds, context: RequestContext, inbox: asyncio.Queue[tuple[ShardRequest, Any]]
+        self,
+        ask: ShardRequest,
+        until: Seconds,
+        context: RequestContext,
+        inbox: asyncio.Queue[tuple[ShardRequest, Any]],
     ) -> None:
         answer: Any = NotSent("the node is stopping")
         try:
@@ -235,7 +273,9 @@ class Coordinators:
                 self.forget(ask)
                 continue
             within = RESOLVE_WITHIN if attempt.machine.has_voted(ask.shard) else TOMBSTONE_WITHIN
-            self._tasks.start(self._resolve(attempt, ask, within), f"resolve {attempt.machine.txn} in shard {ask.shard}")
+            self._tasks.start(
+                self._resolve(attempt, ask, within), f"resolve {attempt.machine.txn} in shard {ask.shard}"
+            )
 
     async def _resolve(self, attempt: Attempt, ask: ShardRequest, within: Seconds) -> None:
         answer = await self._answer(ask, self._loop.time() + within)
@@ -253,8 +293,15 @@ class Coordinators:
     def _forget(self, anchor: Shard) -> None:
         names = self._forgettable.pop(anchor, [])
         replica = self._local.replicas.get(anchor)
-        if self._tasks.closed or replica is None or not replica.takes_proposals or self._local.driver.out_of_space:
+        if (
+            self._tasks.closed
+            or replica is None
+            or not replica.takes_proposals
+            or self._local.driver.out_of_space
+        ):
             return
-        command = replication_pb2.Command(hlc=self._clock(), forget=replication_pb2.ForgetCommand(transactions=names))
+        command = replication_pb2.Command(
+            hlc=self._clock(), forget=replication_pb2.ForgetCommand(transactions=names)
+        )
         replica.propose([(None, command.SerializeToString())], self._loop.time())
         self._local.driver.wake(anchor)

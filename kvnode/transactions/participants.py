@@ -42,7 +42,9 @@ class Participants:
 
     def __init__(self, local: LocalReplicas, shards: int, vote_within: Seconds, recorder: Recorder) -> None:
         """`shards`: of the cluster. `vote_within`: how long a vote may wait for locks."""
-        self._local, self._shards, self._vote_within = local, shards, vote_within
+        self._local = local
+        self._shards = shards
+        self._vote_within = vote_within
         self._loop = local.driver.loop
         self.deciding: Mapping[Txn, asyncio.Task[Any]] = {}
         """Of this node's coordinators."""
@@ -71,7 +73,9 @@ class Participants:
         if replica is None:
             raise StaleShardMap(f"this node holds no replica of shard {shard}", shard=shard)
         if not replica.is_leader:
-            raise NotLeader(f"shard {shard}: this node does not lead it", shard=shard, leader_name=replica.raft.leader)
+            raise NotLeader(
+                f"shard {shard}: this node does not lead it", shard=shard, leader_name=replica.raft.leader
+            )
         return replica
 
     # ---- votes and ends ---------------------------------------------------------------------------------------------
@@ -79,12 +83,21 @@ class Participants:
     async def serve(self, request: Any, deadline: Seconds | None = None, timeline: Timeline = UNTIMED) -> Any:
         """What a coordinator hears, or whoever pushes. A vote waits for older transactions, and has younger ones pushed."""
         self._check(request)
-        deciding = self.deciding.get(txn_of(request.transaction)) if isinstance(request, TransactionStatusRequest) else None
+        deciding = (
+            self.deciding.get(txn_of(request.transaction))
+            if isinstance(request, TransactionStatusRequest)
+            else None
+        )
         if deciding is not None and request.push:
             await asyncio.wait((deciding,), timeout=self._vote_within)  # It need not be undone to end.
-        replica = self._led(request.anchor if isinstance(request, DecideRequest | TransactionStatusRequest) else request.shard)
-        txn, context, locks = txn_of(request.transaction), self._context(deadline, timeline), self._local.locks
-        steps, result = STEPS[type(request)](request, replica.machine), None
+        replica = self._led(
+            request.anchor if isinstance(request, DecideRequest | TransactionStatusRequest) else request.shard
+        )
+        txn = txn_of(request.transaction)
+        context = self._context(deadline, timeline)
+        locks = self._local.locks
+        steps = STEPS[type(request)](request, replica.machine)
+        result = None
         try:
             while True:
                 try:
@@ -105,7 +118,9 @@ class Participants:
                 self._local.turns.end(request.turn, request.shard)
 
     def _served(self, replica: Replica, answer: Any) -> Any:
-        if isinstance(answer, DecideResponse) or (isinstance(answer, PrepareResponse) and answer.state == PREPARED):
+        if isinstance(answer, DecideResponse) or (
+            isinstance(answer, PrepareResponse) and answer.state == PREPARED
+        ):
             revision = answer.index if isinstance(answer, PrepareResponse) else None
             answer.served.CopyFrom(self._local.served(replica, STRONG, b"", revision=revision))
         return answer
@@ -116,11 +131,18 @@ class Participants:
         self, request: CollectRequest, deadline: Seconds | None = None, timeline: Timeline = UNTIMED
     ) -> CollectResponse:
         """One shard's part of a read-only transaction, at a moment when nothing of it is locked for writing."""
-        replica, context = self._led(request.shard), self._context(deadline, timeline)
+        replica = self._led(request.shard)
+        context = self._context(deadline, timeline)
         await self._local.read_barrier(replica, replica.raft.leader, context)
-        if not await self._local.locks.until_quiet(replica, locks_of(request.part), QUIET_ROUNDS_MAX, context):
-            raise Conflict(f"shard {request.shard}: transactions that write hold the keys all the time", shard=request.shard)
-        reading, part = ReadSet(replica.machine), request.part
+        if not await self._local.locks.until_quiet(
+            replica, locks_of(request.part), QUIET_ROUNDS_MAX, context
+        ):
+            raise Conflict(
+                f"shard {request.shard}: transactions that write hold the keys all the time",
+                shard=request.shard,
+            )
+        reading = ReadSet(replica.machine)
+        part = request.part
         matched = reading.matches(part.compare)
         then = reading.results(part.then, 0) if matched else []
         otherwise = reading.results(part.otherwise, 0)

@@ -49,7 +49,10 @@ class Pushes:
         coordinators: Coordinators,
         push_after: Seconds,
     ) -> None:
-        self._driver, self._replicas, self._leaders, self._coordinators = driver, replicas, leaders, coordinators
+        self._driver = driver
+        self._replicas = replicas
+        self._leaders = leaders
+        self._coordinators = coordinators
         self._push_after = push_after
         self._loop = driver.loop
         self._since: dict[tuple[Shard, Txn], Seconds] = {}
@@ -77,7 +80,8 @@ class Pushes:
 
     def step(self) -> None:
         """To be called regularly: pushes whatever has been under way for too long."""
-        now, known = self._loop.time(), self._since
+        now = self._loop.time()
+        known = self._since
         self._since = {}
         self._pauses = {what: pause for what, pause in self._pauses.items() if what in known}
         for shard, replica in self._replicas.items():
@@ -95,12 +99,15 @@ class Pushes:
         if replica is None:
             return  # The shard has moved away while the transaction was in the backlog.
         transactions = replica.machine.transactions
-        prepared, end = transactions.prepared.get(txn), transactions.spreading.get(txn)
+        prepared = transactions.prepared.get(txn)
+        end = transactions.spreading.get(txn)
         coroutine: Coroutine[Any, Any, Any]
         if prepared is not None:
-            lane, coroutine = ("push", prepared.command.anchor), self._end(txn, prepared.command.anchor, (shard,))
+            lane = ("push", prepared.command.anchor)
+            coroutine = self._end(txn, prepared.command.anchor, (shard,))
         elif end is not None:
-            lane, coroutine = ("spread", shard), self._spread(shard, txn, end)
+            lane = ("spread", shard)
+            coroutine = self._spread(shard, txn, end)
         else:
             return
         due, _ = self._pauses.get((shard, txn), (0.0, 0.0))
@@ -136,21 +143,33 @@ class Pushes:
             prepared = replica.machine.transactions.prepared.get(txn)
             spreading = replica.machine.transactions.spreading.get(txn)
             shards.update(
-                dict.fromkeys(prepared.command.participants if prepared else spreading.unresolved if spreading else ())
+                dict.fromkeys(
+                    prepared.command.participants if prepared else spreading.unresolved if spreading else ()
+                )
             )
         try:
             return await self._end(txn, anchor, tuple(shards))
         except NotSent as error:
-            raise Unavailable(f"transaction {txn}: {error.why}; its anchor is shard {anchor}", shard=anchor) from error
+            raise Unavailable(
+                f"transaction {txn}: {error.why}; its anchor is shard {anchor}", shard=anchor
+            ) from error
 
     async def _end(self, txn: Txn, anchor: Shard, shards: tuple[Shard, ...]) -> bool:
         committed = await self._drive(push(txn, anchor, shards))
-        logger.info("transaction pushed", shards=list(shards), anchor=anchor, transaction=str(txn), committed=committed)
+        logger.info(
+            "transaction pushed",
+            shards=list(shards),
+            anchor=anchor,
+            transaction=str(txn),
+            committed=committed,
+        )
         return committed
 
     async def _spread(self, anchor: Shard, txn: Txn, end: TxnOutcome) -> None:
         await self._drive(spread(txn, anchor, end.unresolved, end.succeeded, end.committed_at))
-        logger.info("decision spread again", anchor=anchor, transaction=str(txn), participants=list(end.unresolved))
+        logger.info(
+            "decision spread again", anchor=anchor, transaction=str(txn), participants=list(end.unresolved)
+        )
 
     async def _drive(self, steps: Steps) -> bool:
         answer: Any = None
@@ -162,7 +181,9 @@ class Pushes:
             until = self._loop.time() + ASK_WITHIN
             if isinstance(step, list):
                 # All of them are told, also where one cannot be reached.
-                answer = await asyncio.gather(*(self._leaders.ask(*ask, until) for ask in step), return_exceptions=True)
+                answer = await asyncio.gather(
+                    *(self._leaders.ask(*ask, until) for ask in step), return_exceptions=True
+                )
                 for error in answer:
                     if isinstance(error, BaseException):
                         raise error

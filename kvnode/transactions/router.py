@@ -23,7 +23,8 @@ class TransactionRouter:
     """`KV.Txn`, on checked requests."""
 
     def __init__(self, router: Router, coordinators: Coordinators) -> None:
-        self._router, self._coordinators = router, coordinators
+        self._router = router
+        self._coordinators = coordinators
         self._local = router.local
 
     async def txn(self, request: kv_pb2.TxnRequest, context: RequestContext) -> kv_pb2.TxnResponse:
@@ -34,21 +35,28 @@ class TransactionRouter:
         finally:
             self._local.turns.end(request.turn)
         if response.served and not context.hops:
-            response.served[-1].session = session.joined([request.session, *(served.session for served in response.served)])
+            response.served[-1].session = session.joined(
+                [request.session, *(served.session for served in response.served)]
+            )
         return response
 
-    async def _serve(self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext) -> kv_pb2.TxnResponse:
+    async def _serve(
+        self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
+    ) -> kv_pb2.TxnResponse:
         found = await self._read_only(request, parts, context) if parts.reads_only else None
         if found is not None:
             return found
         leader = await self._router.leader(parts.anchor, context, for_write=True)
         if leader != self._router.me:
-            forwarded: kv_pb2.TxnResponse = await self._router.forward(leader, request, context, is_write=not parts.reads_only)
+            forwarded: kv_pb2.TxnResponse = await self._router.forward(
+                leader, request, context, is_write=not parts.reads_only
+            )
             return forwarded
         if len(parts.parts) == 1 and not parts.reads_only:
             return await self._transact(request, parts, context)
         for part in parts.parts.values():
-            part.traceparent, part.writer = context.timeline.traceparent, request.request.session
+            part.traceparent = context.timeline.traceparent
+            part.writer = request.request.session
         return await self._coordinators.run(request, parts, context)
 
     async def _read_only(
@@ -60,13 +68,18 @@ class TransactionRouter:
         # (The node that forwarded it here has tried already.)
         return None if context.hops else await self._coordinators.read(request, parts, context)
 
-    async def _transact(self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext) -> kv_pb2.TxnResponse:
+    async def _transact(
+        self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
+    ) -> kv_pb2.TxnResponse:
         """Inside one shard: one log entry."""
-        part, replica = parts.parts[parts.anchor], self._local.replica(parts.anchor)
+        part = parts.parts[parts.anchor]
+        replica = self._local.replica(parts.anchor)
         command = replication_pb2.Command(transact=replication_pb2.TransactCommand(part=part))
         if request.HasField("request"):
             command.request.CopyFrom(request.request)
-        result = await self._local.execute(replica, command, locks_of(part, replica.machine.sequence_suffix), context)
+        result = await self._local.execute(
+            replica, command, locks_of(part, replica.machine.sequence_suffix), context
+        )
         if not isinstance(result, bytes):
             raise InvalidRequest("request", "this id belongs to another request, which was not a transaction")
         response = kv_pb2.TxnResponse.FromString(result)
@@ -75,13 +88,22 @@ class TransactionRouter:
         response.served.append(self._local.served(replica, STRONG, b""))
         return response
 
-    async def _read(self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext) -> kv_pb2.TxnResponse | None:
+    async def _read(
+        self, request: kv_pb2.TxnRequest, parts: ShardedTxn, context: RequestContext
+    ) -> kv_pb2.TxnResponse | None:
         """Inside one shard, read-only: one ReadIndex read. None: transactions that write are always in the way, take locks."""
-        shard, part = parts.anchor, parts.parts[parts.anchor]
+        shard = parts.anchor
+        part = parts.parts[parts.anchor]
         replica = self._local.replicas.get(shard)
-        other = self._router.nearest(shard) if replica is None else await self._router.reader_instead(replica, context)
+        other = (
+            self._router.nearest(shard)
+            if replica is None
+            else await self._router.reader_instead(replica, context)
+        )
         if other or replica is None:
-            forwarded: kv_pb2.TxnResponse = await self._router.forward(other, request, context, is_write=False)
+            forwarded: kv_pb2.TxnResponse = await self._router.forward(
+                other, request, context, is_write=False
+            )
             return forwarded
         index = await self._router.read_index(replica, context)
         wanted = locks_of(part)
@@ -99,7 +121,9 @@ class TransactionRouter:
             index = vote
         return None
 
-    async def _until_readable(self, replica: Replica, wanted: Locks, index: Index, context: RequestContext) -> None:
+    async def _until_readable(
+        self, replica: Replica, wanted: Locks, index: Index, context: RequestContext
+    ) -> None:
         for key in wanted.reads:
             await self._local.locks.until_readable(replica, key, index, context)
         for interval in wanted.ranges:

@@ -97,15 +97,21 @@ def joined(
     response = kv_pb2.TxnResponse(succeeded=succeeded, transaction_id=transaction_id)
     operations = request.then if succeeded else request.otherwise
     for operation, places in zip(operations, parts.then if succeeded else parts.otherwise, strict=True):
-        results = [(found[place.shard].then if succeeded else found[place.shard].otherwise)[place.number] for place in places]
+        results = [
+            (found[place.shard].then if succeeded else found[place.shard].otherwise)[place.number]
+            for place in places
+        ]
         if len(results) == 1:
             response.results.append(results[0])
         else:
-            merged = _merged([result.range for result in results], operation.range.limit or limits.RANGE_LIMIT_DEFAULT)
+            merged = _merged(
+                [result.range for result in results], operation.range.limit or limits.RANGE_LIMIT_DEFAULT
+            )
             response.results.append(kv_pb2.BatchResult(range=merged))
     if response.ByteSize() > limits.TRANSACTION_RESPONSE_SIZE_BYTES_MAX:
         raise InvalidRequest(
-            "then", f"the answer would have more than {limits.TRANSACTION_RESPONSE_SIZE_BYTES_MAX} bytes; read less at once"
+            "then",
+            f"the answer would have more than {limits.TRANSACTION_RESPONSE_SIZE_BYTES_MAX} bytes; read less at once",
         )
     return response
 

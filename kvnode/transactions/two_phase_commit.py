@@ -29,7 +29,8 @@ class TwoPhaseCommit:
         rng: random.Random,
         recorder: Recorder,
     ) -> None:
-        local, driver = router.local, router.local.driver
+        local = router.local
+        driver = router.local.driver
         # A vote that waits longer is one for a transaction that others push by now.
         self.participants = Participants(local, router.map.shards, vote_within=push_after, recorder=recorder)
         handlers = self.participants.handlers

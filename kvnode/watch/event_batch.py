@@ -13,7 +13,10 @@ from kvnode.shard.event_buffer import Event
 TURN_US: Final = 4_000
 """What all watches of a node get of one turn of the event loop, so that heartbeats and writes pass. Work is counted, not timed:
 the simulator then takes the same turns."""
-VISIT_US, ENCODE_US, RESPONSE_US, LOOK_US = 3, 10, 25, 0.3
+VISIT_US = 3
+ENCODE_US = 10
+RESPONSE_US = 25
+LOOK_US = 0.3
 """About what it takes to ask a reader, to encode an event, to send a response, and to pass over an event or a deleted row."""
 LOOKS_MAX = 2_000
 """Events or rows that are looked at for one page."""
@@ -61,4 +64,6 @@ class Reader(Protocol):
 
 def is_full(count: int, size_bytes: int) -> bool:
     """Whether a page of `count` events ends before the next one, with which it would have that size."""
-    return count >= limits.WATCH_PAGE_EVENTS_MAX or (count > 0 and size_bytes > limits.WATCH_PAGE_SIZE_BYTES_MAX)
+    return count >= limits.WATCH_PAGE_EVENTS_MAX or (
+        count > 0 and size_bytes > limits.WATCH_PAGE_SIZE_BYTES_MAX
+    )

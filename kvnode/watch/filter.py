@@ -14,8 +14,10 @@ from kvnode.shard.state_machine import EVENTUAL
 from kvnode.shard.version import Version, decode_version, is_tombstone
 from kvnode.types import Shard
 
-PUT, DELETE = kv_pb2.EVENT_KIND_PUT, kv_pb2.EVENT_KIND_DELETE
-SUPERSEDED, UNCHANGED = kv_pb2.EVENT_KIND_SUPERSEDED, kv_pb2.EVENT_KIND_UNCHANGED
+PUT = kv_pb2.EVENT_KIND_PUT
+DELETE = kv_pb2.EVENT_KIND_DELETE
+SUPERSEDED = kv_pb2.EVENT_KIND_SUPERSEDED
+UNCHANGED = kv_pb2.EVENT_KIND_UNCHANGED
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,13 +39,25 @@ class Filter:
         bounds = kv_pb2.RangeRequest(prefix=request.prefix, start=request.start, end=request.end)
         start, end = (request.key, request.key + b"\0") if request.key else range_bounds(bounds)
         tentative = request.consistency == kv_pb2.CONSISTENCY_EVENTUAL
-        kinds = frozenset(request.only or ((PUT, DELETE, SUPERSEDED) if request.superseded or tentative else (PUT, DELETE)))
-        return cls(start, end, kinds, request.not_writer, request.previous, request.keys_only, request.text, tentative)
+        kinds = frozenset(
+            request.only or ((PUT, DELETE, SUPERSEDED) if request.superseded or tentative else (PUT, DELETE))
+        )
+        return cls(
+            start,
+            end,
+            kinds,
+            request.not_writer,
+            request.previous,
+            request.keys_only,
+            request.text,
+            tentative,
+        )
 
     @property
     def stem(self) -> bytes:
         """What all its keys begin with."""
-        start, end = self.start, self.end
+        start = self.start
+        end = self.end
         if end is None:
             return b""
         # (The keys below "ab" begin with "aa" at most.)
@@ -64,7 +78,9 @@ class Filter:
             return self.tentative and event.source.cause == EVENTUAL
         return not self.not_writer or _writer_of(event.source) != self.not_writer
 
-    def show_event(self, into: kv_pb2.WatchResponse, shard: Shard, event: Event, operation_suffix: str) -> kv_pb2.WatchEvent:
+    def show_event(
+        self, into: kv_pb2.WatchResponse, shard: Shard, event: Event, operation_suffix: str
+    ) -> kv_pb2.WatchEvent:
         """Adds an event to a response; one without a position is tentative."""
         source = event.source
         shown = into.events.add(
@@ -93,9 +109,13 @@ class Filter:
         self._show(shown.item, key, version, is_known)
 
     def _show(self, item: kv_pb2.KeyValue, key: bytes, version: Version, is_known: bool = False) -> None:
-        item.key, item.revision, item.hlc = key, version.revision, version.hlc
+        item.key = key
+        item.revision = version.revision
+        item.hlc = version.hlc
         if version.value is not None:
-            item.create_revision, item.version, item.lease = version.create_revision, version.version, version.lease
+            item.create_revision = version.create_revision
+            item.version = version.version
+            item.lease = version.lease
             if not (self.keys_only or is_known):
                 item.value = version.value
         if self.text:

@@ -46,10 +46,19 @@ class WatchManager:
     """Call `step` regularly."""
 
     def __init__(
-        self, router: Router, transport: Transport, recorder: Recorder, history_size_bytes: int, rng: random.Random
+        self,
+        router: Router,
+        transport: Transport,
+        recorder: Recorder,
+        history_size_bytes: int,
+        rng: random.Random,
     ) -> None:
-        self._router, self._local, self._driver, self._recorder = router, router.local, router.local.driver, recorder
-        self.loop, self.clock = self._driver.loop, self._driver.times.clock
+        self._router = router
+        self._local = router.local
+        self._driver = router.local.driver
+        self._recorder = recorder
+        self.loop = self._driver.loop
+        self.clock = self._driver.times.clock
         self.history_size_bytes_max = history_size_bytes
         self.streams: dict[Stream, None] = {}
         self.count = self.events_sent = self.resyncs = 0
@@ -57,7 +66,9 @@ class WatchManager:
         self.ended = Counter[str]()
         self.delays = Histogram()
         """From apply to sending, without what callers are to blame for."""
-        self.on_traced: Callable[[Shard, str, float, int], None] = lambda shard, traceparent, applied_at, blocked_us: None
+        self.on_traced: Callable[[Shard, str, float, int], None] = (
+            lambda shard, traceparent, applied_at, blocked_us: None
+        )
         self._audiences: dict[Shard, WatcherGroup] = {}
         self._ready: OrderedDict[Stream, None] = OrderedDict()
         self._requests_size_bytes = 0
@@ -65,7 +76,9 @@ class WatchManager:
         self._is_scheduled = False
         self._context = contextvars.copy_context()
         self._tasks = BackgroundTasks(self.loop, self._driver.fatal)
-        self._gates: dict[Shard, asyncio.Semaphore] = defaultdict(lambda: asyncio.Semaphore(OPENING_PER_SHARD_MAX))
+        self._gates: dict[Shard, asyncio.Semaphore] = defaultdict(
+            lambda: asyncio.Semaphore(OPENING_PER_SHARD_MAX)
+        )
         self._feeds = WatchMultiplexer(transport.watch, self._other_replicas, self.loop.time, rng)
         self._driver.on_watched = self._on_watched
 
@@ -96,7 +109,11 @@ class WatchManager:
         if request.HasField("shard"):
             shards = [request.shard]
         else:
-            shards = [shard_map.shard_of(request.key)] if request.key else shards_of_prefix(request.prefix, shard_map.shards)
+            shards = (
+                [shard_map.shard_of(request.key)]
+                if request.key
+                else shards_of_prefix(request.prefix, shard_map.shards)
+            )
         count_max = limits.WATCHES_MAX
         size_max = limits.WATCH_REQUESTS_SIZE_BYTES_MAX
         if user and self._count_by_user[user] < limits.WATCHES_RESERVED_PER_USER:
@@ -140,7 +157,8 @@ class WatchManager:
     async def _open(self, part: Subscription) -> None:
         try:
             async with self._gates[part.shard]:
-                part.reader, part.opening = await self._reader(part), None
+                part.reader = await self._reader(part)
+                part.opening = None
             part.wake()
         except KvnodeError as error:
             part.opening = None
@@ -150,7 +168,8 @@ class WatchManager:
             _give_up(part.stream, error)
 
     async def _reader(self, part: Subscription) -> Reader:
-        audience, request = self._audience(part.shard), part.request
+        audience = self._audience(part.shard)
+        request = part.request
         if audience is None:
             if request.direct:
                 raise not_here(self._router.me, part.shard)
@@ -167,7 +186,8 @@ class WatchManager:
 
     def _audience(self, shard: Shard) -> WatcherGroup | None:
         """Of the replica that serves the shard here now. That of one which was given up is sent away."""
-        replica, audience = self._local.replicas.get(shard), self._audiences.get(shard)
+        replica = self._local.replicas.get(shard)
+        audience = self._audiences.get(shard)
         if audience is not None and audience.replica is not replica:
             for cursor in self._audiences.pop(shard).cursors():
                 cursor.end(not_here(self._router.me, shard))
@@ -224,7 +244,8 @@ class WatchManager:
             if (audience := self._audience(shard)) is not None:
                 audience.advance()
                 audience.pages.clear()
-                self.resyncs, audience.resyncs = self.resyncs + audience.resyncs, 0
+                self.resyncs = self.resyncs + audience.resyncs
+                audience.resyncs = 0
                 self._end_stale(audience)
                 for cursor in audience.scanning:  # (They wait while a snapshot is installed.)
                     cursor.wake()
@@ -252,12 +273,15 @@ class WatchManager:
     def _not_needed(self, shard: Shard) -> Index:
         scanning = self._audiences[shard].scanning if shard in self._audiences else ()
         replica = self._driver.replicas[shard]
-        positions = (cursor.position for cursor in scanning if replica.machine.events.reaches(cursor.position))
+        positions = (
+            cursor.position for cursor in scanning if replica.machine.events.reaches(cursor.position)
+        )
         return min(map(complete, positions), default=replica.applied)
 
     def _forget(self, size_bytes_max: int, up_to: Callable[[Shard], Index]) -> None:
         """The shard that has most gives first, and none of its equal share."""
-        replicas, excess = self._driver.replicas, self.history_size_bytes - size_bytes_max
+        replicas = self._driver.replicas
+        excess = self.history_size_bytes - size_bytes_max
         if excess > 0:
             for replica in sorted(replicas.values(), key=lambda replica: -replica.machine.events.size_bytes):
                 events = replica.machine.events

@@ -23,8 +23,11 @@ MARK = kv_pb2.WATCH_STATE_MARK
 class WatchProxy:
     """A `Reader`, and the `Sink` of its feed."""
 
-    def __init__(self, feeds: WatchMultiplexer, request: kv_pb2.WatchRequest, shard: Shard, wake: Callable[[], None]) -> None:
-        self._feeds, self._wake = feeds, wake
+    def __init__(
+        self, feeds: WatchMultiplexer, request: kv_pb2.WatchRequest, shard: Shard, wake: Callable[[], None]
+    ) -> None:
+        self._feeds = feeds
+        self._wake = wake
         self._unread: deque[kv_pb2.WatchResponse] = deque()
         self._served: kv_pb2.Served | None = None
         """Up to where it has been read."""

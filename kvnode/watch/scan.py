@@ -26,9 +26,12 @@ class Scan:
 
     def __init__(self, state: State, wanted: Filter, known: Index) -> None:
         """`known`: the caller has the state of that index."""
-        self._state, self._filter, self.known = state, wanted, known
+        self._state = state
+        self._filter = wanted
+        self.known = known
         self.index = state.applied
-        self._seen, self._next = behind(self.index), wanted.start
+        self._seen = behind(self.index)
+        self._next = wanted.start
         self.is_done = False
 
     def fill(self, response: kv_pb2.WatchResponse, budget: Budget) -> None:

@@ -32,7 +32,10 @@ class Subscription:
     """One watch in one shard."""
 
     def __init__(self, stream: Stream, request: kv_pb2.WatchRequest, shard: Shard, size_bytes: int) -> None:
-        self.stream, self.request, self.number, self.shard = stream, request, request.watch, shard
+        self.stream = stream
+        self.request = request
+        self.number = request.watch
+        self.shard = shard
         self.size_bytes = size_bytes
         """Its share of the request."""
         self.reader: Reader | None = None
@@ -71,10 +74,14 @@ class Stream:
 
     def begin(self, request: kv_pb2.WatchRequest) -> None:
         """A checked watch, with a number that is free. Raises `Overloaded`, `Unavailable`."""
-        shards, data = self._watches.admit(request, self.user), request.SerializeToString()
-        request = kv_pb2.WatchRequest.FromString(data)  # (A parsed message keeps the memory of fields that were replaced.)
+        shards = self._watches.admit(request, self.user)
+        data = request.SerializeToString()
+        request = kv_pb2.WatchRequest.FromString(
+            data
+        )  # (A parsed message keeps the memory of fields that were replaced.)
         parts = {shard: Subscription(self, request, shard, len(data) // len(shards)) for shard in shards}
-        self.running[request.watch], interval = parts, request.mark_ms
+        self.running[request.watch] = parts
+        interval = request.mark_ms
         if interval:
             if interval not in self._marked:
                 self._mark(interval, {})
@@ -105,7 +112,9 @@ class Stream:
         self.error = error
         if error is not None:
             self._watches.ended[error.reason] += 1
-            ended = kv_pb2.WatchResponse(watch=number, state=kv_pb2.WATCH_STATE_ENDED, error=to_operation_error(error))
+            ended = kv_pb2.WatchResponse(
+                watch=number, state=kv_pb2.WATCH_STATE_ENDED, error=to_operation_error(error)
+            )
             self._ends.append(ended.SerializeToString())
         self._offer()
 
@@ -142,7 +151,10 @@ class Stream:
             self._offer()
 
     def _mark(self, interval_ms: int, marked: dict[Subscription, None]) -> None:
-        self._marked[interval_ms] = self._watches.loop.call_later(interval_ms / 1000, self._mark, interval_ms, marked), marked
+        self._marked[interval_ms] = (
+            self._watches.loop.call_later(interval_ms / 1000, self._mark, interval_ms, marked),
+            marked,
+        )
         for part in marked:
             part.is_mark_due = True
             part.wake()
@@ -172,7 +184,8 @@ class Stream:
                 head = heads.get((page, part.kind))
                 if head is None:
                     head = heads[page, part.kind] = self._head(part, part.reader, page)
-                    size, budget.left_us = size + len(page.data), budget.left_us - RESPONSE_US
+                    size = size + len(page.data)
+                    budget.left_us = budget.left_us - RESPONSE_US
                 else:
                     head.also.append(part.number)
                 part.credit -= head.cost
@@ -180,14 +193,20 @@ class Stream:
             if part.credit > 0 and part.reader.has_news:
                 again.append(part)
         self._due.update(dict.fromkeys(again))
-        responses = [*(page.data + head.SerializeToString() for (page, _), head in heads.items()), *self._ends]
+        responses = [
+            *(page.data + head.SerializeToString() for (page, _), head in heads.items()),
+            *self._ends,
+        ]
         if responses or self._is_over:
             resolve(self._taker, responses)
-            self._taker, self._ends = None, []
+            self._taker = None
+            self._ends = []
         self._offer()
 
     def _next_page(self, part: Subscription, budget: Budget) -> EventBatch | None:
-        reader, is_mark_due, part.is_mark_due = part.reader, part.is_mark_due, False
+        reader = part.reader
+        is_mark_due = part.is_mark_due
+        part.is_mark_due = False
         if reader is None:
             return None
         try:

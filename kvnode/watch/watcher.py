@@ -25,8 +25,11 @@ from kvnode.watch.filter import Filter
 from kvnode.watch.scan import Scan
 from kvnode.watch.watcher_group import Pages, WatcherGroup
 
-EVENTS, MARK = kv_pb2.WATCH_STATE_EVENTS, kv_pb2.WATCH_STATE_MARK
-RESET, ROWS, SYNCED = kv_pb2.WATCH_STATE_RESET, kv_pb2.WATCH_STATE_ROWS, kv_pb2.WATCH_STATE_SYNCED
+EVENTS = kv_pb2.WATCH_STATE_EVENTS
+MARK = kv_pb2.WATCH_STATE_MARK
+RESET = kv_pb2.WATCH_STATE_RESET
+ROWS = kv_pb2.WATCH_STATE_ROWS
+SYNCED = kv_pb2.WATCH_STATE_SYNCED
 TOKEN_TRUSTED_SIZE_BYTES_MAX: Final = 512
 """Each event repeats a token's origins: of a larger one only those count that the replica knows."""
 SCANS_IN_A_ROW_MAX: Final = 2
@@ -68,8 +71,12 @@ class Watcher:
         user: str,
     ) -> None:
         """`wake` is told when it has news. Raises `Overloaded`."""
-        self._audience, self._local, self.wake = audience, local, wake
-        self._resyncs, self._consistency, self.staleness_max = request.resync, request.consistency, staleness_max(request)
+        self._audience = audience
+        self._local = local
+        self.wake = wake
+        self._resyncs = request.resync
+        self._consistency = request.consistency
+        self.staleness_max = staleness_max(request)
         self._group = audience.join(self, wanted, user)
         self._scan: Scan | None = None
         self._scans = 0
@@ -152,13 +159,16 @@ class Watcher:
         if self._error is not None:
             raise self._error
         if self._local.replicas.get(self._audience.replica.shard) is not self._audience.replica:
-            raise not_here(self._audience.replica.me.node, self._audience.replica.shard)  # Its rows are being deleted.
+            raise not_here(
+                self._audience.replica.me.node, self._audience.replica.shard
+            )  # Its rows are being deleted.
         if self._audience.applied != self._audience.replica.applied:
             self._audience.advance()
         if not self._audience.events.reaches(self.position):
             self._on_history_gone()
         if self._opening is not None:
-            opening, self._opening = self._opening, None
+            opening = self._opening
+            self._opening = None
             return self._page(opening, self.position)
         if self._scan is not None:
             return self._rows(self._scan, budget)
@@ -166,16 +176,22 @@ class Watcher:
 
     def mark(self) -> EventBatch | None:
         """See `Reader`."""
-        position, pages = self.position, self._shared_pages()
+        position = self.position
+        pages = self._shared_pages()
         if (None, position) not in pages:
             pages[None, position] = self._page(kv_pb2.WatchResponse(state=MARK), position), position
         return pages[None, position][0]
 
     def describe(self, page: EventBatch, head: kv_pb2.WatchResponse) -> None:
         """See `Reader`."""
-        replica, driver, served = self._audience.replica, self._local.driver, head.served
-        served.role, served.consistency = ROLES[replica.raft.role], self._consistency
-        if self in self._group.idle and (staleness := self._audience.staleness(driver.loop.time())) < float("inf"):
+        replica = self._audience.replica
+        driver = self._local.driver
+        served = head.served
+        served.role = ROLES[replica.raft.role]
+        served.consistency = self._consistency
+        if self in self._group.idle and (staleness := self._audience.staleness(driver.loop.time())) < float(
+            "inf"
+        ):
             served.staleness_ms = int(staleness * 1000) + 1
 
     def close(self) -> None:
@@ -185,7 +201,8 @@ class Watcher:
     # ---- pages ------------------------------------------------------------------------------------------------------
 
     def _on_history_gone(self) -> None:
-        replica, floor = self._audience.replica, self._audience.events.floor
+        replica = self._audience.replica
+        floor = self._audience.events.floor
         where = f"shard {replica.shard} on {replica.me.node}"
         if self._scan is not None and self._scans >= SCANS_IN_A_ROW_MAX:
             raise Overloaded(
@@ -203,7 +220,8 @@ class Watcher:
 
     def _rows(self, scan: Scan, budget: Budget) -> EventBatch | None:
         if scan.is_done:
-            self._scan, self._scans = None, 0
+            self._scan = None
+            self._scans = 0
             self._move_to(behind(scan.index))
             return self._page(kv_pb2.WatchResponse(state=SYNCED), behind(scan.index))
         response = kv_pb2.WatchResponse(state=ROWS)
@@ -211,7 +229,8 @@ class Watcher:
         return self._page(response, self.position) if response.events else None
 
     def _events(self, budget: Budget) -> EventBatch | None:
-        pages, key = self._shared_pages(), (self._group, self._position)
+        pages = self._shared_pages()
+        key = (self._group, self._position)
         if key not in pages:
             events, following, position = self._select(budget)
             if not events:
@@ -225,8 +244,10 @@ class Watcher:
 
     def _select(self, budget: Budget) -> tuple[list[Event], Event | None, Position]:
         """The events of the next page, the one behind them if that was seen, and the position between."""
-        history, group = self._audience.events, self._group
-        first, size = history.after(self._position), 0
+        history = self._audience.events
+        group = self._group
+        first = history.after(self._position)
+        size = 0
         events: list[Event] = []
         for at in range(first, len(history.keys)):
             position = history.positions[at]
@@ -247,10 +268,14 @@ class Watcher:
         return events, None, behind(self._audience.applied)
 
     def _encode(self, events: list[Event], following: Event | None, position: Position) -> EventBatch:
-        replica, times, first = self._audience.replica, self._local.driver.times, events[0]
+        replica = self._audience.replica
+        times = self._local.driver.times
+        first = events[0]
         response = kv_pb2.WatchResponse(state=EVENTS)
         for event, after in zip(events, [*events[1:], following], strict=True):
-            shown = self._group.filter.show_event(response, replica.shard, event, self._local.map.operation_suffix)
+            shown = self._group.filter.show_event(
+                response, replica.shard, event, self._local.map.operation_suffix
+            )
             if after is not None:
                 shown.more, shown.token = after.place == event.place, self._token(_between(event, after))
         if (write := times.write_of(replica.shard, first.place)) is not None:
@@ -263,9 +288,13 @@ class Watcher:
 
     def _held(self, budget: Budget) -> EventBatch | None:
         """Tentative writes; only when all that is applied has been read, so that none comes behind its own fate."""
-        replica, wanted = self._audience.replica, self._group.filter
-        self._told = {origin: told for origin, told in self._told.items() if told > replica.machine.sequenced[origin]}
-        response, size = kv_pb2.WatchResponse(state=EVENTS), 0
+        replica = self._audience.replica
+        wanted = self._group.filter
+        self._told = {
+            origin: told for origin, told in self._told.items() if told > replica.machine.sequenced[origin]
+        }
+        response = kv_pb2.WatchResponse(state=EVENTS)
+        size = 0
         writes = replica.holder.shown_after(self._told)
         budget.left_us -= len(writes)
         self._has_held = False
@@ -277,10 +306,14 @@ class Watcher:
                 break
             self._told[write.origin] = write.sequence
             if is_wanted:
-                row = encode_version(0, 0, 0, write.hlc, 0, "", 0, None if write.change is None else write.value)
+                row = encode_version(
+                    0, 0, 0, write.hlc, 0, "", 0, None if write.change is None else write.value
+                )
                 event = Event(0, write.key, row, None, source_of(write), None, 0.0)
                 if wanted.wants(event):
-                    shown = wanted.show_event(response, replica.shard, event, self._local.map.operation_suffix)
+                    shown = wanted.show_event(
+                        response, replica.shard, event, self._local.map.operation_suffix
+                    )
                     shown.token = self._token(self.position)
                     budget.left_us -= ENCODE_US
         return self._page(response, self.position) if response.events else None
@@ -290,13 +323,15 @@ class Watcher:
         return {} if self._told or self._scan is not None else self._audience.pages
 
     def _page(self, response: kv_pb2.WatchResponse, position: Position) -> EventBatch:
-        replica, served = self._audience.replica, response.served
+        replica = self._audience.replica
+        served = response.served
         served.node, served.shard, served.hlc = replica.me.node, replica.shard, replica.clock()
         served.revision, served.session = complete(position), self._token(position)
         return EventBatch(response.SerializeToString(), len(response.events))
 
     def _token(self, position: Position) -> bytes:
-        replica, token = self._audience.replica, kv_pb2.SessionToken()
+        replica = self._audience.replica
+        token = kv_pb2.SessionToken()
         at = token.positions.add(
             shard=replica.shard,
             revision=position >> ORDINAL_BITS,

@@ -33,7 +33,8 @@ class FilterGroup:
     __slots__ = ("filter", "idle", "last", "members", "user")
 
     def __init__(self, wanted: Filter, last: Position, user: str) -> None:
-        self.filter, self.last = wanted, last
+        self.filter = wanted
+        self.last = last
         self.user = user
         """The group counts for the user whose watch created it."""
         self.members: dict[Watcher, None] = {}
@@ -43,7 +44,8 @@ class FilterGroup:
         """There is something for it behind `since`, up to `last`."""
         self.last = last
         if self.idle:
-            idle, self.idle = self.idle, {}
+            idle = self.idle
+            self.idle = {}
             for cursor in idle:
                 cursor.on_news(since)
 
@@ -56,7 +58,8 @@ class WatcherGroup:
     """Of one replica."""
 
     def __init__(self, replica: Replica) -> None:
-        self.replica, self.events = replica, replica.machine.events
+        self.replica = replica
+        self.events = replica.machine.events
         self.applied: Index = replica.applied
         self.pages: Pages = {}
         """What was encoded of late."""
@@ -118,7 +121,8 @@ class WatcherGroup:
 
     def advance(self) -> None:
         """Wakes those that are concerned by what the replica has applied, or come to hold, since the last time."""
-        since, self.applied = behind(self.applied), self.replica.applied
+        since = behind(self.applied)
+        self.applied = self.replica.applied
         if not self.events.reaches(since):  # A snapshot was installed: anything may have changed.
             for group in self._all():
                 group.on_news(since, behind(self.applied))
@@ -128,7 +132,8 @@ class WatcherGroup:
             self._announce_held()
 
     def _announce(self, since: Position) -> None:
-        keys, positions = self.events.keys, self.events.positions
+        keys = self.events.keys
+        positions = self.events.positions
         by_stem: dict[bytes, list[int]] = {}
         for at in range(self.events.after(since), len(keys)):
             for stem in self._stems_of(keys[at]):
@@ -143,13 +148,19 @@ class WatcherGroup:
         keys = [write.key for write in holder.shown_after(self._held)]
         self._held = {origin: holder.shown(origin) for origin in holder.positions()}
         stems = {stem: None for key in keys for stem in self._stems_of(key)}
-        for group in (group for stem in stems for group in self._groups[stem].values() if group.filter.tentative):
+        for group in (
+            group for stem in stems for group in self._groups[stem].values() if group.filter.tentative
+        ):
             for cursor in group.members:
                 cursor.on_held()
 
     def _stems_of(self, key: bytes) -> list[bytes]:
         """Those that the key begins with: a look for each length that is in use."""
-        return [key[:length] for length in self._stem_lengths if length <= len(key) and key[:length] in self._groups]
+        return [
+            key[:length]
+            for length in self._stem_lengths
+            if length <= len(key) and key[:length] in self._groups
+        ]
 
     def _all(self) -> Iterator[FilterGroup]:
         return (group for alike in self._groups.values() for group in alike.values())

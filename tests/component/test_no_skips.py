@@ -13,7 +13,9 @@ from tools import proto
 
 
 @pytest.mark.parametrize(("value", "code"), [("", 0), ("1", 1)])
-def test_proto_check_without_npm(value: str, code: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_proto_check_without_npm(
+    value: str, code: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     """The linter comes from npm."""
     monkeypatch.setenv("NO_SKIPS", value)
     monkeypatch.setenv("PATH", str(tmp_path))
@@ -23,10 +25,14 @@ def test_proto_check_without_npm(value: str, code: int, monkeypatch: pytest.Monk
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("value", "code"), [("", 0), ("1", 1)])
-def test_skipped_test_fails_the_run(value: str, code: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_skipped_test_fails_the_run(
+    value: str, code: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     """A test that lacks its tool skips itself."""
     monkeypatch.setenv("NO_SKIPS", value)
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     (tmp_path / "test_it.py").write_text("import pytest\ndef test_it(): pytest.skip('the tool is missing')\n")
-    done = subprocess.run([sys.executable, "-m", "pytest", "-p", "tests.conftest"], cwd=tmp_path, capture_output=True)
+    done = subprocess.run(
+        [sys.executable, "-m", "pytest", "-p", "tests.conftest"], cwd=tmp_path, capture_output=True
+    )
     assert done.returncode == code, done.stdout

@@ -37,7 +37,9 @@ def script(data: bytes) -> list[tuple[bytes, bool]]:
     """What an input says."""
     if len(data) < 2:
         return []
-    cut, reads, sent = data[0], data[1], data[2:]
+    cut = data[0]
+    reads = data[1]
+    sent = data[2:]
     size = len(sent) or 1
     if cut:
         size = max(1, len(sent) // (1 + cut % 16))
@@ -52,7 +54,8 @@ def mutated(data: bytes, size_max: int, seed: int) -> bytes:
         return bytes(atheris.Mutate(data, size_max))[:size_max]
     pieces = wire_corpus.split(data[2:])
     place = rng.randrange(len(pieces))
-    piece, action = pieces[place], rng.randrange(6)
+    piece = pieces[place]
+    action = rng.randrange(6)
     if action == 0:
         pieces.insert(place, rng.choice(pieces))
     elif action == 1:
@@ -68,7 +71,12 @@ def mutated(data: bytes, size_max: int, seed: int) -> bytes:
         head = rng.choice(KINDS)
         payload = rng.randbytes(int.from_bytes(head[:2], "big"))
         pieces.insert(
-            place, b"\x00" + head + bytes([rng.choice((0, 1, 4, 5))]) + rng.choice((0, 1, 3)).to_bytes(4, "big") + payload
+            place,
+            b"\x00"
+            + head
+            + bytes([rng.choice((0, 1, 4, 5))])
+            + rng.choice((0, 1, 3)).to_bytes(4, "big")
+            + payload,
         )
     return (data[:2] + b"".join(pieces))[:size_max]
 
@@ -83,14 +91,21 @@ def main() -> None:
     for folder in (grown, seeds):
         folder.mkdir(parents=True, exist_ok=True)
     for name in wire_corpus.names():
-        (seeds / name).write_bytes(b"\x00\x00" + wire_corpus.one_side(name, DIRECTIONS[role])[:INPUT_BYTES_MAX])
+        (seeds / name).write_bytes(
+            b"\x00\x00" + wire_corpus.one_side(name, DIRECTIONS[role])[:INPUT_BYTES_MAX]
+        )
 
     def play(data: bytes) -> None:
         wire_bench.run(bench(script(data)))
 
     is_replay = any(Path(argument).is_file() for argument in arguments)
     folders = [] if is_replay else [str(grown), str(seeds)]
-    limits = [f"-artifact_prefix={BUILD}/", f"-max_len={INPUT_BYTES_MAX}", "-timeout=20", "-rss_limit_mb=2048"]
+    limits = [
+        f"-artifact_prefix={BUILD}/",
+        f"-max_len={INPUT_BYTES_MAX}",
+        "-timeout=20",
+        "-rss_limit_mb=2048",
+    ]
     atheris.Setup([sys.argv[0], *limits, *arguments, *folders], play, custom_mutator=mutated)
     atheris.Fuzz()
 

@@ -41,10 +41,14 @@ class Relay:
             return
         there_reader, there_writer = await asyncio.open_connection(HOST, self._target)
         await asyncio.gather(
-            self._pass(TO_SERVER, reader, there_writer), self._pass(TO_CLIENT, there_reader, writer), return_exceptions=True
+            self._pass(TO_SERVER, reader, there_writer),
+            self._pass(TO_CLIENT, there_reader, writer),
+            return_exceptions=True,
         )
 
-    async def _pass(self, direction: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _pass(
+        self, direction: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         try:
             while data := await reader.read(65_536):
                 self.conversation.append((direction, data))
@@ -158,7 +162,9 @@ async def main() -> None:
             headers = ("-H", "content-type: application/grpc", "-H", "te: trailers")
             async with recorded(server, f"curl-to-{server.name}") as target:
                 url = f"http://{target}{path('Echo')}"
-                await program("curl", "-s", "--http2-prior-knowledge", "--data-binary", f"@{body.name}", *headers, url)
+                await program(
+                    "curl", "-s", "--http2-prior-knowledge", "--data-binary", f"@{body.name}", *headers, url
+                )
             async with recorded(server, f"h2load-to-{server.name}") as target:
                 url = f"http://{target}{path('Echo')}"
                 await program("h2load", "-n", "10", "-c", "1", "-m", "5", "-d", body.name, *headers, url)

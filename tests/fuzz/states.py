@@ -23,16 +23,25 @@ def _commands() -> list[Command]:
     put = [kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"t%d" % n, value=b"in %d" % n)) for n in range(4)]
     prepare = [
         replication_pb2.PrepareCommand(
-            transaction=txn[n], anchor=0, participants=[0, 1], part=two_phase_commit_pb2.TransactionPart(then=[put[n]])
+            transaction=txn[n],
+            anchor=0,
+            participants=[0, 1],
+            part=two_phase_commit_pb2.TransactionPart(then=[put[n]]),
         )
         for n in range(3)
     ]
     writes = [
-        replication_pb2.EventualWrite(node="n2", incarnation=1, sequence=n, hlc=NOW + n, base=0, key=b"e%d" % n, value=b"v")
+        replication_pb2.EventualWrite(
+            node="n2", incarnation=1, sequence=n, hlc=NOW + n, base=0, key=b"e%d" % n, value=b"v"
+        )
         for n in range(1, 4)
     ]
-    late = replication_pb2.EventualWrite(node="n3", incarnation=2, sequence=1, hlc=NOW, base=0, key=b"k1", value=b"late")
-    locked = replication_pb2.EventualWrite(node="n3", incarnation=2, sequence=2, hlc=NOW, base=9, key=b"t0", value=b"waits")
+    late = replication_pb2.EventualWrite(
+        node="n3", incarnation=2, sequence=1, hlc=NOW, base=0, key=b"k1", value=b"late"
+    )
+    locked = replication_pb2.EventualWrite(
+        node="n3", incarnation=2, sequence=2, hlc=NOW, base=9, key=b"t0", value=b"waits"
+    )
     name = kv_pb2.RequestId(session=b"c" * 16, sequence=1, started=NOW)
     return [
         Command(term_start=replication_pb2.TermStartCommand()),

@@ -23,10 +23,14 @@ from tests.support.protobuf_strategies import keys, messages, names, numbers_64
 
 def requests_of(file: Any, service: str) -> list[Any]:
     """The request types of a service."""
-    return [message_factory.GetMessageClass(method.input_type) for method in file.DESCRIPTOR.services_by_name[service].methods]
+    return [
+        message_factory.GetMessageClass(method.input_type)
+        for method in file.DESCRIPTOR.services_by_name[service].methods
+    ]
 
 
-KV, ADMIN = requests_of(kv_pb2, "KV"), requests_of(cluster_pb2, "Cluster")
+KV = requests_of(kv_pb2, "KV")
+ADMIN = requests_of(cluster_pb2, "Cluster")
 KV.remove(kv_pb2.WatchRequest)  # A stream, with a test of its own.
 small = st.sampled_from((0, 0, 1, 2, 3))
 request_ids = messages(
@@ -71,7 +75,9 @@ requests = st.one_of(
 @pytest.mark.slow
 @given(sent=st.lists(st.tuples(st.sampled_from(NODES), requests, st.integers(0, 3)), min_size=4, max_size=24))
 @fuzz(12)
-def test_clients_requests_that_are_arbitrary_leave_all_replicas_equal(sent: list[tuple[str, Any, int]]) -> None:
+def test_clients_requests_that_are_arbitrary_leave_all_replicas_equal(
+    sent: list[tuple[str, Any, int]],
+) -> None:
     """Every request of `KV`, through any node and after any number of hops: an answer or a documented error."""
 
     async def send(cluster: Cluster) -> None:
@@ -125,8 +131,12 @@ def test_operators_requests_that_are_arbitrary_stop_nobody(sent: list[tuple[str,
 tokens = st.binary(max_size=200) | messages(kv_pb2.SessionToken).map(lambda token: token.SerializeToString())
 
 
-positions = messages(kv_pb2.SessionPosition, {"shard": st.integers(0, 1), "revision": small | numbers_64, "history": small})
-resumed = st.lists(positions, max_size=2).map(lambda some: kv_pb2.SessionToken(positions=some).SerializeToString())
+positions = messages(
+    kv_pb2.SessionPosition, {"shard": st.integers(0, 1), "revision": small | numbers_64, "history": small}
+)
+resumed = st.lists(positions, max_size=2).map(
+    lambda some: kv_pb2.SessionToken(positions=some).SerializeToString()
+)
 watches = messages(kv_pb2.WatchRequest) | st.builds(
     kv_pb2.WatchRequest,
     **dict.fromkeys(("prefix", "start", "end"), st.just(b"") | keys),
@@ -138,7 +148,9 @@ watches = messages(kv_pb2.WatchRequest) | st.builds(
 
 
 @pytest.mark.slow
-@given(sent=st.lists(st.tuples(watches, keys.filter(lambda key: 0 < len(key) <= 400)), min_size=8, max_size=24))
+@given(
+    sent=st.lists(st.tuples(watches, keys.filter(lambda key: 0 < len(key) <= 400)), min_size=8, max_size=24)
+)
 @fuzz(10)
 def test_watches_that_are_arbitrary_stop_nobody_and_leave_nothing(sent: list[tuple[Any, bytes]]) -> None:
     """At a node that holds one shard of two, between writes."""
@@ -148,11 +160,15 @@ def test_watches_that_are_arbitrary_stop_nobody_and_leave_nothing(sent: list[tup
         calls = [simulated.stub(name).Watch() for _ in sent]
         for call, (request, key) in zip(calls, sent, strict=True):
             await call.write(request)
-            await simulated.stub(name).Put(kv_pb2.PutRequest(key=key, value=key, consistency=1 + len(key) % 2))
+            await simulated.stub(name).Put(
+                kv_pb2.PutRequest(key=key, value=key, consistency=1 + len(key) % 2)
+            )
         await asyncio.sleep(1)
         for call in calls:
             call.cancel()
-        await simulated.until(lambda: not any(simulated.node(name).watches.count for name in simulated.nodes), within=1)
+        await simulated.until(
+            lambda: not any(simulated.node(name).watches.count for name in simulated.nodes), within=1
+        )
 
     with simulated_cluster(nodes=4, shards=2) as simulated:
         simulated.loop.run_until_complete(send())
@@ -177,7 +193,10 @@ def test_session_tokens_of_arbitrary_bytes_are_tokens_or_refused(parts: list[byt
         assert known.hlc >= one.hlc
 
 
-@given(text=st.text(max_size=60) | st.from_regex(r"[0-9-]{1,5}\.[a-z.]{0,4}\.[0-9_+]{1,5}\.[0-9]{1,5}", fullmatch=True))
+@given(
+    text=st.text(max_size=60)
+    | st.from_regex(r"[0-9-]{1,5}\.[a-z.]{0,4}\.[0-9_+]{1,5}\.[0-9]{1,5}", fullmatch=True)
+)
 @example(text="1." + "n1" + "." + "9" * 5000 + ".1")
 @fuzz(300)
 def test_operation_ids_of_arbitrary_text_are_ids_or_refused(text: str) -> None:

@@ -75,7 +75,9 @@ def recovered(files: dict[str, bytes]) -> int | Corrupt:
         assert int(error.metadata["offset"]) >= 0, error
         assert {name: disk.read(name) for name in files} == files, "a corrupt log was changed"
         return error
-    count = next((n for n in range(len(BATCHES) + 1) if [one for batch in BATCHES[:n] for one in batch] == found), None)
+    count = next(
+        (n for n in range(len(BATCHES) + 1) if [one for batch in BATCHES[:n] for one in batch] == found), None
+    )
     assert count is not None, f"recovered what was never written: {found}"
     more = EntryRecord(0, 9, 9, 1, b"more")
     log.write([more])
@@ -86,7 +88,8 @@ def recovered(files: dict[str, bytes]) -> int | Corrupt:
 
 def last_frame() -> tuple[int, int]:
     """Where the last frame begins and ends in the last segment."""
-    data, offset = FILES[LAST_NAME], 0
+    data = FILES[LAST_NAME]
+    offset = 0
     while True:
         header = frame.read_header(data, offset)
         assert header is not None
@@ -119,7 +122,8 @@ def flipped(name: str, bit: int) -> dict[str, bytes]:
 def test_log_with_any_bit_flipped_is_corrupt_unless_it_looks_torn(name: str) -> None:
     """Every bit of what was written, one by one: corrupt, but for the bits of `may_be_torn`, which cost the last frame and no
     more. Of what was never written, behind it, some: in the last segment such a bit costs nothing, in others it is noticed."""
-    torn, data = 0, FILES[name]
+    torn = 0
+    data = FILES[name]
     end = frame.written_end(data)
     for bit in range(end * 8):
         outcome = recovered(flipped(name, bit))
@@ -131,7 +135,9 @@ def test_log_with_any_bit_flipped_is_corrupt_unless_it_looks_torn(name: str) -> 
     assert torn == (name == LAST_NAME), "the log was made to have one such sector"
     for bit in range(end * 8, len(data) * 8, 41):
         outcome = recovered(flipped(name, bit))
-        assert isinstance(outcome, Corrupt) or (outcome == len(BATCHES) and name == LAST_NAME), f"bit {bit}: {outcome}"
+        assert isinstance(outcome, Corrupt) or (outcome == len(BATCHES) and name == LAST_NAME), (
+            f"bit {bit}: {outcome}"
+        )
 
 
 @st.composite
@@ -143,22 +149,27 @@ def damaged(draw: st.DrawFn) -> dict[str, bytes]:
         sectors = max(1, len(data) // SECTOR_SIZE_BYTES)
         kind = draw(st.sampled_from(("flip", "bytes", "zero", "swap", "copy", "foreign", "cut", "tail")))
         here, there = (draw(st.integers(0, sectors - 1)) * SECTOR_SIZE_BYTES for _ in range(2))
-        one, other = bytes(data[here : here + SECTOR_SIZE_BYTES]), bytes(data[there : there + SECTOR_SIZE_BYTES])
+        one = bytes(data[here : here + SECTOR_SIZE_BYTES])
+        other = bytes(data[there : there + SECTOR_SIZE_BYTES])
         if kind == "flip" and data:
             bit = draw(st.integers(0, len(data) * 8 - 1))
             data[bit // 8] ^= 1 << bit % 8
         elif kind == "bytes":
-            at, new = draw(st.integers(0, len(data))), draw(st.binary(max_size=64))
+            at = draw(st.integers(0, len(data)))
+            new = draw(st.binary(max_size=64))
             data[at : at + len(new)] = new
         elif kind == "zero":
             data[here : here + len(one)] = bytes(len(one))
         elif kind == "swap":
-            data[here : here + len(one)], data[there : there + len(other)] = other, one
+            data[here : here + len(one)] = other
+            data[there : there + len(other)] = one
         elif kind == "copy":
             data[there : there + len(one)] = one
         elif kind == "foreign":
             foreign = OTHER_FILES[draw(st.sampled_from(sorted(OTHER_FILES)))]
-            data[here : here + SECTOR_SIZE_BYTES * draw(st.integers(1, 8))] = foreign[here : here + SECTOR_SIZE_BYTES]
+            data[here : here + SECTOR_SIZE_BYTES * draw(st.integers(1, 8))] = foreign[
+                here : here + SECTOR_SIZE_BYTES
+            ]
         elif kind == "cut":
             del data[draw(st.integers(0, len(data))) :]
         else:
@@ -177,7 +188,8 @@ def test_log_with_several_accidents_recovers_a_prefix_or_is_corrupt(files: dict[
 @fuzz(60)
 def test_log_with_zeroed_sectors_loses_no_more_than_they_held(sector: int, size: int, name: str) -> None:
     """Zeros within the last frame cost that frame; zeros that leave anything behind them are noticed."""
-    begin, end = sector * SECTOR_SIZE_BYTES, (sector + size) * SECTOR_SIZE_BYTES
+    begin = sector * SECTOR_SIZE_BYTES
+    end = (sector + size) * SECTOR_SIZE_BYTES
     data = bytearray(FILES[name])
     data[begin:end] = bytes(len(data[begin:end]))
     outcome = recovered({**FILES, name: bytes(data)})

@@ -35,7 +35,9 @@ REQUESTS: list[Any] = [
     if method.name != "InstallSnapshot"
 ]
 """Of every method of every peer service; snapshots come as a stream."""
-requests = st.sampled_from(REQUESTS).flatmap(lambda kind: messages(kind, {"Message": st.just(message_pb2.Message())}))
+requests = st.sampled_from(REQUESTS).flatmap(
+    lambda kind: messages(kind, {"Message": st.just(message_pb2.Message())})
+)
 small = st.sampled_from((0, 1, 1, 1, 2, 2, 3, 4, 5, 8))
 terms = st.integers(0, 5).flatmap(lambda n: numbers_64 if n == 0 else small)
 """Mostly what the small cluster has by then."""
@@ -83,9 +85,17 @@ ways = st.tuples(st.sampled_from(NODES), st.sampled_from(NODES)).filter(lambda w
 
 
 @pytest.mark.slow
-@given(sent=st.lists(st.tuples(ways, likely | likely | requests, st.sampled_from((0.0, 0.01, 1.0))), min_size=4, max_size=24))
+@given(
+    sent=st.lists(
+        st.tuples(ways, likely | likely | requests, st.sampled_from((0.0, 0.01, 1.0))),
+        min_size=4,
+        max_size=24,
+    )
+)
 @fuzz(12)
-def test_peers_requests_that_are_arbitrary_stop_nobody(sent: list[tuple[tuple[str, str], Any, float]]) -> None:
+def test_peers_requests_that_are_arbitrary_stop_nobody(
+    sent: list[tuple[tuple[str, str], Any, float]],
+) -> None:
     """Requests from members, with the right envelope and any content, are answered or refused; the cluster stays whole."""
 
     async def send(cluster: Cluster) -> None:

@@ -89,7 +89,9 @@ def test_snapshot_of_damaged_rows_is_refused_or_can_be_read(found: Rows) -> None
 def test_snapshot_with_rows_missing_repeated_or_out_of_order_is_refused(data: st.DataObject) -> None:
     """All rows in their order, and no others: what is neither counted nor ordered cannot be missed unnoticed."""
     # (The version of a deletion is not counted: it comes with its tombstone.)
-    counted = [at for at, (key, row) in enumerate(ROWS) if key[:1] in b"dtsm" and not (key[:1] == b"d" and row[0])]
+    counted = [
+        at for at, (key, row) in enumerate(ROWS) if key[:1] in b"dtsm" and not (key[:1] == b"d" and row[0])
+    ]
     found = list(ROWS)
     kind = data.draw(st.sampled_from(("missing", "twice", "order", "end")))
     if kind == "missing":
@@ -158,7 +160,10 @@ def test_records_that_no_node_wrote_are_replayed_or_corrupt(found: list[EntryRec
             recovered.shard(shard).log(shard, 1, 1, 10)
     except Corrupt:
         return
-    assert all(isinstance(uid, str) and life.incarnation == int(life.incarnation) for uid, life in recovered.lives.items())
+    assert all(
+        isinstance(uid, str) and life.incarnation == int(life.incarnation)
+        for uid, life in recovered.lives.items()
+    )
 
 
 @given(data=some_bytes)

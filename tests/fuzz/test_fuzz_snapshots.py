@@ -27,7 +27,22 @@ Damage = tuple[str, int, int]
 
 damages = st.tuples(
     st.sampled_from(
-        ("bit", "crc", "drop", "swap", "end", "done", "index", "term", "offset", "garbage", "shard", "leader", "empty", "local")
+        (
+            "bit",
+            "crc",
+            "drop",
+            "swap",
+            "end",
+            "done",
+            "index",
+            "term",
+            "offset",
+            "garbage",
+            "shard",
+            "leader",
+            "empty",
+            "local",
+        )
     ),
     st.integers(0, 2**16),
     st.integers(0, 2**16),
@@ -41,13 +56,16 @@ def damaged(parts: list[Part], damage: Damage) -> list[Part]:
     part = parts[one % len(parts)]
     if kind == "bit":
         at = other % (len(part.data) * 8)
-        part.data = part.data[: at // 8] + bytes([part.data[at // 8] ^ 1 << at % 8]) + part.data[at // 8 + 1 :]
+        part.data = (
+            part.data[: at // 8] + bytes([part.data[at // 8] ^ 1 << at % 8]) + part.data[at // 8 + 1 :]
+        )
     elif kind == "crc":
         part.crc32c ^= 1 << other % 32
     elif kind == "drop":
         parts.remove(part)
     elif kind == "swap":
-        first, second = one % len(parts), (one + 1) % len(parts)
+        first = one % len(parts)
+        second = (one + 1) % len(parts)
         parts[first], parts[second] = parts[second], parts[first]
     elif kind == "end":
         del parts[one % len(parts) :]
@@ -114,15 +132,23 @@ async def snapshot_of(cluster: Cluster, behind: int) -> list[Part]:
         cluster.to_kv("n1", kv_pb2.DeleteRequest(key=b"gone%d" % n))
     await cluster.answered()
     leader = next(name for name in ("n1", "n2") if cluster.node(name).replicas[SHARD].is_leader)
-    node, group = cluster.node(leader), world.nodes[leader].group
+    node = cluster.node(leader)
+    group = world.nodes[leader].group
     assert group is not None
     await group.create_task(node.flusher.flush(), name="flush")
     with node.store.snapshot(SHARD) as rows:
         chunks = list(encode_chunks([row for row in rows if not row[0].startswith(LOCAL)], CHUNK_SIZE_BYTES))
-    at, parts, offset = StateMachine.position(node.store.get(SHARD, META)), [], 0
+    at = StateMachine.position(node.store.get(SHARD, META))
+    parts = []
+    offset = 0
     for chunk in chunks:
         part = Part(
-            shard=SHARD, term=node.replicas[SHARD].raft.term, last_index=at.index, last_term=at.term, offset=offset, data=chunk
+            shard=SHARD,
+            term=node.replicas[SHARD].raft.term,
+            last_index=at.index,
+            last_term=at.term,
+            offset=offset,
+            data=chunk,
         )
         part.crc32c = google_crc32c.value(chunk)
         part.message.CopyFrom(cluster.envelope(leader, "n3"))
@@ -142,8 +168,10 @@ def test_snapshots_that_are_damaged_leave_the_old_state_whole(these: list[Damage
 
     async def send(cluster: Cluster) -> None:
         parts = await snapshot_of(cluster, behind)
-        replica, store = cluster.node("n3").replicas[SHARD], cluster.node("n3").store
-        before, applied = list(store.scan(SHARD, b"", None)), replica.applied
+        replica = cluster.node("n3").replicas[SHARD]
+        store = cluster.node("n3").store
+        before = list(store.scan(SHARD, b"", None))
+        applied = replica.applied
         for damage in these:
             installed: list[bool] = []
             try:
@@ -151,7 +179,9 @@ def test_snapshots_that_are_damaged_leave_the_old_state_whole(these: list[Damage
             except KvnodeError:
                 pass
             assert installed in ([], [False]), f"{damage} was taken"
-            assert (list(store.scan(SHARD, b"", None)), replica.applied) == (before, applied), f"{damage} changed the state"
+            assert (list(store.scan(SHARD, b"", None)), replica.applied) == (before, applied), (
+                f"{damage} changed the state"
+            )
         installed = []
         await stream_to(cluster, [*parts[:1], *parts], installed)
         assert installed == [True]

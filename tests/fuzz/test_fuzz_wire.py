@@ -24,14 +24,20 @@ RECORDED = wire_corpus.names()
 
 @pytest.mark.parametrize("size", [1 << 20, 7], ids=["in one piece", "in many"])
 @pytest.mark.parametrize(
-    ("direction", "bench"), [(TO_SERVER, wire_bench.serve), (TO_CLIENT, wire_bench.ask)], ids=["server", "client"]
+    ("direction", "bench"),
+    [(TO_SERVER, wire_bench.serve), (TO_CLIENT, wire_bench.ask)],
+    ids=["server", "client"],
 )
 def test_wire_conversations_as_recorded_are_understood(direction: bytes, bench: Any, size: int) -> None:
     """What real peers said to kvwire is no reason to close a connection, however it is cut.
 
     (What they said to others is: it refers to header tables that kvwire does not grant.)
     """
-    for name in [name for name in RECORDED if ("to-kvwire" in name if direction == TO_SERVER else name.startswith("kvwire"))]:
+    for name in [
+        name
+        for name in RECORDED
+        if ("to-kvwire" in name if direction == TO_SERVER else name.startswith("kvwire"))
+    ]:
         data = wire_corpus.one_side(name, direction)[: 3_000 if size == 7 else None]
         script = [(data[at : at + size], True) for at in range(0, len(data), size)]
         wire_bench.run(bench(script, is_sound=True))
@@ -55,7 +61,11 @@ FINDINGS = {
         + h2.settings()
         + h2.settings_ack()
         + b"".join(
-            h2.headers(number, h2.block([*fields, *also, ("te", "trailers"), ("content-type", "application/grpc")]), end=True)
+            h2.headers(
+                number,
+                h2.block([*fields, *also, ("te", "trailers"), ("content-type", "application/grpc")]),
+                end=True,
+            )
             for number, also in ((1, []), (3, [(":authority", "a")]), (5, [(":authority", "a")]))
             for fields in ([(":method", "POST"), (":scheme", "http"), (":path", "/wire.test.Service/Echo")],)
         ),
@@ -63,7 +73,8 @@ FINDINGS = {
     "readers of calls that were made again were forgotten": (TO_CLIENT, h2.settings() + h2.goaway(0)),
     "writers that waited for a window were forgotten when their call ended unread": (
         TO_CLIENT,
-        h2.headers(7, h2.block([(":status", "200"), ("content-type", "application/grpc")])) + h2.data(7, h2.message(b"hello")),
+        h2.headers(7, h2.block([(":status", "200"), ("content-type", "application/grpc")]))
+        + h2.data(7, h2.message(b"hello")),
     ),
     "resets were sent behind a GOAWAY": (TO_CLIENT, h2.settings() + h2.headers(1, b"\xff", end=True)),
     "the room of closed streams was given away behind a GOAWAY": (
@@ -122,6 +133,8 @@ def test_wire_bytes_that_are_cut_anywhere_mean_the_same(direction: bytes, data: 
 
 def test_wire_corpus_is_small_and_complete() -> None:
     """Each pair of transports, and the programs that users have, are in it."""
-    assert {f"{client}-to-{server}-unary" for client in ("grpcio", "kvwire") for server in ("grpcio", "kvwire")} <= {*RECORDED}
+    assert {
+        f"{client}-to-{server}-unary" for client in ("grpcio", "kvwire") for server in ("grpcio", "kvwire")
+    } <= {*RECORDED}
     assert {f"{program}-to-kvwire" for program in ("grpcurl", "curl", "h2load")} <= {*RECORDED}
     assert sum(Path(file).stat().st_size for file in wire_corpus.CORPUS.glob("*")) < 500_000

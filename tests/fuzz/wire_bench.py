@@ -28,7 +28,10 @@ STREAMS_MAX = 20
 MESSAGE_BYTES_MAX = 300_000
 """Above the stream window, so that room is made for large ones."""
 MEMORY_BYTES_MAX = 2_000_000
-OPTIONS = [("grpc.max_concurrent_streams", STREAMS_MAX), ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX)]
+OPTIONS = [
+    ("grpc.max_concurrent_streams", STREAMS_MAX),
+    ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
+]
 WORK_PER_TURN = 8
 TURNS = 12
 """Of the event loop, after each piece of bytes."""
@@ -43,7 +46,8 @@ class Peer(asyncio.Transport):
 
     def __init__(self, loop: asyncio.AbstractEventLoop, link: H2Protocol) -> None:
         super().__init__({"peername": ("127.0.0.1", 1)})
-        self._loop, self.link = loop, link
+        self._loop = loop
+        self.link = link
         self.reads = True
         self._has_ended = self._is_paused = self._is_closing = self._is_lost = self._writing_is_paused = False
         self._high = 65_536
@@ -105,7 +109,8 @@ class Peer(asyncio.Transport):
 
     def _deliver(self) -> None:
         if self._waiting and not (self._is_paused or self._is_closing):
-            data, self._waiting = self._waiting, b""
+            data = self._waiting
+            self._waiting = b""
             self.sent.on_received(data)
             self.link.data_received(data)
 
@@ -145,16 +150,21 @@ class Sent:
         """The peer's bytes."""
         for kind, flags, number, payload in self._received.feed(data):
             if kind == frames.WINDOW_UPDATE and len(payload) == 4:
-                stream, increment = number & frames.STREAM_ID_MAX, int.from_bytes(payload, "big") & frames.WINDOW_MAX
+                stream = number & frames.STREAM_ID_MAX
+                increment = int.from_bytes(payload, "big") & frames.WINDOW_MAX
                 self._updates[stream] = self._updates.get(stream, 0) + increment
             elif kind == frames.SETTINGS and not flags & frames.ACK and not len(payload) % 6:
-                sizes = [value for key, value in frames.read_settings(payload) if key == frames.INITIAL_WINDOW_SIZE]
+                sizes = [
+                    value for key, value in frames.read_settings(payload) if key == frames.INITIAL_WINDOW_SIZE
+                ]
                 self._initial = max([self._initial, *sizes])
 
     def check(self, data: bytes) -> None:
         """The side's bytes."""
         for kind, _, stream, payload in self._frames.feed(data):
-            assert self.goaway in (None, frames.NO_ERROR), "a frame behind the GOAWAY that ended the connection"
+            assert self.goaway in (None, frames.NO_ERROR), (
+                "a frame behind the GOAWAY that ended the connection"
+            )
             assert kind <= frames.CONTINUATION, f"a frame of kind {kind}"
             if kind == frames.GOAWAY:
                 self.goaway = int.from_bytes(payload[4:8], "big")
@@ -163,7 +173,9 @@ class Sent:
             elif kind == frames.DATA:
                 for key, first in ((0, frames.WINDOW_DEFAULT), (stream, self._initial)):
                     self._data[key] = self._data.get(key, 0) + len(payload)
-                    assert self._data[key] <= first + self._updates.get(key, 0), f"more data than the window of {key}"
+                    assert self._data[key] <= first + self._updates.get(key, 0), (
+                        f"more data than the window of {key}"
+                    )
 
 
 def check(connection: Connection[Any], streams_max: int = STREAMS_MAX) -> None:
@@ -269,7 +281,8 @@ class Loop(asyncio.SelectorEventLoop):
 def run(example: Coroutine[Any, Any, None]) -> None:
     """Plays an example on a new loop with a virtual clock and short turns. An exception that reaches the loop fails it."""
     loop = Loop()
-    work, limits.WORK_PER_TURN_MAX = limits.WORK_PER_TURN_MAX, WORK_PER_TURN
+    work = limits.WORK_PER_TURN_MAX
+    limits.WORK_PER_TURN_MAX = WORK_PER_TURN
     try:
         with VirtualClock(loop).installed():
             loop.run_until_complete(example)
@@ -335,7 +348,9 @@ async def ask(script: Script, is_sound: bool = False) -> None:
     await turns()
     peer: Peer = loop.peers[0]
     connection = peer.link.connection
-    for data, reads in itertools.chain([(frames.settings(()), True)], script):  # Calls begin when the server has greeted.
+    for data, reads in itertools.chain(
+        [(frames.settings(()), True)], script
+    ):  # Calls begin when the server has greeted.
         peer.set_reads(reads)
         peer.feed(data)
         check(connection)

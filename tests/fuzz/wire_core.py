@@ -30,7 +30,9 @@ class Outcome(NamedTuple):
 class EchoStream(cores.ServedStream):
     """Sends back what it gets, at once; reads nothing of streams whose id is a multiple of five."""
 
-    def __init__(self, connection: ServerConnection, stream_id: int, delivered: list[tuple[int, bytes]]) -> None:
+    def __init__(
+        self, connection: ServerConnection, stream_id: int, delivered: list[tuple[int, bytes]]
+    ) -> None:
         super().__init__(connection, stream_id, MESSAGE_BYTES_MAX)
         self._delivered = delivered
 
@@ -88,7 +90,8 @@ def play(direction: bytes, data: bytes, sizes: Sequence[int]) -> Outcome:
     core: Connection[Any]
     if direction == TO_SERVER:
         core, _ = cores.server_core(
-            streams_max=STREAMS_MAX, accept=lambda connection, stream_id: EchoStream(connection, stream_id, delivered)
+            streams_max=STREAMS_MAX,
+            accept=lambda connection, stream_id: EchoStream(connection, stream_id, delivered),
         )
     else:
         core = client = cores.client_core()

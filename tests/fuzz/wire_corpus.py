@@ -18,16 +18,20 @@ from kvwire.core import frames
 from tests.wire import frames as h2
 
 CORPUS = Path(__file__).parent / "corpus" / "wire"
-TO_SERVER, TO_CLIENT = b">", b"<"
+TO_SERVER = b">"
+TO_CLIENT = b"<"
 
 Pieces = list[bytes]
 
 
 def load(path: Path) -> list[tuple[bytes, bytes]]:
     """(direction, bytes) of a recorded conversation."""
-    data, found, at = path.read_bytes(), [], 0
+    data = path.read_bytes()
+    found = []
+    at = 0
     while at < len(data):
-        direction, size = data[at : at + 1], struct.unpack_from(">I", data, at + 1)[0]
+        direction = data[at : at + 1]
+        size = struct.unpack_from(">I", data, at + 1)[0]
         found.append((direction, data[at + 5 : at + 5 + size]))
         at += 5 + size
     return found
@@ -35,7 +39,9 @@ def load(path: Path) -> list[tuple[bytes, bytes]]:
 
 def save(path: Path, conversation: Sequence[tuple[bytes, bytes]]) -> None:
     """Writes what `load` reads."""
-    path.write_bytes(b"".join(direction + struct.pack(">I", len(data)) + data for direction, data in conversation))
+    path.write_bytes(
+        b"".join(direction + struct.pack(">I", len(data)) + data for direction, data in conversation)
+    )
 
 
 def names() -> list[str]:
@@ -51,9 +57,11 @@ def one_side(name: str, direction: bytes) -> bytes:
 
 def split(data: bytes) -> Pieces:
     """The preface, if it is there, and the frames; bytes that make no frame are the last piece."""
-    pieces, at = [], 0
+    pieces = []
+    at = 0
     if data.startswith(frames.PREFACE):
-        pieces, at = [frames.PREFACE], len(frames.PREFACE)
+        pieces = [frames.PREFACE]
+        at = len(frames.PREFACE)
     while at < len(data):
         end = at + 9 + int.from_bytes(data[at : at + 3], "big")
         pieces.append(data[at:end])
@@ -63,7 +71,9 @@ def split(data: bytes) -> Pieces:
 
 # ---- what may go wrong ------------------------------------------------------------------------------------------------
 
-_boundaries = st.sampled_from((0, 1, 2, 16_383, 16_384, 65_535, 262_144, 2**31 - 65_536, 2**31 - 1, 2**31, 2**32 - 1))
+_boundaries = st.sampled_from(
+    (0, 1, 2, 16_383, 16_384, 65_535, 262_144, 2**31 - 65_536, 2**31 - 1, 2**31, 2**32 - 1)
+)
 words = st.one_of(_boundaries, st.integers(0, 2**32 - 1))
 stream_ids = st.one_of(st.sampled_from((0, 1, 2, 3, 5, 7, 9, 41, 2**31 - 1)), st.integers(0, 30))
 bodies = st.one_of(
@@ -71,17 +81,43 @@ bodies = st.one_of(
     st.builds(h2.message, st.binary(max_size=30)),
     st.builds(lambda body, flag: h2.message(body, flag=flag), st.binary(max_size=30), st.integers(0, 3)),
     st.builds(
-        lambda body, size: h2.message(body, length=size), st.binary(max_size=30), st.sampled_from((0, 40, 290_000, 2**32 - 1))
+        lambda body, size: h2.message(body, length=size),
+        st.binary(max_size=30),
+        st.sampled_from((0, 40, 290_000, 2**32 - 1)),
     ),
     st.integers(0, 16_384).map(bytes),
 )
 _NAMES = (
-    *(":method", ":path", ":status", ":scheme", "te", "content-type", "grpc-timeout", "grpc-encoding", "grpc-status"),
+    *(
+        ":method",
+        ":path",
+        ":status",
+        ":scheme",
+        "te",
+        "content-type",
+        "grpc-timeout",
+        "grpc-encoding",
+        "grpc-status",
+    ),
     *("grpc-message", "x", "x-bin", "X"),
 )
 _values = st.one_of(
     st.sampled_from(
-        ("", "POST", "200", "0", "8", "1S", "99999999H", "gzip", "trailers", "application/grpc", "YQ", "%41%", "\x00")
+        (
+            "",
+            "POST",
+            "200",
+            "0",
+            "8",
+            "1S",
+            "99999999H",
+            "gzip",
+            "trailers",
+            "application/grpc",
+            "YQ",
+            "%41%",
+            "\x00",
+        )
     ),
     st.text(st.characters(max_codepoint=255), max_size=10),
 )
@@ -100,9 +136,15 @@ blocks = st.one_of(
     st.lists(_fields, max_size=6).map(b"".join),
 )
 new_frames = st.one_of(
-    st.builds(h2.data, stream_ids, bodies, end=st.booleans(), padding=st.one_of(st.none(), st.integers(0, 255))),
     st.builds(
-        h2.headers, stream_ids, blocks, end=st.booleans(), flags=st.sampled_from((h2.END_HEADERS,) * 3 + (0, 0x24, 0x0C))
+        h2.data, stream_ids, bodies, end=st.booleans(), padding=st.one_of(st.none(), st.integers(0, 255))
+    ),
+    st.builds(
+        h2.headers,
+        stream_ids,
+        blocks,
+        end=st.booleans(),
+        flags=st.sampled_from((h2.END_HEADERS,) * 3 + (0, 0x24, 0x0C)),
     ),
     st.builds(
         lambda stream, block, flags: h2.frame(h2.CONTINUATION, flags, stream, block),
@@ -128,7 +170,8 @@ def _changed(pieces: Pieces, place: int, change: tuple[str, int, bytes]) -> Piec
         return [extra]
     place %= len(pieces)
     piece = pieces[place]
-    head, payload = bytearray(piece[:9]), piece[9:]
+    head = bytearray(piece[:9])
+    payload = piece[9:]
     if kind == "insert":
         return [*pieces[:place], extra, *pieces[place:]]
     if kind == "drop":
@@ -156,14 +199,20 @@ def _changed(pieces: Pieces, place: int, change: tuple[str, int, bytes]) -> Piec
     elif kind == "payload" and len(head) == 9:
         at = number % (len(payload) + 1)
         payload = payload[:at] + extra + payload[at:]
-        piece = len(payload).to_bytes(4, "big")[1:] + bytes(head[3:]) + payload if len(payload) < 2**24 else piece
+        piece = (
+            len(payload).to_bytes(4, "big")[1:] + bytes(head[3:]) + payload if len(payload) < 2**24 else piece
+        )
     return [*pieces[:place], piece, *pieces[place + 1 :]]
 
 
 changes = st.one_of(
     st.tuples(st.just("insert"), st.just(0), new_frames),
     st.tuples(st.just("insert"), st.just(0), new_frames),
-    st.tuples(st.sampled_from(("drop", "repeat", "swap", "bit", "cut", "kind", "flags")), st.integers(0, 2**16), st.just(b"")),
+    st.tuples(
+        st.sampled_from(("drop", "repeat", "swap", "bit", "cut", "kind", "flags")),
+        st.integers(0, 2**16),
+        st.just(b""),
+    ),
     st.tuples(st.just("stream"), stream_ids, st.just(b"")),
     st.tuples(st.just("payload"), st.integers(0, 2**16), st.binary(max_size=6)),
 )

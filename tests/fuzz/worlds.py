@@ -21,7 +21,8 @@ from tests.sim.loop import SimulatedLoop, run
 from tests.sim.trace import Trace
 from tests.sim.world import World, log_to
 
-NODES, SHARDS = ("n1", "n2", "n3"), 2
+NODES = ("n1", "n2", "n3")
+SHARDS = 2
 ANSWER_WITHIN_S = 60.0
 """No handler may take longer, in virtual time: the longest deadline that a request of these tests has is 2 s."""
 SETTLE_WITHIN_S = 60.0
@@ -35,8 +36,12 @@ class Cluster:
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self.loop = loop
-        self.world = World(loop, Trace(loop.time), nodes=len(NODES), shards=SHARDS, replication_factor=len(NODES))
-        self.world.witness.transaction_promises.values_are_unique = False  # Arbitrary messages write what they like.
+        self.world = World(
+            loop, Trace(loop.time), nodes=len(NODES), shards=SHARDS, replication_factor=len(NODES)
+        )
+        self.world.witness.transaction_promises.values_are_unique = (
+            False  # Arbitrary messages write what they like.
+        )
         self.outcomes: Counter[str] = Counter()
         self._endpoint = self.world.network.endpoint("fuzz")
         self._tasks: list[asyncio.Task[None]] = []
@@ -78,7 +83,9 @@ class Cluster:
     def to_kv(self, to: str, request: Any, hops: int = 0) -> None:
         """A client's request arrives at a node."""
         node = self.node(to)
-        self._spawn(to, request, lambda one: node.kv.dispatch(one, RequestContext(self.loop.time() + 2.0, hops)))
+        self._spawn(
+            to, request, lambda one: node.kv.dispatch(one, RequestContext(self.loop.time() + 2.0, hops))
+        )
 
     def spawn(self, to: str, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> None:
         """Anything arrives at a node."""
@@ -87,7 +94,9 @@ class Cluster:
     def _spawn(self, to: str, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> None:
         group = self.world.nodes[to].group
         assert group is not None
-        self._tasks.append(group.create_task(self._handle(request, handler), name=f"fuzz {type(request).__name__}"))
+        self._tasks.append(
+            group.create_task(self._handle(request, handler), name=f"fuzz {type(request).__name__}")
+        )
 
     async def _handle(self, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> None:
         name = type(request).__name__
@@ -104,7 +113,8 @@ class Cluster:
 
     async def answered(self) -> None:
         """Everything that was sent ends, with an answer or a documented error. Raises whatever else ended it."""
-        tasks, self._tasks = self._tasks, []
+        tasks = self._tasks
+        self._tasks = []
         if not tasks:
             return
         _, late = await asyncio.wait(tasks, timeout=ANSWER_WITHIN_S)
@@ -137,8 +147,14 @@ class Cluster:
             states = {}
             for name in NODES:
                 replica = self.node(name).replicas[shard]
-                machine, raft = replica.machine, replica.raft
-                if replica.holder.size or machine.transactions.prepared or len(machine.waiting) or replica.waiting:
+                machine = replica.machine
+                raft = replica.raft
+                if (
+                    replica.holder.size
+                    or machine.transactions.prepared
+                    or len(machine.waiting)
+                    or replica.waiting
+                ):
                     return (
                         f"{name}, shard {shard}: {replica.holder.size} eventual writes held, "
                         f"{list(machine.transactions.prepared)} prepared, {len(machine.waiting)} waiting"

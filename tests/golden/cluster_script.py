@@ -57,11 +57,26 @@ class ScriptCluster(PureCluster):
 
     def on_ready(self, node: PureNode, ready: Ready) -> None:
         """Shows what changed, and what has to be written."""
-        raft, replica = node.replica.raft, node.replica
-        now: dict[str, object] = {"role": raft.role.value, "term": raft.term, "vote": raft.vote, "leader": raft.leader}
-        now |= {"commit": raft.commit, "applied": replica.applied, "held": replica.holder.size, "offset": raft.log.offset}
+        raft = node.replica.raft
+        replica = node.replica
+        now: dict[str, object] = {
+            "role": raft.role.value,
+            "term": raft.term,
+            "vote": raft.vote,
+            "leader": raft.leader,
+        }
+        now |= {
+            "commit": raft.commit,
+            "applied": replica.applied,
+            "held": replica.holder.size,
+            "offset": raft.log.offset,
+        }
         before = self._shown.get(node.name, {})
-        changed = [f"{name} {value if value != '' else 'none'}" for name, value in now.items() if value != before.get(name)]
+        changed = [
+            f"{name} {value if value != '' else 'none'}"
+            for name, value in now.items()
+            if value != before.get(name)
+        ]
         self._shown[node.name] = now
         if changed and before:
             self.say(f"  {node.name}: {', '.join(changed)}")
@@ -194,7 +209,8 @@ class ScriptCluster(PureCluster):
             if not node.up:
                 self.say(f"  {one}: down")
                 continue
-            raft, replica = node.replica.raft, node.replica
+            raft = node.replica.raft
+            replica = node.replica
             log = " ".join(f"{e.index}/{e.term}" for e in raft.log.slice(raft.log.first_index, 1 << 62))
             cut = f"({raft.log.offset}/{raft.log.offset_term}) " if raft.log.offset else ""
             held = f" holds {replica.holder.size}" if replica.holder.size else ""
@@ -216,7 +232,8 @@ class ScriptCluster(PureCluster):
     def do_fate(self, name: str, operation: str) -> None:
         """What became of the eventual write NODE.LIFE.SEQUENCE."""
         node, life, sequence = operation.split(".")
-        replica, origin = self.nodes[name].replica, Origin(node, int(life))
+        replica = self.nodes[name].replica
+        origin = Origin(node, int(life))
         lost = replica.machine.superseded.get((origin, int(sequence)))
         if lost is not None:
             reason = kv_pb2.SupersededReason.Name(lost.outcome.reason).removeprefix("SUPERSEDED_REASON_")
@@ -230,7 +247,8 @@ class ScriptCluster(PureCluster):
 def describe(message: Message) -> str:
     """A message as a line."""
     body: Any = message.body
-    kind, text = message.kind, ""
+    kind = message.kind
+    text = ""
     if kind == "vote?":
         text = f"term {body.term} log {body.last_log_index}/{body.last_log_term}"
         text += " pre-vote" * body.pre_vote + " transfer" * body.leadership_transfer
@@ -250,11 +268,15 @@ def describe(message: Message) -> str:
         lead, round_, _, _ = body
         text = f"round {round_}"
         if lead is not None:
-            unknown = " (no entry of the term is committed)" if lead.quorum_age_ms == QUORUM_AGE_UNKNOWN else ""
+            unknown = (
+                " (no entry of the term is committed)" if lead.quorum_age_ms == QUORUM_AGE_UNKNOWN else ""
+            )
             text += f" term {lead.term} commit {lead.commit} match {lead.match}{unknown}"
     elif kind == "heartbeat!":
         ack, round_, _, _ = body
-        text = f"round {round_}" + (f" term {ack.term} {'follows' if ack.accepted else 'does not follow'}" if ack else "")
+        text = f"round {round_}" + (
+            f" term {ack.term} {'follows' if ack.accepted else 'does not follow'}" if ack else ""
+        )
     elif kind == "eventual?":
         writes = ", ".join(held_write(write_of(write)) for write in body.writes)
         text = f"of {body.node}.{body.incarnation}, placed to {body.sequenced}: [{writes}]"

@@ -24,7 +24,10 @@ def _word(enum: Any, number: int) -> str:
 def _options(words: tuple[str, ...]) -> dict[str, Any]:
     """`a=1 b=x c` as numbers, texts and True."""
     pairs = (word.partition("=") for word in words)
-    return {name: True if not equals else int(value) if value.isdigit() else value for name, equals, value in pairs}
+    return {
+        name: True if not equals else int(value) if value.isdigit() else value
+        for name, equals, value in pairs
+    }
 
 
 class ScriptNodes(ExitStack):
@@ -99,7 +102,9 @@ class ScriptNodes(ExitStack):
 
     def do_put(self, key: str, value: str, *words: str) -> None:
         """With the SDK's options."""
-        options = {name: self._leases[one] if name == "lease" else one for name, one in _options(words).items()}
+        options = {
+            name: self._leases[one] if name == "lease" else one for name, one in _options(words).items()
+        }
         try:
             self._run(self._kv.put(key, value, **options))
         except KvError as error:
@@ -108,7 +113,13 @@ class ScriptNodes(ExitStack):
     def do_get(self, key: str) -> None:
         """With what is left of its time, and who leads."""
         found = self._run(self._kv.get_result(key))
-        what = "is gone" if found.value is None else "stays" if found.value.ttl is None else f"has {found.value.ttl:.1f} s left"
+        what = (
+            "is gone"
+            if found.value is None
+            else "stays"
+            if found.value.ttl is None
+            else f"has {found.value.ttl:.1f} s left"
+        )
         self._say(f"{key} {what}, says {found.served.node}")
 
     def do_delete(self, key: str) -> None:
@@ -117,13 +128,19 @@ class ScriptNodes(ExitStack):
 
     def do_txn(self, *writes: str) -> None:
         """`key=value` is a put, `key` a deletion."""
-        self._run(self._kv.txn().then(*(Put(*one.split("=")) if "=" in one else Delete(one) for one in writes)).run())
+        self._run(
+            self._kv.txn()
+            .then(*(Put(*one.split("=")) if "=" in one else Delete(one) for one in writes))
+            .run()
+        )
 
     def do_accept(self, name: str, key: str, value: str) -> None:
         """An eventual put, at that node."""
 
         async def put() -> None:
-            request = kv_pb2.PutRequest(key_text=key, value_text=value, consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+            request = kv_pb2.PutRequest(
+                key_text=key, value_text=value, consistency=kv_pb2.CONSISTENCY_EVENTUAL
+            )
             await self._cluster.stub(name).Put(request)
 
         self._run(put())
@@ -151,9 +168,9 @@ class ScriptNodes(ExitStack):
 
         async def hold() -> None:
             try:
-                async with (await self._cluster.client(who)).lock("job", ttl=5, value=who, **_options(words)) as self._locks[
-                    who
-                ]:
+                async with (await self._cluster.client(who)).lock(
+                    "job", ttl=5, value=who, **_options(words)
+                ) as self._locks[who]:
                     self._say(f"{who} holds, token {self._locks[who].token}")
                     await release.wait()
             except KvError as error:
@@ -183,7 +200,9 @@ class ScriptNodes(ExitStack):
 
     def do_watch(self, watch: str, name: str, *words: str) -> None:
         """At a node, with fields of `WatchRequest`; behind the tokens of the last watch of that name."""
-        request = kv_pb2.WatchRequest(**_options(words), text=True, resume=b"".join(self._tokens.get(watch, {}).values()))
+        request = kv_pb2.WatchRequest(
+            **_options(words), text=True, resume=b"".join(self._tokens.get(watch, {}).values())
+        )
         call = self._calls[watch] = self._cluster.stub(name).Watch()
         self._cluster.loop.create_task(self._listen(watch, call))
         self._run(call.write(request))
@@ -199,13 +218,16 @@ class ScriptNodes(ExitStack):
     async def _listen(self, watch: str, call: Any) -> None:
         while True:
             response = await call.read()
-            served, self._cost = response.served, response.cost or self._cost
+            served = response.served
+            self._cost = response.cost or self._cost
             if response.HasField("error"):
                 self.output.append(f"{watch}: ended, {response.error.reason}: {response.error.message}")
                 return
             self._tokens.setdefault(watch, {})[served.shard] = served.session
             state = _word(kv_pb2.WatchState, response.state) + " again" * response.again
-            self.output.append(f"{watch}: {state} of shard {served.shard} up to {served.revision}, from {served.node}")
+            self.output.append(
+                f"{watch}: {state} of shard {served.shard} up to {served.revision}, from {served.node}"
+            )
             self.output.extend(f"  {_shown(event)}" for event in response.events)
 
 

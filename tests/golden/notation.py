@@ -39,5 +39,9 @@ def fits(link: str, message: Sent) -> bool:
 
 def held_write(write: Write) -> str:
     """An eventual write in words."""
-    what = f"delete {write.key.decode()}" if write.change is None else f"put {write.key.decode()}={write.value.decode()}"
+    what = (
+        f"delete {write.key.decode()}"
+        if write.change is None
+        else f"put {write.key.decode()}={write.value.decode()}"
+    )
     return f"{write.origin.node}.{write.origin.incarnation}.{write.sequence} base {write.base} {what}"

@@ -14,7 +14,12 @@ from types import SimpleNamespace
 from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2
-from kvapi.v1.two_phase_commit_pb2 import DecideRequest, PrepareRequest, ResolveRequest, TransactionStatusRequest
+from kvapi.v1.two_phase_commit_pb2 import (
+    DecideRequest,
+    PrepareRequest,
+    ResolveRequest,
+    TransactionStatusRequest,
+)
 from kvnode.errors import KvnodeError
 from kvnode.protocol.two_phase_commit.attempt import Outcome
 from kvnode.protocol.two_phase_commit.locks import Locks, wounded_by
@@ -90,9 +95,14 @@ class PureShard:
         """One more entry."""
         entry = Entry(len(self.log) + 1, 1, replication_pb2.ENTRY_KIND_COMMAND, command.SerializeToString())
         self.log.append(entry)
-        result, same = self.machine.apply(entry), self.twin.apply(entry)
-        assert comparable(result) == comparable(same), f"entry {entry.index}: {result} after a restart, {same} without"
-        assert self.machine.state_hash == self.twin.state_hash, f"entry {entry.index}: another state after a restart"
+        result = self.machine.apply(entry)
+        same = self.twin.apply(entry)
+        assert comparable(result) == comparable(same), (
+            f"entry {entry.index}: {result} after a restart, {same} without"
+        )
+        assert self.machine.state_hash == self.twin.state_hash, (
+            f"entry {entry.index}: another state after a restart"
+        )
         return result
 
     def flush(self) -> None:
@@ -176,7 +186,9 @@ class PureShards:
         """A shard has forgotten transactions that started up to here."""
         self._start_above = max(self._start_above, horizon + 1)
 
-    def coordinate(self, name: str, request: kv_pb2.TxnRequest, first: PureAttempt | None = None) -> PureAttempt:
+    def coordinate(
+        self, name: str, request: kv_pb2.TxnRequest, first: PureAttempt | None = None
+    ) -> PureAttempt:
         """A coordinator begins; a later attempt is as old as the first."""
         start = max(first.txn.start if first else self.clock(), self._start_above)
         attempt = self.attempts[name] = PureAttempt(self, name, request, start)
@@ -197,14 +209,17 @@ class PureShards:
         result = shard.apply(command)
         self.on_applied(shard, command, result)
         if isinstance(result, Decision):
-            queue, shard.queue = shard.queue, []
+            queue = shard.queue
+            shard.queue = []
             for _, _, message in queue:
                 self._serve(shard, message)
         return result
 
     # ---- the network ------------------------------------------------------------------------------------------------
 
-    def _send(self, source: str, to: str, kind: str, asker: Asker, ask: ShardRequest, answer: Any = None) -> None:
+    def _send(
+        self, source: str, to: str, kind: str, asker: Asker, ask: ShardRequest, answer: Any = None
+    ) -> None:
         self._number += 1
         message = Message(self._number, source, to, kind, asker, ask, answer)
         self.network.append(message)
@@ -234,8 +249,12 @@ class PureShards:
         if isinstance(request, ForgetCommand):
             self.apply(shard, Command(forget=request))
             return
-        txn, known, result = txn_of(request.transaction), shard.machine.transactions, None
-        seen: Any = SimpleNamespace(transactions=known if self.looks_first() else TransactionTable(), sequence_suffix=b"")
+        txn = txn_of(request.transaction)
+        known = shard.machine.transactions
+        result = None
+        seen: Any = SimpleNamespace(
+            transactions=known if self.looks_first() else TransactionTable(), sequence_suffix=b""
+        )
         steps = STEPS[type(request)](request, seen)
         answer: Any
         try:
@@ -256,7 +275,9 @@ class PureShards:
             answer = end.value
         except KvnodeError as error:
             answer = error
-        self._send(str(shard.number), message.asker.name, message.kind[:-1] + "!", message.asker, message.ask, answer)
+        self._send(
+            str(shard.number), message.asker.name, message.kind[:-1] + "!", message.asker, message.ask, answer
+        )
 
     def _wait(self, shard: PureShard, txn: Txn, message: Message, holders: tuple[Txn, ...]) -> None:
         insort(shard.queue, (txn, message.number, message), key=lambda one: one[:2])

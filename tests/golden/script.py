@@ -23,7 +23,11 @@ from tests.golden.nodes_script import ScriptNodes
 from tests.golden.two_phase_script import ScriptShards
 
 SEPARATOR = "----"
-STAGES: Mapping[str, Callable[..., Any]] = {"cluster": ScriptCluster.begin, "shards": ScriptShards.begin, "nodes": ScriptNodes}
+STAGES: Mapping[str, Callable[..., Any]] = {
+    "cluster": ScriptCluster.begin,
+    "shards": ScriptShards.begin,
+    "nodes": ScriptNodes,
+}
 """By the command that begins a script: replicas of one shard, shards with transactions, or whole nodes."""
 
 

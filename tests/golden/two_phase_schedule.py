@@ -55,7 +55,8 @@ class Schedule(PureShards):
     def __init__(self, seed: int) -> None:
         dice = self.dice = random.Random(seed)
         super().__init__(dice.choice((2, 2, 3)))
-        self.loss, self.twice = dice.choice((0.0, 0.02, 0.1)), dice.choice((0.0, 0.1, 0.3))
+        self.loss = dice.choice((0.0, 0.02, 0.1))
+        self.twice = dice.choice((0.0, 0.1, 0.3))
         self.disorder = dice.choice((0.0, 0.3, 1.0))
         self.haste = dice.choice((0.0, 0.3))
         self.death = dice.choice((0.0, 0.01, 0.04))
@@ -84,12 +85,16 @@ class Schedule(PureShards):
 
     def on_applied(self, shard: PureShard, command: Command, result: ApplyResult) -> None:
         """A transaction's first end here is its end everywhere."""
-        self._say(f"{shard.number} applies {len(shard.log)}: {said_command(command)} -> {said_applied(result)}")
-        ended, self._ends_seen[shard.number] = self._ends_seen[shard.number], shard.machine.transactions.ends
+        self._say(
+            f"{shard.number} applies {len(shard.log)}: {said_command(command)} -> {said_applied(result)}"
+        )
+        ended = self._ends_seen[shard.number]
+        self._ends_seen[shard.number] = shard.machine.transactions.ends
         if not isinstance(result, Decision) or ended == self._ends_seen[shard.number]:
             return
         decided = command.decide if command.HasField("decide") else command.resolve
-        txn, committed = txn_of(decided.transaction), result.end.committed
+        txn = txn_of(decided.transaction)
+        committed = result.end.committed
         assert self.ends.setdefault(txn, committed) is committed, f"{name_of(txn)} ends in two ways"
         if committed and command.HasField("request"):
             first = self.executed.setdefault(command.request.SerializeToString(), txn)
@@ -113,7 +118,9 @@ class Schedule(PureShards):
     def check_end(self) -> None:
         """After healing."""
         for attempt in self.told_aborted:
-            assert not self.ends.get(attempt.txn), f"{attempt.name} is committed, and said that it was aborted"
+            assert not self.ends.get(attempt.txn), (
+                f"{attempt.name} is committed, and said that it was aborted"
+            )
         for shard in self.shards:
             transactions = shard.machine.transactions
             assert not transactions.locks, f"shard {shard.number} has locks left"
@@ -194,8 +201,17 @@ class Schedule(PureShards):
         source, to = self.dice.sample(self.accounts, 2)
         while source[-1] == to[-1]:
             source, to = self.dice.sample(self.accounts, 2)
-        has, gets, amount = self._balance(source), self._balance(to), self.dice.randrange(1, 10)
-        words = ["if", f"{source}={has}", f"{to}={gets}", "then", f"{source}={has - amount}", f"{to}={gets + amount}"]
+        has = self._balance(source)
+        gets = self._balance(to)
+        amount = self.dice.randrange(1, 10)
+        words = [
+            "if",
+            f"{source}={has}",
+            f"{to}={gets}",
+            "then",
+            f"{source}={has - amount}",
+            f"{to}={gets + amount}",
+        ]
         if self.dice.random() < 0.3:
             words.append(f"{self._note()}=t")
         if self.dice.random() < 0.1:
@@ -236,7 +252,9 @@ class Schedule(PureShards):
         shard = self.shards[int(key[-1:])]
         sequence = self._placed[shard.number] = self._placed[shard.number] + 1
         base = self.dice.randrange(len(shard.log) + 1)
-        write = replication_pb2.EventualWrite(node="n", incarnation=1, sequence=sequence, base=base, key=key, value=b"e")
+        write = replication_pb2.EventualWrite(
+            node="n", incarnation=1, sequence=sequence, base=base, key=key, value=b"e"
+        )
         write.hlc = self.clock()
         self.apply(shard, Command(sequence=replication_pb2.SequenceCommand(writes=[write])))
 
@@ -309,7 +327,8 @@ class Schedule(PureShards):
 
 def main() -> None:
     """See the module's text."""
-    first, last = int(sys.argv[1]), int(sys.argv[2]) if len(sys.argv) > 2 else int(sys.argv[1]) + 1
+    first = int(sys.argv[1])
+    last = int(sys.argv[2]) if len(sys.argv) > 2 else int(sys.argv[1]) + 1
     failed = 0
     totals: dict[str, Any] = {"committed": 0, "aborted": 0, "requests executed": 0}
     for seed in range(first, last):

@@ -54,10 +54,17 @@ class ScriptShards(PureShards):
 
     def on_applied(self, shard: PureShard, command: Command, result: ApplyResult) -> None:
         """Shows the entry, its outcome, and what changed."""
-        self.say(f"{shard.number} applies {len(shard.log)}: {said_command(command)} -> {said_applied(result)}")
-        before, now = self._shown[shard.number], shown(shard)
+        self.say(
+            f"{shard.number} applies {len(shard.log)}: {said_command(command)} -> {said_applied(result)}"
+        )
+        before = self._shown[shard.number]
+        now = shown(shard)
         changes = [f"{what} {value}" for what, value in now.items() if before.get(what) != value]
-        changes += [f"{what} {'free' if what.endswith(' locked by') else 'gone'}" for what in before if what not in now]
+        changes += [
+            f"{what} {'free' if what.endswith(' locked by') else 'gone'}"
+            for what in before
+            if what not in now
+        ]
         if changes:
             self.say(f"{shard.number}: {', '.join(changes)}".replace(" locked by free", " free"))
         self._shown[shard.number] = now
@@ -66,7 +73,9 @@ class ScriptShards(PureShards):
         """Shows who waits for whom."""
         wounded = wounded_by(txn, holders)
         text = f"{name_of(txn)} waits for {' '.join(map(name_of, holders))}"
-        self.say(f"{shard.number}: {text}" + f", and wounds {' '.join(map(name_of, wounded))}" * bool(wounded))
+        self.say(
+            f"{shard.number}: {text}" + f", and wounds {' '.join(map(name_of, wounded))}" * bool(wounded)
+        )
 
     def on_outcome(self, attempt: PureAttempt, outcome: Outcome) -> None:
         """Shows what the client gets."""
@@ -128,9 +137,14 @@ class ScriptShards(PureShards):
         """An eventual write NODE.LIFE.SEQUENCE, accepted at the index `base`, gets its place."""
         node, life, sequence = name.split(".")
         key, _, value = pair.partition("=")
-        write = replication_pb2.EventualWrite(node=node, incarnation=int(life), sequence=int(sequence), hlc=self.clock())
+        write = replication_pb2.EventualWrite(
+            node=node, incarnation=int(life), sequence=int(sequence), hlc=self.clock()
+        )
         write.key, write.value, write.base = key.encode(), value.encode(), int(base)
-        self.apply(self.shards[self.map.shard_of(write.key)], Command(sequence=replication_pb2.SequenceCommand(writes=[write])))
+        self.apply(
+            self.shards[self.map.shard_of(write.key)],
+            Command(sequence=replication_pb2.SequenceCommand(writes=[write])),
+        )
 
     def _client(self, words: tuple[str, ...]) -> tuple[tuple[str, ...], kv_pb2.RequestId | None]:
         """What comes before `as CLIENT.NUMBER`, and whose request it is: in every attempt the same."""
@@ -140,7 +154,9 @@ class ScriptShards(PureShards):
         name = words[at + 1]
         if name not in self.requests:
             client, number = name.split(".")
-            self.requests[name] = kv_pb2.RequestId(session=client.encode(), sequence=int(number), started=self.clock())
+            self.requests[name] = kv_pb2.RequestId(
+                session=client.encode(), sequence=int(number), started=self.clock()
+            )
         return words[:at], self.requests[name]
 
     # ---- the network, and time --------------------------------------------------------------------------------------
@@ -178,7 +194,9 @@ class ScriptShards(PureShards):
     def do_restart(self, shard: str) -> None:
         """The shard starts again from what it has flushed, and from its log; who waited there must ask again."""
         flushed = len(self.shards[int(shard)].log) - self.restart(int(shard))
-        self.say(f"{shard}: loads {flushed} entries' rows, applies {len(self.shards[int(shard)].log) - flushed} more")
+        self.say(
+            f"{shard}: loads {flushed} entries' rows, applies {len(self.shards[int(shard)].log) - flushed} more"
+        )
         assert shown(self.shards[int(shard)]) == self._shown[int(shard)]
 
     def do_show(self, *names: str) -> None:
@@ -191,7 +209,8 @@ class ScriptShards(PureShards):
 
 def shown(shard: PureShard) -> dict[str, str]:
     """All that a shard knows."""
-    machine, transactions = shard.machine, shard.machine.transactions
+    machine = shard.machine
+    transactions = shard.machine.transactions
     facts: dict[str, str] = {}
     for key, version in machine.scan(b"", None):
         value = "deleted" if version.value is None else repr(version.value.decode())
@@ -213,10 +232,14 @@ def holders_of(transactions: TransactionTable) -> dict[str, list[str]]:
     """Who has locked what."""
     found: dict[str, list[str]] = {}
     for txn in sorted(transactions.prepared):
-        locks, name = transactions.locks.held(txn), name_of(txn)
+        locks = transactions.locks.held(txn)
+        name = name_of(txn)
         for key in locks.writes:
             found.setdefault(key.decode(), []).append(name)
-        for shared in (*(key.decode() for key in locks.reads), *(f"{one.start.decode()}*" for one in locks.ranges)):
+        for shared in (
+            *(key.decode() for key in locks.reads),
+            *(f"{one.start.decode()}*" for one in locks.ranges),
+        ):
             found.setdefault(shared, []).append(f"{name} (shared)")
     return found
 
@@ -239,7 +262,8 @@ def said_time(hlc: int) -> str:
 
 def describe(message: Message) -> str:
     """A message as a line."""
-    asked, answer = message.request, message.answer
+    asked = message.request
+    answer = message.answer
     text = f"{message.source}->{message.to} {message.kind}"
     name = name_of(txn_of(asked.transactions[0] if isinstance(asked, ForgetCommand) else asked.transaction))
     # (Where a coordinator speaks or is spoken to, it need not be named again.)
@@ -249,7 +273,9 @@ def describe(message: Message) -> str:
     if answer is None:
         if isinstance(asked, PrepareRequest):
             return f"{text} {said_part(asked.part)}"
-        return f"{text} {said_wish(asked) if isinstance(asked, DecideRequest | ResolveRequest) else 'or abort'}"
+        return (
+            f"{text} {said_wish(asked) if isinstance(asked, DecideRequest | ResolveRequest) else 'or abort'}"
+        )
     if isinstance(answer, KvnodeError):
         return f"{text} {answer.reason}"
     if isinstance(asked, ResolveRequest):
@@ -261,5 +287,7 @@ def describe(message: Message) -> str:
         return f"{text} no: {state}" + f", horizon {said_time(answer.horizon)}" * bool(answer.horizon)
     text += f" {state}"
     if isinstance(asked, DecideRequest):
-        text += ": executed before" * answer.HasField("executed") + ": too old to know" * answer.HasField("expired_clock")
+        text += ": executed before" * answer.HasField("executed") + ": too old to know" * answer.HasField(
+            "expired_clock"
+        )
     return text

@@ -39,7 +39,9 @@ class PureAttempt:
     """A coordinator: one attempt of one request."""
 
     def __init__(self, world: PureShards, name: str, request: kv_pb2.TxnRequest, start: Hlc) -> None:
-        self.world, self.name, self.request = world, name, request
+        self.world = world
+        self.name = name
+        self.request = request
         self.txn = Txn(start, name.encode().ljust(16, b"\0"))
         self._attempt = attempt_of(request, split(request, world.map), self.txn)
         self.machine = self._attempt.machine
@@ -59,7 +61,10 @@ class PureAttempt:
     def on_time_over(self) -> None:
         """Its time is over: before COMMIT was asked for it aborts, after that nobody can know."""
         if self.machine.state in (State.PREPARING, State.PREPARED):
-            self._hear(self.unanswered[0], (NotSent if self.machine.state is State.PREPARING else InDoubt)("no answer"))
+            self._hear(
+                self.unanswered[0],
+                (NotSent if self.machine.state is State.PREPARING else InDoubt)("no answer"),
+            )
 
     def on_answer(self, ask: ShardRequest, answer: Any) -> None:
         """Feeds the attempt."""
@@ -92,9 +97,13 @@ class PurePush:
     """Has a transaction end, for a shard's leader: of a vote it asks the anchor, of its decision it tells the others."""
 
     def __init__(self, world: PureShards, shard: Shard, txn: Txn) -> None:
-        self.world, self.name, self.shard, self.txn = world, str(shard), shard, txn
+        self.world = world
+        self.name = str(shard)
+        self.shard = shard
+        self.txn = txn
         transactions = world.shards[shard].machine.transactions
-        prepared, end = transactions.prepared.get(txn), transactions.spreading.get(txn)
+        prepared = transactions.prepared.get(txn)
+        end = transactions.spreading.get(txn)
         self._unanswered: list[ShardRequest] = []
         if prepared is not None:
             self._go_on(push(txn, prepared.command.anchor, (shard,)), None)

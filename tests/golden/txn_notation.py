@@ -19,7 +19,8 @@ from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, 
 from kvnode.types import Txn
 from tests.golden.notation import held_write
 
-Operation, Compare = kv_pb2.BatchOperation, kv_pb2.Compare
+Operation = kv_pb2.BatchOperation
+Compare = kv_pb2.Compare
 STATES = two_phase_commit_pb2.TransactionState
 
 
@@ -86,7 +87,9 @@ def said_compare(one: Compare) -> str:
     """As it is read."""
     if one.HasField("revision"):
         return f"{one.key.decode()}@{one.revision}"
-    return f"{one.key.decode()}{'!' * (one.operator == kv_pb2.COMPARE_OPERATOR_NOT_EQUAL)}={one.value.decode()}"
+    return (
+        f"{one.key.decode()}{'!' * (one.operator == kv_pb2.COMPARE_OPERATOR_NOT_EQUAL)}={one.value.decode()}"
+    )
 
 
 def said_operation(one: Operation) -> str:
@@ -107,7 +110,11 @@ def said_results(results: Iterable[kv_pb2.BatchResult]) -> str:
         if which == "get":
             words.append(repr(result.get.value.decode()) if result.get.found else "none")
         elif which == "range":
-            words.append("[" + " ".join(f"{item.key.decode()}={item.value.decode()}" for item in result.range.items) + "]")
+            words.append(
+                "["
+                + " ".join(f"{item.key.decode()}={item.value.decode()}" for item in result.range.items)
+                + "]"
+            )
         else:
             words.append(f"revision {getattr(result, which or '').revision}")
     return ", ".join(words) or "nothing"
@@ -130,7 +137,11 @@ def said_end(end: TxnOutcome) -> str:
 def said_command(command: replication_pb2.Command) -> str:
     """An entry."""
     which = command.WhichOneof("operation")
-    client = f" as {command.request.session.decode()}.{command.request.sequence}" if command.HasField("request") else ""
+    client = (
+        f" as {command.request.session.decode()}.{command.request.sequence}"
+        if command.HasField("request")
+        else ""
+    )
     if which == "forget":
         return "forget " + " ".join(name_of(txn_of(one)) for one in command.forget.transactions)
     if which == "sequence":

@@ -24,8 +24,20 @@ from typing import Any
 PROGRAMS = ("chromium", "chromium-browser", "google-chrome", "chrome")
 ANSWER_TIMEOUT_S = 30.0
 FLAGS = (
-    *("--headless", "--no-sandbox", "--disable-gpu", "--hide-scrollbars", "--remote-debugging-pipe", "--no-first-run"),
-    *("--disable-background-networking", "--disable-component-update", "--disable-dev-shm-usage", "--disable-extensions"),
+    *(
+        "--headless",
+        "--no-sandbox",
+        "--disable-gpu",
+        "--hide-scrollbars",
+        "--remote-debugging-pipe",
+        "--no-first-run",
+    ),
+    *(
+        "--disable-background-networking",
+        "--disable-component-update",
+        "--disable-dev-shm-usage",
+        "--disable-extensions",
+    ),
 )
 
 
@@ -38,7 +50,8 @@ class Pipe:
     """Messages to and from the browser."""
 
     def __init__(self, to_browser: int, from_browser: int) -> None:
-        self._to, self._from = to_browser, from_browser
+        self._to = to_browser
+        self._from = from_browser
         self._unread = b""
         self._number = 0
         self.events: list[dict[str, Any]] = []
@@ -46,7 +59,9 @@ class Pipe:
     def call(self, method: str, session: str = "", **parameters: Any) -> dict[str, Any]:
         """Ask, and wait for the answer; events meanwhile are kept."""
         self._number += 1
-        message = {"id": self._number, "method": method, "params": parameters} | ({"sessionId": session} if session else {})
+        message = {"id": self._number, "method": method, "params": parameters} | (
+            {"sessionId": session} if session else {}
+        )
         os.write(self._to, json.dumps(message).encode() + b"\0")
         while True:
             answer = self._next()
@@ -83,7 +98,9 @@ class Page:
 
     def run(self, script: str) -> Any:
         """The value of an expression of JavaScript. Fails when it throws."""
-        answer = self.pipe.call("Runtime.evaluate", self.session, expression=script, returnByValue=True, awaitPromise=True)
+        answer = self.pipe.call(
+            "Runtime.evaluate", self.session, expression=script, returnByValue=True, awaitPromise=True
+        )
         assert "exceptionDetails" not in answer, answer["exceptionDetails"]
         return answer["result"].get("value")
 
@@ -101,7 +118,9 @@ class Page:
         )
         for kind in ("mouseMoved", "mousePressed", "mouseReleased"):
             button = {"button": "left", "clickCount": 1} if kind != "mouseMoved" else {}
-            self.pipe.call("Input.dispatchMouseEvent", self.session, type=kind, x=place[0], y=place[1], **button)
+            self.pipe.call(
+                "Input.dispatchMouseEvent", self.session, type=kind, x=place[0], y=place[1], **button
+            )
 
     def press(self, key: str) -> None:
         """A key, down and up."""
@@ -112,7 +131,12 @@ class Page:
     def resize(self, width: int, height: int = 900) -> None:
         """The window."""
         self.pipe.call(
-            "Emulation.setDeviceMetricsOverride", self.session, width=width, height=height, deviceScaleFactor=1, mobile=False
+            "Emulation.setDeviceMetricsOverride",
+            self.session,
+            width=width,
+            height=height,
+            deviceScaleFactor=1,
+            mobile=False,
         )
 
     def prefer(self, scheme: str, media: str = "") -> None:
@@ -157,7 +181,12 @@ class Browser:
         for domain in ("Page", "Runtime", "Network", "Log"):
             self._pipe.call(f"{domain}.enable", session)
         self._pipe.call(
-            "Network.emulateNetworkConditions", session, offline=True, latency=0, downloadThroughput=0, uploadThroughput=0
+            "Network.emulateNetworkConditions",
+            session,
+            offline=True,
+            latency=0,
+            downloadThroughput=0,
+            uploadThroughput=0,
         )
         page.resize(width)
         page.prefer(scheme)

@@ -17,4 +17,11 @@ sys.exit(kvnode.__main__.main())
 
 def node_command(*assignments: str, config: str = "{config}") -> list[str]:
     """Return a command that runs a node after `assignments` to constants of the modules `daemon` and `handover`."""
-    return [sys.executable, "-c", _SCRIPT.format(assignments="\n".join(assignments)), "run", "--config", config]
+    return [
+        sys.executable,
+        "-c",
+        _SCRIPT.format(assignments="\n".join(assignments)),
+        "run",
+        "--config",
+        config,
+    ]

@@ -30,7 +30,8 @@ SHARDS = 4
 SILENCE_MS_MAX = STABLE_LEADERS["failure_detection.silence_ms_max"]
 TICK_MS = 50
 """A node records what happened, and takes its own state, so often."""
-PROBE_MS, PROBE_TIMEOUT_MS = 50, 1000
+PROBE_MS = 50
+PROBE_TIMEOUT_MS = 1000
 
 
 def now_ms() -> float:
@@ -62,7 +63,9 @@ class Schedule:
 
     async def all_are_well(self) -> None:
         """Wait until everybody is ACTIVE in everybody's eyes: who has never served cannot fail."""
-        await asyncio.to_thread(harness.until, self._all_are_well, what="everybody ACTIVE in everybody's eyes")
+        await asyncio.to_thread(
+            harness.until, self._all_are_well, what="everybody ACTIVE in everybody's eyes"
+        )
 
     async def next_victim(self) -> str:
         """Of the nodes that had no fault yet the one that leads most shards."""
@@ -95,7 +98,9 @@ class Schedule:
         await asyncio.to_thread(up)
         await asyncio.to_thread(self._cluster.wait_caught_up, name)
         await self.all_are_well()
-        await asyncio.to_thread(harness.until, lambda: self._records_itself(name), what=f"{name} ACTIVE in its own record")
+        await asyncio.to_thread(
+            harness.until, lambda: self._records_itself(name), what=f"{name} ACTIVE in its own record"
+        )
         self.faults.append(Fault(what, name, (begun, is_down), noticed, (ending, now_ms()), led))
 
     def _led(self, name: str) -> frozenset[int]:
@@ -103,7 +108,10 @@ class Schedule:
             return frozenset(place.shard for place in admin.topology().shards if place.leader == name)
 
     def _is_seen(self, name: str, state: int) -> bool:
-        return [states[name] for observer, states in self._states().items() if observer != name] == [state, state]
+        return [states[name] for observer, states in self._states().items() if observer != name] == [
+            state,
+            state,
+        ]
 
     def _all_are_well(self) -> bool:
         states = self._states()
@@ -120,7 +128,9 @@ class Schedule:
         running = {node.address: node.name for node in self._cluster.nodes if node.state == "running"}
         request = cluster_pb2.MembersRequest()
         with Admin(list(running), 2) as admin:
-            answers = admin.each(list(running), lambda stub, timeout_s: stub.Members.future(request, timeout=timeout_s))
+            answers = admin.each(
+                list(running), lambda stub, timeout_s: stub.Members.future(request, timeout=timeout_s)
+            )
         return {
             running[address]: {member.name: member.state for member in answer.members}
             for address, answer in answers.items()
@@ -166,7 +176,8 @@ class Prober:
         """Wait until every shard has acknowledged a put that began after this call."""
         moment = now_ms()
         await harness.eventually(
-            lambda: all(any(put.began > moment for put in puts) for puts in self.acked.values()), "a put of each shard"
+            lambda: all(any(put.began > moment for put in puts) for puts in self.acked.values()),
+            "a put of each shard",
         )
 
     async def _probe(self, client: kvclient.AsyncClient, keys: dict[int, bytes]) -> None:
@@ -218,7 +229,9 @@ def assert_node_agrees(found: Availability, fault: Fault) -> None:
     node = next(one for one in found.nodes if one.name == fault.node)
     (outage,) = node.outages
     planned = fault.what == "restart"
-    assert (node.figures.failures, node.figures.stops, outage.planned) == ((0, 1, True) if planned else (1, 0, False))
+    assert (node.figures.failures, node.figures.stops, outage.planned) == (
+        (0, 1, True) if planned else (1, 0, False)
+    )
     # It begins with the last word that anybody heard. That was not after it died; and a longer silence than the ceiling is
     # a failure in itself. A goodbye is in the node's own record at once. (Records have whole milliseconds.)
     assert fault.begin[0] - (1 if planned else SILENCE_MS_MAX) <= outage.span.from_ms <= fault.noticed
@@ -234,7 +247,9 @@ def assert_node_agrees(found: Availability, fault: Fault) -> None:
     observed_ms = found.window.to_ms - node.observed[0].from_ms
     assert figures.up_ms + figures.down_ms == observed_ms
     assert figures.uptime_share == (observed_ms - outage.span.ms) / observed_ms
-    assert (figures.mttf_ms, figures.mttr_ms) == ((None, None) if planned else (figures.up_ms, outage.span.ms))
+    assert (figures.mttf_ms, figures.mttr_ms) == (
+        (None, None) if planned else (figures.up_ms, outage.span.ms)
+    )
 
 
 def assert_shard_agrees(shard: ShardAvailability, faults: list[Fault], prober: Prober) -> None:
@@ -252,8 +267,12 @@ def assert_shard_agrees(shard: ShardAvailability, faults: list[Fault], prober: P
     for outage in shard.outages:
         if outage.planned:
             # From the old leader's word to the new one's first commit: nobody was served by either.
-            within = [put for put in puts if put.began > outage.span.from_ms and put.ended < outage.span.to_ms]
-            assert not within, f"shard {shard.shard} was handed over in {outage.span}, and acknowledged {within[0]}"
+            within = [
+                put for put in puts if put.began > outage.span.from_ms and put.ended < outage.span.to_ms
+            ]
+            assert not within, (
+                f"shard {shard.shard} was handed over in {outage.span}, and acknowledged {within[0]}"
+            )
 
 
 def assert_system_agrees(found: Availability) -> None:
@@ -273,13 +292,22 @@ def print_comparison(found: Availability, schedule: Schedule, prober: Prober) ->
     for fault in schedule.faults:
         node = next(one for one in found.nodes if one.name == fault.node)
         for outage in node.outages:
-            begin, end = outage.span.from_ms - fault.begin[1], outage.span.to_ms - fault.end[0]
+            begin = outage.span.from_ms - fault.begin[1]
+            end = outage.span.to_ms - fault.end[0]
             most = fault.end[1] - fault.end[0]
-            print(f"{fault.what} {fault.node}: began {begin:+.0f} ms, ended {end:+.0f} ms of {most:.0f}; {outage.why}")
+            print(
+                f"{fault.what} {fault.node}: began {begin:+.0f} ms, ended {end:+.0f} ms of {most:.0f}; {outage.why}"
+            )
     for shard in found.shards:
         ended = sorted(put.ended for put in prober.acked[shard.shard])
         for outage in shard.outages:
             span = outage.span
-            pairs = [pair for pair in itertools.pairwise(ended) if pair[1] >= span.from_ms and pair[0] <= span.to_ms]
+            pairs = [
+                pair
+                for pair in itertools.pairwise(ended)
+                if pair[1] >= span.from_ms and pair[0] <= span.to_ms
+            ]
             met = max((later - earlier for earlier, later in pairs), default=0.0)
-            print(f"shard {shard.shard}: {span.ms} ms without a leader, {met:.0f} ms for clients; {outage.why}")
+            print(
+                f"shard {shard.shard}: {span.ms} ms without a leader, {met:.0f} ms for clients; {outage.why}"
+            )

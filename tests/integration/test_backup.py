@@ -72,13 +72,17 @@ async def test_backup_under_load_comes_back_on_other_shards_and_grows_to_all_nod
 
 
 @pytest.mark.parametrize("shards", [2, 5])
-async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore(tmp_path: Path, shards: int) -> None:
+async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore(
+    tmp_path: Path, shards: int
+) -> None:
     """In etcd it would wait for its old revision. Here nothing goes back, not at a second restore of the same file either."""
     file = tmp_path / "backup"
     with start_cluster(1, directory=tmp_path, shards=2) as old:
         async with harness.connect(old, 30) as kv, kv.mirror("k/") as mirror:
             await kv.put("k/a", "saved")
-            doubtful = kv_pb2.RequestId(session=bytes(16), sequence=1, started=(await kv.get("k/a")).served.hlc)
+            doubtful = kv_pb2.RequestId(
+                session=bytes(16), sequence=1, started=(await kv.get("k/a")).served.hlc
+            )
             kvctl(old, "backup", file)
             session = kv.session()
             last = [await session.put(key, "lost") for key in ("k/lost", "k/a", "k/a")][-1]
@@ -96,14 +100,23 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
                         await session.get("k/a")
                     async with harness.connect_node(new.endpoints[0]) as node:
                         with pytest.raises(grpc.RpcError, match="too old"):
-                            await node.kv.Increment(kv_pb2.IncrementRequest(key=b"n", request=doubtful), timeout=10)
+                            await node.kv.Increment(
+                                kv_pb2.IncrementRequest(key=b"n", request=doubtful), timeout=10
+                            )
                     written = [await kv.put(f"k/{name}/{number}", "new") for number in range(9)]
-                    assert all(one.revision > last.revision and one.served.hlc > last.served.hlc for one in written)
+                    assert all(
+                        one.revision > last.revision and one.served.hlc > last.served.hlc for one in written
+                    )
                     async with kv.lock("job") as lock:
                         assert lock.token > fence
-                    last, fence = written[-1], lock.token
+                    last = written[-1]
+                    fence = lock.token
                     missing = set(await everything(kv))
-                    with nullcontext() if shards == 2 else pytest.raises(errors.SessionLost, match="5 shards instead of 2"):
+                    with (
+                        nullcontext()
+                        if shards == 2
+                        else pytest.raises(errors.SessionLost, match="5 shards instead of 2")
+                    ):
                         await mirror.wait_for(lambda keys=missing: set(mirror) == keys, 30)
                         assert mirror["k/a"].text == "saved"
                     async with kv.watch(prefix="k/", resume=token) as changes:
@@ -115,7 +128,8 @@ async def test_client_that_has_seen_the_lost_time_misses_nothing_after_a_restore
 
 def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_path: Path) -> None:
     """The old id, a directory with data, half a file; and an old node beside the new one."""
-    file, half = tmp_path / "backup", tmp_path / "half"
+    file = tmp_path / "backup"
+    half = tmp_path / "half"
     with start_cluster(2, directory=tmp_path, shards=1) as old:
         kvctl(old, "put", "k", "v")
         kvctl(old, "backup", file)
@@ -124,7 +138,9 @@ def test_restore_that_must_not_be_is_refused_in_words_and_leaves_nothing(tmp_pat
         assert "is not empty" in restore(file, old, "--cluster.id", "other", exit_code=65)
         half.write_bytes(file.read_bytes()[:-10])
         assert "is cut off" in kvctl(old, "backup", "verify", half, exit_code=7)["error"]["message"]
-        assert kvctl(old, "backup", "verify", file, "--max-age", 0, exit_code=1)["error"]["reason"] == "TOO_OLD"
+        assert (
+            kvctl(old, "backup", "verify", file, "--max-age", 0, exit_code=1)["error"]["reason"] == "TOO_OLD"
+        )
         new = in_place_of(old, "new", 1)
         assert "is cut off" in restore(half, new, exit_code=65)
         restore(file, new, "--serve-alone")
@@ -178,8 +194,15 @@ def test_certificate_of_a_user_is_refused_after_a_restore_until_an_admin_resumes
         new.node("n1").config_path.with_name("credentials").symlink_to(authority.directory / "n1")
         restore(file, new)
         with new:
-            assert "kvctl user resume alice" in kvctl(new, "put", "k", "v", *alice, exit_code=6)["error"]["message"]
-            assert kvctl(new, "user", "list")["users"][1] == {"name": "alice", "roles": ["admin"], "suspended": True}
+            assert (
+                "kvctl user resume alice"
+                in kvctl(new, "put", "k", "v", *alice, exit_code=6)["error"]["message"]
+            )
+            assert kvctl(new, "user", "list")["users"][1] == {
+                "name": "alice",
+                "roles": ["admin"],
+                "suspended": True,
+            }
             kvctl(new, "user", "resume", "alice", "bob", exit_code=1)
             kvctl(new, "user", "resume", "alice")
             kvctl(new, "put", "k", "v", *alice)

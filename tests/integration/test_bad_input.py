@@ -60,19 +60,35 @@ async def _refusal(call: Any) -> grpc.RpcError:
     [
         (kv_pb2.PutRequest(value=b"x"), "key", "empty"),
         (kv_pb2.PutRequest(key=b"k" * 401, value=b"x"), "key", "401 bytes, a key has at most 400"),
-        (kv_pb2.PutRequest(key=b"k", value=bytes(MIB + 1)), "value", f"{MIB + 1} bytes, a value has at most {MIB}"),
+        (
+            kv_pb2.PutRequest(key=b"k", value=bytes(MIB + 1)),
+            "value",
+            f"{MIB + 1} bytes, a value has at most {MIB}",
+        ),
         (kv_pb2.PutRequest(key=b"k", key_text="k", value=b"x"), "key_text", "key is set too"),
-        (kv_pb2.PutRequest(key=b"k", value=b"x", consistency=kv_pb2.CONSISTENCY_SESSION), "consistency", "3 is not for"),
+        (
+            kv_pb2.PutRequest(key=b"k", value=b"x", consistency=kv_pb2.CONSISTENCY_SESSION),
+            "consistency",
+            "3 is not for",
+        ),
         (kv_pb2.PutRequest(key=b"k", value=b"x", consistency=99), "consistency", "99 is not for"),  # type: ignore[arg-type]
         (kv_pb2.PutRequest(key=b"k", value=b"x", acks=2), "acks", "only for eventual"),
-        (kv_pb2.PutRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_EVENTUAL, if_revision=1), "if_revision", "only a strong"),
+        (
+            kv_pb2.PutRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_EVENTUAL, if_revision=1),
+            "if_revision",
+            "only a strong",
+        ),
         (kv_pb2.GetRequest(), "key", "empty"),
         (
             kv_pb2.GetRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_BOUNDED),
             "max_staleness_ms",
             "for a bounded read",
         ),
-        (kv_pb2.GetRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_SESSION, session=b"\xff\xff"), "session", "token"),
+        (
+            kv_pb2.GetRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_SESSION, session=b"\xff\xff"),
+            "session",
+            "token",
+        ),
         (kv_pb2.DeleteRequest(), "key", "empty"),
         (kv_pb2.RangeRequest(start=b"b", end=b"a"), "end", "above start"),
         (kv_pb2.RangeRequest(limit=1001), "limit", "1001"),
@@ -117,7 +133,8 @@ async def test_request_larger_than_any_message_is_refused(node: harness.NodeStub
 
 async def test_largest_allowed_value_goes_the_whole_way(node: harness.NodeStubs) -> None:
     """A value of exactly one mebibyte under a key of 400 bytes is stored and read back."""
-    key, value = b"k" * 400, os.urandom(MIB)
+    key = b"k" * 400
+    value = os.urandom(MIB)
     await node.kv.Put(kv_pb2.PutRequest(key=key, value=value), timeout=10)
     assert (await node.kv.Get(kv_pb2.GetRequest(key=key), timeout=10)).value == value
     await node.kv.Delete(kv_pb2.DeleteRequest(key=key), timeout=10)
@@ -125,7 +142,11 @@ async def test_largest_allowed_value_goes_the_whole_way(node: harness.NodeStubs)
 
 async def test_request_with_unknown_fields_is_served(node: harness.NodeStubs) -> None:
     """A newer client's fields are ignored, as protobuf has it."""
-    raw = kv_pb2.PutRequest(key=b"unknown/field", value=b"1").SerializeToString() + b"\xc2\x3e\x03new" + b"\xc8\x3e\x07"
+    raw = (
+        kv_pb2.PutRequest(key=b"unknown/field", value=b"1").SerializeToString()
+        + b"\xc2\x3e\x03new"
+        + b"\xc8\x3e\x07"
+    )
     put = node.channel.unary_unary("/kvapi.v1.KV/Put", response_deserializer=kv_pb2.PutResponse.FromString)
     assert (await put(raw, timeout=10)).revision > 0
     assert (await node.kv.Get(kv_pb2.GetRequest(key=b"unknown/field"), timeout=10)).value == b"1"
@@ -133,7 +154,14 @@ async def test_request_with_unknown_fields_is_served(node: harness.NodeStubs) ->
 
 @pytest.mark.parametrize(
     "method",
-    ["KV/Put", "KV/Batch", "Cluster/Status", "Election/RequestVote", "Replication/ReadIndex", "Gossip/Exchange"],
+    [
+        "KV/Put",
+        "KV/Batch",
+        "Cluster/Status",
+        "Election/RequestVote",
+        "Replication/ReadIndex",
+        "Gossip/Exchange",
+    ],
 )
 async def test_broken_protobuf_gets_an_error(node: harness.NodeStubs, method: str) -> None:
     """Bytes that are not a message of the method's type are refused."""
@@ -149,7 +177,9 @@ async def test_broken_protobuf_in_a_stream_ends_the_stream_alone(node: harness.N
         stream = node.channel.stream_stream(f"/kvapi.v1.{method}")(timeout=10)
         await stream.write(b"\x0a\xff\xff\xff\xff\x0f broken")
         await _refusal(stream.read())
-        assert (await node.kv.Put(kv_pb2.PutRequest(key=b"after/broken", value=b"1"), timeout=10)).revision > 0
+        assert (
+            await node.kv.Put(kv_pb2.PutRequest(key=b"after/broken", value=b"1"), timeout=10)
+        ).revision > 0
 
 
 async def test_unknown_method_is_unimplemented(node: harness.NodeStubs) -> None:
@@ -195,14 +225,18 @@ STRANGERS = [
 ]
 
 
-@pytest.mark.parametrize(("changes", "words"), STRANGERS, ids=lambda value: str(value) if isinstance(value, dict) else "")
+@pytest.mark.parametrize(
+    ("changes", "words"), STRANGERS, ids=lambda value: str(value) if isinstance(value, dict) else ""
+)
 async def test_peer_message_of_a_stranger_is_refused_and_changes_nothing(
     cluster: Playground, node: harness.NodeStubs, changes: dict[str, Any], words: str
 ) -> None:
     """Another cluster, another protocol version, no member, another addressee, another disk: each protocol refuses it, with
     what to check, and a vote for a high term from there raises no term."""
     message = await _envelope(node, cluster, **changes)
-    vote = election_pb2.RequestVoteRequest(message=message, shard=0, term=1_000_000, last_log_index=10**9, last_log_term=10**6)
+    vote = election_pb2.RequestVoteRequest(
+        message=message, shard=0, term=1_000_000, last_log_index=10**9, last_log_term=10**6
+    )
     index = replication_pb2.ReadIndexRequest(message=message, shard=0)
     calls = [
         election_pb2_grpc.ElectionStub(node.channel).RequestVote(vote, timeout=10),
@@ -226,7 +260,9 @@ async def test_peer_message_of_a_stranger_is_refused_and_changes_nothing(
         await stream.write(request)
         status, info = harness.error_info(await _refusal(stream.read()))
         assert info.reason == "WRONG_CLUSTER"
-    part = replication_pb2.InstallSnapshotRequest(message=message, shard=0, term=1_000_000, last_index=10**9, done=True)
+    part = replication_pb2.InstallSnapshotRequest(
+        message=message, shard=0, term=1_000_000, last_index=10**9, done=True
+    )
     install = replication_pb2_grpc.ReplicationStub(node.channel).InstallSnapshot(iter([part]), timeout=10)
     _, info = harness.error_info(await _refusal(install))
     assert info.reason == "WRONG_CLUSTER"
@@ -234,19 +270,21 @@ async def test_peer_message_of_a_stranger_is_refused_and_changes_nothing(
     assert all(shard.term < 1_000_000 for shard in status_now.shards)
 
 
-async def test_peer_message_about_an_unknown_shard_is_refused(cluster: Playground, node: harness.NodeStubs) -> None:
+async def test_peer_message_about_an_unknown_shard_is_refused(
+    cluster: Playground, node: harness.NodeStubs
+) -> None:
     """A member that speaks of a shard which does not exist gets an error, in each protocol that names shards."""
     message = await _envelope(node, cluster)
-    election, replication = (
-        election_pb2_grpc.ElectionStub(node.channel),
-        replication_pb2_grpc.ReplicationStub(node.channel),
-    )
+    election = election_pb2_grpc.ElectionStub(node.channel)
+    replication = replication_pb2_grpc.ReplicationStub(node.channel)
     calls = [
         election.RequestVote(election_pb2.RequestVoteRequest(message=message, shard=99, term=1), timeout=10),
         election.TimeoutNow(election_pb2.TimeoutNowRequest(message=message, shard=99, term=1), timeout=10),
         replication.ReadIndex(replication_pb2.ReadIndexRequest(message=message, shard=99), timeout=10),
         replication.ReplicateEventual(
-            replication_pb2.ReplicateEventualRequest(message=message, batches=[replication_pb2.EventualBatch(shard=99)]),
+            replication_pb2.ReplicateEventualRequest(
+                message=message, batches=[replication_pb2.EventualBatch(shard=99)]
+            ),
             timeout=10,
         ),
     ]
@@ -255,7 +293,9 @@ async def test_peer_message_about_an_unknown_shard_is_refused(cluster: Playgroun
         assert info.reason == "WRONG_SHARD"
 
 
-async def test_peer_message_from_the_future_does_not_move_the_clock(cluster: Playground, node: harness.NodeStubs) -> None:
+async def test_peer_message_from_the_future_does_not_move_the_clock(
+    cluster: Playground, node: harness.NodeStubs
+) -> None:
     """A clock an hour ahead is not followed: the node's own stamps stay with its own clock."""
     future = (time.time_ns() // 1_000_000 + 3_600_000) << 16
     message = await _envelope(node, cluster, sent_at=future, type=message_pb2.MESSAGE_TYPE_CONTROL)
@@ -275,12 +315,19 @@ def _garbage() -> Iterator[bytes]:
     yield b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n"
     yield os.urandom(4096)
     yield b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + os.urandom(4096)
-    yield b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes.fromhex("000000040000000000") + b"\x00\xff\xff\x01\x05" + bytes(100)
+    yield (
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
+        + bytes.fromhex("000000040000000000")
+        + b"\x00\xff\xff\x01\x05"
+        + bytes(100)
+    )
     yield b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + os.urandom(200)
     yield b""
 
 
-async def test_garbage_on_the_port_ends_that_connection_alone(cluster: Playground, node: harness.NodeStubs) -> None:
+async def test_garbage_on_the_port_ends_that_connection_alone(
+    cluster: Playground, node: harness.NodeStubs
+) -> None:
     """HTTP/1, TLS, noise, broken HTTP/2 and silence: the port goes on serving, meanwhile and afterwards."""
     open_sockets: list[socket.socket] = []
     try:
@@ -295,7 +342,9 @@ async def test_garbage_on_the_port_ends_that_connection_alone(cluster: Playgroun
                 except ConnectionError:
                     pass
             async with harness.connect_node(address) as stubs:
-                put = await stubs.kv.Put(kv_pb2.PutRequest(key=b"garbage", value=address.encode()), timeout=10)
+                put = await stubs.kv.Put(
+                    kv_pb2.PutRequest(key=b"garbage", value=address.encode()), timeout=10
+                )
                 assert put.revision > 0
     finally:
         for connection in open_sockets:
@@ -307,7 +356,9 @@ async def test_cancelled_and_expired_calls_leave_the_server_well(node: harness.N
     calls = [node.kv.Put(kv_pb2.PutRequest(key=b"cancelled", value=b"x")) for _ in range(50)]
     for call in calls:
         call.cancel()
-    expired = [node.kv.Put(kv_pb2.PutRequest(key=b"expired", value=b"x"), timeout=0.000_001) for _ in range(50)]
+    expired = [
+        node.kv.Put(kv_pb2.PutRequest(key=b"expired", value=b"x"), timeout=0.000_001) for _ in range(50)
+    ]
     for call in expired:
         assert (await _refusal(call)).code() is grpc.StatusCode.DEADLINE_EXCEEDED  # type: ignore[attr-defined]
     assert (await node.kv.Put(kv_pb2.PutRequest(key=b"cancelled", value=b"y"), timeout=10)).revision > 0

@@ -44,7 +44,11 @@ def test_lock_outlives_the_thread_that_entered_it(kv: kvclient.Client) -> None:
         with ThreadPoolExecutor(1) as pool:
             lock = pool.submit(stack.enter_context, kv.lock("elsewhere", ttl=5)).result()
         harness.until(lambda: renewals_of(kv))
-        assert (lock.owned(), lock.locked(), kv.lock("elsewhere").acquire(blocking=False)) == (True, True, False)
+        assert (lock.owned(), lock.locked(), kv.lock("elsewhere").acquire(blocking=False)) == (
+            True,
+            True,
+            False,
+        )
     assert not lock.locked()
 
 
@@ -82,7 +86,9 @@ def interrupted(operation: Callable[[], object], number: int) -> bool:
 
     def profile(frame: FrameType, event: str, _: object) -> None:
         nonlocal left
-        if event in ("call", "return") and frame.f_code.co_filename.endswith(("/lock.py", "/lease.py", "/renewals.py")):
+        if event in ("call", "return") and frame.f_code.co_filename.endswith(
+            ("/lock.py", "/lease.py", "/renewals.py")
+        ):
             left -= 1
             if left == 0:
                 raise TimeLimit
@@ -113,12 +119,15 @@ def test_holder_that_is_interrupted_anywhere_is_not_renewed_forever(kv: kvclient
             while interrupted(partial(hold, kv, kind, number), number):
                 number += 1
             assert number > 15
-        harness.until(lambda: not kv.count(prefix="lock/{interrupted") and not kv.count(prefix="interrupted/"))
+        harness.until(
+            lambda: not kv.count(prefix="lock/{interrupted") and not kv.count(prefix="interrupted/")
+        )
 
 
 def test_shared_lock_object_that_is_interrupted_while_acquiring_stays_usable(kv: kvclient.Client) -> None:
     """An interruption as `acquire` returns leaves the lock held, which the caller can see and release."""
-    lock, number = kv.lock("reused", ttl=5), 1
+    lock = kv.lock("reused", ttl=5)
+    number = 1
     while interrupted(lock.acquire, number):
         if lock.owned():
             lock.release()
@@ -128,7 +137,9 @@ def test_shared_lock_object_that_is_interrupted_while_acquiring_stays_usable(kv:
     assert number > 15
 
 
-def test_dropped_lock_is_released_with_a_warning(kv: kvclient.Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_dropped_lock_is_released_with_a_warning(
+    kv: kvclient.Client, caplog: pytest.LogCaptureFixture
+) -> None:
     """The application has probably forgotten to keep the object."""
     with caplog.at_level(logging.WARNING, "kvclient"):
         assert kv.lock("dropped", ttl=600).acquire()
@@ -155,9 +166,12 @@ def test_renewal_that_hangs_in_the_transport_is_replaced(
             unblock.set()
 
 
-def test_waiters_outlast_an_outage_that_is_longer_than_their_ttl(node: Playground, kv: kvclient.Client) -> None:
+def test_waiters_outlast_an_outage_that_is_longer_than_their_ttl(
+    node: Playground, kv: kvclient.Client
+) -> None:
     """That holds for a lock and a barrier. A lease on all shards is left meanwhile, with one call in flight for each."""
-    holder, lease = kv.lock("standby", ttl=5), kv.lease(60)
+    holder = kv.lock("standby", ttl=5)
+    lease = kv.lease(60)
     holder.acquire()
     for number in range(40):
         kv.put(f"leased/{number}", "", lease=lease)
@@ -165,7 +179,9 @@ def test_waiters_outlast_an_outage_that_is_longer_than_their_ttl(node: Playgroun
     with ThreadPoolExecutor(2) as pool:
         waiting = pool.submit(standby.acquire, timeout=90)
         party = pool.submit(kv.barrier, "standby", 2, ttl=5, timeout=90)
-        harness.until(lambda: len(kv.holders("standby", limit=2)) == 2 and kv.count(prefix="barrier/{standby}/"))
+        harness.until(
+            lambda: len(kv.holders("standby", limit=2)) == 2 and kv.count(prefix="barrier/{standby}/")
+        )
         node.kill("n1")
         lease.revoke()
         assert holder.lost.wait(30)
@@ -212,7 +228,9 @@ def test_client_can_be_first_used_after_the_main_thread_has_ended(node: Playgrou
                 print("held")
         threading.Thread(target=work).start()
     """
-    with harness.running(sys.executable, "-c", program, harness.uri(node).replace("127.0.0.1", "localhost")) as process:
+    with harness.running(
+        sys.executable, "-c", program, harness.uri(node).replace("127.0.0.1", "localhost")
+    ) as process:
         assert process.communicate(timeout=60) == ("held\n", "")
 
 

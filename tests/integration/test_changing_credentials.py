@@ -20,7 +20,9 @@ from tests.support.cluster import STABLE_LEADERS
 from tests.support.mirrors import assert_every_accessor_raises
 from tests.support.secured import secured
 
-BOTH_CLIENTS = pytest.mark.parametrize("connect", [kvclient.connect, kvclient.connect_sync], ids=["asyncio", "blocking"])
+BOTH_CLIENTS = pytest.mark.parametrize(
+    "connect", [kvclient.connect, kvclient.connect_sync], ids=["asyncio", "blocking"]
+)
 
 
 @pytest.fixture(scope="module")
@@ -39,7 +41,9 @@ async def done(result: Any) -> Any:
 
 
 @asynccontextmanager
-async def client_of(connect: Callable[..., Any], house: House, credentials: Credentials) -> AsyncIterator[Any]:
+async def client_of(
+    connect: Callable[..., Any], house: House, credentials: Credentials
+) -> AsyncIterator[Any]:
     """Connect either client."""
     kv = connect(harness.uri(house.cluster), credentials=credentials)
     try:
@@ -49,12 +53,16 @@ async def client_of(connect: Callable[..., Any], house: House, credentials: Cred
 
 
 @BOTH_CLIENTS
-async def test_lease_that_may_not_be_renewed_is_lost_and_spoils_no_other(house: House, connect: Callable[..., Any]) -> None:
+async def test_lease_that_may_not_be_renewed_is_lost_and_spoils_no_other(
+    house: House, connect: Callable[..., Any]
+) -> None:
     """One old lease shares its renewals with a new one. Another is alone in its shard, so that its whole call is refused."""
     house.change(set_role={"name": "narrowed", "write": [b"shop/", b"unused/"]})
     house.change(set_user={"name": "narrowed", "roles": ["narrowed"]})
     async with client_of(connect, house, house.token("narrowed")) as kv:
-        shared, alone, new = kv.lease(30), kv.lease(30), kv.lease(6)
+        shared = kv.lease(30)
+        alone = kv.lease(30)
+        new = kv.lease(6)
         assert (await done(kv.locate("shop/{a}"))).shard != (await done(kv.locate("shop/{d}"))).shard
         await done(kv.put("shop/{a}old", "", lease=shared))
         await done(kv.put("shop/{d}old", "", lease=alone))
@@ -74,12 +82,14 @@ async def test_mirror_watch_and_lease_survive_a_token_that_is_replaced_late(
     house: House, connect: Callable[..., Any], tmp_path: Path
 ) -> None:
     """The mirror raises while the nodes refuse it, and follows again once the new token is in its directory."""
-    old, new = house.token("writer"), house.token("writer")
+    old = house.token("writer")
+    new = house.token("writer")
     shutil.copytree(house.authority.directory / "unknown", tmp_path, dirs_exist_ok=True)
     (tmp_path / "token").write_text(old.token)
     key = f"shop/late/{tmp_path.name}"
     async with client_of(connect, house, Credentials.read(tmp_path)) as kv:
-        mirror, watch = await done(kv.mirror(key).open()), await done(kv.watch(key).open())
+        mirror = await done(kv.mirror(key).open())
+        watch = await done(kv.watch(key).open())
         lease = kv.lease(9)
         await done(lease.id_for(key))
         (tmp_path / "token").unlink()

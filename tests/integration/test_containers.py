@@ -27,7 +27,10 @@ def unshare() -> list[str]:
     for rights in ([], [AS_ROOT_ELSEWHERE]):
         command = ["unshare", *rights, *NAMESPACES]
         try:
-            if subprocess.run([*command, "true"], capture_output=True, timeout=10, check=False).returncode == 0:
+            if (
+                subprocess.run([*command, "true"], capture_output=True, timeout=10, check=False).returncode
+                == 0
+            ):
                 return command
         except FileNotFoundError:
             break
@@ -35,7 +38,9 @@ def unshare() -> list[str]:
 
 
 @contextmanager
-def container(unshare: list[str], directory: Path, *more: str) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
+def container(
+    unshare: list[str], directory: Path, *more: str
+) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
     """A node that starts as process 1, without a home, with a child it never had; answers what ends with it, and its id."""
     settings = [
         "--preset",
@@ -46,10 +51,23 @@ def container(unshare: list[str], directory: Path, *more: str) -> Iterator[tuple
         directory / "data",
         *more,
     ]
-    command = [*unshare, "sh", "-c", 'sleep 1000 & exec "$@"', "sh", sys.executable, "-m", "kvnode", "run", *settings]
+    command = [
+        *unshare,
+        "sh",
+        "-c",
+        'sleep 1000 & exec "$@"',
+        "sh",
+        sys.executable,
+        "-m",
+        "kvnode",
+        "run",
+        *settings,
+    ]
     with (directory / "log").open("wb") as log:
         # This environment lacks PYTHONSAFEPATH, so in the checkout Python would import the sources instead of the wheel.
-        outer = subprocess.Popen(command, stdout=log, stderr=log, cwd=directory, env={"PATH": os.environ["PATH"]})
+        outer = subprocess.Popen(
+            command, stdout=log, stderr=log, cwd=directory, env={"PATH": os.environ["PATH"]}
+        )
     try:
         yield outer, until(lambda: next(iter(children(outer.pid)), 0), what="process 1")
     finally:
@@ -78,7 +96,9 @@ def test_process_1_told_to_stop_while_it_starts_ends_at_once(unshare: list[str],
         assert outer.wait(60) == 0, (tmp_path / "log").read_text()
 
 
-def test_process_1_that_serves_leaves_no_orphan_behind_and_stops_in_order(unshare: list[str], tmp_path: Path) -> None:
+def test_process_1_that_serves_leaves_no_orphan_behind_and_stops_in_order(
+    unshare: list[str], tmp_path: Path
+) -> None:
     """What a probe or a shell in the container started ends for good when it ends."""
     with container(unshare, tmp_path) as (outer, node):
         until(lambda: "serving" in (tmp_path / "log").read_text(), what="a node that serves")

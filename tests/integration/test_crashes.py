@@ -39,7 +39,10 @@ async def test_leader_killed_under_load_loses_no_acknowledged_write(cluster: Pla
 @pytest.mark.smoke
 async def test_all_nodes_killed_at_once_under_load_lose_nothing_acknowledged(cluster: Playground) -> None:
     """Every node dies at the same moment, and starts again: strong writes are there, eventual ones too, or superseded."""
-    async with harness.connect(cluster, timeout_s=3) as client, harness.Writers(client, "all", strong=8, eventual=6) as writers:
+    async with (
+        harness.connect(cluster, timeout_s=3) as client,
+        harness.Writers(client, "all", strong=8, eventual=6) as writers,
+    ):
         ledger = writers.ledger
 
         async def have_written() -> bool:
@@ -54,7 +57,9 @@ async def test_all_nodes_killed_at_once_under_load_lose_nothing_acknowledged(clu
         await harness.verify(client, ledger, "all")
         # A replica that is behind reports a write as pending if its leader does not answer at once.
         await asyncio.to_thread(harness.await_agreement, cluster)
-        fates = await asyncio.gather(*(client.operation(one) for _, one in list(ledger.eventual.values())[-50:]))
+        fates = await asyncio.gather(
+            *(client.operation(one) for _, one in list(ledger.eventual.values())[-50:])
+        )
         allowed = (OperationState.APPLIED, OperationState.SUPERSEDED, OperationState.SETTLED)
         assert {fate.state for fate in fates} <= set(allowed)
 
@@ -80,12 +85,17 @@ class CounterHistory:
             for at, before, how in seen:
                 if at >= began:
                     break
-                assert value >= before, f"strong read at {node} gave {value}, but {before} was {how} {began - at:.3f} s earlier"
+                assert value >= before, (
+                    f"strong read at {node} gave {value}, but {before} was {how} {began - at:.3f} s earlier"
+                )
             assert value <= max((number for at, number in self.begun if at <= ended), default=0)
 
 
-async def _count(client: kvclient.AsyncClient, key: str, history: CounterHistory, over: asyncio.Event) -> None:
-    value, revision = 0, 0
+async def _count(
+    client: kvclient.AsyncClient, key: str, history: CounterHistory, over: asyncio.Event
+) -> None:
+    value = 0
+    revision = 0
     while not over.is_set():
         history.begun.append((time.monotonic(), value + 1))
         try:
@@ -98,14 +108,18 @@ async def _count(client: kvclient.AsyncClient, key: str, history: CounterHistory
             except kvclient.KvError:
                 continue
             if found is not None:
-                value, revision = int(found.text), found.revision
+                value = int(found.text)
+                revision = found.revision
             continue
-        value, revision = value + 1, result.revision
+        value = value + 1
+        revision = result.revision
         history.acked.append((time.monotonic(), value))
         await asyncio.sleep(0.005)
 
 
-async def _read_at(node: harness.NodeStubs, name: str, key: bytes, history: CounterHistory, over: asyncio.Event) -> None:
+async def _read_at(
+    node: harness.NodeStubs, name: str, key: bytes, history: CounterHistory, over: asyncio.Event
+) -> None:
     async def one() -> None:
         began = time.monotonic()
         try:
@@ -129,7 +143,8 @@ async def test_frozen_leader_never_serves_a_stale_strong_read(cluster: Playgroun
     in all that time, also those that had waited at the frozen one, missed an acknowledged increment."""
     key = b"counter{busy}"
     frozen = harness.leader_name(cluster, key)
-    history, over = CounterHistory(), asyncio.Event()
+    history = CounterHistory()
+    over = asyncio.Event()
     async with harness.connect(cluster) as client:
         await client.delete(key)
         addresses = {node.name: node.address for node in cluster.nodes}
@@ -146,7 +161,9 @@ async def test_frozen_leader_never_serves_a_stale_strong_read(cluster: Playgroun
                 await harness.eventually(lambda: history.acked and history.reads, "an increment and a read")
                 await asyncio.to_thread(cluster.pause, frozen)
                 target = len(history.acked) + 20
-                await harness.eventually(lambda: len(history.acked) >= target, "the increments of a new leader")
+                await harness.eventually(
+                    lambda: len(history.acked) >= target, "the increments of a new leader"
+                )
                 resumed_at = time.monotonic()
                 await asyncio.to_thread(cluster.resume, frozen)
 
@@ -162,12 +179,15 @@ async def test_frozen_leader_never_serves_a_stale_strong_read(cluster: Playgroun
     await asyncio.to_thread(harness.await_agreement, cluster)
 
 
-async def test_eventual_write_on_a_cut_off_node_converges_or_is_reported_superseded(cluster: Playground) -> None:
+async def test_eventual_write_on_a_cut_off_node_converges_or_is_reported_superseded(
+    cluster: Playground,
+) -> None:
     """A node whose peers are dead accepts eventual writes and shows them as tentative; strong writes it refuses. When the
     others are back, a key that nobody else wrote has its value everywhere; on a contested key the strong write stands, and the
     eventual one is reported as superseded: by Operation and by Cluster.Superseded."""
     island, *others = cluster.names
-    free, contested = b"island/free", b"island/contested"
+    free = b"island/free"
+    contested = b"island/contested"
     async with harness.connect(cluster) as client, harness.connect_node(cluster.node(island).address) as node:
         await client.put(contested, "before")
         await asyncio.to_thread(cluster.wait_caught_up, island)
@@ -194,7 +214,9 @@ async def test_eventual_write_on_a_cut_off_node_converges_or_is_reported_superse
             for name in others:
                 await asyncio.to_thread(cluster.start, name)
         try:
-            strong = await harness.until_async(lambda: client.put(contested, "strong", timeout=10), what="a strong write")
+            strong = await harness.until_async(
+                lambda: client.put(contested, "strong", timeout=10), what="a strong write"
+            )
         finally:
             await asyncio.to_thread(cluster.resume, island)
         # Any node may answer the next calls, so it is not enough that one node knows the outcomes.
@@ -228,7 +250,9 @@ async def test_killed_node_is_recorded_as_failed_and_back_and_needs_no_snapshot(
 
     async with harness.connect(cluster) as client, harness.Writers(client, "events", strong=4) as writers:
         await asyncio.to_thread(cluster.kill, "n3")
-        await harness.eventually(lambda: failures_at("n1") and failures_at("n2"), "the failure of n3 in both logs")
+        await harness.eventually(
+            lambda: failures_at("n1") and failures_at("n2"), "the failure of n3 in both logs"
+        )
         await writers.progress()
         await asyncio.to_thread(cluster.start, "n3")
         await asyncio.to_thread(cluster.wait_caught_up, "n3")

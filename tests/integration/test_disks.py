@@ -45,7 +45,9 @@ def shared_cluster() -> Iterator[Playground]:
 def _run(config_path: Path, *flags: str, timeout_s: float = 20) -> tuple[int, str]:
     """Run a daemon that is expected to end by itself: its exit code and what it said."""
     command = [sys.executable, "-m", "kvnode", "run", "--config", str(config_path), *flags]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=timeout_s, check=False, cwd=config_path.parent)
+    done = subprocess.run(
+        command, capture_output=True, text=True, timeout=timeout_s, check=False, cwd=config_path.parent
+    )
     return done.returncode, done.stdout + done.stderr
 
 
@@ -61,7 +63,9 @@ def _put_aside(path: Path) -> Iterator[Path]:
         elsewhere.rename(path)
 
 
-async def _write(client: kvclient.AsyncClient, name: str, count: int, size_bytes: int = 2000) -> dict[bytes, bytes]:
+async def _write(
+    client: kvclient.AsyncClient, name: str, count: int, size_bytes: int = 2000
+) -> dict[bytes, bytes]:
     """Write so many new keys, in batches."""
     written = {f"{name}/{number:05}".encode(): os.urandom(size_bytes) for number in range(count)}
     items = list(written.items())
@@ -100,7 +104,9 @@ async def test_follower_behind_the_cut_log_gets_a_snapshot_and_agrees(cluster: P
         await asyncio.to_thread(harness.await_agreement, cluster)
         async with harness.connect_node(cluster.node("n3").address) as node:
             for key, value in list(written.items())[::100]:
-                answer = await node.kv.Get(kv_pb2.GetRequest(key=key, consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=30)
+                answer = await node.kv.Get(
+                    kv_pb2.GetRequest(key=key, consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=30
+                )
                 assert answer.value == value
                 assert answer.served.node == "n3"
         await _check(client, written, "snap/away")
@@ -165,7 +171,9 @@ def test_data_directory_of_a_newer_format_is_refused_before_anything_is_touched(
     assert f"{node.data_path} has data format 9" in said
     assert "reads format 1" in said
     assert "Install kvnode 9.1.0" in said
-    assert {path: (path.stat().st_mtime_ns, path.stat().st_size) for path in node.data_path.rglob("*")} == before
+    assert {
+        path: (path.stat().st_mtime_ns, path.stat().st_size) for path in node.data_path.rglob("*")
+    } == before
     mark.write_text(ours)
     cluster.start("n1")
     cluster.wait_caught_up("n1")
@@ -214,8 +222,15 @@ async def test_node_with_a_lost_disk_counts_for_nothing_until_it_is_replaced(clu
             # n3 gives another reason for waiting until n2 has answered it.
             reason = re.compile("has been a member with another data directory.*kvctl node replace n3")
             with ClusterProbe({"n3": n3.address}) as probe:
-                harness.until(lambda: reason.search(probe.waiting(["n3"]).get("n3", "")), what="the advice to replace n3")
-            led = [shard.shard for shard in harness.statuses(cluster)["n2"].shards if shard.role == kv_pb2.ROLE_LEADER]
+                harness.until(
+                    lambda: reason.search(probe.waiting(["n3"]).get("n3", "")),
+                    what="the advice to replace n3",
+                )
+            led = [
+                shard.shard
+                for shard in harness.statuses(cluster)["n2"].shards
+                if shard.role == kv_pb2.ROLE_LEADER
+            ]
             assert not led, f"n2 leads shards {led} with the vote of a node that lost its disk"
             async with harness.connect_node(cluster.node("n2").address) as node:
                 with pytest.raises(grpc.RpcError) as refused:
@@ -242,7 +257,9 @@ def _damage(path: Path) -> tuple[Path, int]:
     return segment, offset
 
 
-async def test_damaged_log_is_refused_with_file_and_offset_while_the_others_go_on(cluster: Playground) -> None:
+async def test_damaged_log_is_refused_with_file_and_offset_while_the_others_go_on(
+    cluster: Playground,
+) -> None:
     """A flipped byte in the middle of a segment is corruption and no torn tail: the node does not start, names the file and
     the place, changes nothing, and says what to do; the others serve; with the right bytes it starts again."""
     node = cluster.node("n2")
@@ -302,12 +319,15 @@ def _fill(path: Path, quota_bytes: int) -> Path:
     return filler
 
 
-async def _write_until_refused(client: kvclient.AsyncClient, name: str, **options: Any) -> tuple[dict[bytes, bytes], NoSpace]:
+async def _write_until_refused(
+    client: kvclient.AsyncClient, name: str, **options: Any
+) -> tuple[dict[bytes, bytes], NoSpace]:
     acked: dict[bytes, bytes] = {}
     deadline = time.monotonic() + 40
     number = 0
     while time.monotonic() < deadline:
-        batch, values = client.batch(), {}
+        batch = client.batch()
+        values = {}
         for _ in range(16):
             key = f"{name}/{number:06}".encode()
             number += 1
@@ -361,7 +381,8 @@ async def test_full_quota_refuses_writes_serves_reads_and_recovers_when_space_re
                 filler.unlink()
             await _writes_go_on(client)
             harness.until(
-                lambda: not any(status.store_full for status in harness.statuses(cluster).values()), what="space everywhere"
+                lambda: not any(status.store_full for status in harness.statuses(cluster).values()),
+                what="space everywhere",
             )
             await _reads_go_on(client, before | acked)
 

@@ -20,13 +20,25 @@ OF_THE_MACHINE = {"sync latency", "disk space", "clock", "memory", "open files",
 
 def command(cluster: Playground, name: str, *more: str) -> list[str]:
     """The doctor for one node of the cluster."""
-    return [sys.executable, "-m", "kvnode", "doctor", "--config", str(cluster.node(name).config_path), "-o", "json", *more]
+    return [
+        sys.executable,
+        "-m",
+        "kvnode",
+        "doctor",
+        "--config",
+        str(cluster.node(name).config_path),
+        "-o",
+        "json",
+        *more,
+    ]
 
 
 def examine(cluster: Playground, name: str, *more: str) -> dict[str, dict[str, Any]]:
     """What it finds, by name; the exit code is what it says of problems. Fails if it writes anything but its answer."""
     directory = cluster.node(name).config_path.parent
-    done = subprocess.run(command(cluster, name, *more), capture_output=True, text=True, timeout=60, check=False, cwd=directory)
+    done = subprocess.run(
+        command(cluster, name, *more), capture_output=True, text=True, timeout=60, check=False, cwd=directory
+    )
     assert done.stderr == ""
     told = json.loads(done.stdout)
     assert done.returncode == (1 if told["problems"] else 0)
@@ -46,7 +58,11 @@ def test_doctor_beside_a_healthy_cluster_finds_nothing_wrong(cluster: Playground
         found = examine(cluster, name)
         others = {f"peer {other}" for other in cluster.names if other != name}
         good = {"data directory", "data format", "port", "metrics port", "clocks of peers", *others}
-        assert outcome(found) == {**dict.fromkeys(good, "ok"), "configuration": "warning", "log": "skipped"}, found
+        assert outcome(found) == {
+            **dict.fromkeys(good, "ok"),
+            "configuration": "warning",
+            "log": "skipped",
+        }, found
         assert found["configuration"]["found"].startswith("log.level is debug")
         assert f"in use by process {pids[name]}" in found["data directory"]["found"]
         assert f"{cluster.node(name).address} is this node's: kvnode {__version__}" in found["port"]["found"]
@@ -71,9 +87,9 @@ def test_doctor_of_and_beside_a_stopped_node_says_so(cluster: Playground) -> Non
     assert {name: outcome(itself)[name] for name in wanted} == dict.fromkeys(wanted, "ok"), itself
     assert "not in use" in itself["data directory"]["found"]
     assert itself["identity"]["found"].startswith("node n3 of cluster ")
-    assert {path: path.stat().st_mtime_ns for path in cluster.node("n3").data_path.rglob("*") if path.is_file()} == {
-        path: time for path, time in before.items() if path.is_file()
-    }
+    assert {
+        path: path.stat().st_mtime_ns for path in cluster.node("n3").data_path.rglob("*") if path.is_file()
+    } == {path: time for path, time in before.items() if path.is_file()}
 
 
 def test_doctor_with_a_foreign_clusters_node_at_a_peers_address_names_it(cluster: Playground) -> None:

@@ -56,7 +56,16 @@ def act_as(user: Issued, directory: Path, monkeypatch: pytest.MonkeyPatch) -> No
 @pytest.mark.parametrize(
     "command",
     [
-        *("status", "status --watch", "health", "health --wait 60", "events", "stats", "latency", "availability"),
+        *(
+            "status",
+            "status --watch",
+            "health",
+            "health --wait 60",
+            "events",
+            "stats",
+            "latency",
+            "availability",
+        ),
         *("trace list", "txn list", "node list", "report", "cluster status"),
     ],
 )
@@ -116,7 +125,9 @@ async def test_both_clients_name_a_foreign_certificate(cluster: Playground, tran
         with kvclient.connect_sync(uri, credentials=credentials) as kv:
             kv.get("key")
 
-    for error in await asyncio.gather(with_asyncio(), asyncio.to_thread(with_threads), return_exceptions=True):
+    for error in await asyncio.gather(
+        with_asyncio(), asyncio.to_thread(with_threads), return_exceptions=True
+    ):
         assert "does not trust the authority" in str(error)
         assert "Use a certificate of this cluster's authority" in str(error)
 

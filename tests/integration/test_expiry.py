@@ -46,7 +46,9 @@ def test_threads_under_a_lock_lose_no_update(cluster: Playground) -> None:
 
         list(pool.map(count, range(4)))
         assert (kv.get("under-lock").text, next(kv.leaders("threads"))) == ("40", None)
-    for thread in (thread for thread in set(threading.enumerate()) - before if thread.name.startswith("kvclient")):
+    for thread in (
+        thread for thread in set(threading.enumerate()) - before if thread.name.startswith("kvclient")
+    ):
         thread.join(60)
         assert not thread.is_alive()
 
@@ -76,9 +78,17 @@ def test_kvctl_gives_keys_a_time_and_shows_it(cluster: Playground, sync_client: 
         text="then put timed/a ttl ttl 600\nthen increment timed/n 2 ttl 600\nthen put timed/stays 1",
     )
     items = json.loads(run(cluster, "range", "timed/", "-o", "json").stdout)["items"]
-    assert [(item["value"], 500 < item.get("ttl_s", 0) <= 600) for item in items] == [("ttl", True), ("2", True), ("1", False)]
+    assert [(item["value"], 500 < item.get("ttl_s", 0) <= 600) for item in items] == [
+        ("ttl", True),
+        ("2", True),
+        ("1", False),
+    ]
     exported = run(cluster, "export", "timed/")
-    assert [500 < json.loads(line).get("ttl", 0) <= 600 for line in exported.stdout.splitlines()] == [True, True, False]
+    assert [500 < json.loads(line).get("ttl", 0) <= 600 for line in exported.stdout.splitlines()] == [
+        True,
+        True,
+        False,
+    ]
     with sync_client.watch(prefix="timed/", only="delete") as watch:
         sync_client.delete("timed/n")
         sync_client.delete("timed/a")
@@ -86,7 +96,9 @@ def test_kvctl_gives_keys_a_time_and_shows_it(cluster: Playground, sync_client: 
         assert sorted(watch.next(timeout=10).cause for _ in range(3)) == ["expired", "write", "write"]
 
 
-def test_export_and_import_leave_leases_locks_and_barriers_alone(cluster: Playground, sync_client: kvclient.Client) -> None:
+def test_export_and_import_leave_leases_locks_and_barriers_alone(
+    cluster: Playground, sync_client: kvclient.Client
+) -> None:
     """An import of an older file, which has a lock's ticket, does not take the ticket from its lease either."""
     kv = sync_client
     kv.barrier("exported", 1)
@@ -95,9 +107,9 @@ def test_export_and_import_leave_leases_locks_and_barriers_alone(cluster: Playgr
         kv.put("exported/plain", "1")
         (ticket,) = kv.range(prefix="lock/{exported}/")
         exported = run(cluster, "export")
-        assert [key for line in exported.stdout.splitlines() if "exported" in (key := json.loads(line)["key"])] == [
-            "exported/plain"
-        ]
+        assert [
+            key for line in exported.stdout.splitlines() if "exported" in (key := json.loads(line)["key"])
+        ] == ["exported/plain"]
         assert "keys of leases, locks or barriers" in exported.stderr
         older = json.dumps({"key": ticket.key.decode(), "value": "", "ttl": 0.1})
         assert "left out: 1 key of locks or barriers" in run(cluster, "import", "-", text=older).stdout
@@ -128,17 +140,35 @@ def test_kvctl_keeps_or_removes_ttls_as_asked(cluster: Playground, sync_client: 
     removed = ["keep/cas-not", "keep/incr-not", "keep/txn-not"]
     sync_client.put_many(dict.fromkeys(kept + removed, "1"), ttl=600)
     run(cluster, "cas", "keep/cas", 2, "--if-revision", sync_client.get("keep/cas").revision)
-    run(cluster, "cas", "keep/cas-not", 2, "--if-revision", sync_client.get("keep/cas-not").revision, "--no-keep-ttl")
+    run(
+        cluster,
+        "cas",
+        "keep/cas-not",
+        2,
+        "--if-revision",
+        sync_client.get("keep/cas-not").revision,
+        "--no-keep-ttl",
+    )
     run(cluster, "put", "keep/put", 2, "--keep-ttl")
     run(cluster, "incr", "keep/incr-not", "--no-keep-ttl")
     run(cluster, "import", "-", "--keep-ttl", text='{"key": "keep/import", "value": "2"}')
-    run(cluster, "txn", "run", "-", text="then put keep/txn 2 keep-ttl\nthen increment keep/txn-not no-keep-ttl")
-    found = {item.key.decode(): (item.text, item.ttl is not None) for item in sync_client.range(prefix="keep/")}
+    run(
+        cluster,
+        "txn",
+        "run",
+        "-",
+        text="then put keep/txn 2 keep-ttl\nthen increment keep/txn-not no-keep-ttl",
+    )
+    found = {
+        item.key.decode(): (item.text, item.ttl is not None) for item in sync_client.range(prefix="keep/")
+    }
     assert found == dict.fromkeys(kept, ("2", True)) | dict.fromkeys(removed, ("2", False))
     sync_client.delete(prefix="keep/")
 
 
-def test_kvctl_lock_answers_the_exit_code_of_its_command(cluster: Playground, sync_client: kvclient.Client) -> None:
+def test_kvctl_lock_answers_the_exit_code_of_its_command(
+    cluster: Playground, sync_client: kvclient.Client
+) -> None:
     """Which has its input and output; or that the lock is held."""
     done = run(cluster, "lock", "code", "--", "sh", "-c", "cat; exit 42", text="through")
     assert (done.returncode, done.stdout, done.stderr) == (42, "through", "")
@@ -147,11 +177,16 @@ def test_kvctl_lock_answers_the_exit_code_of_its_command(cluster: Playground, sy
     assert (busy.returncode, busy.stdout, "lock/{code} is held" in busy.stderr) == (75, "", True)
 
 
-def test_kvctl_lock_that_is_lost_ends_its_command_and_the_children(cluster: Playground, sync_client: kvclient.Client) -> None:
+def test_kvctl_lock_that_is_lost_ends_its_command_and_the_children(
+    cluster: Playground, sync_client: kvclient.Client
+) -> None:
     """Also those that do not want to. The lease is found, and revoked, with kvctl."""
     with running(*kvctl(cluster, "lock", "lost", "--ttl", 5, *STUBBORN)) as process:
-        token, (holder,) = int(process.stdout.readline()), sync_client.holders("lost")
-        (row,) = (line for line in run(cluster, "lease", "list").stdout.splitlines() if "lock/{lost}/" in line)
+        token = int(process.stdout.readline())
+        (holder,) = sync_client.holders("lost")
+        (row,) = (
+            line for line in run(cluster, "lease", "list").stdout.splitlines() if "lock/{lost}/" in line
+        )
         assert (token, int(row.split()[0])) == (holder.revision, holder.lease)
         assert [run(cluster, "lease", "revoke", holder.lease).returncode for _ in range(2)] == [0, 1]
         assert "lock/{lost} is lost" in process.communicate(timeout=20)[1]
@@ -163,9 +198,14 @@ def test_kvctl_lock_that_is_ended_takes_its_command_along(
     cluster: Playground, sync_client: kvclient.Client, number: int, code: int
 ) -> None:
     """And releases the lock, if it can."""
-    with running(*kvctl(cluster, "lock", f"ended{number}", "--", "sh", "-c", "sleep 100 & echo; wait")) as process:
+    with running(
+        *kvctl(cluster, "lock", f"ended{number}", "--", "sh", "-c", "sleep 100 & echo; wait")
+    ) as process:
         process.stdout.readline()
         process.send_signal(number)
         process.communicate(timeout=20)
         left = sync_client.holders(f"ended{number}")
-        assert (process.returncode, [sync_client.revoke(one.lease) for one in left]) == (code, [True] * (code < 0))
+        assert (process.returncode, [sync_client.revoke(one.lease) for one in left]) == (
+            code,
+            [True] * (code < 0),
+        )

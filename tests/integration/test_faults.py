@@ -45,10 +45,14 @@ async def _leads_nothing(cluster: Playground, name: str) -> bool:
     return status is not None and all(shard.role != kv_pb2.ROLE_LEADER for shard in status.shards)
 
 
-async def _put_at(cluster: Playground, name: str, value: bytes, timeout: float = 30.0, **more: Any) -> kv_pb2.PutResponse:
+async def _put_at(
+    cluster: Playground, name: str, value: bytes, timeout: float = 30.0, **more: Any
+) -> kv_pb2.PutResponse:
     """A write through one node."""
     async with harness.connect_node(cluster.node(name).address) as node:
-        answer: kv_pb2.PutResponse = await node.kv.Put(kv_pb2.PutRequest(key=KEY, value=value, **more), timeout=timeout)
+        answer: kv_pb2.PutResponse = await node.kv.Put(
+            kv_pb2.PutRequest(key=KEY, value=value, **more), timeout=timeout
+        )
         return answer
 
 
@@ -66,7 +70,9 @@ async def test_leader_partitioned_away_is_replaced_and_follows_again_when_healed
     await _put_at(cluster, lone, b"before")
     said = await asyncio.to_thread(_kvctl, cluster, "fault", "partition", lone)
     assert said.count(": cut") == 4, said
-    await harness.until_async(lambda: _put_at(cluster, others[0], b"during", timeout=2), what="a write without the old leader")
+    await harness.until_async(
+        lambda: _put_at(cluster, others[0], b"during", timeout=2), what="a write without the old leader"
+    )
     await harness.until_async(lambda: _leads_nothing(cluster, lone), what="the end of its leaderships")
     for call in (_get_at(cluster, lone, timeout=1), _put_at(cluster, lone, b"lost", timeout=1)):
         with pytest.raises(grpc.RpcError):
@@ -85,13 +91,18 @@ async def test_leader_partitioned_away_is_replaced_and_follows_again_when_healed
         await harness.until_async(lambda: client.get("alone"), what="the eventual write that it took alone")
 
 
-async def test_node_that_hears_nobody_steps_down_while_its_requests_arrive(cluster: Playground, faults: FaultClient) -> None:
+async def test_node_that_hears_nobody_steps_down_while_its_requests_arrive(
+    cluster: Playground, faults: FaultClient
+) -> None:
     """One way only, injected at one node: what comes to it is lost, answers too. It cannot lead."""
     lone = await asyncio.to_thread(harness.leader_name, cluster, KEY)
-    address, other = cluster.node(lone).address, next(name for name in cluster.names if name != lone)
+    address = cluster.node(lone).address
+    other = next(name for name in cluster.names if name != lone)
     faults.inject(address, cut(direction="in"), for_s=600)
     await harness.until_async(lambda: _leads_nothing(cluster, lone), what="the end of its leaderships")
-    await harness.until_async(lambda: _put_at(cluster, other, b"one way", timeout=2), what="a write without it")
+    await harness.until_async(
+        lambda: _put_at(cluster, other, b"one way", timeout=2), what="a write without it"
+    )
     faults.heal(address)
     await asyncio.to_thread(cluster.wait_caught_up, lone)
     await asyncio.to_thread(harness.await_agreement, cluster)
@@ -115,7 +126,10 @@ async def test_slow_links_make_writes_slow_and_lose_none(cluster: Playground, fa
         await _put_at(cluster, leader, b"too slow", timeout=0.09)
     await _put_at(cluster, leader, b"slow")
     faults.inject(cluster.node(leader).address, link_fault(loss=0.2, direction="out"))
-    async with harness.connect(cluster) as client, harness.Writers(client, "slow", strong=6, eventual=2) as writers:
+    async with (
+        harness.connect(cluster) as client,
+        harness.Writers(client, "slow", strong=6, eventual=2) as writers,
+    ):
         await writers.progress(15)
     for node in cluster.nodes:
         faults.heal(node.address)
@@ -145,11 +159,14 @@ async def test_full_disks_refuse_writes_serve_reads_and_take_writes_when_healed(
         await harness.until_async(lambda: client.put(KEY, "after"), what="a write after the space came back")
     # The write needed only a majority, and each node notices the space at its own next tick.
     harness.until(
-        lambda: [status.out_of_space for status in harness.statuses(cluster).values()] == [False] * 3, what="space everywhere"
+        lambda: [status.out_of_space for status in harness.statuses(cluster).values()] == [False] * 3,
+        what="space everywhere",
     )
 
 
-async def test_follower_that_its_full_disk_leaves_behind_has_the_leader_read(cluster: Playground, faults: FaultClient) -> None:
+async def test_follower_that_its_full_disk_leaves_behind_has_the_leader_read(
+    cluster: Playground, faults: FaultClient
+) -> None:
     """It would wait for entries that it cannot take."""
     follower = next(node for node in cluster.nodes if node.name != harness.leader_name(cluster, KEY))
     faults.inject(follower.address, disk_fault(full=True))
@@ -158,12 +175,16 @@ async def test_follower_that_its_full_disk_leaves_behind_has_the_leader_read(clu
         get = kv_pb2.GetRequest(key=KEY)
         assert (await node.kv.Get(get, timeout=30)).value == b"missed"
         assert (await node.kv.Range(kv_pb2.RangeRequest(prefix=KEY), timeout=30)).items[0].value == b"missed"
-        assert (await node.kv.Txn(kv_pb2.TxnRequest(then=[{"get": get}]), timeout=30)).results[0].get.value == b"missed"
+        assert (await node.kv.Txn(kv_pb2.TxnRequest(then=[{"get": get}]), timeout=30)).results[
+            0
+        ].get.value == b"missed"
         with pytest.raises(grpc.RpcError, match="no disk space"):  # (Forwarded as often as may be.)
             await node.kv.Get(get, timeout=30, metadata=[("kvnode-hops", "2")])
 
 
-async def test_slow_disks_make_writes_slow_and_leave_the_event_loop_alone(cluster: Playground, faults: FaultClient) -> None:
+async def test_slow_disks_make_writes_slow_and_leave_the_event_loop_alone(
+    cluster: Playground, faults: FaultClient
+) -> None:
     """A write waits for the log's write and its sync; meanwhile the nodes answer other calls."""
     async with harness.connect(cluster) as client:
         await client.put(KEY, "fast")
@@ -180,14 +201,18 @@ async def test_slow_disks_make_writes_slow_and_leave_the_event_loop_alone(cluste
         await writing
 
 
-async def test_failed_sync_stops_the_node_and_nothing_is_lost(cluster: Playground, faults: FaultClient) -> None:
+async def test_failed_sync_stops_the_node_and_nothing_is_lost(
+    cluster: Playground, faults: FaultClient
+) -> None:
     """As after a real I/O error: the node ends with a message, the others go on, and the node comes back with what it had."""
     async with harness.connect(cluster) as client, harness.Writers(client, "fail", strong=4) as writers:
         await writers.progress()
         victim = await asyncio.to_thread(harness.leader_name, cluster, writers.BUSY)
         faults.inject(cluster.node(victim).address, disk_fault(fail=True))
         await asyncio.to_thread(
-            harness.until, lambda: next(node for node in cluster.nodes if node.name == victim).state == "died", what="its end"
+            harness.until,
+            lambda: next(node for node in cluster.nodes if node.name == victim).state == "died",
+            what="its end",
         )
         await writers.progress()
     line = await asyncio.to_thread(harness.await_log, cluster, victim, "fatal")
@@ -219,7 +244,9 @@ async def test_wrong_clock_shows_in_the_nodes_stamps(cluster: Playground, faults
     latest = await clock_ms("n2")
     assert latest >= before_healing
     await harness.until_async(lambda: _put_at(cluster, "n2", b"after"), what="a write afterwards")
-    await harness.eventually(lambda: time.time() * 1000 > latest, "the time of n2's stamps, which the next test relies on,")
+    await harness.eventually(
+        lambda: time.time() * 1000 > latest, "the time of n2's stamps, which the next test relies on,"
+    )
 
 
 def test_fault_out_of_bounds_is_refused_with_its_field(cluster: Playground, faults: FaultClient) -> None:

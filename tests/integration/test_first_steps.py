@@ -27,14 +27,20 @@ def readme_commands(first_block: str, last_block: str) -> str:
     """
     found = re.findall(r"^```(\w*)\n(.*?)^```$", (ROOT / "README.md").read_text(), re.DOTALL | re.MULTILINE)
     blocks = [text for language, text in found if not language]
-    first, last = (next(i for i, text in enumerate(blocks) if words in text) for words in (first_block, last_block))
+    first, last = (
+        next(i for i, text in enumerate(blocks) if words in text) for words in (first_block, last_block)
+    )
     base_port = free_base_port(3)
-    return re.sub(r"\b740([123])\b", lambda port: str(base_port + int(port[1]) - 1), "".join(blocks[first : last + 1]))
+    return re.sub(
+        r"\b740([123])\b", lambda port: str(base_port + int(port[1]) - 1), "".join(blocks[first : last + 1])
+    )
 
 
 def test_readme_playground_commands_work_in_their_order(tmp_path: Path, grpcurl: Path) -> None:
     """The commands for kvctl and grpcurl succeed one after the other. The test's own environment replaces `make setup`."""
-    commands = readme_commands("kvctl cluster up", "grpcurl -plaintext").partition("source .venv/bin/activate\n")[2]
+    commands = readme_commands("kvctl cluster up", "grpcurl -plaintext").partition(
+        "source .venv/bin/activate\n"
+    )[2]
     try:
         exit_code, printed = run(commands, tmp_path)
     finally:

@@ -30,11 +30,15 @@ def app_uri(node: Playground) -> str:
 
 
 @contextmanager
-def python(*arguments: object, pass_fds: tuple[int, ...] = (), **variables: str) -> Iterator[subprocess.Popen[bytes]]:
+def python(
+    *arguments: object, pass_fds: tuple[int, ...] = (), **variables: str
+) -> Iterator[subprocess.Popen[bytes]]:
     """Run Python among the applications, and kill it with all its children afterwards."""
     command = [sys.executable, "-B", *map(str, arguments)]
     variables["PYTHONSAFEPATH"] = ""  # The applications are imported from the working directory.
-    with subprocess.Popen(command, cwd=APPS, env=os.environ | variables, pass_fds=pass_fds, start_new_session=True) as process:
+    with subprocess.Popen(
+        command, cwd=APPS, env=os.environ | variables, pass_fds=pass_fds, start_new_session=True
+    ) as process:
         try:
             yield process
         finally:
@@ -49,7 +53,9 @@ def test_client_of_the_parent_works_in_forked_children(node: Playground, program
         assert process.wait(90) == 0
 
 
-def test_child_of_a_process_that_used_grpcio_uses_kvwire(node: Playground, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_child_of_a_process_that_used_grpcio_uses_kvwire(
+    node: Playground, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """grpcio 1.86.1 may crash in such a child. The test changes the process id and does not fork."""
     with harness.connect_sync(node, "grpcio") as kv:
         (of_parent,) = kv._pool.connections.values()
@@ -77,11 +83,22 @@ GUNICORN = "from gunicorn.app.wsgiapp import run; run()"
     ],
     ids=["sync", "threads", "gevent", "gevent-patched-after-import", "gevent-patched-before-import"],
 )
-def test_gunicorn_workers_use_the_client_lock_and_mirror_of_the_module(node: Playground, patch: str, options: str) -> None:
+def test_gunicorn_workers_use_the_client_lock_and_mirror_of_the_module(
+    node: Playground, patch: str, options: str
+) -> None:
     """Requests count under a lock and see a changed flag. With threads or gevent, a waiting request blocks no other."""
     with socket.create_server(("127.0.0.1", 0)) as listener, harness.connect_sync(node) as kv:
-        port, prefix = listener.getsockname()[1], f"web-{listener.getsockname()[1]}"
-        arguments = ("-c", patch + GUNICORN, "--bind", f"fd://{listener.fileno()}", "--no-control-socket", "--workers", 2)
+        port = listener.getsockname()[1]
+        prefix = f"web-{listener.getsockname()[1]}"
+        arguments = (
+            "-c",
+            patch + GUNICORN,
+            "--bind",
+            f"fd://{listener.fileno()}",
+            "--no-control-socket",
+            "--workers",
+            2,
+        )
 
         def get(path: str) -> Any:
             with urllib.request.urlopen(f"http://127.0.0.1:{port}{path}", timeout=90) as response:
@@ -89,14 +106,22 @@ def test_gunicorn_workers_use_the_client_lock_and_mirror_of_the_module(node: Pla
 
         with (
             python(
-                *arguments, *options.split(), "web", pass_fds=(listener.fileno(),), APP_URI=app_uri(node), APP_PREFIX=prefix
+                *arguments,
+                *options.split(),
+                "web",
+                pass_fds=(listener.fileno(),),
+                APP_URI=app_uri(node),
+                APP_PREFIX=prefix,
             ),
             ThreadPoolExecutor(6) as pool,
         ):
             replies = list(pool.map(get, ["/" if options == "--preload" else "/wait/6"] * 24))
             assert sorted(reply["count"] for reply in replies) == list(range(1, 25))
             harness.until(
-                lambda: kv.put(f"{prefix}/flag", "new") and {one["flag"] for one in pool.map(get, "//////")} == {"new"}
+                lambda: (
+                    kv.put(f"{prefix}/flag", "new")
+                    and {one["flag"] for one in pool.map(get, "//////")} == {"new"}
+                )
             )
 
 
@@ -108,10 +133,24 @@ def test_gevent_with_grpcio_is_refused_by_name(node: Playground) -> None:
     assert "grpcio would block all greenlets of this gevent process; use transport=kvwire" in done.stderr
 
 
-def test_celery_pool_works_after_a_task_was_killed_for_its_time_limit(node: Playground, tmp_path: Path) -> None:
+def test_celery_pool_works_after_a_task_was_killed_for_its_time_limit(
+    node: Playground, tmp_path: Path
+) -> None:
     """The parent has used the client by then. The killed task's lock ends with its TTL, and is not kept alive by the parent."""
     variables = {"APP_URI": app_uri(node), "APP_BROKER": str(tmp_path), "C_FORCE_ROOT": "1"}
-    worker = ("-m", "celery", "--app", "tasks", "worker", "--pool", "prefork", "--concurrency", 1, "--max-tasks-per-child", 2)
+    worker = (
+        "-m",
+        "celery",
+        "--app",
+        "tasks",
+        "worker",
+        "--pool",
+        "prefork",
+        "--concurrency",
+        1,
+        "--max-tasks-per-child",
+        2,
+    )
     worker += ("--without-mingle", "--without-gossip")
     send = "from tasks import *; count.delay(); overrun.delay(); [count.delay() for _ in range(5)]"
     with python("-c", send, **variables) as sender:

@@ -47,7 +47,9 @@ def started(program: str, *words: object, **options: Any) -> Iterator[subprocess
             process.kill()
 
 
-def kvctl(cluster: Playground, *words: object, **options: Any) -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
+def kvctl(
+    cluster: Playground, *words: object, **options: Any
+) -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
     """Run kvctl against the cluster."""
     return started("kvctl", "-e", cluster.endpoints[0], *words, **options)
 
@@ -64,8 +66,12 @@ def wait_for_data(process: subprocess.Popen[bytes], directory: Path) -> None:
     harness.until(has_data)
 
 
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGHUP, 129), (signal.SIGKILL, -9)])
-def test_signalled_backup_leaves_only_the_old_file(filled: Playground, tmp_path: Path, number: int, code: int) -> None:
+@pytest.mark.parametrize(
+    ("number", "code"), [(signal.SIGTERM, 143), (signal.SIGHUP, 129), (signal.SIGKILL, -9)]
+)
+def test_signalled_backup_leaves_only_the_old_file(
+    filled: Playground, tmp_path: Path, number: int, code: int
+) -> None:
     """The temporary file has no name, so even SIGKILL leaves nothing."""
     target = tmp_path / "backup"
     target.write_bytes(b"old")
@@ -123,10 +129,26 @@ def test_terminated_restore_can_be_repeated(filled: Playground, tmp_path: Path) 
         assert (process.communicate(backup, TIMEOUT_S)[1], process.returncode) == (b"", 0)
 
 
-def test_bench_whose_process_group_is_terminated_reports_and_cleans_up(filled: Playground, tmp_path: Path) -> None:
+def test_bench_whose_process_group_is_terminated_reports_and_cleans_up(
+    filled: Playground, tmp_path: Path
+) -> None:
     """`timeout` and systemd also signal the worker processes."""
     log = tmp_path / "log"
-    words = ("--duration", 100, "--warmup", 0, "--keys", 10, "--rate", 50, "--prefix", "bench/", "--clean", "--hdr", log)
+    words = (
+        "--duration",
+        100,
+        "--warmup",
+        0,
+        "--keys",
+        10,
+        "--rate",
+        50,
+        "--prefix",
+        "bench/",
+        "--clean",
+        "--hdr",
+        log,
+    )
     with kvctl(filled, "bench", *words) as process:
         harness.until(lambda: log.exists() and "Tag=" in log.read_text())
         os.killpg(process.pid, signal.SIGTERM)
@@ -140,7 +162,9 @@ def test_terminated_demo_leaves_no_daemon_and_no_directory(tmp_path: Path) -> No
     """The daemons run in sessions of their own, so only kvctl can stop them."""
 
     def daemons() -> list[psutil.Process]:
-        return [one for one in psutil.process_iter(["cwd"]) if (one.info["cwd"] or "").startswith(str(tmp_path))]
+        return [
+            one for one in psutil.process_iter(["cwd"]) if (one.info["cwd"] or "").startswith(str(tmp_path))
+        ]
 
     try:
         with started("kvctl", "demo", env=os.environ | {"TMPDIR": str(tmp_path)}) as process:
@@ -165,7 +189,9 @@ def test_terminated_cert_new_writes_all_files(tmp_path: Path) -> None:
     assert len(list(place.glob("*.toml"))) == len(nodes)
 
 
-@pytest.mark.parametrize(("setup", "code"), [("pass", 129), ("signal.signal(signal.SIGHUP, signal.SIG_IGN)", 0)])
+@pytest.mark.parametrize(
+    ("setup", "code"), [("pass", 129), ("signal.signal(signal.SIGHUP, signal.SIG_IGN)", 0)]
+)
 @pytest.mark.any_transport
 def test_hangup_interrupts_once_unless_it_was_ignored(setup: str, code: int) -> None:
     """A second signal does not interrupt the cleanup, and `nohup` keeps its effect."""

@@ -55,7 +55,18 @@ class Lock:
 
     def __init__(self, cluster: Playground, stack: contextlib.ExitStack) -> None:
         self.name = uuid.uuid4().hex
-        self.words = [sys.executable, "-m", "kvctl", "-e", ",".join(cluster.endpoints), "lock", self.name, "--ttl", "5", "--"]
+        self.words = [
+            sys.executable,
+            "-m",
+            "kvctl",
+            "-e",
+            ",".join(cluster.endpoints),
+            "lock",
+            self.name,
+            "--ttl",
+            "5",
+            "--",
+        ]
         self._stack = stack
 
     def start(self, *command: object, shell: str = 'exec "$@"', **options: Any) -> subprocess.Popen[bytes]:
@@ -90,7 +101,15 @@ def read_line(stream: Any) -> str:
 
 @pytest.mark.parametrize(
     ("event", "code"),
-    [("exit", 0), ("revoke", 76), ("kill", -9), ("kill_group", -9), ("stop", 76), ("stop_group", 76), ("kill_supervisor", 137)],
+    [
+        ("exit", 0),
+        ("revoke", 76),
+        ("kill", -9),
+        ("kill_group", -9),
+        ("stop", 76),
+        ("stop_group", 76),
+        ("kill_supervisor", 137),
+    ],
 )
 def test_daemon_of_the_command_is_gone_before_the_next_holder_begins(
     lock: Lock, sync_client: kvclient.Client, event: str, code: int
@@ -122,7 +141,17 @@ def test_each_signal_reaches_the_command_exactly_once(lock: Lock) -> None:
     """A duplicate of a signal to the process group would appear in place of the next signal."""
     process = lock.start(sys.executable, "-c", ECHOING)
     assert read_line(process.stdout) == "ready"
-    for name in ("SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGALRM", "SIGWINCH", "SIGHUP"):
+    for name in (
+        "SIGHUP",
+        "SIGINT",
+        "SIGQUIT",
+        "SIGTERM",
+        "SIGUSR1",
+        "SIGUSR2",
+        "SIGALRM",
+        "SIGWINCH",
+        "SIGHUP",
+    ):
         for send in (os.killpg, os.kill):
             send(process.pid, signal.Signals[name])
             assert read_line(process.stdout) == name
@@ -221,7 +250,9 @@ def test_job_control_works_on_a_terminal(lock: Lock) -> None:
     # A test run that a script starts in the background ignores SIGINT, and the shell would pass that on to its jobs.
     login = "import os, signal; signal.signal(signal.SIGINT, signal.SIG_DFL); os.login_tty(0); "
     login += "os.execvp('bash', ['bash', '--norc', '--noediting', '-i'])"
-    shell = subprocess.Popen([sys.executable, "-c", login], stdin=slave, env=os.environ | {"PS1": "prompt>", "HISTFILE": ""})
+    shell = subprocess.Popen(
+        [sys.executable, "-c", login], stdin=slave, env=os.environ | {"PS1": "prompt>", "HISTFILE": ""}
+    )
 
     def enter(text: str, expected: str) -> str:
         os.write(master, text.encode())
@@ -235,7 +266,9 @@ def test_job_control_works_on_a_terminal(lock: Lock) -> None:
     try:
         enter(f"{job}\nping1\n", "pong1")
         enter("\x1a", "Stopped")
-        (command,) = (child for child in psutil.Process(shell.pid).children(recursive=True) if child.name() == "sed")
+        (command,) = (
+            child for child in psutil.Process(shell.pid).children(recursive=True) if child.name() == "sed"
+        )
         assert command.status() == psutil.STATUS_STOPPED
         enter("fg\nping2\n", "pong2")
         enter("\x03", "prompt>")

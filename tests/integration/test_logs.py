@@ -26,7 +26,9 @@ def _spans(cluster: Playground, name: str) -> list[dict[str, Any]]:
 async def test_log_of_a_node_is_json_lines_with_its_name(cluster: Playground) -> None:
     """Every line has timestamp, level, node and event, in JSON, from the first one on."""
     for name in cluster.names:
-        harness.await_log(cluster, name, '"event":"serving"')  # A node answers calls before it logs this line.
+        harness.await_log(
+            cluster, name, '"event":"serving"'
+        )  # A node answers calls before it logs this line.
         lines = harness.log_lines(cluster, name)
         for line in lines:
             assert line["node"] == name

@@ -25,7 +25,9 @@ OPENMETRICS = {"Accept": "application/openmetrics-text; version=1.0.0"}
 
 def address(cluster: Playground, name: str) -> str:
     """Where a node serves its metrics, by what it logged at its latest start."""
-    return str([line for line in harness.log_lines(cluster, name) if line["event"] == "serving"][-1]["metrics"])
+    return str(
+        [line for line in harness.log_lines(cluster, name) if line["event"] == "serving"][-1]["metrics"]
+    )
 
 
 def scrape(where: str) -> tuple[int, dict[str, Metric]]:
@@ -67,21 +69,34 @@ async def test_metrics_scraped_after_load_count_the_requests_that_were_sent(clus
         before = all_of(cluster)
         await asyncio.gather(*(client.put(f"metrics/{number}", "v") for number in range(200)))
         await asyncio.gather(*(client.get(f"metrics/{number}") for number in range(100)))
-        await asyncio.gather(*(client.put(f"metrics/{number}", "w", consistency="eventual") for number in range(50)))
+        await asyncio.gather(
+            *(client.put(f"metrics/{number}", "w", consistency="eventual") for number in range(50))
+        )
     after = all_of(cluster)
-    for operation, consistency, sent in (("put", "strong", 200), ("get", "strong", 100), ("put", "eventual", 50)):
+    for operation, consistency, sent in (
+        ("put", "strong", 200),
+        ("get", "strong", 100),
+        ("put", "eventual", 50),
+    ):
         assert served(after, operation, consistency) - served(before, operation, consistency) == sent
-        name, labels = "kvnode_request_duration_seconds", {"operation": operation, "consistency": consistency}
+        name = "kvnode_request_duration_seconds"
+        labels = {"operation": operation, "consistency": consistency}
         counts = [total(each, name, f"{name}_count", **labels) for each in (before, after)]
         assert counts[1] - counts[0] == sent
-    for family in ("kvnode_log_fsync_duration_seconds", "kvnode_log_batch_records", "kvnode_event_loop_lag_seconds"):
+    for family in (
+        "kvnode_log_fsync_duration_seconds",
+        "kvnode_log_batch_records",
+        "kvnode_event_loop_lag_seconds",
+    ):
         assert total(after, family, f"{family}_count") > total(before, family, f"{family}_count")
     assert total(after, "kvnode_shard_leader", "kvnode_shard_leader") == cluster.shards
     calls = [total(each, "kvnode_wire_calls", "kvnode_wire_calls_total") for each in (before, after)]
     assert (calls[1] > calls[0]) == (harness.TRANSPORT == "kvwire")
 
 
-async def test_node_scraped_by_many_at_once_keeps_serving(cluster: Playground, client: kvclient.AsyncClient) -> None:
+async def test_node_scraped_by_many_at_once_keeps_serving(
+    cluster: Playground, client: kvclient.AsyncClient
+) -> None:
     """Fifty scrapes at once get their text or 503, and requests meanwhile are answered as before."""
     key = "metrics/under scrapes"
     where = address(cluster, harness.leader_name(cluster, key.encode()))
@@ -112,7 +127,11 @@ def test_node_that_stands_still_answers_503_or_late(cluster: Playground) -> None
     where = address(cluster, name)
     cluster.pause(name)
     child = subprocess.Popen(
-        [sys.executable, "-c", f"import urllib.request as r; r.urlopen('http://{where}/metrics', timeout=20)"],
+        [
+            sys.executable,
+            "-c",
+            f"import urllib.request as r; r.urlopen('http://{where}/metrics', timeout=20)",
+        ],
         stderr=subprocess.DEVNULL,
     )
     try:
@@ -140,7 +159,9 @@ def test_stats_of_all_nodes_are_shown_without_a_port(cluster: Playground) -> Non
 
 def test_metrics_port_that_is_taken_keeps_the_node_from_starting(tmp_path: Path) -> None:
     """With a message that names the setting, as for the port for gRPC."""
-    with start_cluster(nodes=1, shards=1, settings={"metrics.listen": "127.0.0.1:0"}, directory=tmp_path / "a") as first:
+    with start_cluster(
+        nodes=1, shards=1, settings={"metrics.listen": "127.0.0.1:0"}, directory=tmp_path / "a"
+    ) as first:
         taken = address(first, "n1")
         second = create_cluster(tmp_path / "b", 1, 1, {"metrics.listen": taken})
         with pytest.raises(PlaygroundError) as failed:
@@ -163,6 +184,8 @@ def test_idle_node_runs_full_garbage_collections(tmp_path: Path) -> None:
         "runpy.run_module('kvnode', run_name='__main__')"
     )
     command = [sys.executable, "-c", launcher, "run", "--config", "{config}"]
-    with create_cluster(tmp_path / "cluster", 1, 1, {"metrics.listen": "127.0.0.1:0"}, command=command) as cluster:
+    with create_cluster(
+        tmp_path / "cluster", 1, 1, {"metrics.listen": "127.0.0.1:0"}, command=command
+    ) as cluster:
         pauses = ("kvnode_gc_pause_seconds", "kvnode_gc_pause_seconds_count")
         harness.until(lambda: total(all_of(cluster), *pauses) >= 3, what="a third full collection")

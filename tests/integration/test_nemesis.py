@@ -23,7 +23,9 @@ async def test_nemesis_short_run_finds_nothing_broken_and_a_falsified_read_is_fo
     assert not failures, "\n".join([*map(str, failures), summary(history)])
     assert sum(faults(history).values()) >= 3, summary(history)
     done = outcomes(history.ops)
-    assert {name for name, counts in done.items() if counts["ok"] >= PROGRESS_OPS} == set(WORKLOADS), summary(history)
+    assert {name for name, counts in done.items() if counts["ok"] >= PROGRESS_OPS} == set(WORKLOADS), summary(
+        history
+    )
     assert check.main([str(plan.history_path)]) == 0
     assert check.main([str(_falsified(plan.history_path))]) == 1
 
@@ -38,7 +40,9 @@ def _falsified(path: Path) -> Path:
         for new in ops
         for read in ops
         if old["op"] == new["op"] == "put" and read["op"] == "get" and read["found"]
-        if old["key"] == new["key"] == read["key"] and old["answered"] < new["invoked"] and new["answered"] < read["invoked"]
+        if old["key"] == new["key"] == read["key"]
+        and old["answered"] < new["invoked"]
+        and new["answered"] < read["invoked"]
     )
     read |= {"value": old["value"], "revision": old["revision"]}
     copy = path.with_name("falsified.jsonl")

@@ -24,11 +24,14 @@ from tests.support.source_files import ROOT
 pytestmark = pytest.mark.any_transport
 
 PAGES = pytest.mark.parametrize(
-    "page", [ROOT / "docs" / f"{name}.md" for name in ("members", "security", "backup")], ids=lambda page: page.stem
+    "page",
+    [ROOT / "docs" / f"{name}.md" for name in ("members", "security", "backup")],
+    ids=lambda page: page.stem,
 )
 PLAYGROUNDS = {"demo": 8, "again": 4}
 """Their directories, and shards."""
-NODES, NODES_MAX = 3, 6
+NODES = 3
+NODES_MAX = 6
 TIMEOUT_S = 120.0
 
 
@@ -36,7 +39,8 @@ TIMEOUT_S = 120.0
 def place(tmp_path: Path) -> Iterator[Path]:
     """Where a page's commands run. Playgrounds are laid out already, only to be on free ports; nothing is left of them."""
     clusters = [
-        create_cluster(tmp_path / name, NODES, shards, None, nodes_max=NODES_MAX) for name, shards in PLAYGROUNDS.items()
+        create_cluster(tmp_path / name, NODES, shards, None, nodes_max=NODES_MAX)
+        for name, shards in PLAYGROUNDS.items()
     ]
     try:
         yield tmp_path
@@ -49,7 +53,11 @@ def place(tmp_path: Path) -> Iterator[Path]:
 
 def run(commands: str, place: Path) -> tuple[int, str]:
     """In a shell of its own, which ends at the first command that fails; answers the exit code, and all that was printed."""
-    own = {"HOME": str(place), "LC_ALL": "C.UTF-8", "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    own = {
+        "HOME": str(place),
+        "LC_ALL": "C.UTF-8",
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+    }
     others = {name: value for name, value in os.environ.items() if not name.startswith(("KV", "XDG_"))}
     with subprocess.Popen(
         ["bash", "-ec", commands],
@@ -115,7 +123,10 @@ def test_recipe_for_another_store_brings_its_keys_over(store: str, tmp_path: Pat
         start, find, fill = (text.format(port=port, place=tmp_path) for text in OTHER_STORES[store])
         with harness.running(*start.split()):
             harness.until(lambda: run(f"{find}; {fill}", tmp_path)[0] == 0)
-            execute(replace(block, commands=f"{find} KVCTL_ENDPOINTS={cluster.endpoints[0]}\n{block.commands}"), tmp_path)
+            execute(
+                replace(block, commands=f"{find} KVCTL_ENDPOINTS={cluster.endpoints[0]}\n{block.commands}"),
+                tmp_path,
+            )
         found = [(one.key, one.value, one.ttl is not None) for one in kv.range(prefix="")]
     assert found == [(b"a", b"1", store == "redis"), (b"b", b"", False)]
 

@@ -21,7 +21,11 @@ TIMEOUT_S = 60
 def run(program: str, *arguments: str) -> str:
     """What a command says that succeeds."""
     done = subprocess.run(
-        [sys.executable, "-m", program, *arguments], capture_output=True, text=True, timeout=TIMEOUT_S, check=False
+        [sys.executable, "-m", program, *arguments],
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
     )
     assert done.returncode == 0, f"{arguments}: {done.returncode} {done.stdout} {done.stderr}"
     return done.stdout + done.stderr
@@ -60,9 +64,11 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
         cluster.kill_all(cluster.names)
         for name in ("n2", "n3"):
             shutil.rmtree(cluster.node(name).data_path)
-        n1, n2 = cluster.node("n1"), cluster.node("n2")
+        n1 = cluster.node("n1")
+        n2 = cluster.node("n2")
 
-        before, command = log_of(n1.data_path), ("recover", "--config", str(n1.config_path))
+        before = log_of(n1.data_path)
+        command = ("recover", "--config", str(n1.config_path))
         explained = run("kvnode", *command)
         assert "n1 would go on alone with what it has: 8 of 8 shards" in explained
         assert f"Nothing was changed. To do it: kvnode recover … --yes {cluster.cluster_id}" in explained
@@ -78,6 +84,8 @@ def test_survivor_of_three_goes_on_alone_and_takes_the_others_in_again() -> None
         start_and_await_refusal(cluster, "n2", f"To take it in: kvctl node add n2={n2.address}")
         run("kvctl", "node", "add", f"n2={n2.address}", "--wait", "--dir", str(cluster.directory))
         cluster.wait_caught_up("n2")
-        own, taken = harness.until(lambda: comparable_hashes(cluster), what="the same applied indexes on n1 and n2")
+        own, taken = harness.until(
+            lambda: comparable_hashes(cluster), what="the same applied indexes on n1 and n2"
+        )
         assert taken == own
         assert stored(cluster) == KEYS

@@ -34,7 +34,9 @@ from tests.support.synthetic_traces import Scene, trace_id_of, write
 pytestmark = pytest.mark.any_transport
 
 PUT = ("put", kv_pb2.CONSISTENCY_STRONG, "")
-PUTS, GETS, TXNS = 60, 40, 8
+PUTS = 60
+GETS = 40
+TXNS = 8
 EVIL = "<img src=x onerror=document.title=1>\"'</script><script>document.title=2</script>"
 
 
@@ -71,7 +73,9 @@ def made(tmp_path_factory: pytest.TempPathFactory, chromium: browser.Browser) ->
         killed = asyncio.run(_load(cluster, clients))
         with Admin(cluster.endpoints, 10) as admin:
             snapshot = read_latency(admin)
-            told = harness.until(lambda: _settled(admin, killed), what="the same word of all nodes about the outage, twice")
+            told = harness.until(
+                lambda: _settled(admin, killed), what="the same word of all nodes about the outage, twice"
+            )
         puts = merged(node.series[PUT] for node in snapshot.nodes.values() if PUT in node.series)
         path = directory / "report.html"
         report(str(clients), "-e", ",".join(cluster.endpoints), "-o", str(path))
@@ -80,9 +84,14 @@ def made(tmp_path_factory: pytest.TempPathFactory, chromium: browser.Browser) ->
 
 def _settled(admin: Admin, killed: str) -> Collected | None:
     """What nodes tell, once it does not change any more: they hear of a restart, and record it, one after the other."""
-    first, second = collect(admin), collect(admin)
+    first = collect(admin)
+    second = collect(admin)
     outages = [
-        next(node for node in availability(told.answers, told.missing, told.replicas).nodes if node.name == killed)
+        next(
+            node
+            for node in availability(told.answers, told.missing, told.replicas).nodes
+            if node.name == killed
+        )
         for told in (first, second)
     ]
     is_over = not any(outage.ongoing for outage in outages[1].outages)
@@ -93,7 +102,9 @@ def _settled(admin: Admin, killed: str) -> Collected | None:
 async def _load(cluster: Playground, clients: Path) -> str:
     """Some of everything; then a leader is killed, is missed, and comes back: its name."""
     provider = TracerProvider(resource=Resource.create({"service.name": "shop"}))
-    provider.add_span_processor(BatchSpanProcessor(JsonLinesExporter(clients, size_bytes_max=1 << 24, kept=1)))
+    provider.add_span_processor(
+        BatchSpanProcessor(JsonLinesExporter(clients, size_bytes_max=1 << 24, kept=1))
+    )
     async with kvclient.connect(harness.uri(cluster), tracer_provider=provider) as client:
         for number in range(PUTS):
             await client.put(f"report/{number}", "x")
@@ -118,7 +129,9 @@ def _is_missed(cluster: Playground, name: str) -> bool:
     with Admin(cluster.endpoints, 5) as admin:
         answers = admin.each(
             [node.address for node in cluster.nodes if node.state == "running"],
-            lambda stub, timeout_s: stub.Events.future(cluster_pb2.EventsRequest(node=name), timeout=timeout_s),
+            lambda stub, timeout_s: stub.Events.future(
+                cluster_pb2.EventsRequest(node=name), timeout=timeout_s
+            ),
         )
     told = (answer.events for answer in answers.values() if isinstance(answer, cluster_pb2.EventsResponse))
     return any(event.to == message_pb2.NODE_STATE_FAILED for events in told for event in events)
@@ -126,7 +139,12 @@ def _is_missed(cluster: Playground, name: str) -> bool:
 
 def report(*arguments: str) -> None:
     """`kvctl report`, as a process."""
-    subprocess.run([sys.executable, "-m", "kvctl", "report", *arguments], check=True, timeout=60, stdout=subprocess.DEVNULL)
+    subprocess.run(
+        [sys.executable, "-m", "kvctl", "report", *arguments],
+        check=True,
+        timeout=60,
+        stdout=subprocess.DEVNULL,
+    )
 
 
 @pytest.fixture
@@ -172,8 +190,12 @@ def test_page_shows_the_crash_as_the_nodes_recorded_it(page: browser.Page, made:
     assert node.figures.failures == 1
     assert node.figures.longest is not None
     lines = {cells[0]: cells for cells in cells_of(page, "#availability table.lines")}
-    assert {name: lines[name][3] for name in ("n1", "n2", "n3")} == {"n1": "0", "n2": "0", "n3": "0"} | {made.killed: "1"}
-    assert {name for name in ("n1", "n2", "n3") if lines[name][2] == "100 %"} == {"n1", "n2", "n3"} - {made.killed}
+    assert {name: lines[name][3] for name in ("n1", "n2", "n3")} == {"n1": "0", "n2": "0", "n3": "0"} | {
+        made.killed: "1"
+    }
+    assert {name for name in ("n1", "n2", "n3") if lines[name][2] == "100 %"} == {"n1", "n2", "n3"} - {
+        made.killed
+    }
     box = page.run(
         f"""(() => {{ const rows = [...document.querySelectorAll("table.lines tr")];
         const row = rows.find(r => r.cells[0].textContent == "{made.killed}");
@@ -182,21 +204,32 @@ def test_page_shows_the_crash_as_the_nodes_recorded_it(page: browser.Page, made:
         return [(out.left - line.left) / line.width, out.width / line.width]; }})()"""
     )
     # (The page was made a little later: its window ends later. What is before and within the outage is as it was.)
-    window, outage = made.availability.window, node.figures.longest.span
+    window = made.availability.window
+    outage = node.figures.longest.span
     assert box[0] / box[1] == pytest.approx((outage.from_ms - window.from_ms) / outage.ms, rel=0.05)
     assert 0 < box[0] < box[0] + box[1] < 1
-    failed_over = [one for shard in made.availability.shards for one in shard.elections if one.cause == "NODE_FAILED"]
+    failed_over = [
+        one for shard in made.availability.shards for one in shard.elections if one.cause == "NODE_FAILED"
+    ]
     assert failed_over
     assert page.run("document.querySelectorAll('table.lines .mark.election.bad').length") >= len(failed_over)
     assert f"{made.killed} failed at" in page.texts("header .findings li")[0]
-    assert any("NODE_FAILED" in text or "had failed" in text for text in page.texts("#availability details td"))
+    assert any(
+        "NODE_FAILED" in text or "had failed" in text for text in page.texts("#availability details td")
+    )
 
 
 def test_page_shows_how_requests_ended(page: browser.Page, made: Made) -> None:
     """All that clients asked for was answered, in the end; what nodes refused meanwhile is told by its reason."""
-    clients = [cells for cells in cells_of(page, "#outcomes .scroll:last-of-type table") if cells[:2] == ["put", "strong"]]
+    clients = [
+        cells
+        for cells in cells_of(page, "#outcomes .scroll:last-of-type table")
+        if cells[:2] == ["put", "strong"]
+    ]
     assert [cells[2:5] for cells in clients][-1] == ["100 %", str(PUTS + 1), "0"]
-    nodes = next(one for one in made.availability.outcomes if (one.operation, one.consistency) == ("put", "STRONG"))
+    nodes = next(
+        one for one in made.availability.outcomes if (one.operation, one.consistency) == ("put", "STRONG")
+    )
     (shown,) = [cells for cells in cells_of(page, "#outcomes table") if cells[:2] == ["put", "strong"]][:1]
     assert shown[3] == f"{nodes.answered:,}"
     assert shown[4] == f"{nodes.unanswered:,}"
@@ -204,9 +237,7 @@ def test_page_shows_how_requests_ended(page: browser.Page, made: Made) -> None:
 
 def test_click_on_a_slow_request_opens_its_waterfall(page: browser.Page) -> None:
     """The explanation is there before; a click shows the bars, another one hides them; a key does the same."""
-    script = (
-        "(() => { const c = document.querySelector('.slow'); return [c.open, c.querySelector('.waterfall').offsetHeight]; })()"
-    )
+    script = "(() => { const c = document.querySelector('.slow'); return [c.open, c.querySelector('.waterfall').offsetHeight]; })()"
     why = page.texts(".slow .why")
     assert all(re.match(r"[A-Z]\w* (took|failed)", text) for text in why)
     assert page.run(script)[0] is False
@@ -261,7 +292,9 @@ def test_narrow_window_holds_all_of_the_page(chromium: browser.Browser, made: Ma
     page.run("document.querySelectorAll('details').forEach(card => { card.open = true; })")
     assert page.run("document.documentElement.scrollWidth") == 400
     assert page.run(beyond) == []
-    ground = [int(part) for part in re.findall(r"\d+", page.run("getComputedStyle(document.body).backgroundColor"))]
+    ground = [
+        int(part) for part in re.findall(r"\d+", page.run("getComputedStyle(document.body).backgroundColor"))
+    ]
     assert (sum(ground) > 384) == (scheme == "light")
     assert page.complaints == []
 
@@ -269,7 +302,9 @@ def test_narrow_window_holds_all_of_the_page(chromium: browser.Browser, made: Ma
 def test_paper_shows_every_kind_and_is_light(page: browser.Page) -> None:
     """Printed, nothing waits for a click: all panels are there, the navigation is not, the ground is white."""
     page.prefer("dark", media="print")
-    assert page.run("[...document.querySelectorAll('[role=tabpanel]')].every(p => p.offsetHeight > 0)") is True
+    assert (
+        page.run("[...document.querySelectorAll('[role=tabpanel]')].every(p => p.offsetHeight > 0)") is True
+    )
     assert page.run("document.querySelector('nav').offsetHeight") == 0
     assert page.run("getComputedStyle(document.body).backgroundColor") == "rgb(255, 255, 255)"
 

@@ -32,7 +32,9 @@ async def watch_through_each_node(cluster: Playground) -> None:
     """Check that every node serves a watch of all shards. A node relays the shards that it does not hold."""
     prefix = f"relayed/{len(cluster.names)}/"
     keys = [f"{prefix}{number}".encode() for number in range(20)]
-    request = kv_pb2.WatchRequest(prefix=prefix.encode(), snapshot=True, consistency=kv_pb2.CONSISTENCY_EVENTUAL)
+    request = kv_pb2.WatchRequest(
+        prefix=prefix.encode(), snapshot=True, consistency=kv_pb2.CONSISTENCY_EVENTUAL
+    )
     async with harness.connect(cluster) as client:
         await client.put_many(dict.fromkeys(keys, "v"))
     for address in cluster.endpoints:

@@ -21,7 +21,9 @@ CALLERS = {"put": 16, "eventual": 2, "batch": 2, "txn": 2, "get": 2, "increment"
 
 def extend_stop_limits(cluster: Playground) -> None:
     """Give the nodes time to stop. With the shipped limits, a descheduled node skips its handover or aborts its stop."""
-    Playground.create(cluster.directory, command=node_command("daemon.STOP_MAX = 3600.0", "handover.LEAVE_MAX = 20.0"))
+    Playground.create(
+        cluster.directory, command=node_command("daemon.STOP_MAX = 3600.0", "handover.LEAVE_MAX = 20.0")
+    )
 
 
 async def test_rolling_restart_under_load_fails_nothing_and_transfers_leaderships() -> None:
@@ -55,4 +57,6 @@ async def test_rolling_restart_under_load_fails_nothing_and_transfers_leadership
             collected = collect(admin)
         shards = availability(collected.answers, collected.missing, collected.replicas).shards
         # Rebalancing is off, so only a node that stops transfers a leadership.
-        assert {one.previous for shard in shards for one in shard.elections if one.cause == "TRANSFER"} == set(cluster.names)
+        assert {
+            one.previous for shard in shards for one in shard.elections if one.cause == "TRANSFER"
+        } == set(cluster.names)

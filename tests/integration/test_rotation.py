@@ -34,19 +34,27 @@ async def await_line(cluster: Playground, names: list[str], text: str, cause: Ca
 
     before = {name: count(name) for name in names}
     cause()
-    await asyncio.to_thread(harness.until, lambda: all(count(name) > before[name] for name in names), what=text)
+    await asyncio.to_thread(
+        harness.until, lambda: all(count(name) > before[name] for name in names), what=text
+    )
 
 
 async def reload(cluster: Playground, plain: str, writers: harness.Writers) -> None:
     """One node after the other, with writes in between."""
-    await asyncio.to_thread(Playground.create, cluster.directory, settings=SETTINGS | {"security.plain": plain})
+    await asyncio.to_thread(
+        Playground.create, cluster.directory, settings=SETTINGS | {"security.plain": plain}
+    )
     for node in cluster.nodes:
-        await await_line(cluster, [node.name], f"security.plain = '{plain}'", partial(os.kill, node.pid, signal.SIGHUP))
+        await await_line(
+            cluster, [node.name], f"security.plain = '{plain}'", partial(os.kill, node.pid, signal.SIGHUP)
+        )
         await writers.progress(5)
 
 
 @pytest.mark.parametrize("transport", ["kvwire", "grpcio"])
-async def test_cluster_under_load_gets_tls_and_another_authority_without_a_failed_write(tmp_path: Path, transport: str) -> None:
+async def test_cluster_under_load_gets_tls_and_another_authority_without_a_failed_write(
+    tmp_path: Path, transport: str
+) -> None:
     """Clients of either transport follow their files; who keeps the old ones is out, with the connection that he has."""
     with start_cluster(directory=tmp_path, shards=4, transport="kvwire") as cluster:
         authority = certify(cluster)
@@ -85,7 +93,9 @@ def test_node_that_was_removed_gets_nothing_for_its_certificate(tmp_path: Path) 
     with secured(tmp_path, {}, "kvwire") as (cluster, authority):
         kvctl(cluster, "node", "remove", "n3", "--copies", 1, "-t", 30)
         cluster.wait_removed("n3", 60)
-        with blocking_channel(cluster.endpoints[0], (), Credentials.read(authority.directory / "n3")) as channel:
+        with blocking_channel(
+            cluster.endpoints[0], (), Credentials.read(authority.directory / "n3")
+        ) as channel:
             with pytest.raises(grpc.RpcError, match="no member of the cluster"):
                 kv_pb2_grpc.KVStub(channel).Get(kv_pb2.GetRequest(key=b"k"), timeout=10)
             later = members_pb2.IntroduceRequest(message={"from_node": "n3"}, map={"epoch": 1_000})

@@ -69,28 +69,49 @@ MAY_CALL = {
     "ServerReflection.ServerReflectionInfo Health.List": KNOWN,
     "KV.Put KV.Delete KV.Increment KV.Grant KV.Revoke": {"admin", "n2"},
     "KV.Operation": {"writer", "rival", "admin", "n2"},
-    "KV.Get KV.Range KV.Watch KV.Leases Cluster.Superseded Cluster.Transactions Cluster.Traces": {"auditor", "admin", "n2"},
+    "KV.Get KV.Range KV.Watch KV.Leases Cluster.Superseded Cluster.Transactions Cluster.Traces": {
+        "auditor",
+        "admin",
+        "n2",
+    },
     "Backup.BeginBackup Backup.ReadBackup Backup.KeepBackup Backup.EndBackup": {"auditor", "admin", "n2"},
-    "Cluster.Status Cluster.Events Cluster.Stats Cluster.Latency Cluster.Availability": {"operator", "admin", "n2"},
-    "Cluster.Nodes Cluster.TransferLeadership Cluster.ResolveTransaction Fault.ListFaults": {"operator", "admin", "n2"},
+    "Cluster.Status Cluster.Events Cluster.Stats Cluster.Latency Cluster.Availability": {
+        "operator",
+        "admin",
+        "n2",
+    },
+    "Cluster.Nodes Cluster.TransferLeadership Cluster.ResolveTransaction Fault.ListFaults": {
+        "operator",
+        "admin",
+        "n2",
+    },
     "Cluster.Compact": {"operator", "admin", "n2"},
     "Cluster.ChangeMembers Access.ListAccess Access.ChangeAccess Fault.InjectFault Fault.Heal": {"admin"},
 }
 """With a request that names no key of its own. All other methods are for nodes."""
-DENIED, REFUSALS = "PERMISSION_DENIED", ("PERMISSION_DENIED", "UNAUTHENTICATED", "NO_CONNECTION")
+DENIED = "PERMISSION_DENIED"
+REFUSALS = ("PERMISSION_DENIED", "UNAUTHENTICATED", "NO_CONNECTION")
 
 
 class House:
     """A cluster with a caller of each kind."""
 
     def __init__(self, cluster: Playground, authority: CertificateAuthority, transport: str) -> None:
-        self.cluster, self.authority, self.transport = cluster, authority, transport
+        self.cluster = cluster
+        self.authority = authority
+        self.transport = transport
         self.addresses = {node.name: node.address for node in cluster.nodes}
         self.channels: dict[tuple[str, str], grpc.Channel] = {}
         self.who = {name: Credentials.read(authority.directory / name) for name in ("admin", "n2")}
         trusted = self.who["admin"].authorities
-        foreign = Credentials.read(CertificateAuthority.create(authority.directory.with_name("foreign")).directory / "admin")
-        self.who |= {"plain": PLAIN, "anonymous": Credentials(trusted), "foreign": replace(foreign, authorities=trusted)}
+        foreign = Credentials.read(
+            CertificateAuthority.create(authority.directory.with_name("foreign")).directory / "admin"
+        )
+        self.who |= {
+            "plain": PLAIN,
+            "anonymous": Credentials(trusted),
+            "foreign": replace(foreign, authorities=trusted),
+        }
         self.who["expired"] = Credentials.read(authority.issue("user", "auditor", days=-0.01))
         self.who |= {name: Credentials.read(authority.issue("user", name)) for name in (*ROLES, "unknown")}
         for name, role in ROLES.items():
@@ -112,18 +133,28 @@ class House:
 
         The answer lists a node as untold if it takes more than a second. The change is idempotent, so it is then repeated.
         """
-        harness.until(lambda: not self.call("admin", "Access.ChangeAccess", change).untold, what="every node's confirmation")
+        harness.until(
+            lambda: not self.call("admin", "Access.ChangeAccess", change).untold,
+            what="every node's confirmation",
+        )
 
     def call(self, who: str, name: str, request: Any, node: str = "n1", metadata: Any = ()) -> Any:
         """The first response; `request` as fields, or as bytes."""
-        method, credentials = METHODS[name], self.who[who]
+        method = METHODS[name]
+        credentials = self.who[who]
         if (who, node) not in self.channels:
             self.channels[who, node] = blocking_channel(
                 self.addresses[node], [("grpc.use_local_subchannel_pool", 1)], credentials, "grpcio"
             )
-        data = request if isinstance(request, bytes) else GetMessageClass(method.input_type)(**request).SerializeToString()
+        data = (
+            request
+            if isinstance(request, bytes)
+            else GetMessageClass(method.input_type)(**request).SerializeToString()
+        )
         shown = [("authorization", f"Bearer {credentials.token}")] if credentials.token else []
-        call = self.channels[who, node].unary_stream(path_of(method))(data, timeout=20, metadata=[*shown, *metadata])
+        call = self.channels[who, node].unary_stream(path_of(method))(
+            data, timeout=20, metadata=[*shown, *metadata]
+        )
         try:
             return GetMessageClass(method.output_type).FromString(next(call, b""))
         finally:
@@ -137,7 +168,11 @@ class House:
             if error.trailing_metadata():
                 return str(harness.error_info(error)[1].reason)
             return "NO_CONNECTION" if error.code() is grpc.StatusCode.UNAVAILABLE else error.code().name
-        last = response.results[-1] if isinstance(response, kv_pb2.BatchResponse) and response.results else response
+        last = (
+            response.results[-1]
+            if isinstance(response, kv_pb2.BatchResponse) and response.results
+            else response
+        )
         return (isinstance(last, kv_pb2.BatchResult | kv_pb2.WatchResponse) and last.error.reason) or "OK"
 
     def disconnect(self) -> None:
@@ -176,8 +211,13 @@ def house(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 @pytest.mark.smoke
 def test_every_method_and_nested_operation_of_the_descriptors_has_a_rule() -> None:
     """And no rule is left over."""
-    assert {*policy.POLICIES, policy.UNAUTHENTICATED_METHOD} == {*map(path_of, METHODS.values()), "/grpc.health.v1.Health/List"}
-    assert set(policy.OPERATIONS) == {field.name for field in kv_pb2.BatchOperation.DESCRIPTOR.oneofs[0].fields}
+    assert {*policy.POLICIES, policy.UNAUTHENTICATED_METHOD} == {
+        *map(path_of, METHODS.values()),
+        "/grpc.health.v1.Health/List",
+    }
+    assert set(policy.OPERATIONS) == {
+        field.name for field in kv_pb2.BatchOperation.DESCRIPTOR.oneofs[0].fields
+    }
 
 
 @pytest.mark.smoke
@@ -203,9 +243,11 @@ def places(key: bytes) -> Iterator[tuple[bool, str, dict[str, Any]]]:
     """Wherever a request can name the key, as bytes and as text: whether it writes there, the method, the request."""
     own = {"get": {"key": b"shop/own"}}
     for form, given_key in (("", key), ("_text", key.decode())):
-        one, prefix = {f"key{form}": given_key}, {f"prefix{form}": given_key}
+        one = {f"key{form}": given_key}
+        prefix = {f"prefix{form}": given_key}
         for field in kv_pb2.BatchOperation.DESCRIPTOR.oneofs[0].fields:
-            fields, writes = prefix if field.name == "range" else one, field.name not in ("get", "range")
+            fields = prefix if field.name == "range" else one
+            writes = field.name not in ("get", "range")
             yield writes, f"KV.{field.name.title()}", fields
             yield writes, f"KV.{field.name.title()}", fields | {"consistency": "CONSISTENCY_EVENTUAL"}
             yield writes, "KV.Batch", {"operations": [own, {field.name: fields}]}
@@ -228,7 +270,11 @@ def test_key_in_any_place_is_for_those_whose_prefix_it_has(house: House, key: by
     for writes, name, request in places(key):
         may = {"idle": False, "reader": is_own and not writes, "writer": is_own, "auditor": not writes}
         for node in house.addresses:
-            assert {who: house.outcome(who, name, request, node) != DENIED for who in may} == may, (name, request, node)
+            assert {who: house.outcome(who, name, request, node) != DENIED for who in may} == may, (
+                name,
+                request,
+                node,
+            )
     assert is_own or not house.call("admin", "KV.Get", {"key": key}).found
 
 
@@ -239,11 +285,16 @@ def test_what_begins_in_an_own_prefix_does_not_reach_beyond_it(house: House) -> 
             assert house.outcome("writer", name, bounds) == DENIED
     assert house.outcome("writer", "KV.Put", {"key": b"shop/a", "key_text": "other/a"}) == "INVALID_ARGUMENT"
     assert house.outcome("writer", "KV.Get", {"key": b"shop/a"}, metadata=[("kvnode-hops", "1")]) == DENIED
-    for name, parts in (("KV.Txn", "then"), ("KV.Batch", "operations")):  # They are counted before each is looked at.
+    for name, parts in (
+        ("KV.Txn", "then"),
+        ("KV.Batch", "operations"),
+    ):  # They are counted before each is looked at.
         assert house.outcome("idle", name, {parts: [{"get": {"key": b"k"}}] * 5_000}) == "INVALID_ARGUMENT"
     stale = [("kvnode-hops", "1"), ("kvnode-access", "1")]
     assert house.outcome("n2", "KV.Get", {"key": b"shop/a"}, metadata=stale) == "UNAVAILABLE"
-    asked = {"operation_id": house.call("rival", "KV.Put", {"key": b"other/e", "consistency": 1}).operation_id}
+    asked = {
+        "operation_id": house.call("rival", "KV.Put", {"key": b"other/e", "consistency": 1}).operation_id
+    }
     harness.until(lambda: house.call("rival", "KV.Operation", asked).key)
     assert house.outcome("writer", "KV.Operation", asked) == DENIED
 
@@ -270,7 +321,10 @@ def test_writer_of_a_key_may_keep_the_lease_of_another_user_on_it(house: House) 
     house.call("admin", "KV.Put", key | {"lease": lease})
     house.call("writer", "KV.Put", key | {"keep_ttl": True})
     assert house.call("writer", "KV.Get", key).lease == lease
-    assert house.outcome("writer", "KV.Put", {"key": b"shop/{kept}2", "lease": lease, "keep_ttl": True}) == DENIED
+    assert (
+        house.outcome("writer", "KV.Put", {"key": b"shop/{kept}2", "lease": lease, "keep_ttl": True})
+        == DENIED
+    )
     house.call("admin", "KV.Revoke", {"lease": lease})
     assert not house.call("writer", "KV.Get", key).found
 
@@ -284,7 +338,11 @@ async def test_sdk_with_a_token_has_all_features_within_its_prefixes(house: Hous
             async with kv.watch(prefix="other/"):
                 pass
         results = await kv.batch().put("other/{s}", "1").put("shop/sdk/{s}", "1").get("other/{s}").run()
-        assert list(map(type, results)) == [errors.PermissionDenied, kvclient.PutResult, errors.PermissionDenied]
+        assert list(map(type, results)) == [
+            errors.PermissionDenied,
+            kvclient.PutResult,
+            errors.PermissionDenied,
+        ]
         assert (await changes.next(20)).key == b"shop/sdk/{s}"
 
         async def work() -> None:
@@ -296,7 +354,9 @@ async def test_sdk_with_a_token_has_all_features_within_its_prefixes(house: Hous
 
 
 @pytest.mark.parametrize("how", ["token", "user", "role"])
-async def test_right_that_is_taken_away_is_gone_at_once_also_for_a_running_watch(house: House, how: str) -> None:
+async def test_right_that_is_taken_away_is_gone_at_once_also_for_a_running_watch(
+    house: House, how: str
+) -> None:
     """It is told nothing that is written afterwards."""
     house.change(set_user={"name": "temp", "roles": ["reader"]})
     shown = house.who[f"temp {how}"] = house.token("temp")
@@ -307,7 +367,10 @@ async def test_right_that_is_taken_away_is_gone_at_once_also_for_a_running_watch
     }
     async with house.connect(shown) as kv, kv.watch(prefix="shop/taken") as changes:
         house.change(**change[how])
-        assert all(house.outcome(f"temp {how}", "KV.Get", {"key": b"shop/a"}, node) in REFUSALS for node in house.addresses)
+        assert all(
+            house.outcome(f"temp {how}", "KV.Get", {"key": b"shop/a"}, node) in REFUSALS
+            for node in house.addresses
+        )
         house.call("admin", "KV.Put", {"key": b"shop/taken"})
         with pytest.raises(errors.PermissionDenied):
             await changes.next(20)
@@ -318,7 +381,9 @@ async def test_calls_that_wait_end_when_their_token_is_revoked(house: House) -> 
     house.change(set_user={"name": "waiter", "roles": ["writer"]})
     shown = house.token("waiter")
     seen = house.call("admin", "KV.Put", {"key": b"shop/waited"}).served
-    get = kv_pb2.GetRequest(key=b"shop/waited", consistency=SESSION, session=session_ahead(seen.session, 1_000_000))
+    get = kv_pb2.GetRequest(
+        key=b"shop/waited", consistency=SESSION, session=session_ahead(seen.session, 1_000_000)
+    )
     batch = kv_pb2.BatchRequest(operations=[{"get": get}, {"put": {"key": b"shop/waited"}}])
     async with async_channel("grpcio", house.addresses[seen.node], (), replace(shown, token="")) as channel:
         stub: Any = kv_pb2_grpc.KVStub(channel)
@@ -336,9 +401,12 @@ async def test_calls_that_wait_end_when_their_token_is_revoked(house: House) -> 
     assert reasons == ["UNAUTHENTICATED", "OUTCOME_UNKNOWN", "UNAVAILABLE"]
 
 
-async def test_watch_goes_on_when_its_token_is_replaced_and_then_revoked(house: House, tmp_path: Path) -> None:
+async def test_watch_goes_on_when_its_token_is_replaced_and_then_revoked(
+    house: House, tmp_path: Path
+) -> None:
     """The SDK follows its files."""
-    old, new = house.token("reader"), house.token("reader")
+    old = house.token("reader")
+    new = house.token("reader")
     shutil.copytree(house.authority.directory / "unknown", tmp_path, dirs_exist_ok=True)
     (tmp_path / "token").write_text(old.token)
     async with house.connect(Credentials.read(tmp_path)) as kv, kv.watch(prefix="shop/renewed") as changes:
@@ -368,15 +436,27 @@ async def test_grpcurl_with_a_certificate_or_a_token_finds_its_way_by_reflection
 async def test_h2load_with_a_token_is_served_over_tls(house: House, tmp_path: Path) -> None:
     """It cannot show a certificate, so that grpcio lets it do nothing."""
     (tmp_path / "body").write_bytes(message(kv_pb2.IncrementRequest(key=b"shop/h2load").SerializeToString()))
-    fields = ("content-type: application/grpc", "te: trailers", f"authorization: Bearer {house.token('writer').token}")
+    fields = (
+        "content-type: application/grpc",
+        "te: trailers",
+        f"authorization: Bearer {house.token('writer').token}",
+    )
     target = f"https://{house.addresses['n1']}/kvapi.v1.KV/Increment"
-    await run("h2load", "-n", 40, "-c", 4, "-d", tmp_path / "body", *(f"-H{field}" for field in fields), target)
-    assert house.call("admin", "KV.Get", {"key": b"shop/h2load"}).value == (b"40" if house.transport == "kvwire" else b"")
+    await run(
+        "h2load", "-n", 40, "-c", 4, "-d", tmp_path / "body", *(f"-H{field}" for field in fields), target
+    )
+    assert house.call("admin", "KV.Get", {"key": b"shop/h2load"}).value == (
+        b"40" if house.transport == "kvwire" else b""
+    )
 
 
 _words = st.text(st.characters(min_codepoint=33, max_codepoint=126), max_size=90)
-_headers = st.sampled_from(["authorization", "kvnode-hops", "kvnode-access", "traceparent", "x-kvnode-timing"])
-_values = _words | _words.map("Bearer kvt_".__add__) | st.sampled_from(["1", f"Bearer kvt_{'0' * 12}_{'0' * 64}"])
+_headers = st.sampled_from(
+    ["authorization", "kvnode-hops", "kvnode-access", "traceparent", "x-kvnode-timing"]
+)
+_values = (
+    _words | _words.map("Bearer kvt_".__add__) | st.sampled_from(["1", f"Bearer kvt_{'0' * 12}_{'0' * 64}"])
+)
 
 
 @fuzz(150)
@@ -386,22 +466,32 @@ _values = _words | _words.map("Bearer kvt_".__add__) | st.sampled_from(["1", f"B
     st.lists(st.tuples(_headers, _values), max_size=3),
     st.data(),
 )
-def test_stranger_gets_nothing_whatever_he_sends(house: House, name: str, who: str, metadata: Any, data: Any) -> None:
+def test_stranger_gets_nothing_whatever_he_sends(
+    house: House, name: str, who: str, metadata: Any, data: Any
+) -> None:
     """Messages of the method's type, or any bytes."""
     kind = GetMessageClass(METHODS[name].input_type)
     request = data.draw(st.binary(max_size=40) | messages(kind).map(kind.SerializeToString))
     open_to_all = ("OK", "NOT_FOUND", "INVALID_ARGUMENT") if name == "Health.Check" else ()
-    assert house.outcome(who, name, request, metadata=metadata) in ("UNAUTHENTICATED", "NO_CONNECTION", *open_to_all)
+    assert house.outcome(who, name, request, metadata=metadata) in (
+        "UNAUTHENTICATED",
+        "NO_CONNECTION",
+        *open_to_all,
+    )
 
 
 def test_kvctl_says_what_is_wrong_with_credentials_that_tls_refuses(house: House) -> None:
     """gRPC only says that there is no connection."""
-    foreign, expired = (
-        house.authority.directory.with_name("foreign") / "admin",
-        house.authority.issue("user", "old", days=-0.01),
+    foreign = house.authority.directory.with_name("foreign") / "admin"
+    expired = house.authority.issue("user", "old", days=-0.01)
+    assert (
+        "not trusted"
+        in kvctl(house.cluster, "whoami", "--credentials", foreign, exit_code=4)["error"]["message"]
     )
-    assert "not trusted" in kvctl(house.cluster, "whoami", "--credentials", foreign, exit_code=4)["error"]["message"]
-    assert "has expired at" in kvctl(house.cluster, "get", "k", "--credentials", expired, exit_code=4)["error"]["message"]
+    assert (
+        "has expired at"
+        in kvctl(house.cluster, "get", "k", "--credentials", expired, exit_code=4)["error"]["message"]
+    )
 
 
 def test_user_who_may_take_no_backup_exports_its_own_prefix(house: House, tmp_path: Path) -> None:
@@ -416,20 +506,33 @@ def test_user_who_may_take_no_backup_exports_its_own_prefix(house: House, tmp_pa
 def test_planted_secrets_are_in_no_log_trace_metric_or_error(house: House) -> None:
     """Tokens that are right, wrong or out of place, their hashes, private keys and values. The audit log has all else."""
     shown = house.who["planted"] = house.token("writer")
-    secret, said = shown.token[-64:], []
+    secret = shown.token[-64:]
+    said = []
     put = {"key": b"shop/planted", "value": b"a planted value"}
     house.call("planted", "KV.Put", put, "n3")
     house.call("admin", "Access.ChangeAccess", {"revoke_token": shown.token}, "n3")
-    for header in (f"Bearer {shown.token}", shown.token, f"Basic {shown.token}", f"Bearer kvt_{'0' * 12}_{secret}"):
+    for header in (
+        f"Bearer {shown.token}",
+        shown.token,
+        f"Basic {shown.token}",
+        f"Bearer kvt_{'0' * 12}_{secret}",
+    ):
         with pytest.raises(grpc.RpcError) as refused:
-            house.call("unknown", "KV.Put", put | {"key": b"other/planted"}, "n3", [("authorization", header)])
+            house.call(
+                "unknown", "KV.Put", put | {"key": b"other/planted"}, "n3", [("authorization", header)]
+            )
         said.append(repr(refused.value))
-    assert "user writer" in harness.await_log(house.cluster, "n3", f'"credential":"token {shown.token[4:16]}"')
+    assert "user writer" in harness.await_log(
+        house.cluster, "n3", f'"credential":"token {shown.token[4:16]}"'
+    )
     assert '"outcome":"OK"' in harness.await_log(house.cluster, "n3", f"kvt_{shown.token[4:16]}")
-    assert house.transport == "kvwire" or '"event":"write"' in harness.await_log(house.cluster, "n3", "'shop/planted'")
+    assert house.transport == "kvwire" or '"event":"write"' in harness.await_log(
+        house.cluster, "n3", "'shop/planted'"
+    )
     for node in house.cluster.nodes:
         said += [
-            str(house.call("admin", name, {}, node.name)) for name in ("Cluster.Stats", "Cluster.Traces", "Access.ListAccess")
+            str(house.call("admin", name, {}, node.name))
+            for name in ("Cluster.Stats", "Cluster.Traces", "Access.ListAccess")
         ]
         house.cluster.stop(node.name)  # (Which writes all that waits.)
         said += [node.log_path.read_text(), node.log_path.with_name("spans.jsonl").read_text()]
@@ -438,7 +541,13 @@ def test_planted_secrets_are_in_no_log_trace_metric_or_error(house: House) -> No
     everything = "".join(said)
     assert "may not write key b'other/planted'" in house.cluster.node("n3").log_path.read_text()
     assert "kvnode_certificate_expires_seconds" in everything
-    for planted in (secret, "sha256", "a planted value", house.who["n2"].key.split()[3].decode(), "Traceback"):
+    for planted in (
+        secret,
+        "sha256",
+        "a planted value",
+        house.who["n2"].key.split()[3].decode(),
+        "Traceback",
+    ):
         assert planted not in everything, everything[max(0, everything.find(planted) - 300) :][:3000]
 
 
@@ -449,10 +558,17 @@ def test_node_that_was_down_or_is_full_lets_nobody_in_who_may_not(house: House) 
     assert kvctl(house.cluster, "token", "revoke", shown.token[4:16], "-t", 30)["untold"] == ["n3"]
     house.cluster.start("n3")
     house.disconnect()
-    assert house.outcome("missed", "KV.Get", {"key": b"shop/a", "consistency": 1}, "n3") in ("UNAUTHENTICATED", "UNAVAILABLE")
+    assert house.outcome("missed", "KV.Get", {"key": b"shop/a", "consistency": 1}, "n3") in (
+        "UNAUTHENTICATED",
+        "UNAVAILABLE",
+    )
     house.call("admin", "Fault.InjectFault", {"fault": {"disk": {"full": True}, "duration_ms": 60_000}}, "n3")
-    harness.until(lambda: house.outcome("writer", "KV.Put", {"key": b"shop/a", "consistency": 1}, "n3") == "NO_SPACE")
-    assert {house.outcome("writer", name, request, "n3") for _, name, request in places(b"other/a")} == {DENIED}
+    harness.until(
+        lambda: house.outcome("writer", "KV.Put", {"key": b"shop/a", "consistency": 1}, "n3") == "NO_SPACE"
+    )
+    assert {house.outcome("writer", name, request, "n3") for _, name, request in places(b"other/a")} == {
+        DENIED
+    }
     assert house.outcome("writer", "Fault.Heal", {}, "n3") == DENIED
     house.call("admin", "Fault.Heal", {}, "n3")
     harness.heal(house.cluster)

@@ -57,14 +57,18 @@ async def test_range_over_all_shards_comes_in_pages_and_in_order(client: kvclien
 
 
 @pytest.mark.parametrize("level", ["strong", "session", "bounded", "eventual"])
-async def test_range_backwards_over_all_shards_at_every_level(client: kvclient.AsyncClient, level: str) -> None:
+async def test_range_backwards_over_all_shards_at_every_level(
+    client: kvclient.AsyncClient, level: str
+) -> None:
     """The pages from the end are those from the beginning, turned round; also where other nodes have parts of it."""
-    prefix, session = f"back/{level}/", client.session()
+    prefix = f"back/{level}/"
+    session = client.session()
     keys = [f"{prefix}{number:03}" for number in range(90)]
     how: dict[str, Any] = {"max_staleness": 0.2} if level == "bounded" else {"consistency": level}
 
     async def backwards() -> list[str]:
-        found, token = list[str](), b""
+        found = list[str]()
+        token = b""
         while not found or token:
             page = await session.range_page(prefix=prefix, limit=7, page_token=token, reverse=True, **how)
             found += [item.key.decode() for item in page.items]
@@ -92,10 +96,18 @@ async def _put_all(client: kvclient.AsyncClient, keys: list[bytes]) -> list[obje
     return list(await batch.run())
 
 
-async def test_batch_with_a_failing_operation_gives_each_its_own_outcome(client: kvclient.AsyncClient) -> None:
+async def test_batch_with_a_failing_operation_gives_each_its_own_outcome(
+    client: kvclient.AsyncClient,
+) -> None:
     """Operations of a batch are independent: one that fails does not touch the others."""
     await client.put("batch/a", "old")
-    batch = client.batch().put("batch/b", "1").put("batch/a", "new", if_revision=0).get("batch/a").delete("batch/none")
+    batch = (
+        client.batch()
+        .put("batch/b", "1")
+        .put("batch/a", "new", if_revision=0)
+        .get("batch/a")
+        .delete("batch/none")
+    )
     put, compared, got, deleted = await batch.run()
     assert isinstance(put, kvclient.PutResult)
     assert isinstance(compared, kvclient.CompareFailed)
@@ -127,11 +139,15 @@ async def test_eventual_operations_converge_into_the_one_history(client: kvclien
     await harness.until_async(gone)
 
 
-async def test_eventual_put_with_acks_returns_when_so_many_disks_hold_it(client: kvclient.AsyncClient) -> None:
+async def test_eventual_put_with_acks_returns_when_so_many_disks_hold_it(
+    client: kvclient.AsyncClient,
+) -> None:
     """With acks=3 every replica has the write when it returns: an eventual read on each node shows it at once."""
     result = await client.put("acks/a", "1", consistency="eventual", acks=3)
     assert result.acks == 3
-    many = await asyncio.gather(*(client.put(f"acks/{i}", "1", consistency="eventual", acks=2) for i in range(50)))
+    many = await asyncio.gather(
+        *(client.put(f"acks/{i}", "1", consistency="eventual", acks=2) for i in range(50))
+    )
     assert all(one.acks >= 2 for one in many)
 
 
@@ -156,10 +172,14 @@ async def test_any_node_takes_any_request(cluster: Playground) -> None:
 
 async def test_session_over_different_nodes_reads_its_own_writes(cluster: Playground) -> None:
     """A session token from one node makes any other node wait until it has what the session wrote."""
-    async with harness.connect_node(cluster.endpoints[0]) as first, harness.connect_node(cluster.endpoints[1]) as second:
+    async with (
+        harness.connect_node(cluster.endpoints[0]) as first,
+        harness.connect_node(cluster.endpoints[1]) as second,
+    ):
         token = b""
         for number in range(40):
-            key, value = f"session/{number % 8}".encode(), str(number).encode()
+            key = f"session/{number % 8}".encode()
+            value = str(number).encode()
             consistency = kv_pb2.CONSISTENCY_EVENTUAL if number % 2 else kv_pb2.CONSISTENCY_STRONG
             request = kv_pb2.PutRequest(key=key, value=value, consistency=consistency, session=token)
             token = (await first.kv.Put(request, timeout=30)).served.session
@@ -204,7 +224,9 @@ async def test_session_of_a_cluster_made_anew_is_refused_at_once(tmp_path: Path)
                         lost.put("again", "x"),
                         lost.put("again", "x", consistency="eventual"),
                     ):
-                        with pytest.raises(kvclient.errors.SessionLost, match="begin a new session") as refused:
+                        with pytest.raises(
+                            kvclient.errors.SessionLost, match="begin a new session"
+                        ) as refused:
                             await operation
                         assert refused.value.definite
                 assert (await kv.get("again") is None) is not number
@@ -215,16 +237,32 @@ async def test_session_of_a_cluster_made_anew_is_refused_at_once(tmp_path: Path)
 
 
 def _kvctl_get(key: str, endpoint: str, session: Path) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "kvctl", "get", key, "-c", "session", "--session", session, "-e", endpoint]
+    command = [
+        sys.executable,
+        "-m",
+        "kvctl",
+        "get",
+        key,
+        "-c",
+        "session",
+        "--session",
+        session,
+        "-e",
+        endpoint,
+    ]
     return subprocess.run(command, capture_output=True, text=True, timeout=20, check=False)
 
 
-async def test_bounded_read_on_a_follower_says_how_stale_it_may_be(cluster: Playground, client: kvclient.AsyncClient) -> None:
+async def test_bounded_read_on_a_follower_says_how_stale_it_may_be(
+    cluster: Playground, client: kvclient.AsyncClient
+) -> None:
     """A bounded read is served by any replica that knows its staleness; the answer never exceeds what was asked."""
     await client.put("bounded/a", "1")
     for address in cluster.endpoints:
         async with harness.connect_node(address) as node:
-            request = kv_pb2.GetRequest(key=b"bounded/a", consistency=kv_pb2.CONSISTENCY_BOUNDED, max_staleness_ms=2000)
+            request = kv_pb2.GetRequest(
+                key=b"bounded/a", consistency=kv_pb2.CONSISTENCY_BOUNDED, max_staleness_ms=2000
+            )
             answer = await node.kv.Get(request, timeout=30)
             assert answer.served.HasField("staleness_ms")
             assert answer.served.staleness_ms <= 2001
@@ -244,7 +282,10 @@ def test_sync_client_does_what_the_async_one_does(sync_client: kvclient.Client) 
     results = kv.batch().put("sync/b", "b").get("sync/a").run()
     assert isinstance(results[1], kvclient.Value)
     assert results[1].value == b"2"
-    assert [(item.key, item.value) for item in kv.range(prefix="sync/")] == [(b"sync/a", b"2"), (b"sync/b", b"b")]
+    assert [(item.key, item.value) for item in kv.range(prefix="sync/")] == [
+        (b"sync/a", b"2"),
+        (b"sync/b", b"b"),
+    ]
     session = kv.session()
     session.put("sync/c", "c", consistency="eventual")
     mine = session.get("sync/c")
@@ -253,7 +294,12 @@ def test_sync_client_does_what_the_async_one_does(sync_client: kvclient.Client) 
     assert kv.delete("sync/a").found
     assert kv.get("sync/a") is None
     # An eventual read may go to a follower that has not applied the write yet.
-    assert harness.until(lambda: kv.get("sync/b", consistency=Consistency.EVENTUAL), what="the replicated write").value == b"b"
+    assert (
+        harness.until(
+            lambda: kv.get("sync/b", consistency=Consistency.EVENTUAL), what="the replicated write"
+        ).value
+        == b"b"
+    )
 
 
 async def test_concurrent_compare_and_sets_lose_no_increment(client: kvclient.AsyncClient) -> None:
@@ -281,12 +327,16 @@ async def test_concurrent_compare_and_sets_lose_no_increment(client: kvclient.As
 
 
 def _grpcurl(grpcurl: Path, *arguments: str) -> str:
-    done = subprocess.run([grpcurl, "-plaintext", *arguments], capture_output=True, text=True, timeout=20, check=False)
+    done = subprocess.run(
+        [grpcurl, "-plaintext", *arguments], capture_output=True, text=True, timeout=20, check=False
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout
 
 
-def test_grpcurl_with_nothing_but_an_address_lists_describes_puts_and_gets(cluster: Playground, grpcurl: Path) -> None:
+def test_grpcurl_with_nothing_but_an_address_lists_describes_puts_and_gets(
+    cluster: Playground, grpcurl: Path
+) -> None:
     """Reflection tells a person at a terminal everything, and text fields spare them base64."""
     address = cluster.endpoints[1]
     listed = _grpcurl(grpcurl, address, "list").split()
@@ -295,12 +345,16 @@ def test_grpcurl_with_nothing_but_an_address_lists_describes_puts_and_gets(clust
     assert "key_text" in _grpcurl(grpcurl, address, "describe", "kvapi.v1.PutRequest")
     put = '{"key_text": "greeting", "value_text": "hello, wörld"}'
     assert int(json.loads(_grpcurl(grpcurl, "-d", put, address, "kvapi.v1.KV/Put"))["revision"]) > 0
-    got = json.loads(_grpcurl(grpcurl, "-d", '{"key_text": "greeting", "text": true}', address, "kvapi.v1.KV/Get"))
+    got = json.loads(
+        _grpcurl(grpcurl, "-d", '{"key_text": "greeting", "text": true}', address, "kvapi.v1.KV/Get")
+    )
     assert (got["found"], got["key_text"], got["value_text"]) == (True, "greeting", "hello, wörld")
     page = '{"prefix_text": "greet", "text": true}'
     items = json.loads(_grpcurl(grpcurl, "-d", page, address, "kvapi.v1.KV/Range"))["items"]
     assert [item["key_text"] for item in items] == ["greeting"]
-    health = json.loads(_grpcurl(grpcurl, "-d", '{"service": "kvapi.v1.KV"}', address, "grpc.health.v1.Health/Check"))
+    health = json.loads(
+        _grpcurl(grpcurl, "-d", '{"service": "kvapi.v1.KV"}', address, "grpc.health.v1.Health/Check")
+    )
     assert health == {"status": "SERVING"}
 
 
@@ -323,8 +377,12 @@ async def test_health_names_the_services_and_who_leads(cluster: Playground) -> N
             async with harness.connect_node(node.address) as stubs:
                 health = health_pb2_grpc.HealthStub(stubs.channel)
                 for name in ("", "kvapi.v1.KV"):
-                    assert (await health.Check(health_pb2.HealthCheckRequest(service=name), timeout=30)).status == serving
-                says = await health.Check(health_pb2.HealthCheckRequest(service="kvapi.v1.KV.leader"), timeout=30)
+                    assert (
+                        await health.Check(health_pb2.HealthCheckRequest(service=name), timeout=30)
+                    ).status == serving
+                says = await health.Check(
+                    health_pb2.HealthCheckRequest(service="kvapi.v1.KV.leader"), timeout=30
+                )
                 status = await stubs.cluster.Status(cluster_pb2.StatusRequest(), timeout=30)
                 leads = any(shard.role == kv_pb2.ROLE_LEADER for shard in status.shards)
                 if (says.status == serving) != leads:

@@ -36,7 +36,9 @@ class Service:
         }
         self.log = (directory / "log").open("wb")
         command = [sys.executable, "-m", "kvnode", "run", "--config", str(self.config)]
-        self.process = subprocess.Popen(command, env=environ, stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log)
+        self.process = subprocess.Popen(
+            command, env=environ, stdin=subprocess.DEVNULL, stdout=self.log, stderr=self.log
+        )
 
     def write_config(self, more: str, directory: str = "data") -> None:
         """The configuration, with `more` behind it."""
@@ -48,13 +50,16 @@ class Service:
 
     def hear(self, wanted: str, within_s: float = 60.0) -> list[str]:
         """All words up to the first that begins with `wanted`."""
-        until, heard = time.monotonic() + within_s, []
+        until = time.monotonic() + within_s
+        heard = []
         while not (heard and heard[-1].startswith(wanted)):
             self.listener.settimeout(max(0.001, until - time.monotonic()))
             try:
                 heard.append(self.listener.recv(4096).decode())
             except TimeoutError:
-                raise AssertionError(f"{wanted} was not told within {within_s} s, but {heard}\n{self.said()}") from None
+                raise AssertionError(
+                    f"{wanted} was not told within {within_s} s, but {heard}\n{self.said()}"
+                ) from None
         return heard
 
     def left(self) -> list[str]:
@@ -147,4 +152,7 @@ def test_service_that_is_told_to_stop_says_so_first_and_ends_with_0(service: Ser
     service.hear("STOPPING=1")
     assert service.process.wait(60) == 0
     assert service.left() == ["STATUS=stopping"]
-    assert [event for event in ("stopping", "stopped") if f'"event":"{event}"' in service.said()] == ["stopping", "stopped"]
+    assert [event for event in ("stopping", "stopped") if f'"event":"{event}"' in service.said()] == [
+        "stopping",
+        "stopped",
+    ]

@@ -15,7 +15,9 @@ from tests.support.secured import SETTINGS, kvctl
 pytestmark = pytest.mark.any_transport
 
 
-def test_health_follows_the_share_of_the_lifetime_that_is_left(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_follows_the_share_of_the_lifetime_that_is_left(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It is silent at a third, warns at a tenth, and fails at a fiftieth."""
     authority = Issued("orders", Issued("root"), is_intermediate=True)
     monkeypatch.setenv(DIRECTORY_VARIABLE, str(Issued("admin", authority).write(tmp_path / "admin")))

@@ -89,7 +89,10 @@ def test_store_above_a_lowered_quota_is_emptied_after_a_restart() -> None:
             assert kvctl(cluster, "del", "--prefix", "fill/", "--yes").returncode == 0
             harness.until(lambda: not status(cluster).store_full, what="room")
             for _ in range(60):  # More than the log's two segments hold.
-                harness.until(lambda: not isinstance(kv.batch().put("new", bytes(50_000)).run()[0], Exception), what="a write")
+                harness.until(
+                    lambda: not isinstance(kv.batch().put("new", bytes(50_000)).run()[0], Exception),
+                    what="a write",
+                )
 
 
 def test_kill_during_a_compaction_loses_nothing() -> None:
@@ -98,7 +101,15 @@ def test_kill_during_a_compaction_loses_nothing() -> None:
         for number in range(60):
             kv.put(f"key/{number}", bytes(1_000_000))
         store = cluster.node("n1").data_path / "store"
-        command = [sys.executable, "-m", "kvctl", "--endpoints", ",".join(cluster.endpoints), "node", "compact"]
+        command = [
+            sys.executable,
+            "-m",
+            "kvctl",
+            "--endpoints",
+            ",".join(cluster.endpoints),
+            "node",
+            "compact",
+        ]
 
         def is_frozen_during_a_compaction() -> bool:
             # The compaction may finish before this process gets to look. In that case the test starts another one.
@@ -139,15 +150,23 @@ def test_writes_resume_after_scattered_deletes() -> None:
             batch = kv.batch()
             for key in pending[:200]:
                 batch.delete(key)
-            pending[:200] = [key for key, result in zip(pending, batch.run(), strict=False) if isinstance(result, Exception)]
+            pending[:200] = [
+                key
+                for key, result in zip(pending, batch.run(), strict=False)
+                if isinstance(result, Exception)
+            ]
             return not pending
 
         harness.until(is_deleted, 120, "the deletes")
 
         def is_written() -> bool:
-            return not isinstance(kv.batch().put(f"new/{os.urandom(8).hex()}", bytes(3900)).run()[0], Exception)
+            return not isinstance(
+                kv.batch().put(f"new/{os.urandom(8).hex()}", bytes(3900)).run()[0], Exception
+            )
 
-        for _ in range(status(cluster).store_limit_bytes // 5 // 4096):  # A fifth of the limit, at one page for each value.
+        for _ in range(
+            status(cluster).store_limit_bytes // 5 // 4096
+        ):  # A fifth of the limit, at one page for each value.
             harness.until(is_written, what="a write")
         assert kv.count(prefix="fill/") == remaining
 
@@ -155,7 +174,10 @@ def test_writes_resume_after_scattered_deletes() -> None:
 @pytest.mark.any_transport
 def test_token_is_revoked_on_a_full_store(tmp_path: Path) -> None:
     """Changes of access rules use the reserve."""
-    with secured.secured(tmp_path, {**SETTINGS, "storage.quota_bytes": 8 * MIB}, harness.TRANSPORT) as (cluster, _):
+    with secured.secured(tmp_path, {**SETTINGS, "storage.quota_bytes": 8 * MIB}, harness.TRANSPORT) as (
+        cluster,
+        _,
+    ):
         secured.kvctl(cluster, "role", "set", "reader", "--read", "fill/")
         secured.kvctl(cluster, "user", "set", "app", "reader")
         token = secured.kvctl(cluster, "token", "new", "app")
@@ -175,7 +197,10 @@ def test_follower_without_room_for_its_backlog_catches_up_after_deletes() -> Non
             (small / "data").mkdir(mode=0o700)
             cluster.node("n3").data_path.symlink_to(small / "data")
 
-        with start_cluster(3, SETTINGS, shards=2, prepare=prepare) as cluster, harness.connect_sync(cluster) as kv:
+        with (
+            start_cluster(3, SETTINGS, shards=2, prepare=prepare) as cluster,
+            harness.connect_sync(cluster) as kv,
+        ):
             cluster.kill("n3")
             for number in range(180):
                 kv.put(f"fill/{number}", bytes(100_000), timeout=60)

@@ -26,9 +26,11 @@ from tests.support import downtime, harness
 from tests.support.cluster import start_cluster
 from tests.wire import frames as h2
 
-VICTIM, OTHER = "n2", "n3"
+VICTIM = "n2"
+OTHER = "n3"
 WATCHERS = 10
-SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+SERVING = health_pb2.HealthCheckResponse.SERVING
+NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 
 
 @asynccontextmanager
@@ -38,7 +40,9 @@ async def victim(cluster: Playground) -> AsyncIterator[subprocess.Popen[bytes]]:
     node = cluster.node(VICTIM)
     command = node_command("daemon.STOP_MAX = 3600.0", config=str(node.config_path))
     with node.log_path.open("ab") as log:
-        daemon = await asyncio.to_thread(subprocess.Popen, command, cwd=node.data_path.parent, stdout=log, stderr=log)
+        daemon = await asyncio.to_thread(
+            subprocess.Popen, command, cwd=node.data_path.parent, stdout=log, stderr=log
+        )
     try:
         async with harness.connect_node(node.address) as stubs:
 
@@ -79,7 +83,11 @@ def never_reads(address: str) -> Iterator[socket.socket]:
         stuck = socket.create_connection((host, int(port)), 30)
         stuck.sendall(h2.PREFACE + h2.settings({h2.INITIAL_WINDOW_SIZE: 0}))
         for stream in range(1, 40, 2):
-            path, body = ("/grpc.health.v1.Health/Watch", h2.message()) if stream == 1 else ("/kvapi.v1.KV/Range", asked)
+            path, body = (
+                ("/grpc.health.v1.Health/Watch", h2.message())
+                if stream == 1
+                else ("/kvapi.v1.KV/Range", asked)
+            )
             stuck.sendall(h2.request(stream, path) + h2.data(stream, body, end=True))
         yield stuck
 
@@ -99,12 +107,21 @@ async def test_node_stops_under_heavy_load_with_open_streams_and_callers_that_ne
     """
     writers = {"put": 64} if peers == "frozen" else {"put": 64, "eventual": 2}
     with start_cluster(settings={"election.rebalance_after_ms": 500}) as cluster:
-        async with victim(cluster) as daemon, harness.connect(cluster, timeout_s=60) as client, AsyncExitStack() as stack:
-            load = await stack.enter_async_context(downtime.Load(client, cluster.shards, writers, pause_s=0.0))
+        async with (
+            victim(cluster) as daemon,
+            harness.connect(cluster, timeout_s=60) as client,
+            AsyncExitStack() as stack,
+        ):
+            load = await stack.enter_async_context(
+                downtime.Load(client, cluster.shards, writers, pause_s=0.0)
+            )
             address = cluster.node(VICTIM).address
             stubs = [await stack.enter_async_context(harness.connect_node(address)) for _ in range(WATCHERS)]
             statuses: list[list[int]] = [[] for _ in stubs]
-            watching = [asyncio.create_task(watch(one.channel, told)) for one, told in zip(stubs, statuses, strict=True)]
+            watching = [
+                asyncio.create_task(watch(one.channel, told))
+                for one, told in zip(stubs, statuses, strict=True)
+            ]
             reflecting = asyncio.ensure_future((await open_reflection(stubs[0].channel)).read())
             await harness.eventually(lambda: all(statuses), "the first status of every watcher")
             await load.progress(8)
@@ -118,7 +135,9 @@ async def test_node_stops_under_heavy_load_with_open_streams_and_callers_that_ne
             if peers == "frozen":
                 await asyncio.to_thread(cluster.resume, OTHER)
             assert await reflecting is grpc.aio.EOF
-            assert [await one for one in watching] == [([SERVING, NOT_SERVING], "the node is stopping")] * WATCHERS
+            assert [await one for one in watching] == [
+                ([SERVING, NOT_SERVING], "the node is stopping")
+            ] * WATCHERS
         assert code == 0
         assert last_events(cluster)["event"] == "stopped"
         assert load.record.failed == []

@@ -38,7 +38,9 @@ ROUNDS = 30
 @pytest.fixture(scope="module")
 def shared_cluster() -> Iterator[Playground]:
     """Three nodes that trace every request into a playground's files."""
-    with start_cluster(settings={**STABLE_LEADERS, "tracing.sample_ratio": 1.0, "faults.enabled": True}) as made:
+    with start_cluster(
+        settings={**STABLE_LEADERS, "tracing.sample_ratio": 1.0, "faults.enabled": True}
+    ) as made:
         yield made
 
 
@@ -56,7 +58,18 @@ async def traced_client(cluster: Playground, file: Path) -> AsyncIterator[kvclie
 
 def kvctl(cluster: Playground, *arguments: str) -> Any:
     """What the program prints with -o json, in a process of its own."""
-    command = [sys.executable, "-m", "kvctl", *arguments, "-o", "json", "-e", ",".join(cluster.endpoints), "-t", "30"]
+    command = [
+        sys.executable,
+        "-m",
+        "kvctl",
+        *arguments,
+        "-o",
+        "json",
+        "-e",
+        ",".join(cluster.endpoints),
+        "-t",
+        "30",
+    ]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)
@@ -79,7 +92,9 @@ def complete(cluster: Playground, client_file: Path) -> TraceStore:
     return found
 
 
-async def test_traces_of_all_operations_are_explained_by_their_stages(cluster: Playground, tmp_path: Path) -> None:
+async def test_traces_of_all_operations_are_explained_by_their_stages(
+    cluster: Playground, tmp_path: Path
+) -> None:
     """At least 95 % of the time of each operation, in the client and on every node; critical paths sum to the whole."""
     file = tmp_path / "client.jsonl"
     async with traced_client(cluster, file) as client:
@@ -89,7 +104,12 @@ async def test_traces_of_all_operations_are_explained_by_their_stages(cluster: P
             await client.get(f"traces/{number}", consistency="eventual")
             await client.put(f"traces/e{number}", "x", consistency="eventual", acks=1 + number % 2)
             await client.delete(f"traces/{number}")
-            await client.txn().if_(Key(f"traces/{number}").value != "1").then(Put("traces/t", "0"), Put("traces/u", "1")).run()
+            await (
+                client.txn()
+                .if_(Key(f"traces/{number}").value != "1")
+                .then(Put("traces/t", "0"), Put("traces/u", "1"))
+                .run()
+            )
         await asyncio.gather(*(client.put(f"traces/b{number}", "x") for number in range(ROUNDS)))
         batch = client.batch()
         for number in range(ROUNDS):
@@ -102,15 +122,24 @@ async def test_traces_of_all_operations_are_explained_by_their_stages(cluster: P
         operations = ("put", "get", "delete", "txn", "batch", "range")
         assert {(operation, view) for operation in operations for view in ("client", "server")} <= kinds
         worst = min(covered, key=lambda one: one.share)
-        assert worst.share >= COVERED_MIN, f"{worst.share:.1%} of {worst.node.span.operation}, trace {worst.node.span.trace_id}"
+        assert worst.share >= COVERED_MIN, (
+            f"{worst.share:.1%} of {worst.node.span.operation}, trace {worst.node.span.trace_id}"
+        )
         for trace in store.traces():
             for request in trace.requests():
                 assert sum(step.self_ns for step in critical_path(request)) == request.duration_ns
         for stage in ("network", "fsync", "batch"):  # what tools derive is there, too
-            assert store.query("select count(*) as number from steps where stage = ? and ns > 0", [stage])[0]["number"] > 0
+            assert (
+                store.query("select count(*) as number from steps where stage = ? and ns > 0", [stage])[0][
+                    "number"
+                ]
+                > 0
+            )
 
 
-async def test_traces_and_latency_of_live_nodes_agree_with_their_files(cluster: Playground, tmp_path: Path) -> None:
+async def test_traces_and_latency_of_live_nodes_agree_with_their_files(
+    cluster: Playground, tmp_path: Path
+) -> None:
     """What nodes tell, and what they have written, are the same requests; histograms count each of them."""
     before = _count(kvctl(cluster, "latency", "--operation", "put"))
     async with traced_client(cluster, tmp_path / "client.jsonl") as client:
@@ -125,17 +154,23 @@ async def test_traces_and_latency_of_live_nodes_agree_with_their_files(cluster: 
     assert {one["trace_id"] for one in mine} <= live
     assert live <= {one["trace_id"] for one in everything}
     drawn = kvctl(cluster, "trace", "show", mine[0]["trace_id"][:16], str(cluster.directory), str(tmp_path))
-    assert {"Put", "client.call", "log_write", "fsync", "network"} <= {span["name"] for span in drawn["spans"]}
+    assert {"Put", "client.call", "log_write", "fsync", "network"} <= {
+        span["name"] for span in drawn["spans"]
+    }
     exact = kvctl(cluster, "latency", str(tmp_path), "--no-stages")["series"]
     assert [(one["stage"], one["count"]) for one in exact] == [("client", ROUNDS)]
 
 
 def _count(answer: Any) -> int:
     """Of whole strong puts."""
-    return sum(one["count"] for one in answer["series"] if one["stage"] == "" and one["consistency"] == "strong")
+    return sum(
+        one["count"] for one in answer["series"] if one["stage"] == "" and one["consistency"] == "strong"
+    )
 
 
-async def test_trace_of_a_write_that_waited_for_a_slow_follower_names_it_and_why(cluster: Playground, tmp_path: Path) -> None:
+async def test_trace_of_a_write_that_waited_for_a_slow_follower_names_it_and_why(
+    cluster: Playground, tmp_path: Path
+) -> None:
     """One follower is FAILED, the other's disk is slow: the explanation says both, from the nodes' own records."""
     keys = (f"slow/{number}".encode() for number in range(1000))
     key = next(key for key in keys if harness.leader_name(cluster, key) == "n1")

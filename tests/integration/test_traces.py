@@ -27,7 +27,8 @@ from tests.integration.launcher import node_command
 from tests.support import harness
 from tests.support.cluster import create_cluster
 
-TRACE_ID, PARENT = "22222f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
+TRACE_ID = "22222f3577b34da6a3ce929d0e0e4736"
+PARENT = "00f067aa0ba902b7"
 COVERED_MIN = 0.95
 
 
@@ -67,13 +68,19 @@ async def load(cluster: Playground, path: Path) -> None:
     provider.shutdown()
 
 
-async def test_stages_of_real_requests_explain_95_percent_of_their_time(cluster: Playground, tmp_path: Path) -> None:
+async def test_stages_of_real_requests_explain_95_percent_of_their_time(
+    cluster: Playground, tmp_path: Path
+) -> None:
     """Of every operation, in the client from call to return and in each node from arrival to answer."""
     path = tmp_path / "client.jsonl"
     await load(cluster, path)
 
     def all_there() -> list[Trace]:
-        traces = [trace for trace in traces_of(spans_of(cluster, path)) if any(s.kind == "client" for s in spans_in(trace))]
+        traces = [
+            trace
+            for trace in traces_of(spans_of(cluster, path))
+            if any(s.kind == "client" for s in spans_in(trace))
+        ]
         whole = [trace for trace in traces if any(span.service == "kvnode" for span in spans_in(trace))]
         return whole if len(whole) >= 160 else []
 
@@ -83,7 +90,11 @@ async def test_stages_of_real_requests_explain_95_percent_of_their_time(cluster:
     on_nodes = [one for one in found if one.node.span.kind != "client"]
     assert len(in_clients) >= 160
     assert len(on_nodes) >= 160
-    poor = [f"{one.node.span.name} {one.share:.3f} of {one.node.duration_ns} ns" for one in found if one.share < COVERED_MIN]
+    poor = [
+        f"{one.node.span.name} {one.share:.3f} of {one.node.duration_ns} ns"
+        for one in found
+        if one.share < COVERED_MIN
+    ]
     assert not poor, "\n".join(poor)
 
 
@@ -97,7 +108,9 @@ def below(node: Node) -> dict[str, Node]:
     return {child.span.name: child for child in node.walk() if child is not node}
 
 
-async def test_strong_write_is_one_trace_from_the_sdk_to_the_followers_disks(cluster: Playground, tmp_path: Path) -> None:
+async def test_strong_write_is_one_trace_from_the_sdk_to_the_followers_disks(
+    cluster: Playground, tmp_path: Path
+) -> None:
     """SDK call, queue, call, the node's stages, each follower's append with its fsync: parents without a gap."""
     path = tmp_path / "client.jsonl"
     await load(cluster, path)
@@ -106,7 +119,10 @@ async def test_strong_write_is_one_trace_from_the_sdk_to_the_followers_disks(clu
         for trace in traces_of(spans_of(cluster, path)):
             for root in trace.roots:
                 names = below(root).keys()
-                if root.span.name == "Put" and {"client.call", "kvapi.v1.KV/Put", "log_write", "quorum"} <= names:
+                if (
+                    root.span.name == "Put"
+                    and {"client.call", "kvapi.v1.KV/Put", "log_write", "quorum"} <= names
+                ):
                     # (Where the leader's own disk came last, no follower's answer decided.)
                     if any(node.span.attributes.get("kvnode.quorum") for node in root.walk()):
                         return root
@@ -124,7 +140,8 @@ async def test_strong_write_is_one_trace_from_the_sdk_to_the_followers_disks(clu
 
 async def test_eventual_write_is_linked_to_its_later_convergence_on_every_node(cluster: Playground) -> None:
     """A foreign client's traceparent is enough: replication, its place in the log and each apply are linked to it."""
-    trace_id, key = "11112f3577b34da6a3ce929d0e0e4736", b"converges"
+    trace_id = "11112f3577b34da6a3ce929d0e0e4736"
+    key = b"converges"
     leader = harness.leader_name(cluster, key)
     # (What the leader itself accepts may be in the log before it would be passed on.)
     follower = next(name for name in cluster.names if name != leader)
@@ -135,9 +152,10 @@ async def test_eventual_write_is_linked_to_its_later_convergence_on_every_node(c
     def linked() -> bool:
         later = [span for span in spans_of(cluster) if any(link.trace_id == trace_id for link in span.links)]
         applied = {span.instance for span in later if span.name == "kvnode.eventual.apply"}
-        return applied == set(cluster.names) and {"kvnode.eventual.replicate", "kvnode.eventual.sequence"} <= {
-            s.name for s in later
-        }
+        return applied == set(cluster.names) and {
+            "kvnode.eventual.replicate",
+            "kvnode.eventual.sequence",
+        } <= {s.name for s in later}
 
     await asyncio.to_thread(harness.until, linked, what="what became of the write, on every node")
 
@@ -152,7 +170,9 @@ async def test_superseded_write_leaves_a_trace_though_nobody_samples(cluster: Pl
         harness.connect_node(cluster.node(follower).address) as behind,
     ):
         for number in range(200):
-            strong = asyncio.ensure_future(ahead.kv.Put(kv_pb2.PutRequest(key=key, value=b"s%d" % number), timeout=30))
+            strong = asyncio.ensure_future(
+                ahead.kv.Put(kv_pb2.PutRequest(key=key, value=b"s%d" % number), timeout=30)
+            )
             eventual = kv_pb2.PutRequest(key=key, value=b"e", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
             await asyncio.gather(strong, behind.kv.Put(eventual, timeout=30))
             answer = await behind.cluster.Traces(observability_pb2.TracesRequest(), timeout=30)
@@ -161,7 +181,9 @@ async def test_superseded_write_leaves_a_trace_though_nobody_samples(cluster: Pl
                 break
         else:
             pytest.fail("none of 200 eventual writes beside strong ones was superseded")
-    (span, *_) = [s for s in decode(answer.lines, Reading()) if s.attributes.get("kvnode.outcome") == "superseded"]
+    (span, *_) = [
+        s for s in decode(answer.lines, Reading()) if s.attributes.get("kvnode.outcome") == "superseded"
+    ]
     assert (span.name, span.attributes["kvnode.kept"]) == ("kvnode.eventual.apply", "superseded")
     assert span.attributes["kvnode.cause"] == "SUPERSEDED_REASON_STRONG_WRITE"
 
@@ -169,10 +191,21 @@ async def test_superseded_write_leaves_a_trace_though_nobody_samples(cluster: Pl
 def test_grpcurl_with_a_traceparent_is_traced_and_sees_the_stages(cluster: Playground, grpcurl: Path) -> None:
     """Headers are all that a foreign client needs, also for the stages in the trailing metadata."""
     headers = ["-H", f"traceparent: 00-{TRACE_ID}-{PARENT}-01", "-H", "x-kvnode-timing: 1"]
-    request = ["-d", '{"key_text": "foreign", "value_text": "hello"}', cluster.endpoints[0], "kvapi.v1.KV/Put"]
-    done = subprocess.run([grpcurl, "-plaintext", "-v", *headers, *request], capture_output=True, text=True, timeout=20)
+    request = [
+        "-d",
+        '{"key_text": "foreign", "value_text": "hello"}',
+        cluster.endpoints[0],
+        "kvapi.v1.KV/Put",
+    ]
+    done = subprocess.run(
+        [grpcurl, "-plaintext", "-v", *headers, *request], capture_output=True, text=True, timeout=20
+    )
     assert done.returncode == 0, done.stderr
-    (timing,) = [line.partition(": ")[2] for line in done.stdout.splitlines() if line.startswith("x-kvnode-timing: total")]
+    (timing,) = [
+        line.partition(": ")[2]
+        for line in done.stdout.splitlines()
+        if line.startswith("x-kvnode-timing: total")
+    ]
     stages = dict(part.split(";dur=") for part in timing.split(", "))
     durations = {name: float(duration) for name, duration in stages.items()}
     total = durations.pop("total")

@@ -27,16 +27,25 @@ GIVEN_UP = (kvclient.Conflict, kvclient.errors.DeadlineExceeded, kvclient.errors
 
 
 @pytest.mark.smoke
-async def test_txn_over_shards_takes_the_branch_that_its_comparisons_say(client: kvclient.AsyncClient) -> None:
+async def test_txn_over_shards_takes_the_branch_that_its_comparisons_say(
+    client: kvclient.AsyncClient,
+) -> None:
     """Comparisons, reads and writes of several shards in one transaction; all reads see the state before the writes."""
     await client.put("t/stock", "3")
     sale = client.txn().if_(Key("t/stock").value == "3", Key("t/order").absent())
-    sale.then(Put("t/stock", "2"), Put("t/order", "paid"), Get("t/stock"), Range(prefix="t/")).else_(Get("t/stock"))
+    sale.then(Put("t/stock", "2"), Put("t/order", "paid"), Get("t/stock"), Range(prefix="t/")).else_(
+        Get("t/stock")
+    )
     sold = await sale.run()
     assert sold.succeeded
     assert sold.results[2].text == "3"
     assert [item.key for item in sold.results[3].items] == [b"t/stock"]
-    again = client.txn().if_(Key("t/stock").value == "3").then(Put("t/stock", "1")).else_(Get("t/stock"), Get("t/order"))
+    again = (
+        client.txn()
+        .if_(Key("t/stock").value == "3")
+        .then(Put("t/stock", "1"))
+        .else_(Get("t/stock"), Get("t/order"))
+    )
     refused = await again.run()
     assert not refused.succeeded
     assert [value.text for value in refused.results] == ["2", "paid"]
@@ -59,7 +68,9 @@ async def test_session_read_after_a_transaction_sees_it_on_every_node(
         for node in cluster.nodes:
             async with harness.connect_node(node.address) as stubs:
                 key = random.choice(keys).encode()
-                request = kv_pb2.GetRequest(key=key, consistency=kv_pb2.CONSISTENCY_SESSION, session=session.token)
+                request = kv_pb2.GetRequest(
+                    key=key, consistency=kv_pb2.CONSISTENCY_SESSION, session=session.token
+                )
                 answer = await stubs.kv.Get(request, timeout=30)
                 assert answer.value == str(turn).encode()
 
@@ -68,14 +79,26 @@ def test_grpcurl_runs_a_transaction_in_text(cluster: Playground, grpcurl: Path) 
     """A person writes `compare`, `then` and `else` as text, and reads the answer as text."""
     request = {
         "compare": [{"key_text": "g/a", "exists": False}],
-        "then": [{"put": {"key_text": "g/a", "value_text": "1"}}, {"put": {"key_text": "g/b", "value_text": "1"}}],
+        "then": [
+            {"put": {"key_text": "g/a", "value_text": "1"}},
+            {"put": {"key_text": "g/b", "value_text": "1"}},
+        ],
         "else": [{"get": {"key_text": "g/a"}}],
         "text": True,
     }
 
     def call() -> dict[str, object]:
-        arguments = [grpcurl, "-plaintext", "-d", json.dumps(request), cluster.nodes[0].address, "kvapi.v1.KV/Txn"]
-        return json.loads(subprocess.run(arguments, capture_output=True, text=True, timeout=20, check=True).stdout)
+        arguments = [
+            grpcurl,
+            "-plaintext",
+            "-d",
+            json.dumps(request),
+            cluster.nodes[0].address,
+            "kvapi.v1.KV/Txn",
+        ]
+        return json.loads(
+            subprocess.run(arguments, capture_output=True, text=True, timeout=20, check=True).stdout
+        )
 
     assert call()["succeeded"] is True
     second = call()
@@ -107,7 +130,8 @@ async def _transfer(client: kvclient.AsyncClient, bank: Bank, name: str, rng: ra
     amount = rng.randint(1, 9)
 
     async def move(t: kvclient.AsyncTransaction) -> None:
-        have, there = await t.get(source), await t.get(target)
+        have = await t.get(source)
+        there = await t.get(target)
         assert have is not None
         assert there is not None
         t.put(source, str(int(have) - amount))
@@ -136,7 +160,8 @@ async def _banking(client: kvclient.AsyncClient, bank: Bank) -> AsyncIterator[No
     over = False
 
     async def teller(number: int) -> None:
-        rng, count = random.Random(number), 0
+        rng = random.Random(number)
+        count = 0
         while not over:
             count += 1
             try:
@@ -180,7 +205,9 @@ async def test_bank_under_kill_of_random_nodes_keeps_its_sum(cluster: Playground
                 await _more_transfers(bank, rng.choice((0, 5)))
                 await asyncio.to_thread(cluster.start, victim)
                 await asyncio.to_thread(cluster.wait_caught_up, victim)
-            await asyncio.to_thread(harness.until, lambda: min(bank.transfers, bank.audits) > 20, what="enough of business")
+            await asyncio.to_thread(
+                harness.until, lambda: min(bank.transfers, bank.audits) > 20, what="enough of business"
+            )
         assert not bank.wrong, bank.wrong[0]
         await _audit(client, bank)
         assert not bank.wrong, bank.wrong[0]
@@ -279,7 +306,8 @@ async def test_strong_writes_while_leaders_are_killed_execute_exactly_once(clust
                 counts[key] = counts.get(key, 0) + 1
 
         async def comparer(number: int) -> None:
-            key, revision = f"once/cas/{number}", 0
+            key = f"once/cas/{number}"
+            revision = 0
             while not over:
                 # Its own last revision is what is there: a retry that executed must not be told that it compared in vain.
                 revision = (await client.compare_and_set(key, "x", revision)).revision

@@ -32,7 +32,9 @@ def transports(cluster: Playground) -> dict[str, str]:
 
     def ask() -> dict[str, str]:
         answers = harness.statuses(cluster)
-        return {name: answer.transport for name, answer in answers.items()} if len(answers) == len(MIXED) else {}
+        return (
+            {name: answer.transport for name, answer in answers.items()} if len(answers) == len(MIXED) else {}
+        )
 
     return harness.until(ask, what="the status of every node")
 
@@ -56,11 +58,14 @@ async def test_cluster_of_mixed_transports_takes_every_request_at_every_node(clu
     for transport, address in itertools.product(TRANSPORTS, cluster.endpoints):
         async with harness.connect_node(address, transport) as node:
             for number in range(8):
-                key, value = f"mixed/{number}".encode(), f"{transport} {address}".encode()
+                key = f"mixed/{number}".encode()
+                value = f"{transport} {address}".encode()
                 value += bytes(2**20 - 64 if number == 0 else 0)
                 await node.kv.Put(kv_pb2.PutRequest(key=key, value=value), timeout=30)
                 assert (await node.kv.Get(kv_pb2.GetRequest(key=key), timeout=30)).value == value
-            eventual = kv_pb2.PutRequest(key=b"mixed/e", value=b"e", consistency=kv_pb2.CONSISTENCY_EVENTUAL, acks=3)
+            eventual = kv_pb2.PutRequest(
+                key=b"mixed/e", value=b"e", consistency=kv_pb2.CONSISTENCY_EVENTUAL, acks=3
+            )
             assert (await node.kv.Put(eventual, timeout=30)).acks == 3
     harness.await_agreement(cluster)
 

@@ -38,7 +38,9 @@ async def _finish(cluster: Playground) -> str:
 
         async def decision() -> str:
             try:
-                return str((await node.cluster.ChangeMembers(wish, timeout=harness.REQUEST_TIMEOUT_S)).decided)
+                return str(
+                    (await node.cluster.ChangeMembers(wish, timeout=harness.REQUEST_TIMEOUT_S)).decided
+                )
             except grpc.RpcError as error:
                 if "does not answer" in (refusal := str(harness.error_info(error)[0].message)):
                     raise
@@ -73,19 +75,28 @@ async def _roll(cluster: Playground) -> None:
                 await asyncio.sleep(0.005)
 
         writer = asyncio.create_task(write())
-        assert "there is no upgrade to finish" in await asyncio.to_thread(kvctl, cluster, "node", "finish-upgrade")
+        assert "there is no upgrade to finish" in await asyncio.to_thread(
+            kvctl, cluster, "node", "finish-upgrade"
+        )
         with next_release():
             await _restart(cluster, "n1")
             await _restart(cluster, "n3")
-        await asyncio.to_thread(harness.restore_preferred_leaders, cluster)  # n3 leads shard 0, so it decides.
+        await asyncio.to_thread(
+            harness.restore_preferred_leaders, cluster
+        )  # n3 leads shard 0, so it decides.
         assert "n2 does not run the new release yet" in await _finish(cluster)
-        for name in ("n2", "n1"):  # After the refusal, the previous release still accepts their data directories.
+        for name in (
+            "n2",
+            "n1",
+        ):  # After the refusal, the previous release still accepts their data directories.
             await _restart(cluster, name)
         with next_release():
             for name in ("n1", "n2"):
                 await _restart(cluster, name)
             assert f"of level {MAX_SUPPORTED + 1} now" in await _finish(cluster)
-            for name in cluster.names:  # New leaders begin their terms with what the old release does not know.
+            for (
+                name
+            ) in cluster.names:  # New leaders begin their terms with what the old release does not know.
                 await _restart(cluster, name)
         await harness.eventually(lambda: written > 100 or writer.done(), "the hundredth write")
         stop.set()

@@ -26,7 +26,11 @@ def metric(cluster: Playground, name: str) -> float:
     total = 0.0
     for address in cluster.endpoints:
         with grpc.insecure_channel(address) as channel:
-            text = cluster_pb2_grpc.ClusterStub(channel).Stats(observability_pb2.StatsRequest(), timeout=10).metrics
+            text = (
+                cluster_pb2_grpc.ClusterStub(channel)
+                .Stats(observability_pb2.StatsRequest(), timeout=10)
+                .metrics
+            )
         total += float(next(line for line in text.splitlines() if line.startswith(f"{name} ")).split()[1])
     return total
 
@@ -37,7 +41,10 @@ async def test_loop_left_by_break_ends_its_watch_at_the_nodes(cluster: Playgroun
     async with harness.connect(cluster, transport=transport) as kv:
         await kv.put("break/1", "v")
         async for change in kv.watch(prefix="break/", snapshot=True):
-            assert (change.key, await asyncio.to_thread(metric, cluster, "kvnode_watches")) == (b"break/1", cluster.shards)
+            assert (change.key, await asyncio.to_thread(metric, cluster, "kvnode_watches")) == (
+                b"break/1",
+                cluster.shards,
+            )
             break
         await asyncio.to_thread(harness.until, lambda: not metric(cluster, "kvnode_watches"))
     await asyncio.to_thread(harness.until, lambda: not metric(cluster, "kvnode_watch_streams"))
@@ -57,7 +64,9 @@ def test_watch_and_mirror_on_threads_follow_and_leave_nothing_behind(cluster: Pl
             assert (change.value, change.previous.value) == (large[1:], large)
             mirror.wait_for(lambda: mirror["threads/1"].value == large[1:], timeout=10)
         harness.until(lambda: not metric(cluster, "kvnode_watches"))
-    assert not [thread.name for thread in set(threading.enumerate()) - before if thread.name.startswith("kvclient")]
+    assert not [
+        thread.name for thread in set(threading.enumerate()) - before if thread.name.startswith("kvclient")
+    ]
 
 
 @pytest.mark.smoke
@@ -70,7 +79,9 @@ async def test_watch_through_a_kill_and_a_stop_tells_each_write_once(cluster: Pl
                 end(name)
                 harness.heal(cluster)
 
-        upsetting, keys, rounds = asyncio.create_task(asyncio.to_thread(upset)), [b"count/%d" % n for n in range(16)], 0
+        upsetting = asyncio.create_task(asyncio.to_thread(upset))
+        keys = [b"count/%d" % n for n in range(16)]
+        rounds = 0
         while not upsetting.done():
             await asyncio.gather(*map(kv.increment, keys), asyncio.sleep(0.02))
             rounds += 1
@@ -91,7 +102,9 @@ async def test_change_has_its_writers_trace_and_the_parts_of_its_delay(
         for flags in ("00", "01"):
             metadata = [("traceparent", f"00-{TRACE}{flags}-00f067aa0ba902b7-{flags}")]
             await node.kv.Put(puts[0], metadata=metadata)
-            await node.kv.Put(kv_pb2.PutRequest(key=b"traced/e", consistency=kv_pb2.CONSISTENCY_EVENTUAL), metadata=metadata)
+            await node.kv.Put(
+                kv_pb2.PutRequest(key=b"traced/e", consistency=kv_pb2.CONSISTENCY_EVENTUAL), metadata=metadata
+            )
             await node.kv.Txn(kv_pb2.TxnRequest(then=[{"put": put} for put in puts]), metadata=metadata)
             changes = [await watch.next(timeout=10) for _ in range(8)]
             assert {change.traceparent[3:35] for change in changes} == {TRACE + flags}
@@ -113,11 +126,16 @@ def test_grpcurl_with_one_line_follows_a_prefix_as_text(
         assert any('": "hello"' in line for line in process.stdout)
 
 
-def test_kvctl_watch_prints_a_line_a_change_until_ctrl_c(cluster: Playground, sync_client: kvclient.Client) -> None:
+def test_kvctl_watch_prints_a_line_a_change_until_ctrl_c(
+    cluster: Playground, sync_client: kvclient.Client
+) -> None:
     """At once, also into a pipe; and goes on behind a line of JSON."""
     watch = [sys.executable, "-m", "kvctl", "watch", "cli/", "-e", ",".join(cluster.endpoints)]
     sync_client.put("cli/a", "two\nlines")
-    with running(*watch, "--snapshot", "--previous", "--explain") as text, running(*watch, "-s", "-n", 2, "-o", "json") as data:
+    with (
+        running(*watch, "--snapshot", "--previous", "--explain") as text,
+        running(*watch, "-s", "-n", 2, "-o", "json") as data,
+    ):
         assert text.stdout.readline() == "put\tcli/a\ttwo\\nlines\n"
         assert json.loads(data.stdout.readline())["value"] == "two\nlines"
         sync_client.put("cli/a", "2")

@@ -26,7 +26,9 @@ def changed_by_mypyc(tree: ast.Module) -> Iterator[tuple[str, ast.AST]]:
                 yield from _held_open(node)
         elif isinstance(node, ast.For):
             yield from _changed_in_loop(node)
-        elif isinstance(node, ast.MatchSequence) and any(isinstance(part, ast.MatchStar) for part in node.patterns):
+        elif isinstance(node, ast.MatchSequence) and any(
+            isinstance(part, ast.MatchStar) for part in node.patterns
+        ):
             yield "a pattern with a star refuses tuples", node
 
 
@@ -37,7 +39,9 @@ def _is_context_manager(function: ast.FunctionDef) -> bool:
 def _held_open(function: ast.FunctionDef) -> Iterator[tuple[str, ast.AST]]:
     """A generator that somebody stops reading is never closed: what it would do then is not done."""
     for node in ast.walk(function):
-        if isinstance(node, ast.With | ast.Try) and any(isinstance(part, ast.Yield | ast.YieldFrom) for part in ast.walk(node)):
+        if isinstance(node, ast.With | ast.Try) and any(
+            isinstance(part, ast.Yield | ast.YieldFrom) for part in ast.walk(node)
+        ):
             yield "a generator that is left by `break` never gets to the end of this block", node
 
 

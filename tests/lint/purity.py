@@ -32,7 +32,9 @@ def banned_imports(tree: ast.Module) -> Iterator[tuple[str, ast.AST]]:
         if top == "random" and rest not in ("", "Random"):
             yield f"imports {name}: take a random.Random as an argument", node
     for node in ast.walk(tree):
-        of_random = isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "random"
+        of_random = (
+            isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name) and node.value.id == "random"
+        )
         if isinstance(node, ast.Attribute) and of_random and node.attr != "Random":
             yield f"calls random.{node.attr}: take a random.Random as an argument", node
 
@@ -82,7 +84,11 @@ def _is_set(node: ast.expr, names: frozenset[str]) -> bool:
     if isinstance(node, ast.Call):
         if isinstance(node.func, ast.Name):
             return node.func.id in ("set", "frozenset")
-        return isinstance(node.func, ast.Attribute) and node.func.attr in _SET_METHODS and _is_set(node.func.value, names)
+        return (
+            isinstance(node.func, ast.Attribute)
+            and node.func.attr in _SET_METHODS
+            and _is_set(node.func.value, names)
+        )
     if isinstance(node, ast.BinOp) and isinstance(node.op, _SET_OPERATORS):
         return any(_is_set(side, names) or _is_keys(side) for side in (node.left, node.right))
     if isinstance(node, ast.IfExp):

@@ -16,7 +16,9 @@ MODULES = [ROOT / package / module for package, modules in PACKAGES.items() for 
 def test_compiled_modules_have_no_shape_that_mypyc_changes() -> None:
     """The simulator runs on both builds, but need not meet the one case in which they differ."""
     assert len(MODULES) > 60
-    found = [f"{place(file, node)}: {what}" for file in MODULES for what, node in changed_by_mypyc(parse(file))]
+    found = [
+        f"{place(file, node)}: {what}" for file in MODULES for what, node in changed_by_mypyc(parse(file))
+    ]
     assert not found, "\n".join(found)
 
 

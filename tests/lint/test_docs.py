@@ -38,7 +38,9 @@ def test_documents_name_only_test_paths_that_exist() -> None:
     assert not found, "\n".join(found)
 
 
-@pytest.mark.parametrize("path", ["tests/unit/absent", "unit/absent/test_log.py", "golden/absent_*.txt", "test_absent.py"])
+@pytest.mark.parametrize(
+    "path", ["tests/unit/absent", "unit/absent/test_log.py", "golden/absent_*.txt", "test_absent.py"]
+)
 def test_missing_path_is_found_in_each_notation(path: str) -> None:
     """The check reports the absent path, and accepts the existing ones beside it."""
     assert missing_paths(f"See `{path}`, `lint/test_*.py`, `test_docs.py` and tests/sim/.") == [path]

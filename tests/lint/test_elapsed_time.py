@@ -33,7 +33,9 @@ def count_readings(node: ast.AST, variables: dict[str, int]) -> int:
 def find_elapsed_time_assertions(tree: ast.Module) -> set[int]:
     """Return the lines of the assertions that compare a duration, or two clock readings."""
     lines = set()
-    for function in (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)):
+    for function in (
+        node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    ):
         variables: dict[str, int] = {}
         statements = (node for node in ast.walk(function) if isinstance(node, ast.Assign | ast.Assert))
         for statement in sorted(statements, key=lambda node: node.lineno):
@@ -42,18 +44,23 @@ def find_elapsed_time_assertions(tree: ast.Module) -> set[int]:
                 if any(count_readings(comparison, variables) > 1 for comparison in comparisons):
                     lines.add(statement.lineno)
                 continue
-            target, value = statement.targets[0], statement.value
+            target = statement.targets[0]
+            value = statement.value
             pairs = [(target, value)]
             if isinstance(target, ast.Tuple) and isinstance(value, ast.Tuple):
                 pairs = list(zip(target.elts, value.elts, strict=False))
-            variables |= {ast.unparse(name): count_readings(expression, variables) for name, expression in pairs}
+            variables |= {
+                ast.unparse(name): count_readings(expression, variables) for name, expression in pairs
+            }
     return lines
 
 
 def test_tests_do_not_assert_on_elapsed_time() -> None:
     """The rule applies to helper modules too."""
     files = [file for file in python_files("tests") if CLOCK.search(file.read_text())]
-    found = [place(file, line) for file in files for line in sorted(find_elapsed_time_assertions(parse(file)))]
+    found = [
+        place(file, line) for file in files for line in sorted(find_elapsed_time_assertions(parse(file)))
+    ]
     assert not found, "these assertions depend on the speed of the machine:\n" + "\n".join(found)
 
 

@@ -103,9 +103,13 @@ def test_commands_of_kvctl_stand_beside_each_other() -> None:
     commands = python_files("client/kvctl/commands")
     found = [
         f"{place(file, node)} imports {name}"
-        for file in (*commands, *(file for room in COMPUTING for file in python_files(f"client/kvctl/{room}")))
+        for file in (
+            *commands,
+            *(file for room in COMPUTING for file in python_files(f"client/kvctl/{room}")),
+        )
         for name, node in imports(parse(file))
-        if name.startswith("kvctl.commands") or (file not in commands and name.startswith(("typer", "kvctl.cli.options")))
+        if name.startswith("kvctl.commands")
+        or (file not in commands and name.startswith(("typer", "kvctl.cli.options")))
     ]
     found += [
         f"{place(file, node)} prints"
@@ -153,7 +157,11 @@ def test_channels_to_nodes_are_opened_in_one_place() -> None:
 
 def test_modules_say_what_they_own() -> None:
     """Every module begins with a docstring."""
-    found = [place(file, 1) for file in python_files(*PRODUCT, "tools", "tests") if not ast.get_docstring(parse(file))]
+    found = [
+        place(file, 1)
+        for file in python_files(*PRODUCT, "tools", "tests")
+        if not ast.get_docstring(parse(file))
+    ]
     found = [where for where in found if (ROOT / where.partition(":")[0]).stat().st_size]
     assert not found, "\n".join(found)
 

@@ -14,13 +14,21 @@ PURE = ("kvnode/protocol", "kvnode/shard")
 
 def test_pure_modules_import_nothing_that_waits_or_guesses() -> None:
     """No clock, no chance of their own, no I/O under protocol/ and shard/: the simulator owns all three."""
-    found = [f"{place(file, node)} {what}" for file in python_files(*PURE) for what, node in banned_imports(parse(file))]
+    found = [
+        f"{place(file, node)} {what}"
+        for file in python_files(*PURE)
+        for what, node in banned_imports(parse(file))
+    ]
     assert not found, "\n".join(found)
 
 
 def test_pure_modules_iterate_no_set() -> None:
     """The order of a set changes from process to process, so that the same seed would give another trace."""
-    found = [f"{place(file, node)} {what}" for file in python_files(*PURE) for what, node in set_iterations(parse(file))]
+    found = [
+        f"{place(file, node)} {what}"
+        for file in python_files(*PURE)
+        for what, node in set_iterations(parse(file))
+    ]
     assert not found, "\n".join(found)
 
 

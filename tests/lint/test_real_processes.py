@@ -9,7 +9,10 @@ import pytest
 
 from tests.support.source_files import ROOT, parse, place, python_files
 
-FILES = [*python_files("tests/integration", "tests/nemesis", "tests/packaging"), ROOT / "tests/support/cluster.py"]
+FILES = [
+    *python_files("tests/integration", "tests/nemesis", "tests/packaging"),
+    ROOT / "tests/support/cluster.py",
+]
 
 
 def is_bare_uri(node: ast.AST) -> bool:
@@ -37,7 +40,9 @@ def test_clients_get_their_uri_from_the_harness() -> None:
 
 def test_process_with_a_new_environment_starts_outside_the_checkout() -> None:
     """Without PYTHONSAFEPATH, Python imports the sources in the working directory instead of the compiled wheel."""
-    assert find(replaces_environment_in_checkout) == [], "pass cwd, or extend the environment with `os.environ | {...}`"
+    assert find(replaces_environment_in_checkout) == [], (
+        "pass cwd, or extend the environment with `os.environ | {...}`"
+    )
 
 
 @pytest.mark.parametrize(

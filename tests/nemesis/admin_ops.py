@@ -81,7 +81,11 @@ class BackupRestore(Fault):
             await asyncio.to_thread(new.down)
         with (place / "backup").open("rb") as file:
             saved = contents(BackupFile(file))
-        if found != {key: row for key, row in saved.items() if key in found or not key.startswith(self.expiring_prefixes)}:
+        if found != {
+            key: row
+            for key, row in saved.items()
+            if key in found or not key.startswith(self.expiring_prefixes)
+        }:
             board.recorder.finding("a restored cluster has other keys than its backup")
         sums = Counter[bytes]()
         for key, (value, *_) in found.items():

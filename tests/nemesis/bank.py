@@ -66,12 +66,20 @@ class Bank(Workload):
         mark = client.unique()
         writes = dict.fromkeys(keys, f"{BALANCE} {mark}")
         op = self.invoke(client.name, "open", f"bank/{bank}", timeout=timeout, more={"writes": writes})
-        txn = client.kv.txn().if_(*(Key(key).absent() for key in keys)).then(*(Put(k, v) for k, v in writes.items()))
+        txn = (
+            client.kv.txn()
+            .if_(*(Key(key).absent() for key in keys))
+            .then(*(Put(k, v) for k, v in writes.items()))
+        )
         txn.else_(*(Get(key) for key in keys))
 
         def took(result: kvclient.TxnResult) -> dict[str, Any]:
             if result.succeeded:
-                more = {"writes": writes, "revisions": _revisions(keys, result), "reads": {key: [None, 0] for key in keys}}
+                more = {
+                    "writes": writes,
+                    "revisions": _revisions(keys, result),
+                    "reads": {key: [None, 0] for key in keys},
+                }
             else:
                 more = {"writes": {}, "refused": writes, "reads": _reads(keys, result)}
             return {"found": result.succeeded, "more": more}
@@ -89,7 +97,9 @@ class Bank(Workload):
             return
         if None in held:
             return  # opened by a transaction that this read did not see, which the audits will tell
-        before: dict[str, kvclient.Value] = {key: value for key, value in zip((source, target), held, strict=True) if value}
+        before: dict[str, kvclient.Value] = {
+            key: value for key, value in zip((source, target), held, strict=True) if value
+        }
         mark = client.unique()
         writes = _moved(source, target, {key: value.text for key, value in before.items()}, amount, mark)
         if not writes:
@@ -116,7 +126,9 @@ class Bank(Workload):
         amount = client.rng.randint(1, 30)
         attempts: list[dict[str, Any]] = []
         last: list[Any] = []
-        op = self.invoke(client.name, "transfer", f"bank/{bank}", amount, timeout=timeout, more={"attempts": attempts})
+        op = self.invoke(
+            client.name, "transfer", f"bank/{bank}", amount, timeout=timeout, more={"attempts": attempts}
+        )
 
         async def body(t: Any) -> None:
             last[:] = [t]
@@ -175,7 +187,8 @@ class Bank(Workload):
 
 def _moved(source: str, target: str, values: dict[str, str], amount: int, mark: str) -> dict[str, str]:
     """The writes of a transfer; none where the money is not there."""
-    have, has = balance_of(values[source]), balance_of(values[target])
+    have = balance_of(values[source])
+    has = balance_of(values[target])
     return {source: f"{have - amount} {mark}", target: f"{has + amount} {mark}"} if have >= amount else {}
 
 
@@ -187,12 +200,18 @@ def _reads(keys: Iterable[str], result: kvclient.TxnResult) -> dict[str, list[An
 
 
 def _revisions(keys: Iterable[str], result: kvclient.TxnResult) -> dict[str, int]:
-    return {key: one.revision for key, one in zip(keys, result.results, strict=True) if isinstance(one, kvclient.PutResult)}
+    return {
+        key: one.revision
+        for key, one in zip(keys, result.results, strict=True)
+        if isinstance(one, kvclient.PutResult)
+    }
 
 
 def _check_sums(bank: str, ops: list[Op]) -> list[Failure]:
     failures = []
-    opened = min((op.answered or 0 for op in ops if op.op == "open" and op.outcome is Outcome.OK), default=None)
+    opened = min(
+        (op.answered or 0 for op in ops if op.op == "open" and op.outcome is Outcome.OK), default=None
+    )
     for op in ops:
         if op.op != "audit" or op.outcome is not Outcome.OK:
             continue
@@ -204,7 +223,9 @@ def _check_sums(bank: str, ops: list[Op]) -> list[Failure]:
             message = f"{op}\n  saw {sum(balances)} in {len(balances)} accounts: {op.more['reads']}"
             failures.append(Failure("bank", bank, f"the sum is {TOTAL} in {ACCOUNTS} accounts", message))
         if any(balance < 0 for balance in balances):
-            failures.append(Failure("bank", bank, "no account is overdrawn", f"{op}\n  saw {op.more['reads']}"))
+            failures.append(
+                Failure("bank", bank, "no account is overdrawn", f"{op}\n  saw {op.more['reads']}")
+            )
     return failures
 
 
@@ -233,8 +254,12 @@ def _as_transactions(ops: list[Op]) -> list[Transaction]:
         times[transaction.id] = op
         if op.outcome is Outcome.OK:
             transaction.succeeded = op.found is not False
-            transaction.reads = {key.encode(): _seen(value, revision) for key, (value, revision) in more["reads"].items()}
-            transaction.revisions = {key.encode(): revision for key, revision in more.get("revisions", {}).items()}
+            transaction.reads = {
+                key.encode(): _seen(value, revision) for key, (value, revision) in more["reads"].items()
+            }
+            transaction.revisions = {
+                key.encode(): revision for key, revision in more.get("revisions", {}).items()
+            }
             if not transaction.succeeded:
                 refused.append(more.get("refused", {}))
         transactions.append(transaction)

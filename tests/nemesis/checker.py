@@ -13,14 +13,18 @@ from .sessions import Sessions
 from .single_keys import CompareAndSet, Register
 from .workload import Failure, Workload
 
-WORKLOADS: dict[str, type[Workload]] = {one.name: one for one in (Register, CompareAndSet, Bank, GrowSet, Eventual, Sessions)}
+WORKLOADS: dict[str, type[Workload]] = {
+    one.name: one for one in (Register, CompareAndSet, Bank, GrowSet, Eventual, Sessions)
+}
 
 
 def judge(history: History) -> list[Failure]:
     """Everything that is broken; empty: nothing was found."""
     failures = [Failure("run", "", "found while it ran", text) for text in history.findings]
     if not history.complete:
-        failures.append(Failure("run", "", "the history is complete", "its last line is missing: operations may be, too"))
+        failures.append(
+            Failure("run", "", "the history is complete", "its last line is missing: operations may be, too")
+        )
     for workload in WORKLOADS.values():
         failures += workload.check(history)
     return failures

@@ -71,12 +71,28 @@ SETTINGS = {
     "metrics.listen": "127.0.0.1:0",
     "faults.enabled": True,
 }
-LIMITS = {"CLIENT_SESSIONS_PER_SHARD_MAX": 64, "TRANSACTIONS_ENDED_PER_SHARD_MAX": 512, "PLACED_KEPT_PER_SHARD": 512}
+LIMITS = {
+    "CLIENT_SESSIONS_PER_SHARD_MAX": 64,
+    "TRANSACTIONS_ENDED_PER_SHARD_MAX": 512,
+    "PLACED_KEPT_PER_SHARD": 512,
+}
 """Lower values for kvnode/limits.py, which has no settings. With its own values these tables would fill for hours."""
 LAUNCHER = f"import runpy, kvnode.limits; vars(kvnode.limits).update({LIMITS}); runpy.run_module('kvnode', run_name='__main__')"
-FIXED_LABELS = ("kvnode_requests_total", "kvnode_request_duration_seconds", "kvnode_request_stage_duration_seconds")
+FIXED_LABELS = (
+    "kvnode_requests_total",
+    "kvnode_request_duration_seconds",
+    "kvnode_request_stage_duration_seconds",
+)
 """The labels of these metrics come from fixed lists. A rare outcome or stage adds its series late, which is not a leak."""
-GAUGES = ("shard_leader", "shard_keys", "tombstones", "watches", "leases", "watch_history_bytes", "log_size_bytes")
+GAUGES = (
+    "shard_leader",
+    "shard_keys",
+    "tombstones",
+    "watches",
+    "leases",
+    "watch_history_bytes",
+    "log_size_bytes",
+)
 """These metrics are sampled to help explain a growth. Each is summed over its labels."""
 
 
@@ -97,10 +113,19 @@ def measure_node(node: Node, pid: int) -> dict[str, float]:
     values = measure_process(pid)
     with suppress(FileNotFoundError):  # The node may delete a segment meanwhile.
         values["disk_bytes"] = sum(path.stat().st_blocks * 512 for path in node.data_path.rglob("*"))
-    ports = {one.laddr.port for one in psutil.Process(pid).net_connections("tcp4") if one.status == psutil.CONN_LISTEN}
+    ports = {
+        one.laddr.port
+        for one in psutil.Process(pid).net_connections("tcp4")
+        if one.status == psutil.CONN_LISTEN
+    }
     for port in ports - {int(node.address.rpartition(":")[2])}:
-        with suppress(OSError), urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=3) as response:
-            series = [line for line in response.read().decode().splitlines() if line and not line.startswith("#")]
+        with (
+            suppress(OSError),
+            urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=3) as response,
+        ):
+            series = [
+                line for line in response.read().decode().splitlines() if line and not line.startswith("#")
+            ]
             values["metric_series"] = sum(not line.startswith(FIXED_LABELS) for line in series)
             values["all_metric_series"] = len(series)
             for name in GAUGES:
@@ -114,7 +139,9 @@ def take_samples(cluster: Playground, client_pid: int, at_s: float) -> list[Samp
     samples = [Sample(at_s, CLIENT, client_pid, measure_process(client_pid))]
     for node in cluster.nodes:
         if node.pid is not None and node.state == "running":
-            with suppress(psutil.Error, FileNotFoundError, ProcessLookupError):  # A fault may kill the node meanwhile.
+            with suppress(
+                psutil.Error, FileNotFoundError, ProcessLookupError
+            ):  # A fault may kill the node meanwhile.
                 samples.append(Sample(at_s, node.name, node.pid, measure_node(node, node.pid)))
     return samples
 
@@ -131,7 +158,10 @@ async def sample(board: Board, load: subprocess.Popen[bytes], file: TextIO, over
         if at_s >= progress_due_s:
             progress_due_s += PROGRESS_INTERVAL_S
             memory = ", ".join(f"{one.process} {one.values['memory_bytes'] / MIB:.1f}" for one in samples)
-            print(f"{at_s / 60:3.0f} min: {len(board.recorder.history.findings)} findings; memory in MiB: {memory}", flush=True)
+            print(
+                f"{at_s / 60:3.0f} min: {len(board.recorder.history.findings)} findings; memory in MiB: {memory}",
+                flush=True,
+            )
         await asyncio.sleep(SAMPLE_INTERVAL_S)
 
 
@@ -148,7 +178,9 @@ async def inject_faults(board: Board, seconds: float, pause_s: float) -> None:
             board.recorder.finding(f"{fault.kind} failed: {error}")
 
 
-async def drive(board: Board, load: subprocess.Popen[bytes], samples_file: TextIO, seconds: float, pause_s: float) -> None:
+async def drive(
+    board: Board, load: subprocess.Popen[bytes], samples_file: TextIO, seconds: float, pause_s: float
+) -> None:
     """Run the faults and the sampling beside the load, then check the data. SIGTERM cancels the run."""
     task = asyncio.current_task()
     assert task is not None
@@ -178,8 +210,12 @@ def run(directory: Path, seconds: float, pause_s: float) -> list[str]:
         cluster,
         (directory / "history.jsonl").open("w", buffering=1) as history_file,
         (directory / "samples.jsonl").open("w", buffering=1) as samples_file,
-        closing(Board(cluster, Recorder(history_file, {"seconds": seconds, "transport": harness.TRANSPORT}))) as board,
-        subprocess.Popen([sys.executable, "-m", "tests.nemesis.mixed_load", cluster.directory], stdin=subprocess.PIPE) as load,
+        closing(
+            Board(cluster, Recorder(history_file, {"seconds": seconds, "transport": harness.TRANSPORT}))
+        ) as board,
+        subprocess.Popen(
+            [sys.executable, "-m", "tests.nemesis.mixed_load", cluster.directory], stdin=subprocess.PIPE
+        ) as load,
     ):
         try:
             asyncio.run(drive(board, load, samples_file, seconds, pause_s))
@@ -199,10 +235,14 @@ def run(directory: Path, seconds: float, pause_s: float) -> list[str]:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line, and return its exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.nemesis.endurance", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=60.0, help="the duration of the load; a verdict needs more than 25")
+    parser.add_argument(
+        "--minutes", type=float, default=60.0, help="the duration of the load; a verdict needs more than 25"
+    )
     parser.add_argument("--pause", type=float, default=45.0, help="seconds between two faults")
     parser.add_argument(
-        "--out", type=Path, help="a new directory for samples, history and nodes; default: build/endurance/TIME"
+        "--out",
+        type=Path,
+        help="a new directory for samples, history and nodes; default: build/endurance/TIME",
     )
     given = parser.parse_args(arguments)
     directory = given.out or Path("build/endurance") / time.strftime("%Y%m%d-%H%M%S")

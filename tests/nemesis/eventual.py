@@ -29,7 +29,11 @@ _KNOWN = (str(OperationState.APPLIED), str(OperationState.SUPERSEDED))
 
 async def ask_fates(workload: Workload, client: Client) -> None:
     """What became of every acknowledged put of a workload; each is asked until there is a last word. Recorded as `fate`."""
-    writes = [op for op in workload.recorder.history.of(workload.name) if op.op == "put" and op.outcome is Outcome.OK]
+    writes = [
+        op
+        for op in workload.recorder.history.of(workload.name)
+        if op.op == "put" and op.outcome is Outcome.OK
+    ]
     slots = asyncio.Semaphore(16)
     loop = asyncio.get_running_loop()
 
@@ -47,8 +51,12 @@ async def ask_fates(workload: Workload, client: Client) -> None:
 
     async def one(write: Op) -> None:
         async with slots:
-            op = workload.invoke(client.name, "fate", write.key, write.value, final=True, timeout=SETTLED_S_MAX)
-            await workload.settle(op, ask(write.more["operation_id"], loop.time() + SETTLED_S_MAX), _told, reads=True)
+            op = workload.invoke(
+                client.name, "fate", write.key, write.value, final=True, timeout=SETTLED_S_MAX
+            )
+            await workload.settle(
+                op, ask(write.more["operation_id"], loop.time() + SETTLED_S_MAX), _told, reads=True
+            )
 
     await asyncio.gather(*map(one, writes))
 
@@ -57,7 +65,9 @@ async def ask_fate(workload: Workload, client: Client, write: Op) -> None:
     """What is known of an acknowledged put now."""
     timeout = client.timeout()
     op = workload.invoke(client.name, "fate", write.key, write.value, timeout=timeout)
-    await workload.settle(op, client.kv.operation(write.more["operation_id"], timeout=timeout), _told, reads=True)
+    await workload.settle(
+        op, client.kv.operation(write.more["operation_id"], timeout=timeout), _told, reads=True
+    )
 
 
 def _told(fate: kvclient.OperationResult) -> dict[str, Any]:
@@ -76,7 +86,10 @@ def fates_of(ops: Iterable[Op]) -> tuple[dict[str, Op], list[tuple[Op, Op]]]:
         is_lost = op.final and op.more["state"] not in map(str, _ENDED)
         if known is None or known.more["state"] not in _KNOWN or is_lost:
             fates[op.value] = op
-        elif op.more["state"] in _KNOWN and (op.more["state"], op.revision) != (known.more["state"], known.revision):
+        elif op.more["state"] in _KNOWN and (op.more["state"], op.revision) != (
+            known.more["state"],
+            known.revision,
+        ):
             contradictory.append((known, op))
     return fates, contradictory
 
@@ -94,7 +107,8 @@ class Eventual(Workload):
 
     async def step(self, client: Client) -> None:
         """Mostly a write; also reads, and questions what became of a write, which nodes know only for some time."""
-        key, timeout = f"eventual/{self.rotation.next()}/{client.rng.randrange(KEYS)}", client.timeout()
+        key = f"eventual/{self.rotation.next()}/{client.rng.randrange(KEYS)}"
+        timeout = client.timeout()
         what = client.rng.random()
         if what < 0.2:
             await self._get(client, key, timeout)
@@ -106,7 +120,10 @@ class Eventual(Workload):
         op = self.invoke(client.name, "put", key, client.unique(), timeout=timeout, more={"acks": acks})
 
         def took(answer: kvclient.PutResult) -> dict[str, Any]:
-            return {"node": answer.served.node, "more": {"acks": answer.acks, "operation_id": answer.operation_id}}
+            return {
+                "node": answer.served.node,
+                "more": {"acks": answer.acks, "operation_id": answer.operation_id},
+            }
 
         call = client.kv.put(key, op.value, consistency="eventual", acks=acks, timeout=timeout)
         if await self.settle(op, call, took) is not None:
@@ -116,11 +133,18 @@ class Eventual(Workload):
         op = self.invoke(client.name, "get", key, timeout=timeout, final=final)
 
         def took(answer: kvclient.GetResult) -> dict[str, Any]:
-            value, node = answer.value, answer.served.node
+            value = answer.value
+            node = answer.served.node
             if value is None:
                 return {"found": False, "node": node}
             more = {"tentative": value.tentative}
-            return {"found": True, "value": value.text, "revision": value.revision, "node": node, "more": more}
+            return {
+                "found": True,
+                "value": value.text,
+                "revision": value.revision,
+                "node": node,
+                "more": more,
+            }
 
         await self.settle(op, client.kv.get_result(key, timeout=timeout), took, reads=True)
         return op
@@ -142,7 +166,9 @@ class Eventual(Workload):
             async with slots:
                 await self.retry_finally(once, f"a read of {key}")
                 for node in self.nodes:
-                    await self.retry_finally(lambda node=node: self._look_at(node, key), f"{key} at {node.name}")  # type: ignore[misc]
+                    await self.retry_finally(
+                        lambda node=node: self._look_at(node, key), f"{key} at {node.name}"
+                    )  # type: ignore[misc]
 
         await asyncio.gather(*map(look, dict.fromkeys(op.key for op in self.recorder.history.of(self.name))))
 
@@ -153,7 +179,13 @@ class Eventual(Workload):
         def took(answer: Any) -> dict[str, Any]:
             value = answer.value.decode() if answer.found else None
             more = {"tentative": answer.tentative, "served_by": answer.served.node}
-            return {"found": answer.found, "value": value, "revision": answer.revision or None, "node": node.name, "more": more}
+            return {
+                "found": answer.found,
+                "value": value,
+                "revision": answer.revision or None,
+                "node": node.name,
+                "more": more,
+            }
 
         call: grpc.aio.UnaryUnaryCall[Any, Any] = node.kv.Get(request, timeout=FINAL_TIMEOUT_S)
         return await self.settle(op, call, took, reads=True) is not None
@@ -205,11 +237,17 @@ def _check_key(key: str, ops: list[Op]) -> list[Failure]:
         elif fate is not None and state == str(OperationState.APPLIED) and fate.revision:
             other = placed.setdefault(fate.revision, value)
             if other != value:
-                fail("one revision has one value", put, puts[other], f"both applied at revision {fate.revision}")
+                fail(
+                    "one revision has one value",
+                    put,
+                    puts[other],
+                    f"both applied at revision {fate.revision}",
+                )
     for read in ops:
         if read.op not in ("get", "look") or read.outcome is not Outcome.OK or not read.found:
             continue
-        write, fate = puts.get(read.value), fates.get(read.value)
+        write = puts.get(read.value)
+        fate = fates.get(read.value)
         tentative = read.more.get("tentative", False)
         if tentative and (read.op == "get" or read.final):
             fail("nothing tentative in strong reads, nor once all is settled", read)
@@ -219,12 +257,20 @@ def _check_key(key: str, ops: list[Op]) -> list[Failure]:
             fail("what was definitely refused did happen", write, read)
         elif fate is not None and fate.more["state"] == str(OperationState.SUPERSEDED):
             fail("a superseded write has no effect", fate, read)
-        elif fate is not None and fate.more["state"] == str(OperationState.APPLIED) and fate.revision != read.revision:
+        elif (
+            fate is not None
+            and fate.more["state"] == str(OperationState.APPLIED)
+            and fate.revision != read.revision
+        ):
             fail("applied once, where it was said", fate, read)
     last = [op for op in ops if op.final and op.op in ("get", "look") and op.outcome is Outcome.OK]
     for one in last:
         if (one.value, one.revision) != (last[0].value, last[0].revision):
             fail("replicas converge", last[0], one)
         if placed and (one.revision or 0) < max(placed):
-            fail("the last state has every applied write", one, f"{placed[max(placed)]} was applied at {max(placed)}")
+            fail(
+                "the last state has every applied write",
+                one,
+                f"{placed[max(placed)]} was applied at {max(placed)}",
+            )
     return failures

@@ -31,7 +31,8 @@ class Board:
     """The nodes, as the faults see them."""
 
     def __init__(self, playground: Playground, recorder: Recorder) -> None:
-        self.playground, self.recorder = playground, recorder
+        self.playground = playground
+        self.recorder = recorder
         self.addresses: Mapping[str, str] = {node.name: node.address for node in playground.nodes}
         self.locks = {name: asyncio.Lock() for name in self.addresses}
         self.disks = asyncio.Lock()
@@ -263,11 +264,15 @@ class InjectedFault(Fault):
         for_s = self.duration_s + 2.0
         ids = await asyncio.gather(*(board.inject(name, fault, for_s) for name, fault in wanted))
         if unreached := sorted({name for (name, _), one in zip(wanted, ids, strict=True) if not one}):
-            board.recorder.fault(self.kind, number, "note", unreached, "could not be asked: the fault is not there")
+            board.recorder.fault(
+                self.kind, number, "note", unreached, "could not be asked: the fault is not there"
+            )
         try:
             await asyncio.sleep(self.duration_s)
         finally:
-            await asyncio.gather(*(board.heal(name, one) for (name, _), one in zip(wanted, ids, strict=True) if one))
+            await asyncio.gather(
+                *(board.heal(name, one) for (name, _), one in zip(wanted, ids, strict=True) if one)
+            )
             self._ends(board, number)
 
     async def injections(self, board: Board) -> list[tuple[str, fault_pb2.InjectedFault]]:
@@ -354,7 +359,11 @@ class BadLinks(InjectedFault):
     @classmethod
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
         """Slow, lossy, or both."""
-        facts = {"loss": rng.choice((0.0, 0.05, 0.3)), "delay_ms": rng.choice((5, 50, 300)), "jitter_ms": rng.choice((0, 100))}
+        facts = {
+            "loss": rng.choice((0.0, 0.05, 0.3)),
+            "delay_ms": rng.choice((5, 50, 300)),
+            "jitter_ms": rng.choice((0, 100)),
+        }
         return cls([rng.choice(names)], rng.uniform(1.0, 8.0), facts)
 
     async def injections(self, board: Board) -> list[tuple[str, fault_pb2.InjectedFault]]:
@@ -401,7 +410,11 @@ class Clock(InjectedFault):
     def draw(cls, rng: random.Random, names: Sequence[str]) -> Self:
         """Within what is tolerated, beyond it, or at another speed."""
         offset_ms = rng.choice((-60_000, -2_000, -300, 300, 2_000, 60_000, 0))
-        return cls([rng.choice(names)], rng.uniform(1.0, 8.0), {"offset_ms": offset_ms, "rate": rng.choice((0.9, 1.0, 1.1))})
+        return cls(
+            [rng.choice(names)],
+            rng.uniform(1.0, 8.0),
+            {"offset_ms": offset_ms, "rate": rng.choice((0.9, 1.0, 1.1))},
+        )
 
     async def injections(self, board: Board) -> list[tuple[str, fault_pb2.InjectedFault]]:
         """Wrong."""

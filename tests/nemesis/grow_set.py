@@ -26,7 +26,8 @@ class GrowSet(Workload):
 
     async def step(self, client: Client) -> None:
         """An element is added; now and then all are listed."""
-        prefix, timeout = self.prefix(self.rotation.next()), client.timeout()
+        prefix = self.prefix(self.rotation.next())
+        timeout = client.timeout()
         if client.rng.random() < 0.1:
             await self._read(client, prefix, timeout)
             return
@@ -38,7 +39,10 @@ class GrowSet(Workload):
         op = self.invoke(client.name, "read", prefix, timeout=timeout, final=final)
 
         async def listed() -> list[str]:
-            return [item.key.decode().removeprefix(prefix) async for item in client.kv.range(prefix=prefix, timeout=timeout)]
+            return [
+                item.key.decode().removeprefix(prefix)
+                async for item in client.kv.range(prefix=prefix, timeout=timeout)
+            ]
 
         def took(elements: list[str]) -> dict[str, Any]:
             return {"value": elements}
@@ -77,7 +81,9 @@ def _check_set(prefix: str, ops: list[Op]) -> list[Failure]:
     def fail(element: str, rule: str, message: str) -> None:
         failures.setdefault(f"{element} {rule}", Failure("set", prefix + element, rule, message))
 
-    events = [(op.invoked, False, op) for op in ops] + [(op.answered, True, op) for op in ops if op.answered is not None]
+    events = [(op.invoked, False, op) for op in ops] + [
+        (op.answered, True, op) for op in ops if op.answered is not None
+    ]
     at_invocation: dict[int, dict[str, Op]] = {}
     for _, is_answer, op in sorted(events, key=lambda event: event[0]):
         if not is_answer:

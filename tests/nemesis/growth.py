@@ -60,7 +60,9 @@ class Trend:
     @property
     def grows(self) -> bool:
         """Return True if the growth exceeds the resource's allowance."""
-        return self.late - self.early > max(self.resource.allowance, self.resource.allowance_share * self.early)
+        return self.late - self.early > max(
+            self.resource.allowance, self.resource.allowance_share * self.early
+        )
 
 
 def trends(samples: Iterable[Sample]) -> list[Trend]:
@@ -76,7 +78,11 @@ def trends(samples: Iterable[Sample]) -> list[Trend]:
             if len(measured) >= 3 and measured[-1].at_s - measured[0].at_s >= JUDGED_S_MIN:
                 values = [sample.values[name] for sample in measured]
                 third = len(values) // 3
-                found.append(Trend(process, pid, resource, median(values[:third]), median(values[-third:]), max(values)))
+                found.append(
+                    Trend(
+                        process, pid, resource, median(values[:third]), median(values[-third:]), max(values)
+                    )
+                )
     return found
 
 
@@ -85,7 +91,9 @@ def failures(found: Sequence[Trend], required: Iterable[str]) -> list[str]:
     minutes = (WARM_UP_S + JUDGED_S_MIN) / 60
     judged = {trend.process for trend in found}
     return [
-        f"{name} was not judged: that needs {minutes:.0f} minutes of samples" for name in required if name not in judged
+        f"{name} was not judged: that needs {minutes:.0f} minutes of samples"
+        for name in required
+        if name not in judged
     ] + [
         f"{one.process} (pid {one.pid}): {one.resource.label} grew from {_shown(one, one.early)} to {_shown(one, one.late)}"
         for one in found
@@ -99,8 +107,14 @@ def table(found: Sequence[Trend]) -> str:
     for one in found:
         cell = f"{_shown(one, one.early)} → {_shown(one, one.late)} ({_shown(one, one.peak)})"
         rows.setdefault((one.process, one.pid), {})[one.resource] = cell
-    lines = [["process", *(resource.label for resource in RESOURCES.values())], ["---"] * (1 + len(RESOURCES))]
-    lines += [[name, *(cells.get(resource, "–") for resource in RESOURCES.values())] for (name, _), cells in rows.items()]
+    lines = [
+        ["process", *(resource.label for resource in RESOURCES.values())],
+        ["---"] * (1 + len(RESOURCES)),
+    ]
+    lines += [
+        [name, *(cells.get(resource, "–") for resource in RESOURCES.values())]
+        for (name, _), cells in rows.items()
+    ]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 

@@ -10,7 +10,9 @@ from .admin_ops import CHORES, RotateCertificates
 from .faults import INJECTED_FAULTS, PROCESS_FAULTS, Fault
 from .member_faults import MEMBER_FAULTS, ReplaceDisk
 
-FAULTS: dict[str, type[Fault]] = {one.kind: one for one in (*PROCESS_FAULTS, *INJECTED_FAULTS, *MEMBER_FAULTS, *CHORES)}
+FAULTS: dict[str, type[Fault]] = {
+    one.kind: one for one in (*PROCESS_FAULTS, *INJECTED_FAULTS, *MEMBER_FAULTS, *CHORES)
+}
 WEIGHTS = {"kill": 3, "pause": 3, "partition": 3, "isolate-leader": 2}
 """How often a kind is drawn; the others: 1."""
 

@@ -26,7 +26,16 @@ ASK_AGAIN_S = 0.5
 
 async def kvctl(board: Board, *arguments: str) -> dict[str, Any]:
     """What a command answers as JSON, once the cluster takes it; that it never does is a finding."""
-    command = [sys.executable, "-m", "kvctl", *arguments, "-o", "json", "--dir", str(board.playground.directory)]
+    command = [
+        sys.executable,
+        "-m",
+        "kvctl",
+        *arguments,
+        "-o",
+        "json",
+        "--dir",
+        str(board.playground.directory),
+    ]
     began = time.monotonic()
     while True:
         done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
@@ -34,7 +43,9 @@ async def kvctl(board: Board, *arguments: str) -> dict[str, Any]:
             answer: dict[str, Any] = json.loads(done.stdout)
             return answer
         if time.monotonic() - began > CHANGE_S_MAX:
-            board.recorder.finding(f"kvctl {' '.join(arguments)} fails for {CHANGE_S_MAX:.0f} s: {done.stderr}")
+            board.recorder.finding(
+                f"kvctl {' '.join(arguments)} fails for {CHANGE_S_MAX:.0f} s: {done.stderr}"
+            )
             return {}
         await asyncio.sleep(ASK_AGAIN_S)
 
@@ -42,7 +53,9 @@ async def kvctl(board: Board, *arguments: str) -> dict[str, Any]:
 async def await_rest(board: Board) -> None:
     """Until no shard moves, and none wants to."""
     began = time.monotonic()
-    while (now := await kvctl(board, "node", "list")) and (now.get("moving") or now.get("waitsFor") or now.get("waits_for")):
+    while (now := await kvctl(board, "node", "list")) and (
+        now.get("moving") or now.get("waitsFor") or now.get("waits_for")
+    ):
         if time.monotonic() - began > CHANGE_S_MAX:
             board.recorder.finding(f"shards still move after {CHANGE_S_MAX:.0f} s: {now}")
             return

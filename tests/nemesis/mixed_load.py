@@ -91,7 +91,11 @@ class MixedLoad:
             self._report(f"these steps never succeeded: {', '.join(idle)}")
 
         async def all_expired() -> bool:
-            return not [item for prefix in BackupRestore.expiring_prefixes async for item in self._kv.range(prefix=prefix)]
+            return not [
+                item
+                for prefix in BackupRestore.expiring_prefixes
+                async for item in self._kv.range(prefix=prefix)
+            ]
 
         await harness.until_async(all_expired, 120, "the expiry of all short-lived keys")
 
@@ -138,7 +142,9 @@ class MixedLoad:
         self._check(key, acknowledged, item.text if item else None)
 
     async def _eventual_write(self, number: int) -> None:
-        await self._kv.put(f"eventual/{random.randrange(KEYS)}", f"{number} {PADDING}", consistency="eventual")
+        await self._kv.put(
+            f"eventual/{random.randrange(KEYS)}", f"{number} {PADDING}", consistency="eventual"
+        )
 
     async def _session_read(self, number: int) -> None:
         await self._session.get(f"eventual/{random.randrange(KEYS)}")
@@ -195,7 +201,9 @@ class MixedLoad:
 
     async def _new_client(self, number: int) -> None:
         async with harness.connect(self._cluster) as kv:
-            await kv.watch(f"expiring/client/{number}").__aenter__()  # Closing the client must end this watch.
+            await kv.watch(
+                f"expiring/client/{number}"
+            ).__aenter__()  # Closing the client must end this watch.
             await kv.put(f"expiring/client/{number}", "", ttl=TTL_S)
 
     async def _blocking_client(self, number: int) -> None:
@@ -223,7 +231,10 @@ async def main(cluster: Playground) -> int:
             await load.prepare()
             await load.run(over)
             loop.remove_reader(sys.stdin)
-            print(f"steps that succeeded: {dict(load.succeeded)}\nsteps that failed: {dict(load.failed)}", flush=True)
+            print(
+                f"steps that succeeded: {dict(load.succeeded)}\nsteps that failed: {dict(load.failed)}",
+                flush=True,
+            )
             await load.verify()
     return 1 if load.findings else 0
 

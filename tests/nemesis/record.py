@@ -61,9 +61,15 @@ class Op:
 
     def __str__(self) -> str:
         end = "?" if self.answered_at is None else f"{self.answered_at:.3f}"
-        facts = [f"{name}={shown}" for name, shown in (("expected", self.expected), ("revision", self.revision)) if shown]
+        facts = [
+            f"{name}={shown}"
+            for name, shown in (("expected", self.expected), ("revision", self.revision))
+            if shown
+        ]
         text = f"[{self.invoked_at:.3f}-{end} s, {self.client}] {self.op} {self.key} {_short(self.value)} -> {self.outcome}"
-        return " ".join([text, *facts, *([f"by {self.node}"] if self.node else []), *([self.note] if self.note else [])])
+        return " ".join(
+            [text, *facts, *([f"by {self.node}"] if self.node else []), *([self.note] if self.note else [])]
+        )
 
 
 def _short(value: Any) -> str:
@@ -118,7 +124,9 @@ class Recorder:
         """Seconds since the run began."""
         return time.monotonic() - self._began
 
-    def invoke(self, workload: str, client: str, op: str, key: str = "", value: Any = None, **facts: Any) -> Op:
+    def invoke(
+        self, workload: str, client: str, op: str, key: str = "", value: Any = None, **facts: Any
+    ) -> Op:
         """A client asks. Call it before the request leaves."""
         made = Op(len(self.history.ops), workload, client, op, key, value, **facts)
         made.invoked, made.invoked_at, made.invoked_wall = self._next(), self.now(), time.time()
@@ -150,7 +158,8 @@ class Recorder:
     def end(self) -> None:
         """The last line. What has no answer by now never gets one."""
         for op in list(self._pending.values()):
-            op.outcome, op.note = Outcome.UNKNOWN, "the run ended before the answer"
+            op.outcome = Outcome.UNKNOWN
+            op.note = "the run ended before the answer"
             self._write("op", asdict(op))
         self._pending.clear()
         self._write("end", {"at": self.now(), "wall": time.time()})
@@ -176,7 +185,9 @@ def load(lines: Iterable[str]) -> History:
             if kind == "run":
                 history.header = row
             elif kind == "op":
-                history.ops.append(Op(**{**{name: row[name] for name in known}, "outcome": Outcome(row["outcome"])}))
+                history.ops.append(
+                    Op(**{**{name: row[name] for name in known}, "outcome": Outcome(row["outcome"])})
+                )
             elif kind == "fault":
                 history.faults.append(FaultEvent(**row))
             elif kind == "finding":

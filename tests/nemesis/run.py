@@ -87,7 +87,10 @@ async def run(plan: Plan) -> tuple[History, list[Failure]]:
         "workloads": list(plan.workloads), "faults": list(plan.faults), "transport": harness.TRANSPORT,
     }  # fmt: skip
     try:
-        with secured.as_admin(secured.certify(made)) if has_tls else nullcontext(), plan.history_path.open("w") as file:
+        with (
+            secured.as_admin(secured.certify(made)) if has_tls else nullcontext(),
+            plan.history_path.open("w") as file,
+        ):
             await asyncio.to_thread(made.up)
             recorder = Recorder(file, header)
             try:
@@ -103,7 +106,9 @@ class _Run:
     """The phases."""
 
     def __init__(self, plan: Plan, made: Playground, recorder: Recorder) -> None:
-        self.plan, self.made, self.recorder = plan, made, recorder
+        self.plan = plan
+        self.made = made
+        self.recorder = recorder
         self.workloads: list[Workload] = [WORKLOADS[name](recorder) for name in plan.workloads]
         self.board = Board(made, recorder)
 
@@ -112,13 +117,22 @@ class _Run:
         over = asyncio.Event()
         async with AsyncExitStack() as stack:
             stack.callback(self.board.close)
-            clients = {one.name: [await self._client(stack, one, n) for n in range(one.clients)] for one in self.workloads}
-            nodes = [await self._pinned(stack, name, address) for name, address in self.board.addresses.items()]
+            clients = {
+                one.name: [await self._client(stack, one, n) for n in range(one.clients)]
+                for one in self.workloads
+            }
+            nodes = [
+                await self._pinned(stack, name, address) for name, address in self.board.addresses.items()
+            ]
             for one in self.workloads:
                 one.nodes = nodes
-            tasks = [asyncio.create_task(one.run(c, over)) for one in self.workloads for c in clients[one.name]]
+            tasks = [
+                asyncio.create_task(one.run(c, over)) for one in self.workloads for c in clients[one.name]
+            ]
             tasks += [
-                asyncio.create_task(one.run_pinned(node, random.Random(f"{self.plan.seed}/{one.name} at {node.name}"), over))
+                asyncio.create_task(
+                    one.run_pinned(node, random.Random(f"{self.plan.seed}/{one.name} at {node.name}"), over)
+                )
                 for one in self.workloads
                 for node in nodes
                 if one.reads_at_nodes
@@ -158,7 +172,9 @@ class _Run:
     async def _faults(self, tasks: Sequence[asyncio.Task[None]]) -> None:
         """The nemesis, for as long as planned; a client that fails ends it at once: it is the harness that is broken then."""
         over = asyncio.Event()
-        planned = schedule(self.plan.seed, self.plan.seconds, list(self.board.addresses), list(self.plan.faults))
+        planned = schedule(
+            self.plan.seed, self.plan.seconds, list(self.board.addresses), list(self.plan.faults)
+        )
         nemesis = asyncio.create_task(execute(self.board, planned, over))
         try:
             waiting = asyncio.create_task(asyncio.sleep(self.plan.seconds))
@@ -187,10 +203,13 @@ class _Run:
         """Every shard takes a strong write, and every workload gets on."""
         kv = next(iter(clients.values()))[0].kv
         ops = self.recorder.history.ops
-        began, before = time.monotonic(), len(ops)
+        began = time.monotonic()
+        before = len(ops)
 
         async def one(shard: int) -> None:
-            key = next(key for n in range(10_000) if shard_of(key := b"progress/%d" % n, self.plan.shards) == shard)
+            key = next(
+                key for n in range(10_000) if shard_of(key := b"progress/%d" % n, self.plan.shards) == shard
+            )
             last: kvclient.KvError | None = None
             while time.monotonic() - began < PROGRESS_S_MAX:
                 try:
@@ -199,18 +218,27 @@ class _Run:
                 except kvclient.KvError as error:
                     last = error
                     await asyncio.sleep(0.05)
-            self.recorder.finding(f"shard {shard} took no strong write for {PROGRESS_S_MAX:.0f} s after all was healed: {last}")
+            self.recorder.finding(
+                f"shard {shard} took no strong write for {PROGRESS_S_MAX:.0f} s after all was healed: {last}"
+            )
 
         async def gets_on(workload: str) -> None:
             while time.monotonic() - began < PROGRESS_S_MAX:
-                if sum(op.workload == workload and op.outcome is Outcome.OK for op in ops[before:]) >= PROGRESS_OPS:
+                if (
+                    sum(op.workload == workload and op.outcome is Outcome.OK for op in ops[before:])
+                    >= PROGRESS_OPS
+                ):
                     return
                 await asyncio.sleep(0.05)
-            self.recorder.finding(f"workload {workload} did not get on for {PROGRESS_S_MAX:.0f} s after all was healed")
+            self.recorder.finding(
+                f"workload {workload} did not get on for {PROGRESS_S_MAX:.0f} s after all was healed"
+            )
 
         await asyncio.gather(*map(one, range(self.plan.shards)))
         seconds = time.monotonic() - began
-        self.recorder.fault("heal", -1, "note", [], f"every shard takes strong writes {seconds:.1f} s after all was healed")
+        self.recorder.fault(
+            "heal", -1, "note", [], f"every shard takes strong writes {seconds:.1f} s after all was healed"
+        )
         await asyncio.gather(*map(gets_on, self.plan.workloads))
 
     async def _agree(self) -> None:
@@ -221,7 +249,9 @@ class _Run:
         except AssertionError as error:
             self.recorder.finding(f"replicas do not agree: {error}")
         else:
-            self.recorder.fault("heal", -1, "note", [], f"all replicas agree after {time.monotonic() - began:.1f} s")
+            self.recorder.fault(
+                "heal", -1, "note", [], f"all replicas agree after {time.monotonic() - began:.1f} s"
+            )
 
 
 def _names(known: Sequence[str], what: str) -> Any:
@@ -236,18 +266,32 @@ def _names(known: Sequence[str], what: str) -> Any:
 
 def _arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.nemesis.run", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=2.0, help="how long faults go on; judging comes on top")
-    parser.add_argument("--seed", default="", help="decides the choices of nemesis and clients; default: another one each time")
+    parser.add_argument(
+        "--minutes", type=float, default=2.0, help="how long faults go on; judging comes on top"
+    )
+    parser.add_argument(
+        "--seed",
+        default="",
+        help="decides the choices of nemesis and clients; default: another one each time",
+    )
     parser.add_argument("--nodes", type=int, default=3, choices=range(3, NODES_MAX + 1))
     parser.add_argument("--shards", type=int, default=4)
     kinds = _names(list(FAULTS), "fault")
     parser.add_argument(
-        "--faults", type=kinds, help=f"of {','.join(FAULTS)}; empty: none; default: all that the workloads bear"
+        "--faults",
+        type=kinds,
+        help=f"of {','.join(FAULTS)}; empty: none; default: all that the workloads bear",
     )
     workloads = _names(list(WORKLOADS), "workload")
-    parser.add_argument("--workloads", type=workloads, default=list(WORKLOADS), help=f"of {','.join(WORKLOADS)}")
-    parser.add_argument("--out", type=Path, help="directory for history and nodes; default: build/nemesis/SEED")
-    parser.add_argument("--keep", action="store_true", help="keep the nodes' data and logs also where nothing is broken")
+    parser.add_argument(
+        "--workloads", type=workloads, default=list(WORKLOADS), help=f"of {','.join(WORKLOADS)}"
+    )
+    parser.add_argument(
+        "--out", type=Path, help="directory for history and nodes; default: build/nemesis/SEED"
+    )
+    parser.add_argument(
+        "--keep", action="store_true", help="keep the nodes' data and logs also where nothing is broken"
+    )
     parser.add_argument("--plan", action="store_true", help="only print the schedule of faults")
     return parser.parse_args(arguments)
 
@@ -260,16 +304,24 @@ def main(arguments: Sequence[str] | None = None) -> int:
     seed = given.seed or f"{random.randrange(1 << 32)}"
     directory = given.out or Path("build/nemesis") / seed
     if given.plan:
-        for plan in schedule(seed, given.minutes * 60, [f"n{n + 1}" for n in range(given.nodes)], given.faults):
+        for plan in schedule(
+            seed, given.minutes * 60, [f"n{n + 1}" for n in range(given.nodes)], given.faults
+        ):
             fault = plan.fault
-            nodes, facts = ",".join(fault.nodes), fault.facts or ""
+            nodes = ",".join(fault.nodes)
+            facts = fault.facts or ""
             print(f"{plan.at_s:7.1f} s  {fault.kind:<14} {nodes:<9} {fault.duration_s:4.1f} s  {facts}")
         return 0
     if (directory / "cluster").exists():
-        print(f"{directory} holds an earlier run: remove it, or name another directory with --out", file=sys.stderr)
+        print(
+            f"{directory} holds an earlier run: remove it, or name another directory with --out",
+            file=sys.stderr,
+        )
         return 2
     plan = Plan(given.minutes * 60, seed, directory, given.nodes, given.shards, given.faults, given.workloads)
-    print(f"seed {seed}: {given.nodes} nodes, {given.shards} shards, {given.minutes:g} minutes; files: {directory}")
+    print(
+        f"seed {seed}: {given.nodes} nodes, {given.shards} shards, {given.minutes:g} minutes; files: {directory}"
+    )
     print("of each workload: answered / failed / unknown", flush=True)
     history, failures = asyncio.run(_until_signal(plan))
     places = f"history: {plan.history_path}"

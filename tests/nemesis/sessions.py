@@ -42,7 +42,8 @@ class Sessions(Workload):
         generation = self.rotation.next()
         known, token = self._tokens.get(client.name, (-1, b""))
         session = client.kv.session(token if known == generation else b"")
-        key, timeout = f"session/{client.name}/{generation}/{client.rng.randrange(KEYS)}", client.timeout()
+        key = f"session/{client.name}/{generation}/{client.rng.randrange(KEYS)}"
+        timeout = client.timeout()
         what = client.rng.random()
         if what < 0.15 and (written := self._written.get(client.name)):
             await ask_fate(self, client, written)
@@ -53,7 +54,12 @@ class Sessions(Workload):
             def put(answer: kvclient.PutResult) -> dict[str, Any]:
                 return {"node": answer.served.node, "more": {"operation_id": answer.operation_id}}
 
-            if await self.settle(op, session.put(key, op.value, consistency="eventual", timeout=timeout), put) is not None:
+            if (
+                await self.settle(
+                    op, session.put(key, op.value, consistency="eventual", timeout=timeout), put
+                )
+                is not None
+            ):
                 self._written[client.name] = op
             self._tokens[client.name] = generation, session.token
             return
@@ -68,11 +74,18 @@ class Sessions(Workload):
         op = self.invoke(client.name, "get", key, timeout=timeout)
 
         def got(answer: kvclient.GetResult) -> dict[str, Any]:
-            value, node = answer.value, answer.served.node
+            value = answer.value
+            node = answer.served.node
             if value is None:
                 return {"found": False, "node": node}
             more = {"tentative": value.tentative}
-            return {"found": True, "value": value.text, "revision": value.revision, "node": node, "more": more}
+            return {
+                "found": True,
+                "value": value.text,
+                "revision": value.revision,
+                "node": node,
+                "more": more,
+            }
 
         await self.settle(op, session.get_result(key, timeout=timeout), got, reads=True)
         return session.token
@@ -87,7 +100,13 @@ class Sessions(Workload):
             if not answer.found:
                 return {"found": False, **served}
             more = {"tentative": answer.tentative}
-            return {"found": True, "value": answer.value.decode(), "revision": answer.revision, "more": more, **served}
+            return {
+                "found": True,
+                "value": answer.value.decode(),
+                "revision": answer.revision,
+                "more": more,
+                **served,
+            }
 
         answer = await self.settle(op, node.kv.Get(request, timeout=timeout), got, reads=True)
         return token if answer is None else answer.served.session
@@ -106,7 +125,11 @@ class Sessions(Workload):
         for op in history.of(cls.name):
             keys.setdefault(op.key, []).append(op)
         is_clock_wrong = Clock.kind in history.header["faults"]
-        return [failure for key, ops in keys.items() for failure in _check_key(key, ops, is_clock_wrong=is_clock_wrong)]
+        return [
+            failure
+            for key, ops in keys.items()
+            for failure in _check_key(key, ops, is_clock_wrong=is_clock_wrong)
+        ]
 
 
 def _check_key(key: str, ops: list[Op], *, is_clock_wrong: bool) -> list[Failure]:
@@ -134,7 +157,9 @@ def _check_key(key: str, ops: list[Op], *, is_clock_wrong: bool) -> list[Failure
         if floor and (write is None or write.invoked < puts[floor].invoked):
             if not _may_be_missed(op, puts[floor], fates.get(floor), is_clock_wrong=is_clock_wrong):
                 message = f"{puts[floor]}\n  {fates.get(floor, 'its fate is not known')}\n  {op}"
-                failures.append(Failure("session", key, "a session reads its writes and never goes back", message))
+                failures.append(
+                    Failure("session", key, "a session reads its writes and never goes back", message)
+                )
         elif write is not None:
             floor = op.value
     return failures
@@ -143,7 +168,9 @@ def _check_key(key: str, ops: list[Op], *, is_clock_wrong: bool) -> list[Failure
 def _may_be_missed(read: Op, write: Op, fate: Op | None, *, is_clock_wrong: bool) -> bool:
     """Whether the write's fate explains that the read did not show it."""
     if fate is None:
-        return write.outcome is not Outcome.OK  # seen, but never acknowledged: nobody can be asked for its fate
+        return (
+            write.outcome is not Outcome.OK
+        )  # seen, but never acknowledged: nobody can be asked for its fate
     if fate.more["state"] in (str(OperationState.SUPERSEDED), str(OperationState.SETTLED)):
         return True
     if not read.found:

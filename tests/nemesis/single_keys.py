@@ -40,7 +40,12 @@ class _SingleKeys(Workload):
             value = answer.value
             if value is None:
                 return {"found": False, "node": answer.served.node}
-            return {"found": True, "value": value.text, "revision": value.revision, "node": answer.served.node}
+            return {
+                "found": True,
+                "value": value.text,
+                "revision": value.revision,
+                "node": answer.served.node,
+            }
 
         await self.settle(op, client.kv.get_result(key, timeout=timeout), took, reads=True)
         return op
@@ -56,7 +61,9 @@ class _SingleKeys(Workload):
         op = self.invoke(client.name, "delete", key, expected=expected, timeout=timeout)
         call = client.kv.delete(key, if_revision=expected, timeout=timeout)
         await self.settle(
-            op, call, lambda answer: {"revision": answer.revision, "found": answer.found, "node": answer.served.node}
+            op,
+            call,
+            lambda answer: {"revision": answer.revision, "found": answer.found, "node": answer.served.node},
         )
 
     async def pinned_step(self, node: Pinned, rng: random.Random) -> None:
@@ -67,7 +74,12 @@ class _SingleKeys(Workload):
         def took(answer: Any) -> dict[str, Any]:
             if not answer.found:
                 return {"found": False, "node": node.name}
-            return {"found": True, "value": answer.value.decode(), "revision": answer.revision, "node": node.name}
+            return {
+                "found": True,
+                "value": answer.value.decode(),
+                "revision": answer.revision,
+                "node": node.name,
+            }
 
         request = kv_pb2.GetRequest(key=op.key.encode(), consistency=kv_pb2.CONSISTENCY_STRONG)
         await self.settle(op, node.kv.Get(request, timeout=timeout), took, reads=True)
@@ -128,7 +140,9 @@ class Register(_SingleKeys):
     async def step(self, client: Client) -> None:
         """One operation on one key."""
         rng = client.rng
-        key, timeout, what = self.key(rng), client.timeout(), rng.random()
+        key = self.key(rng)
+        timeout = client.timeout()
+        what = rng.random()
         if what < 0.4:
             await self.get(client, key, timeout)
         elif what < 0.85:
@@ -145,7 +159,8 @@ class CompareAndSet(_SingleKeys):
     async def step(self, client: Client) -> None:
         """A read, and a conditional write of what it saw; now and then of what nobody saw."""
         rng = client.rng
-        key, timeout = self.key(rng), client.timeout()
+        key = self.key(rng)
+        timeout = client.timeout()
         read = await self.get(client, key, timeout)
         if read.outcome is not Outcome.OK:
             return

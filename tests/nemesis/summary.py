@@ -16,8 +16,19 @@ from .record import History, Op
 
 GAP_S = 1.0
 """A longer time without an acknowledged strong write counts as unavailable."""
-_SHORT = {Outcome.OK: "ok", Outcome.COMPARE_FAILED: "refused", Outcome.FAILED: "failed", Outcome.UNKNOWN: "unknown"}
-_STRONG_WRITES = (("register", "put"), ("register", "delete"), ("cas", "put"), ("cas", "delete"), ("set", "add"))
+_SHORT = {
+    Outcome.OK: "ok",
+    Outcome.COMPARE_FAILED: "refused",
+    Outcome.FAILED: "failed",
+    Outcome.UNKNOWN: "unknown",
+}
+_STRONG_WRITES = (
+    ("register", "put"),
+    ("register", "delete"),
+    ("cas", "put"),
+    ("cas", "delete"),
+    ("set", "add"),
+)
 
 
 def outcomes(ops: Iterable[Op]) -> dict[str, Counter[str]]:
@@ -40,7 +51,11 @@ def gaps(history: History) -> list[tuple[float, float, int]]:
     shards = int(history.header.get("shards", 1))
     acknowledged: dict[int, list[float]] = {shard: [] for shard in (-1, *range(shards))}
     for op in history.ops:
-        if (op.workload, op.op) in _STRONG_WRITES and op.outcome is Outcome.OK and (op.answered_at or 0.0) <= end:
+        if (
+            (op.workload, op.op) in _STRONG_WRITES
+            and op.outcome is Outcome.OK
+            and (op.answered_at or 0.0) <= end
+        ):
             key = op.key + op.value if op.op == "add" else op.key
             for shard in (-1, shard_of(key.encode(), shards)):
                 acknowledged[shard].append(op.answered_at or 0.0)
@@ -62,15 +77,19 @@ def summary(history: History) -> str:
     all_gaps = gaps(history)
     together = [gap for gap in all_gaps if gap[2] == -1]
     if together and seconds:
-        longest, worst = max(together), max(all_gaps)
+        longest = max(together)
+        worst = max(all_gaps)
         lost = sum(gap[0] for gap in together if gap[0] > GAP_S)
         lines.append(
             f"  longest time without an acknowledged strong write: {longest[0]:.1f} s (from {longest[1]:.1f} s on); "
             f"in one shard: {worst[0]:.1f} s (shard {worst[2]}, from {worst[1]:.1f} s on)"
         )
-        lines.append(f"  in gaps over {GAP_S:.0f} s: {lost:.1f} of {seconds:.0f} s ({100 * lost / seconds:.1f} %)")
+        lines.append(
+            f"  in gaps over {GAP_S:.0f} s: {lost:.1f} of {seconds:.0f} s ({100 * lost / seconds:.1f} %)"
+        )
     late = max(
-        (op.answered_at - op.invoked_at - op.timeout for op in history.ops if op.timeout and op.answered_at), default=0.0
+        (op.answered_at - op.invoked_at - op.timeout for op in history.ops if op.timeout and op.answered_at),
+        default=0.0,
     )
     lines.append(f"  latest answer after its deadline: {max(0.0, late):.1f} s")
     return "\n".join(lines)

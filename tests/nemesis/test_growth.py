@@ -12,7 +12,9 @@ from .endurance import LIMITS
 from .growth import MIB, Sample, failures, table, trends
 
 
-def hour_of(name: str, value: Callable[[float], float], pid: Callable[[float], int] = lambda minute: 1) -> list[Sample]:
+def hour_of(
+    name: str, value: Callable[[float], float], pid: Callable[[float], int] = lambda minute: 1
+) -> list[Sample]:
     """Return an hour of samples of n1, in which one resource and the pid are functions of the minute."""
     return [Sample(at_s, "n1", pid(at_s / 60), {name: value(at_s / 60)}) for at_s in range(0, 3600, 10)]
 
@@ -49,7 +51,9 @@ def test_short_peak_at_the_end_passes_and_is_shown() -> None:
 
 def test_restart_does_not_hide_a_leak() -> None:
     """Each process is judged on its own, although the node ends the hour with less memory than it had before."""
-    samples = hour_of("memory_bytes", lambda minute: (50 + minute % 40) * MIB, pid=lambda minute: 1 if minute < 40 else 2)
+    samples = hour_of(
+        "memory_bytes", lambda minute: (50 + minute % 40) * MIB, pid=lambda minute: 1 if minute < 40 else 2
+    )
     assert failures(trends(samples), ["n1"]) == ["n1 (pid 1): memory (MiB) grew from 69.1 to 85.8"]
 
 

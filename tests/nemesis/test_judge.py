@@ -18,7 +18,9 @@ from .checker import judge
 from .record import History, Op, Recorder, load
 from .single_keys import Register
 
-OK, FAILED, UNKNOWN = Outcome.OK, Outcome.FAILED, Outcome.UNKNOWN
+OK = Outcome.OK
+FAILED = Outcome.FAILED
+UNKNOWN = Outcome.UNKNOWN
 
 
 class Script:
@@ -26,9 +28,13 @@ class Script:
 
     def __init__(self) -> None:
         self.file = io.StringIO()
-        self.recorder = Recorder(self.file, {"seed": "test", "seconds": 1.0, "nodes": 3, "shards": 4, "faults": ["kill"]})
+        self.recorder = Recorder(
+            self.file, {"seed": "test", "seconds": 1.0, "nodes": 3, "shards": 4, "faults": ["kill"]}
+        )
 
-    def op(self, workload: str, op: str, key: str, value: Any = None, outcome: Outcome = OK, **facts: Any) -> Op:
+    def op(
+        self, workload: str, op: str, key: str, value: Any = None, outcome: Outcome = OK, **facts: Any
+    ) -> Op:
         """One operation, invoked and answered. `written`: what it was asked to write, where that is not `value`."""
         made = self.recorder.invoke(workload, "c1", op, key, facts.pop("written", value))
         self.recorder.answer(made, outcome, **({"value": value} | facts))
@@ -157,7 +163,11 @@ class BankScript(Script):
         super().__init__()
         self.state = dict.fromkeys(accounts(0), (f"{BALANCE} open", 1))
         writes = {key: value for key, (value, _) in self.state.items()}
-        more = {"writes": writes, "revisions": dict.fromkeys(writes, 1), "reads": {key: [None, 0] for key in writes}}
+        more = {
+            "writes": writes,
+            "revisions": dict.fromkeys(writes, 1),
+            "reads": {key: [None, 0] for key in writes},
+        }
         self.op("bank", "open", "bank/0", found=True, more=more)
 
     def transfer(self, mark: str, amount: int, *, outcome: Outcome = OK, executes: bool = True) -> None:
@@ -165,11 +175,19 @@ class BankScript(Script):
         source, target = accounts(0)[:2]
         before = {key: list(self.state[key]) for key in (source, target)}
         revision = max(revision for _, revision in self.state.values()) + 1
-        writes = {key: f"{int(before[key][0].split()[0]) + sign * amount} {mark}" for key, sign in ((source, -1), (target, 1))}
-        more: dict[str, Any] = {"writes": writes, "expected": {key: seen for key, (_, seen) in before.items()}}
+        writes = {
+            key: f"{int(before[key][0].split()[0]) + sign * amount} {mark}"
+            for key, sign in ((source, -1), (target, 1))
+        }
+        more: dict[str, Any] = {
+            "writes": writes,
+            "expected": {key: seen for key, (_, seen) in before.items()},
+        }
         if outcome is OK:
             more |= {"revisions": dict.fromkeys(writes, revision), "reads": before}
-        self.op("bank", "transfer", "bank/0", amount, outcome, found=True if outcome is OK else None, more=more)
+        self.op(
+            "bank", "transfer", "bank/0", amount, outcome, found=True if outcome is OK else None, more=more
+        )
         if executes:
             self.state |= {key: (value, revision) for key, value in writes.items()}
 
@@ -224,8 +242,13 @@ def test_bank_refused_attempt_of_a_body_that_took_place_is_found() -> None:
     """`run_in_transaction` tried again, and the attempt that had lost took place as well."""
     script = BankScript()
     source, target = accounts(0)[:2]
-    lost, won = {source: "90 a", target: "110 a"}, {source: "80 b", target: "120 b"}
-    more = {"writes": won, "reads": {source: ["90 a", None], target: ["110 a", None]}, "refused_attempts": [lost]}
+    lost = {source: "90 a", target: "110 a"}
+    won = {source: "80 b", target: "120 b"}
+    more = {
+        "writes": won,
+        "reads": {source: ["90 a", None], target: ["110 a", None]},
+        "refused_attempts": [lost],
+    }
     script.op("bank", "transfer", "bank/0", 10, found=True, more=more | {"revisions": dict.fromkeys(won, 3)})
     script.state |= {source: ("90 a", 2), target: ("110 a", 2)}
     script.audit()
@@ -235,7 +258,9 @@ def test_bank_refused_attempt_of_a_body_that_took_place_is_found() -> None:
 # --- eventual writes ---------------------------------------------------------------------------------------------------
 
 
-def eventual_script(state: OperationState = OperationState.APPLIED, shown: str = "b", elsewhere: str = "b") -> Script:
+def eventual_script(
+    state: OperationState = OperationState.APPLIED, shown: str = "b", elsewhere: str = "b"
+) -> Script:
     """Two acknowledged writes, the second with this fate, and what two nodes show at the end."""
     script = Script()
     revisions = {"a": 1, "b": 2, "c": 3}
@@ -245,7 +270,16 @@ def eventual_script(state: OperationState = OperationState.APPLIED, shown: str =
     script.op("eventual", "fate", "k", "a", revision=1, final=True, more={"state": "APPLIED"})
     script.op("eventual", "fate", "k", "b", revision=2, final=True, more={"state": str(state)})
     for value in (shown, elsewhere):
-        script.op("eventual", "look", "k", value, found=True, revision=revisions[value], final=True, more={"tentative": False})
+        script.op(
+            "eventual",
+            "look",
+            "k",
+            value,
+            found=True,
+            revision=revisions[value],
+            final=True,
+            more={"tentative": False},
+        )
     return script
 
 
@@ -257,8 +291,14 @@ def test_eventual_honest_history_passes() -> None:
 @pytest.mark.parametrize(
     ("script", "rule"),
     [
-        (lambda: eventual_script(OperationState.PENDING), "an acknowledged eventual write is applied or superseded"),
-        (lambda: eventual_script(OperationState.UNKNOWN), "an acknowledged eventual write is applied or superseded"),
+        (
+            lambda: eventual_script(OperationState.PENDING),
+            "an acknowledged eventual write is applied or superseded",
+        ),
+        (
+            lambda: eventual_script(OperationState.UNKNOWN),
+            "an acknowledged eventual write is applied or superseded",
+        ),
         (lambda: eventual_script(OperationState.SUPERSEDED), "a superseded write has no effect"),
         (lambda: eventual_script(elsewhere="a"), "replicas converge"),
         (lambda: eventual_script(shown="a", elsewhere="a"), "the last state has every applied write"),
@@ -307,7 +347,9 @@ def test_eventual_strong_read_of_a_superseded_write_is_found() -> None:
 # --- sessions ----------------------------------------------------------------------------------------------------------
 
 
-def session_script(read: str | None, state: OperationState = OperationState.APPLIED, *, tentative: bool = False) -> Script:
+def session_script(
+    read: str | None, state: OperationState = OperationState.APPLIED, *, tentative: bool = False
+) -> Script:
     """A session writes twice (revisions 1 and 2), reads the second, and then `read`."""
     script = Script()
     for value in ("a", "b"):
@@ -315,7 +357,9 @@ def session_script(read: str | None, state: OperationState = OperationState.APPL
     script.op("session", "put", "k", "c", FAILED)
     script.op("session", "get", "k", "b", found=True, revision=2, more={"tentative": False})
     revision = {"a": 1, "b": 2, "c": 3, None: None}[read]
-    script.op("session", "get", "k", read, found=read is not None, revision=revision, more={"tentative": tentative})
+    script.op(
+        "session", "get", "k", read, found=read is not None, revision=revision, more={"tentative": tentative}
+    )
     script.op("session", "fate", "k", "b", revision=2, final=True, more={"state": str(state)})
     return script
 
@@ -348,7 +392,9 @@ def test_history_without_its_last_line_is_a_failure() -> None:
     """Operations may be missing from it."""
     script = Script()
     script.put("k", "a", 1)
-    assert [one.rule for one in judge(load(script.file.getvalue().splitlines()))] == ["the history is complete"]
+    assert [one.rule for one in judge(load(script.file.getvalue().splitlines()))] == [
+        "the history is complete"
+    ]
 
 
 def test_operation_without_an_answer_is_recorded_as_unknown() -> None:
@@ -362,7 +408,9 @@ def test_operation_without_an_answer_is_recorded_as_unknown() -> None:
 
 def test_check_command_exit_code_tells_the_verdict(tmp_path: Any, capsys: pytest.CaptureFixture[str]) -> None:
     """0 for an honest history, 1 for one that lies, 2 for a file that is none."""
-    honest, lying, none = tmp_path / "honest", tmp_path / "lying", tmp_path / "none"
+    honest = tmp_path / "honest"
+    lying = tmp_path / "lying"
+    none = tmp_path / "none"
     for path, value in ((honest, "a"), (lying, "z")):
         script = Script()
         script.put("k", "a", 1)
@@ -388,7 +436,9 @@ def test_check_command_exit_code_tells_the_verdict(tmp_path: Any, capsys: pytest
         (kvclient.CompareFailed("other", metadata={"revision": "7"}), False, Outcome.COMPARE_FAILED),
     ],
 )
-async def test_outcome_of_each_error_is_failed_only_where_definite(error: Exception, reads: bool, outcome: Outcome) -> None:
+async def test_outcome_of_each_error_is_failed_only_where_definite(
+    error: Exception, reads: bool, outcome: Outcome
+) -> None:
     """A write fails only where the client says `definite`; whatever else goes wrong leaves it unknown."""
     script = Script()
 

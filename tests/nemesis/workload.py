@@ -63,7 +63,9 @@ class Rotation:
         """The generation of one more operation."""
         self._ops += 1
         if self._ops > self.ops_max or time.monotonic() - self._since > self.age_s_max:
-            self.generation, self._ops, self._since = self.generation + 1, 0, time.monotonic()
+            self.generation = self.generation + 1
+            self._ops = 0
+            self._since = time.monotonic()
         return self.generation
 
 
@@ -151,7 +153,12 @@ class Workload:
         return self.recorder.invoke(self.name, client, op, key, value, **facts)
 
     async def settle(
-        self, op: Op, call: Awaitable[Answer], took: Callable[[Answer], dict[str, Any]], *, reads: bool = False
+        self,
+        op: Op,
+        call: Awaitable[Answer],
+        took: Callable[[Answer], dict[str, Any]],
+        *,
+        reads: bool = False,
     ) -> Answer | None:
         """Wait for an answer, and record it: `took` says what is known of an operation that took place. None: it did not, or
         nobody knows. `reads`: it has no effect, so that whatever fails has definitely failed.
@@ -161,7 +168,11 @@ class Workload:
         except kvclient.CompareFailed as error:
             seen = error.metadata.get("revision")
             self.recorder.answer(
-                op, Outcome.COMPARE_FAILED, revision=None if seen is None else int(seen), node=error.node or "", note=str(error)
+                op,
+                Outcome.COMPARE_FAILED,
+                revision=None if seen is None else int(seen),
+                node=error.node or "",
+                note=str(error),
             )
         except kvclient.KvError as error:
             outcome = Outcome.FAILED if error.definite or reads else Outcome.UNKNOWN
@@ -171,7 +182,9 @@ class Workload:
             self.recorder.answer(op, outcome, note=f"{error.code().name}: {error.details()}")
         except Exception as error:  # the client raises nothing else: that is a finding in itself
             self.recorder.answer(op, Outcome.FAILED if reads else Outcome.UNKNOWN, note=repr(error))
-            self.recorder.finding(f"the client raised what it never should, for {op}\n{traceback.format_exc()}")
+            self.recorder.finding(
+                f"the client raised what it never should, for {op}\n{traceback.format_exc()}"
+            )
         else:
             self.recorder.answer(op, Outcome.OK, **took(answer))
             return answer
@@ -182,7 +195,9 @@ class Workload:
         deadline = time.monotonic() + FINAL_TIMEOUT_S
         while not await attempt():
             if time.monotonic() > deadline:
-                self.recorder.finding(f"{self.name}: {what} was not answered for {FINAL_TIMEOUT_S:.0f} s after all was healed")
+                self.recorder.finding(
+                    f"{self.name}: {what} was not answered for {FINAL_TIMEOUT_S:.0f} s after all was healed"
+                )
                 return
             await asyncio.sleep(0.1)
 

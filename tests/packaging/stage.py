@@ -51,14 +51,18 @@ def why_not() -> str:
 @functools.cache
 def staged() -> Path:
     """The directory that was DESTDIR. Blocks while this or another process makes it; fails with what `make` said."""
-    version = subprocess.check_output([SYSTEM_PYTHON, "-c", "import sys; print(sys.implementation.cache_tag)"], text=True)
+    version = subprocess.check_output(
+        [SYSTEM_PYTHON, "-c", "import sys; print(sys.implementation.cache_tag)"], text=True
+    )
     variables = [f"WHEELS={compiled_wheels()}"] if version.strip() == sys.implementation.cache_tag else []
     return _made_once("stage", STAGE_INPUTS, lambda target: make("install", target, *variables))
 
 
 def compiled_wheels() -> Path:
     """Return the directory with both wheels for this interpreter, compiled as `make install` compiles them."""
-    return _made_once("compiled-wheels", WHEEL_INPUTS, lambda target: wheels.build(Path(sys.executable), target))
+    return _made_once(
+        "compiled-wheels", WHEEL_INPUTS, lambda target: wheels.build(Path(sys.executable), target)
+    )
 
 
 def make_venv() -> None:
@@ -69,9 +73,15 @@ def make_venv() -> None:
         return
     subprocess.run([sys.executable, "-m", "venv", "--clear", "--without-pip", VENV], check=True)
     pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check", "--python", str(VENV)]
-    subprocess.run([*pip, "install", "--no-deps", "--no-index", *built_in.glob("*.whl")], env=wheels.ENVIRONMENT, check=True)
+    subprocess.run(
+        [*pip, "install", "--no-deps", "--no-index", *built_in.glob("*.whl")],
+        env=wheels.ENVIRONMENT,
+        check=True,
+    )
     # Both directories come after the wheels in sys.path. Python ignores the editable installs in a directory that a .pth names.
-    next(VENV.glob("lib/*/site-packages")).joinpath("tests.pth").write_text(f"{sysconfig.get_path('purelib')}\n{ROOT}\n")
+    next(VENV.glob("lib/*/site-packages")).joinpath("tests.pth").write_text(
+        f"{sysconfig.get_path('purelib')}\n{ROOT}\n"
+    )
     stamp.write_text(str(built_in))
 
 
@@ -79,9 +89,15 @@ def make_venv() -> None:
 def built() -> dict[str, Path]:
     """Both wheels, as "kvnode" and "kvnode_client", as a machine without a compiler makes them, and with the lowest setuptools;
     `make install` takes a tested one, and compiles."""
-    backend = [lowest(requirement) for requirement in wheels.build_requirements() if not requirement.startswith("mypy")]
+    backend = [
+        lowest(requirement)
+        for requirement in wheels.build_requirements()
+        if not requirement.startswith("mypy")
+    ]
     directory = _made_once(
-        "wheels", WHEEL_INPUTS, lambda target: wheels.build(Path(sys.executable), target, backend, compiled=False)
+        "wheels",
+        WHEEL_INPUTS,
+        lambda target: wheels.build(Path(sys.executable), target, backend, compiled=False),
     )
     return {wheel.name.partition("-")[0]: wheel for wheel in directory.iterdir()}
 
@@ -98,7 +114,14 @@ def copy_of(stage: Path, target: Path) -> None:
 
 def make(target: str, destdir: Path, *variables: str, checkout: Path = ROOT) -> str:
     """Run `make install` or `make uninstall` there, and return what it said; fails if make does."""
-    command = ["make", "--no-print-directory", target, f"DESTDIR={destdir}", f"SYSTEM_PYTHON={SYSTEM_PYTHON}", *variables]
+    command = [
+        "make",
+        "--no-print-directory",
+        target,
+        f"DESTDIR={destdir}",
+        f"SYSTEM_PYTHON={SYSTEM_PYTHON}",
+        *variables,
+    ]
     done = subprocess.run(command, cwd=checkout, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
     assert done.returncode == 0, f"{' '.join(command)}:\n{done.stdout}"
     return done.stdout
@@ -112,7 +135,9 @@ def _made_once(kind: str, inputs: tuple[str, ...], make_in: Callable[[Path], obj
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not made.exists():
             _remove_unused(kind)
-            unfinished = BUILD / f"{kind}-unfinished-{os.getpid()}"  # of no other's, not even of one that was interrupted
+            unfinished = (
+                BUILD / f"{kind}-unfinished-{os.getpid()}"
+            )  # of no other's, not even of one that was interrupted
             make_in(unfinished)
             unfinished.rename(made)
         os.utime(made)
@@ -122,7 +147,12 @@ def _made_once(kind: str, inputs: tuple[str, ...], make_in: Callable[[Path], obj
 @functools.cache
 def _fingerprint(inputs: tuple[str, ...]) -> str:
     # A build without a compiler yields plain wheels, which must not be reused once a compiler is installed.
-    toolchain = (os.path.realpath(SYSTEM_PYTHON), sys.implementation.cache_tag, _BUILD_SETTINGS, can_compile())
+    toolchain = (
+        os.path.realpath(SYSTEM_PYTHON),
+        sys.implementation.cache_tag,
+        _BUILD_SETTINGS,
+        can_compile(),
+    )
     content = hashlib.sha256(repr(toolchain).encode())
     for file in _files(inputs):
         content.update(f"{file.relative_to(ROOT)}\0".encode() + hashlib.sha256(file.read_bytes()).digest())
@@ -134,7 +164,9 @@ def _files(inputs: tuple[str, ...]) -> Iterator[Path]:
         found = ROOT / name
         inside = sorted(found.rglob("*")) if found.is_dir() else [found]
         yield from (
-            file for file in inside if file.is_file() and not {"__pycache__", "kvnode_client.egg-info"}.intersection(file.parts)
+            file
+            for file in inside
+            if file.is_file() and not {"__pycache__", "kvnode_client.egg-info"}.intersection(file.parts)
         )
 
 

@@ -114,7 +114,9 @@ def test_client_with_threads_reads_what_they_wrote(python: Path, node: Playgroun
 @pytest.mark.parametrize("arguments", [(), ("get", "greeting"), ("--help",)])
 def test_kvctl_without_its_extra_says_what_to_install(python: Path, arguments: tuple[str, ...]) -> None:
     """The program comes with the wheel, most of what it needs does not: one sentence, and no traceback."""
-    done = subprocess.run([python.with_name("kvctl"), *arguments], env=_environment(), capture_output=True, text=True)
+    done = subprocess.run(
+        [python.with_name("kvctl"), *arguments], env=_environment(), capture_output=True, text=True
+    )
     assert done.returncode == 2
     advice = 'in a clone of the kvnode repository, run: pip install "./client[cli]"'
     assert done.stderr == f"error: kvctl needs typer, which is not installed; {advice}\n"
@@ -127,6 +129,8 @@ def _environment() -> dict[str, str]:
 
 
 def _run(python: Path, script: str, *arguments: str) -> str:
-    done = subprocess.run([python, "-I", "-c", script, *arguments], capture_output=True, text=True, timeout=60)
+    done = subprocess.run(
+        [python, "-I", "-c", script, *arguments], capture_output=True, text=True, timeout=60
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout

@@ -42,7 +42,9 @@ def test_nodes_of_test_clusters_run_the_compiled_wheels() -> None:
     assert {path.relative_to(VENV).parts[3] for path in compiled} >= {"kvnode", "kvwire"}
 
 
-@pytest.mark.parametrize(("scenario", "seed"), [("crashes", "3"), ("transactions", "42"), ("watches", "1"), ("expiry", "1")])
+@pytest.mark.parametrize(
+    ("scenario", "seed"), [("crashes", "3"), ("transactions", "42"), ("watches", "1"), ("expiry", "1")]
+)
 def test_compiled_nodes_do_the_same_as_interpreted_ones_in_the_simulator(scenario: str, seed: str) -> None:
     """The traces have the same hash, so every message is the same."""
 
@@ -51,6 +53,7 @@ def test_compiled_nodes_do_the_same_as_interpreted_ones_in_the_simulator(scenari
         environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, packages))}
         return subprocess.check_output(command, env=environment, text=True).split()
 
-    compiled, interpreted = run(), run(ROOT, ROOT / "client")
+    compiled = run()
+    interpreted = run(ROOT, ROOT / "client")
     assert (compiled[0], interpreted[0]) == ("True", "False")
     assert compiled[1:] == interpreted[1:]

@@ -28,7 +28,9 @@ def _needed(*names: str) -> dict[str, str]:
         distribution = importlib.metadata.distribution(name)
         found[name] = distribution.version
         for needed in map(Requirement, distribution.requires or ()):
-            if needed.marker is None or any(needed.marker.evaluate({"extra": extra}) for extra in ("", *requirement.extras)):
+            if needed.marker is None or any(
+                needed.marker.evaluate({"extra": extra}) for extra in ("", *requirement.extras)
+            ):
                 waiting.append(needed)
     return {name: version for name, version in found.items() if name not in wheels.PROJECTS}
 

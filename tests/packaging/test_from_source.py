@@ -28,7 +28,9 @@ COMMANDS = {
 def shell(command: str, directory: Path, venv: Path, variables: dict[str, str]) -> None:
     """Run a shell command in `directory`, with the programs of `venv` first on the path. Fail with its output if it fails."""
     environment = wheels.ENVIRONMENT | variables | {"PIP_CONSTRAINT": str(wheels.CONSTRAINTS)}
-    environment["PIP_COMPILE"] = "0"  # Compiling the dependencies to bytecode would take longer than installing them.
+    environment["PIP_COMPILE"] = (
+        "0"  # Compiling the dependencies to bytecode would take longer than installing them.
+    )
     environment["PATH"] = f"{venv / 'bin'}:/usr/bin:/bin"
     done = subprocess.run(command, shell=True, cwd=directory, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, f"{command}\n{done.stdout[-5000:]}\n{done.stderr[-5000:]}"
@@ -50,7 +52,12 @@ def venv(tmp_path: Path) -> Path:
 
 def test_documents_and_messages_name_only_tested_install_commands() -> None:
     """kvnode is not on PyPI, so `pip install kvnode-client` would install nothing, or an unrelated package."""
-    pages = [ROOT / "README.md", ROOT / "client/README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "systemd").rglob("*.md")]
+    pages = [
+        ROOT / "README.md",
+        ROOT / "client/README.md",
+        *(ROOT / "docs").rglob("*.md"),
+        *(ROOT / "systemd").rglob("*.md"),
+    ]
     found = {
         command.strip()
         for file in (*pages, *python_files("client", "kvnode"))
@@ -67,7 +74,9 @@ def test_documented_install_command_works_in_a_clone(command: str, clone: Path, 
 
 
 @pytest.mark.timeout(1200)
-def test_source_distributions_install_compiled_without_the_clone(clone: Path, venv: Path, tmp_path: Path) -> None:
+def test_source_distributions_install_compiled_without_the_clone(
+    clone: Path, venv: Path, tmp_path: Path
+) -> None:
     """Each archive contains everything that its build reads."""
     dist = tmp_path / "dist"
     build = f"import setuptools.build_meta as backend; backend.build_sdist({str(dist)!r})"

@@ -30,7 +30,9 @@ def test_installed_files_wherever_made_name_no_path_of_their_making(stage: Path)
         for argument in ("-e", str(place))
     )
     found = subprocess.run(
-        ["grep", "--recursive", "--files-with-matches", "--fixed-strings", *places, stage], capture_output=True, text=True
+        ["grep", "--recursive", "--files-with-matches", "--fixed-strings", *places, stage],
+        capture_output=True,
+        text=True,
     )
     assert (found.returncode, found.stdout) == (1, "")
     environment = f"/opt/{os.readlink(stage / 'opt/kvnode')}"
@@ -79,7 +81,10 @@ def test_installed_node_serves_and_installed_kvctl_sees_it(stage: Path, node: Pl
     for command in (["put", "greeting", "hello"], ["get", "greeting"], ["status"], ["latency"]):
         done = subprocess.run([*kvctl, *command], capture_output=True, text=True, timeout=60)
         assert done.returncode == 0, done.stderr
-    assert "hello" in subprocess.run([*kvctl, "get", "greeting"], capture_output=True, text=True, timeout=60).stdout
+    assert (
+        "hello"
+        in subprocess.run([*kvctl, "get", "greeting"], capture_output=True, text=True, timeout=60).stdout
+    )
 
 
 def test_stage_packed_and_unpacked_elsewhere_still_runs(stage: Path, room: Path) -> None:
@@ -106,7 +111,9 @@ def test_uninstall_of_a_stage_leaves_only_what_others_put_there(stage: Path, roo
     said = make("uninstall", room / "stage")
     assert "kvnode is gone" in said
     left = {
-        str(path.relative_to(room / "stage")) for path in (room / "stage").rglob("*") if not path.is_dir() or path.is_symlink()
+        str(path.relative_to(room / "stage"))
+        for path in (room / "stage").rglob("*")
+        if not path.is_dir() or path.is_symlink()
     }
     assert left == others
     assert not [path for path in (room / "stage").rglob("*") if path.is_dir() and not any(path.iterdir())]
@@ -119,9 +126,13 @@ def test_uninstall_of_a_stage_leaves_only_what_others_put_there(stage: Path, roo
 def layout(room: Path, monkeypatch: pytest.MonkeyPatch) -> Layout:
     """Where it goes. Nothing here needs pip in an environment, so that it may be Debian's Python without python3-venv."""
     find_spec = importlib.util.find_spec
-    monkeypatch.setattr(install.importlib.util, "find_spec", lambda name: find_spec("venv" if name == "ensurepip" else name))
+    monkeypatch.setattr(
+        install.importlib.util, "find_spec", lambda name: find_spec("venv" if name == "ensurepip" else name)
+    )
     directories = {name: str(room / name) for name in ("bindir", "unitdir", "sysusersdir", "tmpfilesdir")}
-    return Layout(appdir=str(room / "opt/kvnode"), examplesdir=str(room / "share/kvnode/examples"), **directories)
+    return Layout(
+        appdir=str(room / "opt/kvnode"), examplesdir=str(room / "share/kvnode/examples"), **directories
+    )
 
 
 @pytest.fixture
@@ -141,7 +152,8 @@ def installs_stage(stage: Path, moments: None, monkeypatch: pytest.MonkeyPatch) 
         copy_of((stage / "opt/kvnode").resolve(), tree)
         for file in [tree / "pyvenv.cfg", *(tree / "bin").iterdir(), tree / install.MANIFEST]:
             if not file.is_symlink():
-                text, mode = file.read_text(), file.stat().st_mode
+                text = file.read_text()
+                mode = file.stat().st_mode
                 file.unlink()  # what is written now must not be written into the stage
                 file.write_text(text.replace(before, environment))
                 file.chmod(mode)
@@ -156,7 +168,11 @@ def installs_nothing(moments: None, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_upgrade_under_a_running_node_leaves_it_what_it_was_started_from(
-    layout: Layout, installs_stage: None, room: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    layout: Layout,
+    installs_stage: None,
+    room: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     """The new environment here is an empty one. A node that runs notices nothing, not even by what it imports only now; then it
     stops gracefully. Its environment stays for as long as it runs, and goes with the installation after that."""
@@ -164,7 +180,10 @@ def test_upgrade_under_a_running_node_leaves_it_what_it_was_started_from(
     first = layout.link.resolve()
     kvnode = Path(layout.bindir, "kvnode")
     late = subprocess.Popen(
-        [_interpreter(kvnode), "-I", "-c", LATE_IMPORT], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        [_interpreter(kvnode), "-I", "-c", LATE_IMPORT],
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
     )
     command = [str(kvnode), "run", "--config", "{config}"]
     cluster = create_cluster(room / "node", 1, 2, None, command=command)
@@ -250,12 +269,19 @@ def test_install_elsewhere_writes_that_place_into_units(layout: Layout, installs
     assert f"ExecStart={layout.appdir}/bin/kvnode run" in unit
     assert install.APPDIR not in unit.replace(layout.appdir, "")
     assert {path.name for path in Path(layout.unitdir).iterdir()} == {"kvnode@.service", "kvnode.target"}
-    assert Path(layout.sysusersdir, "kvnode.conf").read_text() == (ROOT / "systemd/kvnode.sysusers").read_text()
-    assert Path(layout.tmpfilesdir, "kvnode.conf").read_text() == (ROOT / "systemd/kvnode.tmpfiles").read_text()
+    assert (
+        Path(layout.sysusersdir, "kvnode.conf").read_text() == (ROOT / "systemd/kvnode.sysusers").read_text()
+    )
+    assert (
+        Path(layout.tmpfilesdir, "kvnode.conf").read_text() == (ROOT / "systemd/kvnode.tmpfiles").read_text()
+    )
 
 
 def test_install_says_what_comes_next_and_does_nothing_of_it(
-    layout: Layout, installs_nothing: None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    layout: Layout,
+    installs_nothing: None,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Users, directories and services are for who installs to make: it is told how. Uninstalling says what it leaves."""
     monkeypatch.setattr(install.subprocess, "run", lambda *command, **_: pytest.fail(f"it ran {command}"))
@@ -274,12 +300,16 @@ def test_install_says_what_comes_next_and_does_nothing_of_it(
     assert "\n  systemctl restart kvnode@NAME" in capsys.readouterr().out
     install.uninstall(layout)
     assert (
-        "Configuration (/etc/kvnode), data (/var/lib/kvnode) and the user kvnode are as they were." in capsys.readouterr().out
+        "Configuration (/etc/kvnode), data (/var/lib/kvnode) and the user kvnode are as they were."
+        in capsys.readouterr().out
     )
 
 
 def test_install_with_a_python_that_the_unit_refuses_says_so(
-    layout: Layout, installs_nothing: None, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+    layout: Layout,
+    installs_nothing: None,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Services may run what ExecPaths= names, and see no home directory."""
     monkeypatch.setattr(install.sys, "executable", "/elsewhere/bin/python3")
@@ -304,7 +334,9 @@ def test_install_over_what_others_put_there_refuses(layout: Layout, installs_not
     assert list(layout.link.iterdir()) == []
 
 
-def test_uninstall_spares_a_program_that_took_the_place_of_ours(layout: Layout, installs_nothing: None) -> None:
+def test_uninstall_spares_a_program_that_took_the_place_of_ours(
+    layout: Layout, installs_nothing: None
+) -> None:
     """Somebody replaced the link by something of theirs."""
     install.install(layout)
     program = Path(layout.bindir, "kvctl")
@@ -321,10 +353,14 @@ def test_uninstall_where_nothing_is_installed_says_so(layout: Layout) -> None:
         install.uninstall(layout)
 
 
-def test_install_without_venv_module_names_debians_package(layout: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_without_venv_module_names_debians_package(
+    layout: Layout, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Debian's python3 comes without it."""
     find_spec = importlib.util.find_spec
-    monkeypatch.setattr(install.importlib.util, "find_spec", lambda name: None if name == "ensurepip" else find_spec(name))
+    monkeypatch.setattr(
+        install.importlib.util, "find_spec", lambda name: None if name == "ensurepip" else find_spec(name)
+    )
     with pytest.raises(SystemExit, match="apt-get install python3-venv"):
         install.install(layout)
 
@@ -336,10 +372,15 @@ def test_install_with_an_old_python_says_which_is_needed(monkeypatch: pytest.Mon
         install.main(["install"])
 
 
-def test_install_where_nothing_may_be_written_says_who_may(layout: Layout, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_where_nothing_may_be_written_says_who_may(
+    layout: Layout, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Found out before minutes of work."""
     monkeypatch.setattr(install.os, "access", lambda path, mode: False)
-    with pytest.raises(SystemExit, match=r"permission denied\. Run it as root, or below a directory of yours: DESTDIR=stage\."):
+    with pytest.raises(
+        SystemExit,
+        match=r"permission denied\. Run it as root, or below a directory of yours: DESTDIR=stage\.",
+    ):
         install.main(["install", f"--appdir={layout.appdir}", f"--bindir={layout.bindir}"])
 
 

@@ -27,7 +27,10 @@ _SHARED = {
     "opentelemetry.exporter": "opentelemetry-exporter-otlp-proto-grpc",
     "opentelemetry.proto": "opentelemetry-proto",
     **dict.fromkeys(
-        (f"opentelemetry.{part}" for part in ("trace", "context", "propagate", "propagators", "util", "attributes", "baggage")),
+        (
+            f"opentelemetry.{part}"
+            for part in ("trace", "context", "propagate", "propagators", "util", "attributes", "baggage")
+        ),
         "opentelemetry-api",
     ),
 }
@@ -53,7 +56,9 @@ def test_wheel_of_each_project_holds_its_packages_and_nothing_else(name: str) ->
 def test_wheel_of_each_project_describes_itself_completely(name: str) -> None:
     """Its README, its version, the Python it needs, and the requirements of pyproject.toml."""
     about = _metadata(built()[name])
-    project = tomllib.loads((ROOT / ("pyproject.toml" if name == "kvnode" else "client/pyproject.toml")).read_text())["project"]
+    project = tomllib.loads(
+        (ROOT / ("pyproject.toml" if name == "kvnode" else "client/pyproject.toml")).read_text()
+    )["project"]
     assert about["Version"] == wheels.version()
     assert about["Requires-Python"] == ">=3.11"
     assert about["Description-Content-Type"] == "text/markdown"
@@ -61,8 +66,12 @@ def test_wheel_of_each_project_describes_itself_completely(name: str) -> None:
     wanted = {Requirement(requirement) for requirement in project["dependencies"]}
     found = {Requirement(requirement) for requirement in about.get_all("Requires-Dist", [])}
     assert {requirement for requirement in found if "extra" not in str(requirement.marker)} == wanted
-    programs = zipfile.ZipFile(built()[name]).read(f"{name}-{wheels.version()}.dist-info/entry_points.txt").decode()
-    assert [line.partition(" =")[0] for line in programs.splitlines() if "=" in line] == list(project["scripts"])
+    programs = (
+        zipfile.ZipFile(built()[name]).read(f"{name}-{wheels.version()}.dist-info/entry_points.txt").decode()
+    )
+    assert [line.partition(" =")[0] for line in programs.splitlines() if "=" in line] == list(
+        project["scripts"]
+    )
 
 
 @BOTH
@@ -77,9 +86,13 @@ def test_wheel_of_each_project_holds_its_license(name: str) -> None:
 @BOTH
 def test_wheel_of_each_project_leaves_versions_to_those_who_install_it(name: str) -> None:
     """What kvnode is tested with binds its developers alone: every requirement is a lower bound, at most with an upper one."""
-    found = [Requirement(requirement) for requirement in _metadata(built()[name]).get_all("Requires-Dist", [])]
+    found = [
+        Requirement(requirement) for requirement in _metadata(built()[name]).get_all("Requires-Dist", [])
+    ]
     assert found
-    bound = [str(one) for one in found if one.specifier and {part.operator for part in one.specifier} - {">=", "<"}]
+    bound = [
+        str(one) for one in found if one.specifier and {part.operator for part in one.specifier} - {">=", "<"}
+    ]
     assert bound == []
 
 
@@ -114,11 +127,15 @@ def _providers(module: str, providers: dict[str, list[str]]) -> set[str]:
     """The distributions that a module may come from; none for the standard library's and relative ones."""
     top = module.partition(".")[0]
     if top in ("google", "opentelemetry"):
-        return {name for prefix, name in _SHARED.items() if module.startswith(prefix)} or {f"an unknown owner of {module}"}
+        return {name for prefix, name in _SHARED.items() if module.startswith(prefix)} or {
+            f"an unknown owner of {module}"
+        }
     if top == "pydantic_core":  # pydantic's other half: it requires exactly one version of it
         return {"pydantic"}
     return {name.lower().replace("_", "-") for name in providers.get(top, ())}
 
 
 def _metadata(wheel: Path) -> Message:
-    return Parser().parsestr(zipfile.ZipFile(wheel).read(f"{'-'.join(wheel.name.split('-')[:2])}.dist-info/METADATA").decode())
+    return Parser().parsestr(
+        zipfile.ZipFile(wheel).read(f"{'-'.join(wheel.name.split('-')[:2])}.dist-info/METADATA").decode()
+    )

@@ -44,7 +44,14 @@ def rows_of(data: bytes) -> dict[bytes, Row]:
     rows = {}
     for chunk in BackupFile(io.BytesIO(data)):
         has_lease = [bool(lease) for lease in chunk.leases] or [False] * len(chunk.keys)
-        columns = chunk.values, chunk.revisions, chunk.create_revisions, chunk.versions, chunk.ttls_ms, has_lease
+        columns = (
+            chunk.values,
+            chunk.revisions,
+            chunk.create_revisions,
+            chunk.versions,
+            chunk.ttls_ms,
+            has_lease,
+        )
         rows.update(zip(chunk.keys, map(Row, *columns), strict=True))
     return rows
 
@@ -69,16 +76,22 @@ def damaged(data: bytes, rng: random.Random) -> bytes:
     return rng.choice((data[:at], flipped, b"".join(parts)))
 
 
-def restore_into(config: Config, data: bytes, disk: SimulatedDisk, store: MemoryStore, now_ms: int, rng: random.Random) -> None:
+def restore_into(
+    config: Config, data: bytes, disk: SimulatedDisk, store: MemoryStore, now_ms: int, rng: random.Random
+) -> None:
     """Restore the file as `kvnode restore` does."""
     file = BackupFile(io.BytesIO(data))
     restore.check(config, file.header)
     uid = f"{config.node.name}-restored"
-    cluster_map = restore.first_map(config, file.header, uid, rng.getrandbits(63) or 1, now_ms, False, rng.random() < 0.5)
+    cluster_map = restore.first_map(
+        config, file.header, uid, rng.getrandbits(63) or 1, now_ms, False, rng.random() < 0.5
+    )
     restore.restore(config, cluster_map, file.header, file, disk, store, now_ms)
 
 
-def why_not_restored(config: Config, data: bytes, rows: dict[bytes, Row], now_ms: int, rng: random.Random) -> str:
+def why_not_restored(
+    config: Config, data: bytes, rows: dict[bytes, Row], now_ms: int, rng: random.Random
+) -> str:
     """Restore the file into an empty store. Return how that differs from `rows`, or "" if it does not."""
     store = MemoryStore(rng)
     try:
@@ -93,9 +106,19 @@ def why_not_restored(config: Config, data: bytes, rows: dict[bytes, Row], now_ms
                 return f"shard {shard} begins at index {state.applied}, and has {key!r} at revision {one.revision}"
             lease = state.expiry.leases.living.get(one.lease)
             ttl_ms = lease.ttl_ms if lease else max(0, one.expires - 1)
-            found[key] = Row(one.value or b"", one.revision, one.create_revision, one.version, ttl_ms, bool(one.lease))
-    different = [(key, rows.get(key), found.get(key)) for key in sorted({*rows, *found}) if rows.get(key) != found.get(key)]
-    return f"{len(different)} keys differ; the first, as saved and as restored: {different[0]}"[:600] if different else ""
+            found[key] = Row(
+                one.value or b"", one.revision, one.create_revision, one.version, ttl_ms, bool(one.lease)
+            )
+    different = [
+        (key, rows.get(key), found.get(key))
+        for key in sorted({*rows, *found})
+        if rows.get(key) != found.get(key)
+    ]
+    return (
+        f"{len(different)} keys differ; the first, as saved and as restored: {different[0]}"[:600]
+        if different
+        else ""
+    )
 
 
 def exported(data: bytes) -> bytes:
@@ -117,5 +140,11 @@ def exported(data: bytes) -> bytes:
 def why_not_exported(lines: bytes, rows: dict[bytes, Row]) -> str:
     """Return how the lines differ from the rows without leases and locks, in order, or "" if they do not."""
     found = [jsonl.decoded(line) for line in lines.splitlines()]
-    due = [(key, row.value, row.ttl_ms / 1000 or None) for key, row in sorted(rows.items()) if not row.has_lease]
-    return "" if found == due else f"wrong, missing or out of order: {sorted({*found} ^ {*due}, key=str)[:3]}"[:600]
+    due = [
+        (key, row.value, row.ttl_ms / 1000 or None) for key, row in sorted(rows.items()) if not row.has_lease
+    ]
+    return (
+        ""
+        if found == due
+        else f"wrong, missing or out of order: {sorted({*found} ^ {*due}, key=str)[:3]}"[:600]
+    )

@@ -15,7 +15,14 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, OutcomeUnknown, SessionExpired, Unavailable
+from kvnode.errors import (
+    CompareFailed,
+    InvalidRequest,
+    KvnodeError,
+    OutcomeUnknown,
+    SessionExpired,
+    Unavailable,
+)
 from kvnode.peer.transport import PeerUnreachable
 
 from .world import World
@@ -34,7 +41,9 @@ class Client:
     """Asks, and asks again. Errors are `KvnodeError`s, of which `definite` says what may be concluded."""
 
     def __init__(self, world: World, name: str, rng: random.Random) -> None:
-        self.world, self.name, self.rng = world, name, rng
+        self.world = world
+        self.name = name
+        self.rng = rng
         self.endpoint = world.network.endpoint(name)
         self.home = rng.choice(list(world.nodes))
         self._naming = _Naming(rng.randbytes(16))
@@ -57,16 +66,23 @@ class Client:
 
     async def write(self, request: Any, timeout: float, attempts: int = 1) -> Any:
         """Asks for a strong put, delete or transaction, which is executed once at most."""
-        naming, doubt = self._naming, ""
+        naming = self._naming
+        doubt = ""
         name = self._name(naming, self._clock)
         for attempt in range(attempts):
             request.request.CopyFrom(name)
             answers = await self._attempt(request, timeout, 2 if self.rng.random() < 0.1 else 1)
-            executed = [answer for answer in answers if isinstance(answer, CompareFailed) or not isinstance(answer, Exception)]
+            executed = [
+                answer
+                for answer in answers
+                if isinstance(answer, CompareFailed) or not isinstance(answer, Exception)
+            ]
             if executed:
                 self._check_same(request, executed)
                 if self.rng.random() < 0.1:
-                    self.world.loop.create_task(self._straggle(request, executed[0]), name=f"{self.name}: straggler")
+                    self.world.loop.create_task(
+                        self._straggle(request, executed[0]), name=f"{self.name}: straggler"
+                    )
                 naming.under_way.pop(name.sequence)
                 if isinstance(executed[0], CompareFailed):
                     raise executed[0]
@@ -89,7 +105,9 @@ class Client:
         naming.sequence += 1
         naming.under_way[naming.sequence] = None
         acknowledged = min(naming.under_way) - 1
-        return kv_pb2.RequestId(session=naming.session, sequence=naming.sequence, acknowledged=acknowledged, started=started)
+        return kv_pb2.RequestId(
+            session=naming.session, sequence=naming.sequence, acknowledged=acknowledged, started=started
+        )
 
     async def _attempt(self, request: Any, timeout: float, copies: int) -> list[Any]:
         nodes = [self.home, *(self.move() for _ in range(copies - 1))]
@@ -117,7 +135,11 @@ class Client:
             self.move()
 
     def _heard(self, response: Any) -> Any:
-        served = response.served if hasattr(response.served, "hlc") else max(response.served, key=lambda s: s.hlc, default=None)
+        served = (
+            response.served
+            if hasattr(response.served, "hlc")
+            else max(response.served, key=lambda s: s.hlc, default=None)
+        )
         self._clock = max(self._clock, served.hlc if served is not None else 0)
         return response
 
@@ -125,7 +147,9 @@ class Client:
         told = [_told(answer) for answer in answers]
         if any(other != told[0] for other in told):
             name = f"{request.request.session.hex()[:8]}.{request.request.sequence}"
-            self.world.violate("one request, one answer", f"{self.name}: {name}, {type(request).__name__}: {told}")
+            self.world.violate(
+                "one request, one answer", f"{self.name}: {name}, {type(request).__name__}: {told}"
+            )
 
 
 def _is_definite(answer: Any) -> bool:

@@ -73,7 +73,9 @@ class SimulatedCluster(DefaultWorld):
 
     def leader(self, shard: int = 0) -> SimNode:
         """The machine of the shard's latest leader."""
-        replicas = [one for sim in self.live() if (one := self.node(sim.name).replicas.get(shard)) and one.is_leader]
+        replicas = [
+            one for sim in self.live() if (one := self.node(sim.name).replicas.get(shard)) and one.is_leader
+        ]
         return self.nodes[max(replicas, key=lambda one: one.raft.term).me.node]
 
     async def transfer(self, shard: int, to: str) -> None:
@@ -95,7 +97,9 @@ class SimulatedCluster(DefaultWorld):
 
     def stub(self, name: str) -> Any:
         """`KV` of one node, without the SDK."""
-        channel: Any = SimulatedChannel(self.network, self.network.endpoint("raw"), name, self.config.cluster.members[name])
+        channel: Any = SimulatedChannel(
+            self.network, self.network.endpoint("raw"), name, self.config.cluster.members[name]
+        )
         return kv_pb2_grpc.KVStub(channel)
 
     async def until(self, condition: Callable[[], object], within: float = 60.0) -> None:
@@ -110,7 +114,9 @@ def simulated_cluster(nodes: int = 3, shards: int = 1) -> Iterator[SimulatedClus
     """Provide a started cluster. Run coroutines with `cluster.loop.run_until_complete`."""
     loop = SimulatedLoop("stand")
     loop.until = 3_600.0
-    cluster = SimulatedCluster(loop, Trace(lambda: loop.now), nodes=nodes, shards=shards, replication_factor=min(3, nodes))
+    cluster = SimulatedCluster(
+        loop, Trace(lambda: loop.now), nodes=nodes, shards=shards, replication_factor=min(3, nodes)
+    )
     log_to(cluster)
     cluster.witness.transaction_promises.values_are_unique = False
     with simulated_sdk(cluster), unwitnessed() if IS_COMPILED else nullcontext():
@@ -125,7 +131,9 @@ def simulated_cluster(nodes: int = 3, shards: int = 1) -> Iterator[SimulatedClus
             forget_configured_loggers()
 
 
-def on_simulated_cluster(nodes: int = 3, shards: int = 1) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
+def on_simulated_cluster(
+    nodes: int = 3, shards: int = 1
+) -> Callable[[Callable[..., Awaitable[None]]], Callable[..., None]]:
     """Makes a test of a coroutine function whose first parameters are a `SimulatedCluster` and its client."""
 
     def decorate(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
@@ -139,7 +147,9 @@ def on_simulated_cluster(nodes: int = 3, shards: int = 1) -> Callable[[Callable[
                 cluster.loop.run_until_complete(main())
 
         del in_virtual_time.__wrapped__
-        in_virtual_time.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[2:])  # type: ignore[attr-defined]
+        in_virtual_time.__signature__ = inspect.Signature(
+            list(inspect.signature(test).parameters.values())[2:]
+        )  # type: ignore[attr-defined]
         return in_virtual_time
 
     return decorate

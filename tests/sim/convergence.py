@@ -26,10 +26,15 @@ def write_to(shard: Shard, shards: int) -> kv_pb2.PutRequest:
 
 async def demand_progress(world: World, when: str, through: Sequence[str], bound: float) -> None:
     """Every shard takes a strong write, and all of them a transaction, through each of these nodes, within the bound."""
-    start, shards = world.loop.now, world.config.cluster.shards
+    start = world.loop.now
+    shards = world.config.cluster.shards
     puts = [write_to(shard, shards) for shard in range(shards)]
-    demanded: dict[str, Any] = {f"strong write of shard {shard}": request for shard, request in enumerate(puts)}
-    demanded["transaction of all shards"] = kv_pb2.TxnRequest(then=[kv_pb2.BatchOperation(put=request) for request in puts])
+    demanded: dict[str, Any] = {
+        f"strong write of shard {shard}": request for shard, request in enumerate(puts)
+    }
+    demanded["transaction of all shards"] = kv_pb2.TxnRequest(
+        then=[kv_pb2.BatchOperation(put=request) for request in puts]
+    )
     endpoint = world.network.endpoint("progress")
     for what, request in demanded.items():
         for name in through:
@@ -62,7 +67,10 @@ def disagreement(world: World) -> str:
             if replica is None:
                 continue
             if replica.holder.size:
-                held = [(write.origin.node, write.origin.incarnation, write.sequence) for write in replica.holder.writes()][:5]
+                held = [
+                    (write.origin.node, write.origin.incarnation, write.sequence)
+                    for write in replica.holder.writes()
+                ][:5]
                 return f"shard {shard}: {name} still holds {replica.holder.size} eventual writes: {held}"
             machine = replica.machine
             if machine.transactions.prepared or len(machine.waiting):

@@ -108,10 +108,14 @@ class Outcome:
 class Events:
     """Numbers what happens while `running`, and tells when an event is about to happen, or has happened."""
 
-    def __init__(self, deaths: tuple[Death, ...], die: Callable[[Death], None], note: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, deaths: tuple[Death, ...], die: Callable[[Death], None], note: Callable[[str, str], None]
+    ) -> None:
         self.running = False
         self.names: list[str] = []
-        self._deaths, self._die, self._note = deaths, die, note
+        self._deaths = deaths
+        self._die = die
+        self._note = note
 
     def begin(self, node: str, name: str) -> int:
         """The event's number. Whoever must die before it is dead."""
@@ -145,7 +149,9 @@ class WatchedNetwork(Network):
         self.events = events
         self._watched_calls: dict[int, str] = {}
 
-    def _send(self, source: str, target: str, size: int, deliver: Callable[..., None], *args: Any, stream: str = "") -> None:
+    def _send(
+        self, source: str, target: str, size: int, deliver: Callable[..., None], *args: Any, stream: str = ""
+    ) -> None:
         what = self._what(deliver, args)
         number = self.events.begin(source, f"{what} {source} -> {target}") if what else -1
         if self.events.is_lost(number):
@@ -164,7 +170,9 @@ class WatchedNetwork(Network):
         call, kind, *rest = args if len(args) > 1 else (None, None)
         if deliver in (self._deliver, self._deliver_forward):
             name: str = kind.__name__
-            if name in REQUESTS or (name == "AppendRequest" and any(a.entries for a in kind.FromString(rest[0]).appends)):
+            if name in REQUESTS or (
+                name == "AppendRequest" and any(a.entries for a in kind.FromString(rest[0]).appends)
+            ):
                 self._watched_calls[call.number] = name.replace("Request", "")
                 return name
         elif deliver in (self._finish, self._finish_error) and call.number in self._watched_calls:
@@ -242,11 +250,15 @@ class CrashRun:
     """Sets up, runs the transaction through the deaths, and looks what became of it."""
 
     def __init__(self, loop: SimulatedLoop, trace: Trace, outcome: Outcome) -> None:
-        self.loop, self.outcome, self.point = loop, outcome, outcome.point
+        self.loop = loop
+        self.outcome = outcome
+        self.point = outcome.point
         self.world = QuietWorld(loop, trace, outcome.point)
         self._client = self.world.network.endpoint("client")
         shards = range(self.point.shards)
-        self._puts, self._gone, self._seen = ([_key(what, shard) for shard in shards] for what in ("put", "gone", "seen"))
+        self._puts, self._gone, self._seen = (
+            [_key(what, shard) for shard in shards] for what in ("put", "gone", "seen")
+        )
         self._votes: dict[tuple[Shard, Txn], float] = {}
 
     async def run(self) -> None:
@@ -255,10 +267,16 @@ class CrashRun:
         log_to(world)
         for sim in world.nodes.values():
             sim.start()
-        shard_map = make_shard_map(world.config.cluster.members, SHARDS, world.config.cluster.replication_factor)
+        shard_map = make_shard_map(
+            world.config.cluster.members, SHARDS, world.config.cluster.replication_factor
+        )
         preferred = {shard: holders[0] for shard, holders in enumerate(shard_map.replicas)}
         await self._until(
-            lambda: "" if {s: n for s, (n, _) in world.witness.leading.items()} == preferred else f"{world.witness.leading}"
+            lambda: (
+                ""
+                if {s: n for s, (n, _) in world.witness.leading.items()} == preferred
+                else f"{world.witness.leading}"
+            )
         )
         request = await self._set_up()
         await self._until(self._unsettled)
@@ -297,7 +315,8 @@ class CrashRun:
         if not self.point.insists:
             try:
                 await self._client.forward(coordinator, request, ATTEMPT_S, 0)
-                told, allowed = "answered", ("after",)
+                told = "answered"
+                allowed = ("after",)
             except (KvnodeError, PeerUnreachable) as error:
                 self.world.note("client", f"{error!r}")
                 definite = error.refused if isinstance(error, PeerUnreachable) else error.definite
@@ -314,7 +333,8 @@ class CrashRun:
     async def _ask(self, request: Any, first: str) -> Any:
         """Asks until there is an answer, another node each time."""
         nodes = sorted(self.world.nodes, key=lambda name: name != first)
-        until, attempt = self.loop.time() + SETTLED_WITHIN_S, 0
+        until = self.loop.time() + SETTLED_WITHIN_S
+        attempt = 0
         while True:
             try:
                 return await self._client.forward(nodes[attempt % len(nodes)], request, ATTEMPT_S, 0)
@@ -330,7 +350,8 @@ class CrashRun:
 
     async def _watch_votes(self) -> None:
         """No leader has a vote for longer than it may. Only time counts in which every shard is available."""
-        world, outcome = self.world, self.outcome
+        world = self.world
+        outcome = self.outcome
         while True:
             await world.sleep(LOOK_S)
             if not world.is_available:
@@ -359,8 +380,13 @@ class CrashRun:
                 transactions = replica.machine.transactions
                 if transactions.prepared or transactions.spreading:
                     return f"{name}, shard {shard}: prepared {transactions.prepared}, spreading {transactions.spreading}"
-                if not replica.applied == replica.raft.commit == replica.raft.log.last_index or replica.waiting:
-                    return f"{name}, shard {shard}: applied {replica.applied} of {replica.raft.log.last_index}"
+                if (
+                    not replica.applied == replica.raft.commit == replica.raft.log.last_index
+                    or replica.waiting
+                ):
+                    return (
+                        f"{name}, shard {shard}: applied {replica.applied} of {replica.raft.log.last_index}"
+                    )
                 states[name] = (replica.applied, replica.machine.state_hash)
             if len(set(states.values())) > 1:
                 return f"shard {shard}: {states}"
@@ -372,7 +398,10 @@ class CrashRun:
         """Each shard's rows in a word, by strong reads: before, after, or what neither is."""
         found = []
         for changed, gone, seen in zip(self._puts, self._gone, self._seen, strict=True):
-            rows = [await self._ask(kv_pb2.GetRequest(key=key, consistency=STRONG), node) for key in (changed, gone, seen)]
+            rows = [
+                await self._ask(kv_pb2.GetRequest(key=key, consistency=STRONG), node)
+                for key in (changed, gone, seen)
+            ]
             told = [(row.value, row.version) if row.found else None for row in rows]
             known = {
                 ((b"before", 1), (b"before", 1), (b"before", 1)): "before",
@@ -382,7 +411,8 @@ class CrashRun:
         return found
 
     async def _check(self, request: kv_pb2.TxnRequest, answer: kv_pb2.TxnResponse) -> None:
-        violate, nodes = self.world.violate, list(self.world.nodes)
+        violate = self.world.violate
+        nodes = list(self.world.nodes)
         self.outcome.attempts = len(self._ends())
         if not answer.succeeded:
             violate("the comparisons hold", str(answer))
@@ -395,8 +425,12 @@ class CrashRun:
                 violate("committed exactly once", f"{node} reads {states}")
         self._check_ends()
         for number, key in enumerate((*self._puts, *self._gone, *self._seen)):
-            await self._ask(kv_pb2.PutRequest(key=key, value=b"later", consistency=STRONG), nodes[number % len(nodes)])
-            row = await self._ask(kv_pb2.GetRequest(key=key, consistency=STRONG), nodes[(number + 1) % len(nodes)])
+            await self._ask(
+                kv_pb2.PutRequest(key=key, value=b"later", consistency=STRONG), nodes[number % len(nodes)]
+            )
+            row = await self._ask(
+                kv_pb2.GetRequest(key=key, consistency=STRONG), nodes[(number + 1) % len(nodes)]
+            )
             if row.value != b"later":
                 violate("strong reads see strong writes", f"{key!r} is {row}")
 
@@ -436,7 +470,8 @@ def run_point(point: Point) -> Outcome:
         finally:
             world = one.world
             unhandled = [line for line in loop.unhandled if "PowerCut" not in line]
-            outcome.events, outcome.died = world.events.names, world.counts["died"]
+            outcome.events = world.events.names
+            outcome.died = world.counts["died"]
             outcome.violations += [*map(str, world.violations), *unhandled]
             loop.unhandled.clear()
             world.over = True

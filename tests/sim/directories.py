@@ -40,7 +40,8 @@ class Directories:
 
     def __init__(self, world: World, is_running: Callable[[], bool]) -> None:
         """`is_running`: whether things still go wrong."""
-        self.world, self._is_running = world, is_running
+        self.world = world
+        self._is_running = is_running
         self._rng = world.loop.random("directories")
         self._copy_of: tuple[SimNode, Directory] | None = None
         self._wipes_max = self._rng.choice((1, 1, 2, len(world.nodes)))
@@ -63,7 +64,9 @@ class Directories:
         if sim.lost:
             return
         is_at_stake = bool(self.world.witness.hashes)
-        if is_at_stake and (self._wiped >= self._wipes_max or not any(other.has_joined for other in self._others(sim))):
+        if is_at_stake and (
+            self._wiped >= self._wipes_max or not any(other.has_joined for other in self._others(sim))
+        ):
             return
         if sim.has_joined:
             self._wiped += 1
@@ -78,9 +81,12 @@ class Directories:
         """The node is stopped, and its directory copied; it goes on with the original."""
         if self._copy_of is not None or sim.lost or sim.node is None or len(self.world.nodes) < COPIED_FROM:
             return
-        identity, shards = sim.node.identity, (*range(self.world.config.cluster.shards), NODE_ROWS)
+        identity = sim.node.identity
+        shards = (*range(self.world.config.cluster.shards), NODE_ROWS)
         sim.kill("its data directory is copied")
-        rows: dict[Shard, list[tuple[bytes, bytes | None]]] = {s: list(sim.store.scan(s, b"", None)) for s in shards}
+        rows: dict[Shard, list[tuple[bytes, bytes | None]]] = {
+            s: list(sim.store.scan(s, b"", None)) for s in shards
+        }
         durable = sim.durable.copied(sim.store)
         copy = Directory(sim.disk.copied(), rows, durable, identity.uid, identity.incarnation)
         self._copy_of = sim, copy

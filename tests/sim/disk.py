@@ -45,7 +45,8 @@ class SimulatedDisk:
 
     def __init__(self, rng: random.Random, capacity_bytes: int = 2**40, ballast_size_bytes: int = 0) -> None:
         self.capacity_bytes = capacity_bytes
-        self.writes, self.syncs = 0, 0
+        self.writes = 0
+        self.syncs = 0
         self.on_sync: Callable[[str], None] | None = None
         """Called before each sync, for tests which stop the world there."""
         self.store_bytes: Callable[[], int] = lambda: 0
@@ -176,7 +177,8 @@ class SimulatedDisk:
             self._lose_pending(file)
             file.seen[:] = file.durable
             file.size = file.durable_size
-        self._files, self._durable_files = files, dict(files)
+        self._files = files
+        self._durable_files = dict(files)
         self._directory_changes.clear()
         self.restart()
 
@@ -197,7 +199,11 @@ class SimulatedDisk:
         """Damage one bit, on the disk and in the page cache."""
         file = self._file(name)
         for content in (file.seen, file.durable):
-            _overwrite(content, bit // 8, bytes([(content[bit // 8] if bit // 8 < len(content) else 0) ^ (1 << bit % 8)]))
+            _overwrite(
+                content,
+                bit // 8,
+                bytes([(content[bit // 8] if bit // 8 < len(content) else 0) ^ (1 << bit % 8)]),
+            )
 
     def copied(self) -> dict[str, bytes]:
         """What `cp` finds: every file as reads see it."""
@@ -220,7 +226,8 @@ class SimulatedDisk:
         """Let any subset of the sectors of what was not synced reach the disk."""
         rng = self._rng
         for offset, data in file.pending:
-            sectors, at = [], 0
+            sectors = []
+            at = 0
             while at < len(data):
                 end = min(len(data), at + SECTOR_SIZE_BYTES - (offset + at) % SECTOR_SIZE_BYTES)
                 sectors.append((offset + at, data[at:end]))

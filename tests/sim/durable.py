@@ -77,7 +77,8 @@ class DurableNode:
     def copied(self, store: MemoryStore) -> DurableNode:
         """The model of a copy of this disk; `store`: the copy's."""
         copied = DurableNode(store)
-        copied._shards, copied._in_flight = copy.deepcopy(self._shards), self._in_flight
+        copied._shards = copy.deepcopy(self._shards)
+        copied._in_flight = self._in_flight
         return copied
 
     def shard(self, shard: Shard) -> DurableShard:
@@ -99,7 +100,8 @@ class DurableNode:
                     self.shard(record.shard).append(record.index, record.term)
             elif type(record) is HardStateRecord:
                 shard = self.shard(record.shard)
-                shard.term, shard.vote = record.term, record.vote
+                shard.term = record.term
+                shard.vote = record.vote
             elif type(record) is EventualRecord:
                 write = decode_write(record.data)
                 held = self.shard(record.shard).eventual.setdefault(write.origin, {})
@@ -107,7 +109,8 @@ class DurableNode:
 
     def on_replaced(self, shard: Shard) -> None:
         """A snapshot replaced the store's rows: entries stay only if they continue it."""
-        position, model = StateMachine.position(self._store.get(shard, META)), self.shard(shard)
+        position = StateMachine.position(self._store.get(shard, META))
+        model = self.shard(shard)
         if model.entries.get(position.index) != position.term:
             model.entries.clear()
             model.last = position.index
@@ -120,9 +123,11 @@ class DurableNode:
     def on_taken(self, replica: Replica) -> list[str]:
         """A replica begins anew: what the shard's former one had here counts no more, but for its term and vote, and where its
         log ended. Answers what of that is forgotten."""
-        former, raft = self.shard(replica.shard), replica.raft
+        former = self.shard(replica.shard)
+        raft = replica.raft
         self._follow(replica)
-        promised, known = (former.term, former.vote), (raft.term, raft.vote)
+        promised = (former.term, former.vote)
+        known = (raft.term, raft.vote)
         forgotten = [] if known == promised else [f"its term and vote were {promised}, and are {known}"]
         if raft.floor < former.floor:
             forgotten.append(f"its log ended at {former.floor}, and it knows of {raft.floor}")
@@ -141,11 +146,19 @@ class DurableNode:
 
     def check_start(self, replica: Replica) -> list[str]:
         """What a node that has just recovered lacks; then the model follows what was found."""
-        model, raft, machine = self.shard(replica.shard), replica.raft, replica.machine
+        model = self.shard(replica.shard)
+        raft = replica.raft
+        machine = replica.machine
         missing: list[str] = []
-        written = [(r.term, r.vote) for r in self._in_flight if type(r) is HardStateRecord and r.shard == replica.shard]
+        written = [
+            (r.term, r.vote)
+            for r in self._in_flight
+            if type(r) is HardStateRecord and r.shard == replica.shard
+        ]
         if (raft.term, raft.vote) not in ((model.term, model.vote), *written) and raft.term <= model.term:
-            missing.append(f"term {model.term} with a vote for {model.vote!r} became term {raft.term}, vote {raft.vote!r}")
+            missing.append(
+                f"term {model.term} with a vote for {model.vote!r} became term {raft.term}, vote {raft.vote!r}"
+            )
         if machine.applied < self.flushed(replica.shard):
             missing.append(f"applied is {machine.applied}, the store holds {self.flushed(replica.shard)}")
         if model.is_left and raft.floor >= model.end:  # It has let the log go, and knows where it ended.
@@ -156,7 +169,9 @@ class DurableNode:
         return missing
 
     def _lost_of_the_log(self, replica: Replica) -> list[str]:
-        model, raft, machine = self.shard(replica.shard), replica.raft, replica.machine
+        model = self.shard(replica.shard)
+        raft = replica.raft
+        machine = replica.machine
         missing: list[str] = []
         for index in range(machine.applied + 1, min(model.last + 1, self._replaced_from(replica))):
             wanted = model.entries.get(index)
@@ -174,11 +189,18 @@ class DurableNode:
         """Where the write that was under way when the node died has replaced entries; behind all, if it is not there."""
         new = [r for r in self._in_flight if type(r) is EntryRecord and r.shard == replica.shard and r.kind]
         arrived = all(replica.raft.log.term(r.index) == r.term for r in new)
-        return new[0].index if new and arrived else replica.raft.log.last_index + self.shard(replica.shard).last + 1
+        return (
+            new[0].index
+            if new and arrived
+            else replica.raft.log.last_index + self.shard(replica.shard).last + 1
+        )
 
     def _follow(self, replica: Replica) -> None:
-        model, raft = DurableShard(floor=self.shard(replica.shard).floor), replica.raft
-        model.term, model.vote, model.last = raft.term, raft.vote, raft.log.last_index
+        model = DurableShard(floor=self.shard(replica.shard).floor)
+        raft = replica.raft
+        model.term = raft.term
+        model.vote = raft.vote
+        model.last = raft.log.last_index
         for index in range(raft.log.offset + 1, raft.log.last_index + 1):
             model.entries[index] = raft.log.term(index) or 0
         for write in replica.holder.writes():

@@ -16,9 +16,26 @@ from .network import LinkQuality
 from .workloads.membership import Operators
 from .world import World
 
-PROCESS = ("kill", "power loss", "die within a sync", "die at a place", "pause", "SIGTERM", "power loss of all")
+PROCESS = (
+    "kill",
+    "power loss",
+    "die within a sync",
+    "die at a place",
+    "pause",
+    "SIGTERM",
+    "power loss of all",
+)
 NETWORK = ("partition", "isolate", "cut one way", "flap", "bad network", "slow link", "bridge")
-DISK = ("log hangs", "store hangs", "disk slow", "write fails", "sync fails", "commit fails", "disk full", "die within a sync")
+DISK = (
+    "log hangs",
+    "store hangs",
+    "disk slow",
+    "write fails",
+    "sync fails",
+    "commit fails",
+    "disk full",
+    "die within a sync",
+)
 CLOCK = ("clock jumps", "clock drifts", "clock strobes")
 WRONG_DATE = "clock shows a wrong date"
 WRONG_DATE_MS = (300_000, 3_600_000, 86_400_000, 30 * 86_400_000, 300 * 86_400_000)
@@ -57,20 +74,32 @@ SCENARIOS: dict[str, Sequence[str]] = {
     "import": (*PROCESS, *NETWORK),
     "everything": (WRONG_DATE, "cannot be called", *MEMBERS, *PROCESS, *NETWORK, *DISK, *CLOCK),
 }
-PLACES_BESIDES = {"backup": OF_BACKUPS, "access": OF_ACCESS, "restore": OF_BACKUPS, "everything": OF_BACKUPS + OF_ACCESS}
+PLACES_BESIDES = {
+    "backup": OF_BACKUPS,
+    "access": OF_ACCESS,
+    "restore": OF_BACKUPS,
+    "everything": OF_BACKUPS + OF_ACCESS,
+}
 """The places that only some scenarios reach."""
 
 
 class Faults:
     """Breaks things until told to stop; `heal` mends everything that can be mended."""
 
-    def __init__(self, world: World, scenario: str, *, interval_s_mean: float, without: Collection[str] = ()) -> None:
+    def __init__(
+        self, world: World, scenario: str, *, interval_s_mean: float, without: Collection[str] = ()
+    ) -> None:
         self.world = world
         self.rng = world.loop.random("faults")
         self.running = True
-        self.kinds = [kind for kind in dict.fromkeys(SCENARIOS[scenario]) if self.rng.random() < 0.5 or kind in ALWAYS]
-        self.kinds += 2 * [kind for kind in self.kinds if kind in MEMBERS]  # (They must come about between the others.)
-        self._interval_s_mean, self._without = interval_s_mean, without
+        self.kinds = [
+            kind for kind in dict.fromkeys(SCENARIOS[scenario]) if self.rng.random() < 0.5 or kind in ALWAYS
+        ]
+        self.kinds += 2 * [
+            kind for kind in self.kinds if kind in MEMBERS
+        ]  # (They must come about between the others.)
+        self._interval_s_mean = interval_s_mean
+        self._without = without
         self._places = COMMON + 5 * PLACES_BESIDES.get(scenario, ())
         self.directories = Directories(world, lambda: self.running)
         self.operators = Operators(world, lambda: self.running)
@@ -315,7 +344,9 @@ class Faults:
         node.disk.capacity_bytes = node.disk_size_bytes
 
     def _may_be_lost(self) -> bool:
-        return self.world.loop.now > 3.0 and not any(other.lost or other.damage for other in self.world.nodes.values())
+        return self.world.loop.now > 3.0 and not any(
+            other.lost or other.damage for other in self.world.nodes.values()
+        )
 
     async def _disk_lost(self, node: SimNode) -> None:
         if self._may_be_lost():
@@ -336,7 +367,9 @@ class Faults:
 
     async def _wrong_date(self, node: SimNode) -> None:
         """Set the wall clock minutes to months off, for a moment or for seconds. The node may start with that date."""
-        self._set_clock(node, self.rng.choice((1, -1)) * self.rng.choice(WRONG_DATE_MS) * self.rng.uniform(0.5, 1.0))
+        self._set_clock(
+            node, self.rng.choice((1, -1)) * self.rng.choice(WRONG_DATE_MS) * self.rng.uniform(0.5, 1.0)
+        )
         self._later(0.001, self.rng.choice((0.02, 0.5, 8.0)), self._set_clock, node, 0.0)
         if self.rng.random() < 0.2:
             node.kill("restarts with a wrong date")
@@ -350,7 +383,8 @@ class Faults:
 
     async def _clock_strobes(self, node: SimNode) -> None:
         """Forth and back, many times a second."""
-        period, jump = self.rng.choice((0.005, 0.05, 0.3)), self.rng.choice((50.0, 500.0, 5000.0)) * self.rng.random()
+        period = self.rng.choice((0.005, 0.05, 0.3))
+        jump = self.rng.choice((50.0, 500.0, 5000.0)) * self.rng.random()
         self._strobe(node, period, jump, self.rng.randint(5, 60))
 
     def _strobe(self, node: SimNode, period: float, jump: float, times: int) -> None:

@@ -115,23 +115,33 @@ class Violation:
 class History:
     """Everything clients asked and were told, in order. `clock` gives virtual seconds."""
 
-    def __init__(self, clock: Callable[[], float] = lambda: 0.0, shard_of: Callable[[bytes], int] = lambda key: 0) -> None:
+    def __init__(
+        self, clock: Callable[[], float] = lambda: 0.0, shard_of: Callable[[bytes], int] = lambda key: 0
+    ) -> None:
         self.operations: list[Operation] = []
-        self._clock, self._shard_of = clock, shard_of
+        self._clock = clock
+        self._shard_of = shard_of
         self._events = 0
 
     def invoke(
         self, client: str, kind: Kind, key: bytes, value: bytes | None = None, *, expected: int | None = None
     ) -> Operation:
         """A client asks. Call it before the request leaves."""
-        operation = Operation(len(self.operations), client, kind, key, value, expected, shard=self._shard_of(key))
+        operation = Operation(
+            len(self.operations), client, kind, key, value, expected, shard=self._shard_of(key)
+        )
         self._events += 1
         operation.invoked, operation.invoked_at = self._events, self._clock()
         self.operations.append(operation)
         return operation
 
     def ok(
-        self, operation: Operation, *, revision: int | None = None, found: bool | None = None, value: bytes | None = None
+        self,
+        operation: Operation,
+        *,
+        revision: int | None = None,
+        found: bool | None = None,
+        value: bytes | None = None,
     ) -> None:
         """It took effect, or was read: `found` and `value` are a get's."""
         if operation.kind is Kind.GET:
@@ -155,10 +165,14 @@ class History:
 
     def _answer(self, operation: Operation, outcome: Outcome, revision: int | None, note: str) -> None:
         if operation.outcome is not Outcome.PENDING:
-            raise ValueError(f"operation {operation.id} was answered twice: {operation.outcome}, then {outcome}")
+            raise ValueError(
+                f"operation {operation.id} was answered twice: {operation.outcome}, then {outcome}"
+            )
         self._events += 1
         operation.answered, operation.answered_at = self._events, self._clock()
-        operation.outcome, operation.revision, operation.note = outcome, revision, note
+        operation.outcome = outcome
+        operation.revision = revision
+        operation.note = note
 
     def by_key(self) -> dict[bytes, list[Operation]]:
         """The operations of each key, in the order of invocation; keys in the order of their first use."""
@@ -221,7 +235,9 @@ def check_revision_order(operations: Iterable[Operation]) -> list[Violation]:
                 violations.append(_pair("two writes share a revision", other, operation))
             if before_in_shard is not None and (before_in_shard.revision or 0) >= revision:
                 violations.append(_pair("a later write has a smaller revision", before_in_shard, operation))
-            if revision > (shard_floor[operation.shard].revision or 0 if operation.shard in shard_floor else 0):
+            if revision > (
+                shard_floor[operation.shard].revision or 0 if operation.shard in shard_floor else 0
+            ):
                 shard_floor[operation.shard] = operation
         elif before_in_key is not None and (before_in_key.revision or 0) > revision:
             violations.append(_pair("a stale revision was seen", before_in_key, operation))
@@ -313,22 +329,42 @@ def check_eventual_contract(
         before = last.get(write.key)
         what = f"key {write.key!r}: eventual write {write.operation_id} (revision {write.revision}, base {write.base})"
         # Eventual writes that waited for the end of a transaction have its place in common.
-        together = before is not None and not before.strong and not write.strong and before.revision == write.revision
+        together = (
+            before is not None
+            and not before.strong
+            and not write.strong
+            and before.revision == write.revision
+        )
         if before is not None and before.revision >= write.revision and not together:
             violations.append(
-                Violation("revisions grow", f"key {write.key!r}: {write.revision} was applied after {before.revision}")
+                Violation(
+                    "revisions grow",
+                    f"key {write.key!r}: {write.revision} was applied after {before.revision}",
+                )
             )
-        if before is not None and not write.forgotten and (before.hlc, before.origin) >= (write.hlc, write.origin):
-            message = f"key {write.key!r}: revision {write.revision} (clock {write.hlc}) replaced a newer version, "
-            violations.append(Violation("versions grow", f"{message}revision {before.revision} (clock {before.hlc})"))
+        if (
+            before is not None
+            and not write.forgotten
+            and (before.hlc, before.origin) >= (write.hlc, write.origin)
+        ):
+            message = (
+                f"key {write.key!r}: revision {write.revision} (clock {write.hlc}) replaced a newer version, "
+            )
+            violations.append(
+                Violation("versions grow", f"{message}revision {before.revision} (clock {before.hlc})")
+            )
         strong = last_strong.get(write.key)
         if not write.strong and strong is not None and (strong.place or strong.revision) > write.base:
             rule = "an eventual write never undoes a strong write that it had not seen"
-            violations.append(Violation(rule, f"{what} replaced the strong write of revision {strong.revision}"))
+            violations.append(
+                Violation(rule, f"{what} replaced the strong write of revision {strong.revision}")
+            )
         if write.operation_id:
             first = places.setdefault(write.operation_id, write)
             if first is not write:
-                violations.append(Violation("applied once", f"{what} was applied at revision {first.revision} already"))
+                violations.append(
+                    Violation("applied once", f"{what} was applied at revision {first.revision} already")
+                )
         if write.strong:
             last_strong[write.key] = write
             at_revision[write.key, write.place or write.revision] = write
@@ -353,21 +389,40 @@ def _check_outcome(
         return [Violation("an acknowledged write finds its place", f"{what}, though the cluster was healed")]
     if write.state is EventualState.APPLIED and (place is None or place.revision != write.revision):
         where = "nowhere" if place is None else f"at revision {place.revision}"
-        return [Violation("applied means applied", f"{what} at revision {write.revision}, but took effect {where}")]
+        return [
+            Violation(
+                "applied means applied", f"{what} at revision {write.revision}, but took effect {where}"
+            )
+        ]
     if write.state is EventualState.SUPERSEDED:
         if place is not None:
-            return [Violation("superseded means without effect", f"{what}, but took effect at revision {place.revision}")]
+            return [
+                Violation(
+                    "superseded means without effect", f"{what}, but took effect at revision {place.revision}"
+                )
+            ]
         winner = at_revision.get((write.key, write.superseded_by))
         if write.superseded_by and winner is None:
-            return [Violation("something supersedes", f"{what} by revision {write.superseded_by}, which wrote nothing there")]
+            return [
+                Violation(
+                    "something supersedes",
+                    f"{what} by revision {write.superseded_by}, which wrote nothing there",
+                )
+            ]
         # (One that waited may lose against another that waited with it.)
         later = winner is not None and winner.revision >= write.revision + (not winner.strong)
         if winner is not None and write.revision and later:
-            return [Violation("something supersedes", f"{what} at {write.revision} by the later {winner.revision}")]
+            return [
+                Violation(
+                    "something supersedes", f"{what} at {write.revision} by the later {winner.revision}"
+                )
+            ]
     return []
 
 
-def check_acknowledged_applied(operations: Iterable[Operation], applied: Iterable[AppliedWrite]) -> list[Violation]:
+def check_acknowledged_applied(
+    operations: Iterable[Operation], applied: Iterable[AppliedWrite]
+) -> list[Violation]:
     """No acknowledged strong write is lost: each has its place among what was applied."""
     places = {(write.key, write.revision) for write in applied if write.strong}
     return [

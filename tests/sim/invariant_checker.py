@@ -98,11 +98,16 @@ class InvariantChecker:
         self._token_cut_down: dict[str, None] = {}
         self.leaders: dict[tuple[Shard, Term], tuple[NodeName, int]] = {}
         self.leading: dict[Shard, tuple[NodeName, Term]] = {}
-        self.promises, self.transaction_promises = Promises(world), TransactionPromises(world)
-        self.bounds, self.staleness, self.lock_age = BoundsPromises(world), Staleness(world), LockAge(world)
+        self.promises = Promises(world)
+        self.transaction_promises = TransactionPromises(world)
+        self.bounds = BoundsPromises(world)
+        self.staleness = Staleness(world)
+        self.lock_age = LockAge(world)
         self.leader_promises = LeaderPromises(world)
 
-    def on_restored(self, index: Index, values: Mapping[bytes, bytes], lost_revisions: Mapping[bytes, Index]) -> None:
+    def on_restored(
+        self, index: Index, values: Mapping[bytes, bytes], lost_revisions: Mapping[bytes, Index]
+    ) -> None:
         """Begin with restored keys, and with logs that continue at `index`. No revision of the lost cluster may return."""
         self.revisions.update(lost_revisions)
         self.staleness.first_index = index
@@ -127,7 +132,9 @@ class InvariantChecker:
             self.promises.check_records(sim, records)
             sim.durable.on_written(records)
             self._marks.update(
-                (sim.name, one.shard, one.index) for one in records if type(one) is EntryRecord and one.kind == SNAPSHOT_MARK
+                (sim.name, one.shard, one.index)
+                for one in records
+                if type(one) is EntryRecord and one.kind == SNAPSHOT_MARK
             )
 
         node.log.write = write_and_note  # type: ignore[method-assign]
@@ -137,7 +144,9 @@ class InvariantChecker:
         self.leader_promises.watch_backups(sim, node)
         for replica in node.replicas.values():
             for missing in sim.durable.check_start(replica):
-                self._world.violate("a start finds everything durable", f"{sim.name}, shard {replica.shard}: {missing}")
+                self._world.violate(
+                    "a start finds everything durable", f"{sim.name}, shard {replica.shard}: {missing}"
+                )
             self._check_hash(sim, replica)
             self._watch_replica(sim, node, replica)
         self._watch_arrivals(sim, node)
@@ -150,7 +159,9 @@ class InvariantChecker:
             open_replica(shard, voters, found)
             replica = node.replicas[shard]
             for forgotten in sim.durable.on_taken(replica):
-                self._world.violate("promises outlive the rows of a shard", f"{sim.name}, shard {shard}: {forgotten}")
+                self._world.violate(
+                    "promises outlive the rows of a shard", f"{sim.name}, shard {shard}: {forgotten}"
+                )
             self._world.counts["replicas taken"] += 1
             self._watch_replica(sim, node, replica)
 
@@ -159,8 +170,11 @@ class InvariantChecker:
     def _watch_replica(self, sim: SimNode, node: Node, replica: Replica) -> None:
         self._watch_writes(replica)
         self._watch_tokens(node, replica)
-        machine, ready, installed = replica.machine, replica.ready, replica.on_snapshot_installed
-        apply, configure = machine.apply, replica.configure
+        machine = replica.machine
+        ready = replica.ready
+        installed = replica.on_snapshot_installed
+        apply = machine.apply
+        configure = replica.configure
 
         def configure_and_tell(configuration: Configuration, now: float) -> None:
             configure(configuration, now)
@@ -185,7 +199,9 @@ class InvariantChecker:
         def on_snapshot_installed(index: Index, term: Term) -> None:
             if replica.raft.log.term(index) != term and (sim.name, replica.shard, index) not in self._marks:
                 # A restart would take the log's older entries for the snapshot's past (ADR 5).
-                self._world.violate("a snapshot voids the log that it contradicts", f"{sim.name}, shard {replica.shard}")
+                self._world.violate(
+                    "a snapshot voids the log that it contradicts", f"{sim.name}, shard {replica.shard}"
+                )
             installed(index, term)
             self._world.counts["snapshots installed"] += 1
             self._check_hash(sim, replica)
@@ -206,7 +222,9 @@ class InvariantChecker:
         """Notes the eventual writes that came with a session's clock which was too far ahead to be followed."""
         accept = replica.accept
 
-        def accept_and_note(key: bytes, value: bytes | None, above: Hlc, token: object, now: float, *more: Any) -> None:
+        def accept_and_note(
+            key: bytes, value: bytes | None, above: Hlc, token: object, now: float, *more: Any
+        ) -> None:
             cut_down = above == node.clock.last + SKEW
             accept(key, value, above, token, now, *more)
             if cut_down:
@@ -224,13 +242,17 @@ class InvariantChecker:
     def _check_committed(self, sim: SimNode, replica: Replica, entry: Entry) -> None:
         shard = replica.shard
         if not sim.durable.holds(shard, entry.index, entry.term):
-            self._world.violate("applied only what is durable here", f"{sim.name}, shard {shard}, entry {entry.index}")
+            self._world.violate(
+                "applied only what is durable here", f"{sim.name}, shard {shard}, entry {entry.index}"
+            )
         if (shard, entry.index) in self.hashes:
             return
         nodes = self._world.nodes
         # (A disk may be destroyed while its word is on the way.)
         holders = [
-            name for name, other in nodes.items() if any(one.holds(shard, entry.index, entry.term) for one in other.all_durable)
+            name
+            for name, other in nodes.items()
+            if any(one.holds(shard, entry.index, entry.term) for one in other.all_durable)
         ]
         if not could_commit(replica.raft, entry.index, holders):
             message = f"{sim.name} applies entry {entry.index} of shard {shard}, term {entry.term}; durable only on {holders}"
@@ -243,10 +265,14 @@ class InvariantChecker:
             if event.lost is None:
                 revision = decode_version(event.row).revision
                 if revision <= self.revisions.get(event.key, 0):
-                    self._world.violate("one value per revision", f"key {event.key!r} has revision {revision} again")
+                    self._world.violate(
+                        "one value per revision", f"key {event.key!r} has revision {revision} again"
+                    )
                 self.revisions[event.key] = revision
                 if revision != event.place and event.source.cause == kv_pb2.EVENT_CAUSE_EVENTUAL:
-                    self.lowered_revisions[f"{replica.shard}.{event.source.name}{self._operation_suffix}"] = revision
+                    self.lowered_revisions[f"{replica.shard}.{event.source.name}{self._operation_suffix}"] = (
+                        revision
+                    )
 
     def _check_hash(self, sim: SimNode, replica: Replica) -> bool:
         """True if this is the first replica at its applied index."""
@@ -255,17 +281,24 @@ class InvariantChecker:
         known = self.hashes.get(key)
         if known is None:
             self.hashes[key] = (machine.state_hash, sim.name)
-            self._world.note(sim.name, f"shard {replica.shard} applied {machine.applied} hash {machine.state_hash:016x}")
+            self._world.note(
+                sim.name, f"shard {replica.shard} applied {machine.applied} hash {machine.state_hash:016x}"
+            )
             return True
         if known[0] != machine.state_hash:
             message = f"shard {replica.shard} at {machine.applied}: {known[1]} has {known[0]:016x}, "
-            self._world.violate("equal state at equal applied index", f"{message}{sim.name} has {machine.state_hash:016x}")
+            self._world.violate(
+                "equal state at equal applied index", f"{message}{sim.name} has {machine.state_hash:016x}"
+            )
         return False
 
     def _watch_writes(self, replica: Replica) -> None:
         """Notes what takes effect, and what is superseded, when the first replica applies the entry."""
-        machine, shard = replica.machine, replica.shard
-        write, place_eventual, collect = machine._write, machine._eventual, machine._collect
+        machine = replica.machine
+        shard = replica.shard
+        write = machine._write
+        place_eventual = machine._eventual
+        collect = machine._collect
         placed: list[Write] = []
         """The eventual write that gets its place now."""
 
@@ -273,21 +306,32 @@ class InvariantChecker:
             return (shard, machine.applied + 1) not in self.hashes
 
         def note(kind: str, key: bytes, value: bytes | None, old: Version | None, is_eventual: bool) -> None:
-            written, place = self.written.setdefault(shard, []), machine.applied + 1
+            written = self.written.setdefault(shard, [])
+            place = machine.applied + 1
             ordinal = written[-1].ordinal + 1 if written and written[-1].place == place else 1
-            written.append(Written(place, ordinal, kind, key, value or b"", old.value if old else None, is_eventual))
+            written.append(
+                Written(place, ordinal, kind, key, value or b"", old.value if old else None, is_eventual)
+            )
             for listener in self.on_written:
                 listener(written[-1], machine.events.source.cause)
 
         def write_and_note(
-            revision: Index, key: bytes, value: bytes | None, old: Version | None, hlc: int, strong: Index, *origin: Any
+            revision: Index,
+            key: bytes,
+            value: bytes | None,
+            old: Version | None,
+            hlc: int,
+            strong: Index,
+            *origin: Any,
         ) -> None:
             write(revision, key, value, old, hlc, strong, *origin)
             if is_first():
                 note("delete" if value is None else "put", key, value, old, bool(placed))
             # (`sums` checks what was added, `holders` what expires.)
             if is_first() and not (placed and placed[0].adds) and not key.startswith(b"ttl/"):
-                applied = AppliedWrite(key, revision, hlc, not placed, forgotten=old is None, place=machine.applied + 1)
+                applied = AppliedWrite(
+                    key, revision, hlc, not placed, forgotten=old is None, place=machine.applied + 1
+                )
                 if placed:
                     applied = self._note_eventual(shard, revision, placed[0], applied)
                     self.places[applied.operation_id] = machine.applied + 1
@@ -304,7 +348,10 @@ class InvariantChecker:
             )
             lost = machine.superseded.get((origin, eventual.sequence))
             if lost is not None and lost.revision == index and is_first():
-                self.superseded[self.operation_id(shard, origin, eventual.sequence)] = (index, lost.outcome.by)
+                self.superseded[self.operation_id(shard, origin, eventual.sequence)] = (
+                    index,
+                    lost.outcome.by,
+                )
                 self._world.counts["superseded"] += 1
                 note("superseded", eventual.key, eventual.value, None, True)
 
@@ -316,7 +363,9 @@ class InvariantChecker:
         machine._eventual = place_and_note  # type: ignore[method-assign]
         machine._collect = collect_and_note  # type: ignore[method-assign]
 
-    def _note_eventual(self, shard: Shard, revision: Index, write: Write, applied: AppliedWrite) -> AppliedWrite:
+    def _note_eventual(
+        self, shard: Shard, revision: Index, write: Write, applied: AppliedWrite
+    ) -> AppliedWrite:
         self._world.counts["eventual applied"] += 1
         if write.change is not None:
             self.placed_values[write.value] = revision
@@ -330,10 +379,13 @@ class InvariantChecker:
             if self.leading.get(raft.shard, ("", 0))[0] == sim.name:
                 del self.leading[raft.shard]
             return
-        key, me = (raft.shard, raft.term), (sim.name, sim.life)
+        key = (raft.shard, raft.term)
+        me = (sim.name, sim.life)
         known = self.leaders.setdefault(key, me)
         if known != me:
-            self._world.violate("one leader a term", f"shard {raft.shard}, term {raft.term}: {known[0]} and {sim.name}")
+            self._world.violate(
+                "one leader a term", f"shard {raft.shard}, term {raft.term}: {known[0]} and {sim.name}"
+            )
         if self.leading.get(raft.shard) != (sim.name, raft.term):
             self.leading[raft.shard] = (sim.name, raft.term)
             self._world.counts["elections"] += 1
@@ -361,7 +413,8 @@ class InvariantChecker:
                 vote = request.message.from_node
                 if (model.term, model.vote) != (response.term, vote) and model.term <= response.term:
                     self._world.violate(
-                        "a vote leaves behind its record", f"{sim.name} -> {vote}: {response}, durable {model.term}"
+                        "a vote leaves behind its record",
+                        f"{sim.name} -> {vote}: {response}, durable {model.term}",
                     )
         elif isinstance(response, replication_pb2.AppendResponse):
             appends = {append.shard: append for append in request.appends}
@@ -375,7 +428,9 @@ class InvariantChecker:
                 # (Who has gone on to a later term may have other entries there by now.)
                 wanted = _last_term(appends.get(result.shard), result.index) if term == result.term else None
                 if result.index and not durable.holds(result.shard, result.index, wanted):
-                    self._world.violate("an append's answer leaves behind its entries", f"{sim.name}: {result}")
+                    self._world.violate(
+                        "an append's answer leaves behind its entries", f"{sim.name}: {result}"
+                    )
         elif isinstance(response, replication_pb2.ReplicateEventualResponse) and sim.node is not None:
             for held in response.held:
                 origin = Origin(held.node, held.incarnation)
@@ -386,7 +441,8 @@ class InvariantChecker:
                 known = durable.shard(held.shard).eventual.get(origin, {})
                 if any(sequence not in known for sequence in range(placed + 1, held.held + 1)):
                     self._world.violate(
-                        "held means durable", f"{sim.name}: {held}, durable {list(known)[-3:]}, placed {placed}"
+                        "held means durable",
+                        f"{sim.name}: {held}, durable {list(known)[-3:]}, placed {placed}",
                     )
 
 

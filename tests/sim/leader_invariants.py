@@ -74,7 +74,9 @@ class LeaderPromises:
         """Check that the replica would not reject a message of its shard's leader as invalid, however far behind it is."""
         name, term = self._world.witness.leading.get(replica.shard, ("", 0))
         if term > replica.raft.term and (why := validation.validate_leader(replica.raft, name, term)):
-            self._world.violate("a replica accepts the leader of a later term", f"{sim.name}, term {term}: {why}")
+            self._world.violate(
+                "a replica accepts the leader of a later term", f"{sim.name}, term {term}: {why}"
+            )
 
     def watch_backups(self, sim: SimNode, node: Node) -> None:
         """Check the node's answers to the two rounds of a backup (invariant 26)."""
@@ -84,11 +86,15 @@ class LeaderPromises:
 
         async def hold_and_check(request: cuts_pb2.HoldRequest) -> Any:
             new_leaders = [
-                shard for shard, one in node.replicas.items() if one.is_leader and one.raft.commit < one.raft.term_start_index
+                shard
+                for shard, one in node.replicas.items()
+                if one.is_leader and one.raft.commit < one.raft.term_start_index
             ]
             response = await on_hold(request)
             if shards := [shard for shard in response.shards if shard in new_leaders]:
-                self._world.violate("a backup is taken from a leader that has committed in its term", f"{sim.name}: {shards}")
+                self._world.violate(
+                    "a backup is taken from a leader that has committed in its term", f"{sim.name}: {shards}"
+                )
             return response
 
         async def release_and_check(request: cuts_pb2.ReleaseRequest) -> Any:
@@ -99,9 +105,13 @@ class LeaderPromises:
                 raft = node.replicas[shard].raft
                 if raft.settings.leader_lease or raft.configuration != before[shard]:
                     continue
-                moments = {raft.me: released_at} | {peer: progress.acked_at for peer, progress in raft.progress.items()}
+                moments = {raft.me: released_at} | {
+                    peer: progress.acked_at for peer, progress in raft.progress.items()
+                }
                 if heard_by_majority(raft.configuration, moments) < released_at:
-                    self._world.violate("a majority confirms the leaders of a backup", f"{sim.name}, shard {shard}")
+                    self._world.violate(
+                        "a majority confirms the leaders of a backup", f"{sim.name}, shard {shard}"
+                    )
             return response
 
         for handlers in (cuts.handlers, node.endpoint._handlers):

@@ -41,30 +41,43 @@ def with_reserves(limit: int) -> int:
 def of_replica(node: Node, replica: Replica) -> list[Queue]:
     """What waits for a shard on one node."""
     # (What nobody waits for is not a request: the word that decisions may be forgotten. Nor is the one entry of renewals.)
-    asked = len([1 for waiting in replica.waiting.by_index.values() if not isinstance(waiting.token, Tick | None)])
+    asked = len(
+        [1 for waiting in replica.waiting.by_index.values() if not isinstance(waiting.token, Tick | None)]
+    )
     return [
         ("proposals", asked, limits.PROPOSALS_PER_SHARD_MAX),
         ("strong reads", len(replica.raft.reads), limits.READS_PER_SHARD_MAX),
-        ("lock waiters", node.local.locks.waiting(replica.shard), with_reserves(limits.LOCK_WAITERS_PER_SHARD_MAX)),
+        (
+            "lock waiters",
+            node.local.locks.waiting(replica.shard),
+            with_reserves(limits.LOCK_WAITERS_PER_SHARD_MAX),
+        ),
     ]
 
 
 def of_machine(replica: Replica) -> Iterator[Queue]:
     """What the shard's state remembers in bounds."""
-    machine, transactions = replica.machine, replica.machine.transactions
+    machine = replica.machine
+    transactions = replica.machine.transactions
     yield "prepared transactions", len(transactions.prepared), limits.TRANSACTIONS_PREPARED_PER_SHARD_MAX
     yield "ended transactions", len(transactions.ended), limits.TRANSACTIONS_ENDED_PER_SHARD_MAX
     yield "client sessions", len(machine.clients), limits.CLIENT_SESSIONS_PER_SHARD_MAX
     # (Whoever sequences them looks before each of the entries that may be under way.)
     under_way = limits.SEQUENCE_ENTRIES_IN_FLIGHT_MAX * limits.SEQUENCE_ENTRY_WRITES_MAX
-    yield "eventual writes behind locks", len(machine.waiting), limits.TRANSACTION_WAITING_EVENTUAL_MAX + under_way
+    yield (
+        "eventual writes behind locks",
+        len(machine.waiting),
+        limits.TRANSACTION_WAITING_EVENTUAL_MAX + under_way,
+    )
     yield "superseded writes", len(machine.superseded), limits.SUPERSEDED_KEPT_PER_SHARD
     yield "places of eventual writes", len(machine.placed), limits.PLACED_KEPT_PER_SHARD
 
 
 def of_node(node: Node) -> list[Queue]:
     """What waits on one node for no shard in particular."""
-    router, coordinators, shards = node.router, node.two_phase.coordinators, node.config.cluster.shards
+    router = node.router
+    coordinators = node.two_phase.coordinators
+    shards = node.config.cluster.shards
     size = 0
     for replica in node.replicas.values():
         for one in replica.waiting.by_index.values():
@@ -90,7 +103,8 @@ def left_waiting(node: Node) -> Iterator[str]:
         if size and not what.startswith("appends"):
             yield f"{size} {what}"
     for shard, replica in node.replicas.items():
-        waits, where = replica.waits, f"in shard {shard}"
+        waits = replica.waits
+        where = f"in shard {shard}"
         counts = {
             "proposals": len(replica.waiting),
             "bytes of proposals": replica.waiting.size_bytes,
@@ -101,7 +115,9 @@ def left_waiting(node: Node) -> Iterator[str]:
             "lock waiters": node.local.locks.waiting(shard),
             "claimed locks": node.local.locks.claimed(shard),
             "transactions in line": node.local.turns.waiting(shard),
-            "waits for copies": sum(not future.done() for _, _, future in node.local._ack_waiters.get(shard, ())),
+            "waits for copies": sum(
+                not future.done() for _, _, future in node.local._ack_waiters.get(shard, ())
+            ),
             "eventual writes": replica.holder.size,
             "eventual writes behind locks": len(replica.machine.waiting),
             "prepared transactions": len(replica.machine.transactions.prepared),
@@ -142,14 +158,21 @@ class BoundsPromises:
 
     def watch(self, sim: SimNode, node: Node, replica: Replica) -> None:
         """Looks at a replica's queues after each of its turns, and at the deadline of each proposal."""
-        ready, propose, held_at_first, applied = replica.ready, replica.propose, replica.holder.size, -1
+        ready = replica.ready
+        propose = replica.propose
+        held_at_first = replica.holder.size
+        applied = -1
 
         def ready_and_check(now: Seconds) -> Any:
             nonlocal applied
             due = ready(now)
             self.check(sim, replica.shard, of_replica(node, replica))
             # (What was found on the disk at the start may be more: its places are known when the log has been replayed.)
-            held = ("eventual writes", replica.holder.size, max(held_at_first, limits.PENDING_EVENTUAL_PER_SHARD_MAX))
+            held = (
+                "eventual writes",
+                replica.holder.size,
+                max(held_at_first, limits.PENDING_EVENTUAL_PER_SHARD_MAX),
+            )
             self.check(sim, replica.shard, (held,))
             self.check(sim, None, of_node(node))
             if replica.applied != applied:
@@ -158,7 +181,8 @@ class BoundsPromises:
             return due
 
         def propose_and_check(proposals: Any, now: Seconds) -> None:
-            deadline, self._deadline = self._deadline, None
+            deadline = self._deadline
+            self._deadline = None
             if deadline is not None:
                 self.check_deadline(sim, now, deadline)
             propose(proposals, now)
@@ -179,7 +203,9 @@ class BoundsPromises:
                     self._world.counts[f"full: {what.split(' to ')[0]}"] += 1
                 continue
             where = "" if shard is None else f", shard {shard}"
-            self._world.violate("queues are bounded", f"{sim.name}{where}: {size} {what}, at most {most} may be")
+            self._world.violate(
+                "queues are bounded", f"{sim.name}{where}: {size} {what}, at most {most} may be"
+            )
 
     # ---- deadlines --------------------------------------------------------------------------------------------------
 
@@ -187,9 +213,13 @@ class BoundsPromises:
         """Something is proposed for a caller."""
         self._world.counts["proposals with a deadline"] += 1
         if now > deadline:
-            self._world.violate("nothing is proposed after its deadline", f"{sim.name}: {now - deadline:.6f} s after it")
+            self._world.violate(
+                "nothing is proposed after its deadline", f"{sim.name}: {now - deadline:.6f} s after it"
+            )
 
-    def check_answered(self, sim: SimNode, now: Seconds, deadline: Seconds, timeout: Seconds, request: object) -> None:
+    def check_answered(
+        self, sim: SimNode, now: Seconds, deadline: Seconds, timeout: Seconds, request: object
+    ) -> None:
         """A request has been answered, or refused; a process that was paused meanwhile could not be in time."""
         self._world.counts["answers with a deadline"] += 1
         if sim.group is None or deadline < sim.group.resumed_at:

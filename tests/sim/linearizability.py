@@ -141,7 +141,11 @@ def _apply(state: _State, operation: Operation) -> _State | None:
     seen = _observe(state, operation.expected)
     if seen is None:
         return None
-    if operation.kind is Kind.DELETE and operation.found is not None and operation.found != (seen.value is not None):
+    if (
+        operation.kind is Kind.DELETE
+        and operation.found is not None
+        and operation.found != (seen.value is not None)
+    ):
         return None
     revision = operation.revision or _ANY
     if revision != _ANY and revision <= seen.floor:
@@ -161,7 +165,9 @@ def _prepare(operations: Sequence[Operation]) -> list[Operation]:
         if operation.outcome is not Outcome.FAILED and not (operation.kind is Kind.GET and operation.is_open)
     ]
     reads = [operation for operation in live if operation.kind is Kind.GET and operation.found]
-    writers = Counter(operation.value for operation in live if operation.kind is Kind.PUT and operation.is_write)
+    writers = Counter(
+        operation.value for operation in live if operation.kind is Kind.PUT and operation.is_write
+    )
     read_at: dict[bytes | None, int | None] = {}
     for read in reads:
         read_at[read.value] = read_at.get(read.value) or read.revision or None
@@ -228,13 +234,17 @@ class _Search:
         """For each write of a known revision, what is known to be at smaller ones: all of that goes first."""
         masks = [0] * len(self._operations)
         by_revision = sorted(
-            (o.revision, n) for n, o in enumerate(self._operations) if o.revision and (o.found or o.kind is not Kind.GET)
+            (o.revision, n)
+            for n, o in enumerate(self._operations)
+            if o.revision and (o.found or o.kind is not Kind.GET)
         )
         smaller = same = 0
         previous = 0
         for revision, number in by_revision:
             if revision != previous:
-                smaller, same, previous = smaller | same, 0, revision
+                smaller = smaller | same
+                same = 0
+                previous = revision
             same |= 1 << number
             if self._operations[number].is_write:
                 masks[number] = smaller
@@ -273,7 +283,8 @@ class _Search:
 
     def _candidates(self, state: _State, done: int) -> list[int]:
         """What may come next: invoked before everything required and not done returned. The last is tried first."""
-        operations, returns = self._operations, self._returns
+        operations = self._operations
+        returns = self._returns
         required: list[int] = []
         earliest_return: float = float("inf")
         settled = done | self._optional_mask
@@ -310,11 +321,17 @@ def reduce_failure(operations: Sequence[Operation]) -> list[Operation]:
     def fails(part: list[Operation]) -> bool:
         nonlocal checks
         checks += 1
-        return checks <= REDUCTION_CHECKS_MAX and check_key(part, steps_max=REDUCTION_STEPS_MAX)[0] is Verdict.VIOLATION
+        return (
+            checks <= REDUCTION_CHECKS_MAX
+            and check_key(part, steps_max=REDUCTION_STEPS_MAX)[0] is Verdict.VIOLATION
+        )
 
-    part = sorted((o for o in operations if o.outcome is not Outcome.FAILED), key=lambda operation: operation.invoked)
+    part = sorted(
+        (o for o in operations if o.outcome is not Outcome.FAILED), key=lambda operation: operation.invoked
+    )
     ends = sorted(o.answered for o in part if o.answered is not None)
-    low, high = 0, len(ends) - 1
+    low = 0
+    high = len(ends) - 1
     while low < high:
         middle = (low + high) // 2
         if fails(_prefix(part, ends[middle])):
@@ -331,7 +348,8 @@ def reduce_failure(operations: Sequence[Operation]) -> list[Operation]:
             chunk = part[max(place - size + 1, 0) : place + 1]
             smaller = _without(part, chunk)
             if smaller and fails(smaller):
-                part, shrunk = smaller, True
+                part = smaller
+                shrunk = True
                 place = min(place, len(part)) - 1
             else:
                 place -= size
@@ -405,7 +423,9 @@ class _Effects:
 
 def draw(operations: Sequence[Operation], *, width: int = 60) -> list[str]:
     """A line for each operation: its span on a common axis of events, its client, times, request and answer."""
-    marks = sorted({o.invoked for o in operations} | {o.answered for o in operations if o.answered is not None})
+    marks = sorted(
+        {o.invoked for o in operations} | {o.answered for o in operations if o.answered is not None}
+    )
     scale = min(4.0, width / max(len(marks), 1))
     column = {mark: round(place * scale) for place, mark in enumerate(marks)}
     end = round(len(marks) * scale) + 2

@@ -88,20 +88,27 @@ class LockAge:
         for ends in itertools.permutations(world.nodes, 2):
             if not self._linked(*ends):
                 self._parted[ends] = now
-        known, self._well = self._well, {}
+        known = self._well
+        self._well = {}
         for shard in range(world.config.cluster.shards):
             leader = self._leader(shard)
             if leader is not None:
                 before = known.get(shard)
                 same = before is not None and before[:2] == leader
                 self._well[shard] = before if before is not None and same else _Well(*leader, now)
-        held, self._held = self._held, {}
+        held = self._held
+        self._held = {}
         for shard, well in self._well.items():
             node = world.nodes[well.leader].node
             assert node is not None
             for txn, prepared in node.replicas[shard].machine.transactions.prepared.items():
                 since = self._held[shard, txn] = held.get((shard, txn), now)
-                self._check(shard, txn, since, tuple(dict.fromkeys((prepared.command.anchor, *prepared.command.participants))))
+                self._check(
+                    shard,
+                    txn,
+                    since,
+                    tuple(dict.fromkeys((prepared.command.anchor, *prepared.command.participants))),
+                )
 
     def _check(self, shard: Shard, txn: Txn, since: Seconds, shards: tuple[Shard, ...]) -> None:
         states = [self._well.get(one) for one in shards]
@@ -126,7 +133,12 @@ class LockAge:
         world = self._world
         for sim in world.nodes.values():
             replica = sim.node.replicas.get(shard) if sim.node is not None else None
-            if replica is None or replica.raft.role is not Role.LEADER or not replica.takes_proposals or not self._runs(sim):
+            if (
+                replica is None
+                or replica.raft.role is not Role.LEADER
+                or not replica.takes_proposals
+                or not self._runs(sim)
+            ):
                 continue
             raft = replica.raft
             others = [world.nodes[name] for name in raft.voters if name != sim.name]
@@ -140,7 +152,14 @@ class LockAge:
 
     @staticmethod
     def _runs(sim: SimNode) -> bool:
-        if sim.node is None or sim.group is None or sim.lost or sim.failed or sim.stopping or sim.group.paused:
+        if (
+            sim.node is None
+            or sim.group is None
+            or sim.lost
+            or sim.failed
+            or sim.stopping
+            or sim.group.paused
+        ):
             return False
         hung = any(worker is None or worker._hung for worker in (sim.log_worker, sim.store_worker))
         return not hung and not sim.node.driver.out_of_space and sim.disk.capacity_bytes == 2**40

@@ -76,7 +76,8 @@ class Group:
 
     def __init__(self, loop: SimulatedLoop, name: str, rate: float = 1.0, offset_s: float = 0.0) -> None:
         self.name = name
-        self.rate, self.offset_s = rate, offset_s
+        self.rate = rate
+        self.offset_s = offset_s
         """Its monotonic clock: what `loop.time()` says within the group is `offset_s` plus `rate` times the true time."""
         self.paused = False
         self.killed = False
@@ -111,7 +112,8 @@ class Group:
         """Let a paused group go on: what became due meanwhile runs now, in its order."""
         self.paused = False
         self.resumed_at = self.offset_s + self.rate * self._loop.now
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         self._loop._queue.extend(held)
 
     def kill(self) -> None:
@@ -136,7 +138,9 @@ def current_group() -> Group | None:
 class SimulatedTask(asyncio.Task[Any]):
     """A task whose hash is its number, so that sets of tasks have the same order in each run."""
 
-    def __init__(self, coro: Any, *, loop: SimulatedLoop, number: int, name: str, context: contextvars.Context | None) -> None:
+    def __init__(
+        self, coro: Any, *, loop: SimulatedLoop, number: int, name: str, context: contextvars.Context | None
+    ) -> None:
         self.number = number
         self.group = _group.get() if context is None else context.get(_group)
         super().__init__(coro, loop=loop, name=name, context=context)
@@ -173,7 +177,8 @@ class SimulatedWorker:
     """One simulated thread: implements `kvnode.runtime.worker.Worker`."""
 
     def __init__(self, loop: SimulatedLoop) -> None:
-        self._loop, self._workers = loop, _Workers(1)
+        self._loop = loop
+        self._workers = _Workers(1)
         self._submitted: deque[tuple[asyncio.Future[Any], Callable[[], Any], float]] = deque()
         self._closed = self._hung = False
         self._due_while_hung = 0
@@ -203,7 +208,8 @@ class SimulatedWorker:
     def recover(self) -> None:
         """What should have run meanwhile runs now."""
         self._hung = False
-        due, self._due_while_hung = self._due_while_hung, 0
+        due = self._due_while_hung
+        self._due_while_hung = 0
         for _ in range(due):
             self._run_next()
 
@@ -284,21 +290,37 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     call_soon_threadsafe = call_soon  # type: ignore[assignment]
 
     def call_later(  # type: ignore[override]
-        self, delay: float, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
+        self,
+        delay: float,
+        callback: Callable[..., object],
+        *args: Any,
+        context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
         """Run a callback after a delay in seconds of the running code's clock."""
         group = _group.get()
-        return self.call_at_true(self.now + (delay if group is None else delay / group.rate), callback, *args, context=context)
+        return self.call_at_true(
+            self.now + (delay if group is None else delay / group.rate), callback, *args, context=context
+        )
 
     def call_at(  # type: ignore[override]
-        self, when: float, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
+        self,
+        when: float,
+        callback: Callable[..., object],
+        *args: Any,
+        context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
         """Run a callback when the running code's clock shows `when`."""
         group = _group.get()
-        return self.call_at_true(when if group is None else group.true_time(when), callback, *args, context=context)
+        return self.call_at_true(
+            when if group is None else group.true_time(when), callback, *args, context=context
+        )
 
     def call_at_true(
-        self, when: float, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
+        self,
+        when: float,
+        callback: Callable[..., object],
+        *args: Any,
+        context: contextvars.Context | None = None,
     ) -> asyncio.TimerHandle:
         """Run a callback at a true time, whatever clocks show."""
         if self._closed:
@@ -327,7 +349,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     ) -> asyncio.Task[_T]:
         """A task with a number of this loop, so that its name does not depend on what ran before in this process."""
         self._task_number = number = self._task_number + 1
-        task = SimulatedTask(coro, loop=self, number=number, name=str(name or f"task-{number}"), context=context)
+        task = SimulatedTask(
+            coro, loop=self, number=number, name=str(name or f"task-{number}"), context=context
+        )
         self._live[number] = task
         if number % SWEEP_TASKS == 0:
             self._sweep()
@@ -338,7 +362,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._future_number = number = self._future_number + 1
         return SimulatedFuture(loop=self, number=number)
 
-    def run_in_executor(self, executor: Any, func: Callable[[Unpack[_Ts]], _T], *args: *_Ts) -> asyncio.Future[_T]:
+    def run_in_executor(
+        self, executor: Any, func: Callable[[Unpack[_Ts]], _T], *args: *_Ts
+    ) -> asyncio.Future[_T]:
         """Run a function inline, later: at a random moment of its latency, its answer arriving at the end of it.
 
         Between the two lies what a crash can hit: the work is done and nobody knows. An executor's threads
@@ -356,7 +382,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def _book(self, workers: _Workers, slow_s_mean: float = 0.0) -> tuple[float, float]:
         """When the next call of an executor does its work, and when its answer is back."""
         rng = self._executor_random
-        latency = self._executor_latency_s_min + rng.expovariate(1 / (self._executor_latency_s_mean + slow_s_mean))
+        latency = self._executor_latency_s_min + rng.expovariate(
+            1 / (self._executor_latency_s_mean + slow_s_mean)
+        )
         start, end = workers.book(self.now, latency)
         return start + (end - start) * rng.random(), end
 
@@ -364,13 +392,17 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         """A `kvnode.runtime.worker.Worker` with the latencies of this loop's executors."""
         return SimulatedWorker(self)
 
-    def _run_in_worker(self, future: asyncio.Future[Any], end: float, func: Callable[..., Any], args: Any) -> None:
+    def _run_in_worker(
+        self, future: asyncio.Future[Any], end: float, func: Callable[..., Any], args: Any
+    ) -> None:
         if future.cancelled():
             return
         try:
-            result, error = func(*args), None
+            result = func(*args)
+            error = None
         except BaseException as caught:  # as a thread pool does: the error belongs to whoever awaits the call
-            result, error = None, caught
+            result = None
+            error = caught
         self.call_at_true(end, self._finish_in_worker, future, result, error)
 
     @staticmethod
@@ -389,7 +421,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         """Nothing to shut down."""
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
-        raise SimulationError("sockets, pipes, processes and signals are not simulated: pass a simulated port instead")
+        raise SimulationError(
+            "sockets, pipes, processes and signals are not simulated: pass a simulated port instead"
+        )
 
     add_reader = add_writer = add_signal_handler = getaddrinfo = getnameinfo = _refuse  # type: ignore[assignment]
     create_connection = create_server = create_datagram_endpoint = _refuse
@@ -421,7 +455,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
 
     def _turn(self) -> None:
         """Run what is ready now, each callback once; what these schedule waits for the next turn."""
-        queue, timers = self._queue, self._timers
+        queue = self._queue
+        timers = self._timers
         if not queue:
             self._advance()
         while timers and timers[0][0] <= self.now:
@@ -444,7 +479,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
                     continue
             handle._run()
         handle = None
-        before, self.steps = self.steps, self.steps + count
+        before = self.steps
+        self.steps = self.steps + count
         if self.steps > self.steps_max:
             raise StepLimit(f"more than {self.steps_max:,} callbacks\n{self.report()}")
         if before // COLLECT_STEPS != self.steps // COLLECT_STEPS:
@@ -497,11 +533,18 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def report(self) -> str:
         """Who waits for what, one task a line, in the order of their creation."""
         self._sweep()
-        rows = [(task.get_name(), task.group.name if task.group else "-", _waiting_place(task)) for task in self._live.values()]
+        rows = [
+            (task.get_name(), task.group.name if task.group else "-", _waiting_place(task))
+            for task in self._live.values()
+        ]
         name_width = max([len(row[0]) for row in rows] + [4])
         group_width = max([len(row[1]) for row in rows] + [5])
-        lines = [f"at {self.now:.6f} s of virtual time, after {self.steps:,} callbacks, {len(rows)} tasks wait:"]
-        lines += [f"  {name:<{name_width}}  {group:<{group_width}}  {place}" for name, group, place in rows[:60]]
+        lines = [
+            f"at {self.now:.6f} s of virtual time, after {self.steps:,} callbacks, {len(rows)} tasks wait:"
+        ]
+        lines += [
+            f"  {name:<{name_width}}  {group:<{group_width}}  {place}" for name, group, place in rows[:60]
+        ]
         if len(rows) > 60:
             lines.append(f"  ... and {len(rows) - 60} more")
         if self._queue:
@@ -512,10 +555,15 @@ class SimulatedLoop(asyncio.BaseEventLoop):
     def shut_down(self) -> None:
         """Cancel what is left, in the order of creation, and close. Killed and paused groups get no further turn."""
         self._sweep()
-        left = [task for task in self._live.values() if task.group is None or not (task.group.paused or task.group.killed)]
+        left = [
+            task
+            for task in self._live.values()
+            if task.group is None or not (task.group.paused or task.group.killed)
+        ]
         for task in left:
             task.cancel()
-        self.until, self.steps_max = float("inf"), self.steps + SHUTDOWN_STEPS_MAX
+        self.until = float("inf")
+        self.steps_max = self.steps + SHUTDOWN_STEPS_MAX
         if left:
             try:
                 self.run_until_complete(asyncio.wait(left, timeout=3600.0))
@@ -561,7 +609,8 @@ def run(
     The global random source is seeded too, for libraries that draw from it, and restored afterwards; so is the collector.
     """
     loop = SimulatedLoop(seed, **options)
-    loop.until, loop.steps_max = until, steps_max
+    loop.until = until
+    loop.steps_max = steps_max
     random_state = random.getstate()
     random.seed(f"{seed}/global")
     collecting = gc.isenabled()
@@ -590,14 +639,20 @@ def _waiting_place(task: asyncio.Task[Any]) -> str:
     place = ""
     awaited: Any = task.get_coro()
     while awaited is not None:
-        frame = getattr(awaited, "cr_frame", None) or getattr(awaited, "gi_frame", None) or getattr(awaited, "ag_frame", None)
+        frame = (
+            getattr(awaited, "cr_frame", None)
+            or getattr(awaited, "gi_frame", None)
+            or getattr(awaited, "ag_frame", None)
+        )
         if frame is not None:
             names.append(getattr(awaited, "__qualname__", "?").replace("<locals>.", ""))
             path = frame.f_code.co_filename.replace("\\", "/").split("/")
             if place == "" or "asyncio" not in path:
                 place = "/".join(path[-2:]) + f":{frame.f_lineno}"
         awaited = (
-            getattr(awaited, "cr_await", None) or getattr(awaited, "gi_yieldfrom", None) or getattr(awaited, "ag_await", None)
+            getattr(awaited, "cr_await", None)
+            or getattr(awaited, "gi_yieldfrom", None)
+            or getattr(awaited, "ag_await", None)
         )
     return f"{' > '.join(names)}  ({place})" if names else "ready to start or to finish"
 

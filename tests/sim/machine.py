@@ -45,7 +45,8 @@ if TYPE_CHECKING:
 
 EPOCH_MS = 1_700_000_000_000
 LOCAL_END = bytes([LOCAL[0] + 1])
-STOP_GRACE_S, STOP_S_MAX = 1.0, 4.4
+STOP_GRACE_S = 1.0
+STOP_S_MAX = 4.4
 """For calls under way, and for the whole stop, as `kvnode.process.daemon` has them."""
 STOP_S_ALLOWED = 5.0
 """A stop that takes longer is a bug, whatever its disk and its peers do."""
@@ -55,7 +56,8 @@ class SimNode:
     """One machine: what survives its processes, and the process that runs now."""
 
     def __init__(self, world: World, name: NodeName) -> None:
-        self.world, self.name = world, name
+        self.world = world
+        self.name = name
         self.life = 0
         self.group: Group | None = None
         self.node: Node | None = None
@@ -132,7 +134,8 @@ class SimNode:
                 return
             if kept != dict(self.store.scan(shard, LOCAL, LOCAL_END)):
                 self.world.violate(
-                    "a snapshot keeps the rows of the replica itself", f"{self.name}, shard {shard}: {list(kept)}"
+                    "a snapshot keeps the rows of the replica itself",
+                    f"{self.name}, shard {shard}: {list(kept)}",
                 )
 
         self.store.replace = replace  # type: ignore[method-assign]
@@ -168,7 +171,8 @@ class SimNode:
         self.group.run(self._start)
 
     def _start(self) -> None:
-        world, loop = self.world, self.world.loop
+        world = self.world
+        loop = self.world.loop
         self.log_worker, self.store_worker = loop.worker(), loop.worker()
         ports = Environment(
             loop=loop,
@@ -211,13 +215,16 @@ class SimNode:
             return
         finally:
             self.starting = False
-        self.node, self.has_joined = node, True
+        self.node = node
+        self.has_joined = True
         node.on_removed = self._on_removed
         world.witness.watch(self, node)
         node.start()
         self.server = SimulatedServer(world.network, self._watch_request, partial(watch_call, self))
         add_services(AuthInterceptor(self.server, self._guard_of(node)), node, PeerService(node.endpoint))
-        world.network.register(self.name, self._handle, node.endpoint.install_snapshot, self._forward, self.server)
+        world.network.register(
+            self.name, self._handle, node.endpoint.install_snapshot, self._forward, self.server
+        )
         world.note(self.name, f"started, life {self.life}")
 
     def _guard_of(self, node: Node) -> Authenticator:
@@ -232,7 +239,9 @@ class SimNode:
         """Its data directory is empty: it asks until the cluster has taken it in."""
         world = self.world
         rng = world.loop.random(f"newcomer {self.name} {self.life}")
-        newcomer = Bootstrapper(world.config_of(self.name), uid, ports.transport, ports.loop, lambda: rng.getrandbits(63) or 1)
+        newcomer = Bootstrapper(
+            world.config_of(self.name), uid, ports.transport, ports.loop, lambda: rng.getrandbits(63) or 1
+        )
 
         async def answer(request: Any) -> Any:
             """As `kvnode.api.bootstrap_server` does."""
@@ -246,10 +255,12 @@ class SimNode:
 
         async def join() -> None:
             first_map = await newcomer.run()
-            self.waiting, self.belongs = False, True
+            self.waiting = False
+            self.belongs = True
             if any(member.uid == uid for member in first_map.members):
                 # (What it had before was never missed: the cluster has been founded since.)
-                self.lost, self.former = False, None
+                self.lost = False
+                self.former = None
             world.network.unregister(self.name)
             self._run_node(ports, first_map)
 
@@ -273,10 +284,14 @@ class SimNode:
 
     async def _forward(self, request: Any, timeout: float, hops: int) -> Any:
         assert self.node is not None
-        check, loop = self._watch_request(request), self.world.loop
-        deadline, life = loop.time() + timeout, self.life
+        check = self._watch_request(request)
+        loop = self.world.loop
+        deadline = loop.time() + timeout
+        life = self.life
         try:
-            response = await self.node.kv.dispatch(request, RequestContext(loop.time() + time_to_serve(timeout), hops))
+            response = await self.node.kv.dispatch(
+                request, RequestContext(loop.time() + time_to_serve(timeout), hops)
+            )
         finally:
             if self.life == life:
                 self.world.witness.bounds.check_answered(self, loop.time(), deadline, timeout, request)
@@ -285,7 +300,8 @@ class SimNode:
 
     def _watch_request(self, request: Any) -> Callable[[Any], None]:
         """A client's request arrived; what is returned checks its response."""
-        node, failed_before = self.node, self.failed
+        node = self.node
+        failed_before = self.failed
         assert node is not None
 
         def check(response: Any) -> None:
@@ -295,7 +311,9 @@ class SimNode:
                     # (It may pass on what another node says. Of a transaction, the anchor's is the last word.)
                     served = one.served[-1] if kind == "TxnResponse" else one.served
                     if served.node == self.name:
-                        self.world.violate("nothing is acknowledged after a fatal error", f"{self.name} answered {one}")
+                        self.world.violate(
+                            "nothing is acknowledged after a fatal error", f"{self.name} answered {one}"
+                        )
                 if getattr(one, "operation_id", ""):
                     self._check_acknowledged(node, one.operation_id)
                     if hasattr(one, "acks"):
@@ -309,12 +327,15 @@ class SimNode:
         if origin != node.me or sequence in self.durable.shard(shard).eventual.get(origin, {}):
             return
         if shard in node.replicas and node.replicas[shard].machine.sequenced[origin] < sequence:
-            self.world.violate("an eventual write is acknowledged behind its record", f"{self.name}: {operation}")
+            self.world.violate(
+                "an eventual write is acknowledged behind its record", f"{self.name}: {operation}"
+            )
 
     def _on_fatal(self, error: BaseException) -> None:
         if isinstance(error, OldCopy) and self.is_copy:
             self.world.counts["old copies ended"] += 1
-            self.failed, self.damage = True, "an old copy"
+            self.failed = True
+            self.damage = "an old copy"
             self.world.outside(0.0, self.kill, "ends: its data directory is an old copy")
             return
         by_disk = isinstance(error, (DiskFailed, PowerCut))
@@ -326,7 +347,9 @@ class SimNode:
         if by_disk:
             self.world.faults["node stopped by its disk"] += 1
             if self.disk._failed is None and self.store._failed is None and isinstance(error, DiskFailed):
-                self.world.violate("a node stops only by a disk that failed", f"{self.name}: {error!r}", error)
+                self.world.violate(
+                    "a node stops only by a disk that failed", f"{self.name}: {error!r}", error
+                )
         else:
             self.world.violate("a node does not stop by itself", f"{self.name}: {error!r}", error)
         # The process ends a moment later; what still runs meanwhile must not acknowledge anything.
@@ -354,7 +377,8 @@ class SimNode:
         self.world.witness.forget_leader(self.name)
         self.world.witness.promises.on_end(self)
         self.group = self.node = self.log_worker = self.store_worker = None
-        self.disk.on_sync, self.waiting = None, False
+        self.disk.on_sync = None
+        self.waiting = False
 
     def lose_power(self) -> None:
         """What was not synced is lost, wholly or in parts."""
@@ -365,14 +389,19 @@ class SimNode:
     def lose_disk(self, copy: Directory | None = None) -> None:
         """A new, empty disk under the old name, or one with an old copy: its peers must not let it vote."""
         self.kill("its data directory is replaced by an old copy" if copy else "disk lost")
-        self.lost, self.former = True, self.former or self.durable
+        self.lost = True
+        self.former = self.former or self.durable
         self.new_disk(copy)
 
     def flip_bits(self, count: int) -> None:
         """Bits of its log turn around while it is off. It may find that nothing is missing; it never takes damage for less."""
         self.kill("bits flip")
         rng = self.world.rng
-        segments = [(name, size) for name in self.disk.names() if name.startswith("log-0") and (size := self.disk.size(name))]
+        segments = [
+            (name, size)
+            for name in self.disk.names()
+            if name.startswith("log-0") and (size := self.disk.size(name))
+        ]
         for _ in range(count if segments else 0):
             name, size = rng.choice(segments)
             written = len(self.disk.read(name).rstrip(b"\0"))
@@ -413,20 +442,25 @@ class SimNode:
 
     async def stop(self) -> None:
         """SIGTERM."""
-        node, group, life = self.node, self.group, self.life
+        node = self.node
+        group = self.group
+        life = self.life
         if node is None or group is None or self.stopping:
             return
         self.stopping = True
         self.world.note(self.name, "SIGTERM")
         task = group.create_task(self._stop(node), name=f"stop {self.name}")
-        waited, paused = 0.0, False
+        waited = 0.0
+        paused = False
         while not task.done() and self.life == life and self.up and waited < 30.0:
             await self.world.sleep(0.05)
             waited += 0.05
             paused = paused or group.paused
         if self.life == life and self.up:
             if not self.failed and not paused and waited > STOP_S_ALLOWED:
-                self.world.violate("a stop is bounded", f"{self.name}: {waited:.2f} s after SIGTERM it still runs")
+                self.world.violate(
+                    "a stop is bounded", f"{self.name}: {waited:.2f} s after SIGTERM it still runs"
+                )
             self.kill("ended after SIGTERM" if task.done() else "kill -9 after SIGTERM")
 
     async def _stop(self, node: Node) -> None:

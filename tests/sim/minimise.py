@@ -19,7 +19,8 @@ PARTS = ("transactions", "sdk")
 
 def minimise(failed: Result, command: Callable[[Result], str]) -> str:
     """Says what is not needed for the failure, and how to replay it without."""
-    rule, until = failed.violations[0].rule, time.perf_counter() + SECONDS_MAX
+    rule = failed.violations[0].rule
+    until = time.perf_counter() + SECONDS_MAX
     smallest = failed
     candidates = [kind for kind in SCENARIOS[failed.scenario] if failed.faults[kind]]
     for kind in (*PARTS, *candidates):

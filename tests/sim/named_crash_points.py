@@ -16,7 +16,14 @@ from typing import TYPE_CHECKING, Any
 
 from kvapi.v1 import replication_pb2
 from kvnode.protocol.raft.role import Role
-from kvnode.runtime.wal_replay import ALIVE_RECORD, CLOCK_RECORD, FORMER_RECORD, MAP_RECORD, PEERS_RECORD, SNAPSHOT_MARK
+from kvnode.runtime.wal_replay import (
+    ALIVE_RECORD,
+    CLOCK_RECORD,
+    FORMER_RECORD,
+    MAP_RECORD,
+    PEERS_RECORD,
+    SNAPSHOT_MARK,
+)
 from kvnode.storage.records import EntryRecord, EventualRecord, HardStateRecord, Record
 
 if TYPE_CHECKING:
@@ -70,8 +77,13 @@ FROM_CLIENTS = (
     "Renew",
     "Revoke",
 )
-SENT, ARRIVED, ANSWERED, HEARD = "leaves", "has arrived", "is about to be answered", "was answered"
-COMMANDS = tuple(field.name for field in replication_pb2.Command.DESCRIPTOR.oneofs_by_name["operation"].fields)
+SENT = "leaves"
+ARRIVED = "has arrived"
+ANSWERED = "is about to be answered"
+HEARD = "was answered"
+COMMANDS = tuple(
+    field.name for field in replication_pb2.Command.DESCRIPTOR.oneofs_by_name["operation"].fields
+)
 NODE_RECORDS = {
     CLOCK_RECORD: "clock bound",
     PEERS_RECORD: "others' starts",
@@ -126,7 +138,9 @@ def _messages(between_nodes: Iterable[str], from_clients: Iterable[str]) -> tupl
     )
 
 
-OF_BACKUPS = _messages(("Hold", "Release", "ReadCut", "KeepCut"), ("BeginBackup", "ReadBackup", "KeepBackup", "EndBackup"))
+OF_BACKUPS = _messages(
+    ("Hold", "Release", "ReadCut", "KeepCut"), ("BeginBackup", "ReadBackup", "KeepBackup", "EndBackup")
+)
 OF_REPAIRS = _messages(("Repair",), ())
 """Only a store that lacks rows leads there, which no fault brings about, but a mutant can."""
 OF_ACCESS = _messages((), ("ChangeAccess",))
@@ -188,7 +202,8 @@ class Places:
 
     def around(self, sim: SimNode, name: str, function: Callable[..., Any]) -> Callable[..., Any]:
         """The function, between the places before and after it."""
-        before, after = f"before {name}", f"after {name}"
+        before = f"before {name}"
+        after = f"after {name}"
 
         def passed(*args: Any) -> Any:
             self.within(sim, before)
@@ -205,7 +220,9 @@ class Places:
             setattr(disk, operation, partial(self._on_disk, sim, operation, getattr(disk, operation)))
         disk.sync_directory = self.around(sim, "sync_directory", disk.sync_directory)
 
-    def _on_disk(self, sim: SimNode, operation: str, function: Callable[..., Any], file: str, *args: Any) -> Any:
+    def _on_disk(
+        self, sim: SimNode, operation: str, function: Callable[..., Any], file: str, *args: Any
+    ) -> Any:
         kind = file if file == "log-spare" else file.split("-")[0]
         return self.around(sim, f"{operation} {kind}", function)(file, *args)
 
@@ -234,7 +251,9 @@ class Places:
         """Its entries, flushes, installations and roles."""
         machine: Any = replica.machine
         watched: Any = replica
-        apply, ready, role = machine.apply, replica.ready, replica.raft.role
+        apply = machine.apply
+        ready = replica.ready
+        role = replica.raft.role
 
         def apply_within(entry: Entry) -> Any:
             operation = replication_pb2.Command.FromString(entry.data).WhichOneof("operation")
@@ -243,7 +262,8 @@ class Places:
         def ready_within(now: float) -> Any:
             nonlocal role
             due = ready(now)
-            before, role = role, replica.raft.role
+            before = role
+            role = replica.raft.role
             if role is not before:
                 if role is Role.LEADER:
                     self.within(sim, "becomes leader")

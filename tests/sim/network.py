@@ -115,8 +115,11 @@ class _Call:
     """One call on its way. `future` is what the caller waits for."""
 
     def __init__(self, number: int, source: str, target: str, source_life: int, deadline: float) -> None:
-        self.number, self.source, self.target = number, source, target
-        self.source_life, self.deadline = source_life, deadline
+        self.number = number
+        self.source = source
+        self.target = target
+        self.source_life = source_life
+        self.deadline = deadline
         self.future: asyncio.Future[Any] | None = None
         self.handlers: list[asyncio.Task[None]] = []
         self.name = ""
@@ -142,7 +145,9 @@ class Network:
         self.quality = quality or LinkQuality()
         self.faults: Counter[str] = Counter()
         self.messages: Counter[str] = Counter()
-        self._loop, self._rng, self._trace = loop, rng, trace
+        self._loop = loop
+        self._rng = rng
+        self._trace = trace
         self._context = contextvars.copy_context()
         self._nodes: dict[str, _Node] = {}
         self._links: dict[tuple[str, str], _Link] = {}
@@ -164,7 +169,10 @@ class Network:
     ) -> None:
         """A node takes messages from now on. Call it within the node's group: handlers run there."""
         node = self._node(name)
-        node.handler, node.install_snapshot, node.forward, node.server = handler, install_snapshot, forward, server
+        node.handler = handler
+        node.install_snapshot = install_snapshot
+        node.forward = forward
+        node.server = server
         node.context = contextvars.copy_context()
 
     def unregister(self, name: str) -> None:
@@ -193,7 +201,9 @@ class Network:
             if call.target == name:
                 back = self._link(name, call.source)
                 if self._rng.random() < back.quality.reset_probability:
-                    self._at(self._arrival(back, 0), self._reset, call, "the connection was reset", False, True)
+                    self._at(
+                        self._arrival(back, 0), self._reset, call, "the connection was reset", False, True
+                    )
                 else:
                     self._later(KEEPALIVE_S, self._reset, call, "the connection is dead", False, True)
             elif call.source == name:
@@ -213,7 +223,8 @@ class Network:
 
     def slow(self, source: str, target: str, factor: float = 50.0) -> None:
         """Make one direction slower than the network by a factor."""
-        latency_s_min, latency_s_mean = self.quality.latency_s_min * factor, self.quality.latency_s_mean * factor
+        latency_s_min = self.quality.latency_s_min * factor
+        latency_s_mean = self.quality.latency_s_mean * factor
         link = self._link(source, target)
         link.quality = replace(link.quality, latency_s_min=latency_s_min, latency_s_mean=latency_s_mean)
         self.faults["slow"] += 1
@@ -252,12 +263,16 @@ class Network:
         self._flap_number += 1
         link = self._link(source, target)
         link.flapping = self._flap_number
-        self._later(self._rng.expovariate(1 / up_s_mean), self._flap, link, self._flap_number, up_s_mean, down_s_mean)
+        self._later(
+            self._rng.expovariate(1 / up_s_mean), self._flap, link, self._flap_number, up_s_mean, down_s_mean
+        )
 
     def heal(self, source: str | None = None, target: str | None = None) -> None:
         """Mend links and give them the network's own quality again: one direction, a node's, or all."""
         for link in self._matching(source, target):
-            link.is_cut, link.flapping, link.quality = False, 0, self.quality
+            link.is_cut = False
+            link.flapping = 0
+            link.quality = self.quality
         self._note("", f"network: heal {source or 'all'} -> {target or 'all'}")
 
     def is_cut(self, source: str, target: str) -> bool:
@@ -297,7 +312,9 @@ class Network:
         if source is not None and target is not None:
             return [self._link(source, target)]
         return [
-            link for (a, b), link in self._links.items() if (source is None or a == source) and (target is None or b == target)
+            link
+            for (a, b), link in self._links.items()
+            if (source is None or a == source) and (target is None or b == target)
         ]
 
     def _note(self, node: str, text: str) -> None:
@@ -306,8 +323,13 @@ class Network:
 
     def _arrival(self, link: _Link, size: int, stream: str = "") -> float:
         """When a message of this size that starts now would be through; those of one stream do not overtake each other."""
-        rng, quality = self._rng, link.quality
-        latency = quality.latency_s_min + rng.expovariate(1 / quality.latency_s_mean) + size / quality.bandwidth_bytes_per_s
+        rng = self._rng
+        quality = link.quality
+        latency = (
+            quality.latency_s_min
+            + rng.expovariate(1 / quality.latency_s_mean)
+            + size / quality.bandwidth_bytes_per_s
+        )
         if rng.random() < quality.spike_probability:
             latency += rng.random() * quality.spike_s_max
             self.faults["spike"] += 1
@@ -330,7 +352,9 @@ class Network:
             return True
         return False
 
-    def _send(self, source: str, target: str, size: int, deliver: Callable[..., None], *args: Any, stream: str = "") -> None:
+    def _send(
+        self, source: str, target: str, size: int, deliver: Callable[..., None], *args: Any, stream: str = ""
+    ) -> None:
         """Start a message; `deliver` runs where and when it arrives."""
         self.messages["sent"] += 1
         link = self._link(source, target)
@@ -362,7 +386,9 @@ class Network:
         self._send(call.source, target, len(data), self._deliver, call, type(request), data, stream=stream)
         if self._rng.random() < self._link(call.source, target).quality.duplicate_probability:
             self.faults["duplicate"] += 1
-            self._send(call.source, target, len(data), self._deliver, call, type(request), data, stream=stream)
+            self._send(
+                call.source, target, len(data), self._deliver, call, type(request), data, stream=stream
+            )
         call.cancels_handlers = not stream
         response: Message = await self._wait(call, endpoint)
         return response
@@ -439,7 +465,9 @@ class Network:
             return
         data = response.SerializeToString()
         if node.life == life and not self.on_place(call.target, f"{call.name} {ANSWERED}"):
-            self._context.run(self._send, call.target, call.source, len(data), self._finish, call, type(response), data)
+            self._context.run(
+                self._send, call.target, call.source, len(data), self._finish, call, type(response), data
+            )
 
     def _answer_error(self, call: _Call, node: _Node, life: int, error: KvnodeError) -> None:
         if node.life == life:
@@ -447,7 +475,9 @@ class Network:
 
     def _finish(self, call: _Call, response_type: type[Message], data: bytes) -> None:
         """An answer arrives: the first one counts."""
-        if self._node(call.source).life == call.source_life and self.on_place(call.source, f"{call.name} {HEARD}"):
+        if self._node(call.source).life == call.source_life and self.on_place(
+            call.source, f"{call.name} {HEARD}"
+        ):
             return
         if call.future is not None and not call.future.done():
             call.future.set_result(response_type.FromString(data))
@@ -460,18 +490,24 @@ class Network:
 
     # --- clients' requests ---------------------------------------------------------------------------------------------
 
-    async def _forward(self, endpoint: Endpoint, target: str, request: Message, timeout: float, hops: int) -> Message:
+    async def _forward(
+        self, endpoint: Endpoint, target: str, request: Message, timeout: float, hops: int
+    ) -> Message:
         """A unary call that is never doubled: whoever is told "refused" may trust that the request was not handled."""
         call = self._open(endpoint, target, timeout)
         data = request.SerializeToString()
         call.name = name_of_message(request, forwarded=hops > 0)
         if hops:
             self._leave(call)
-        self._send(call.source, target, len(data), self._deliver_forward, call, type(request), data, timeout, hops)
+        self._send(
+            call.source, target, len(data), self._deliver_forward, call, type(request), data, timeout, hops
+        )
         response: Message = await self._wait(call, endpoint)
         return response
 
-    def _deliver_forward(self, call: _Call, request_type: type[Message], data: bytes, timeout: float, hops: int) -> None:
+    def _deliver_forward(
+        self, call: _Call, request_type: type[Message], data: bytes, timeout: float, hops: int
+    ) -> None:
         node = self._node(call.target)
         forward = node.forward
         if forward is None or node.context is None or not node.is_callable:
@@ -500,7 +536,9 @@ class Network:
         """One stream, in order, part after part; a lost part breaks it, as TCP does in the end."""
         call = self._open(endpoint, target, timeout)
         call.name = "InstallSnapshot"
-        sender = self._loop.create_task(self._send_parts(call, requests), name=f"{call.source}:snapshot#{call.number}")
+        sender = self._loop.create_task(
+            self._send_parts(call, requests), name=f"{call.source}:snapshot#{call.number}"
+        )
         try:
             response = await self._wait(call, endpoint)
         finally:
@@ -538,7 +576,11 @@ class Network:
         timer.cancel()
 
     def _deliver_part(
-        self, call: _Call, parts: asyncio.Queue[bytes | None], data: bytes | None, through: asyncio.Future[None]
+        self,
+        call: _Call,
+        parts: asyncio.Queue[bytes | None],
+        data: bytes | None,
+        through: asyncio.Future[None],
     ) -> None:
         if self.on_place(call.target, f"{call.name} {ARRIVED}"):
             return
@@ -572,7 +614,8 @@ class Endpoint(PostsByCall):
 
     def __init__(self, network: Network, name: str, life: int) -> None:
         super().__init__()
-        self.name, self.life = name, life
+        self.name = name
+        self.life = life
         self.closed = False
         self.calls: dict[int, _Call] = {}
         self._network = network

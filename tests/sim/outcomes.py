@@ -35,15 +35,20 @@ async def check_outcomes(world: World, workload: Workload) -> None:
     rng = world.loop.random("outcomes")
     lost = [node.name for node in world.nodes.values() if node.lost]
     named = [w for w in workload.eventual if w.operation_id and w.operation_id.split(".")[1] not in lost]
-    endpoint, nodes = world.network.endpoint("outcomes"), [sim.name for sim in world.live()]
+    endpoint = world.network.endpoint("outcomes")
+    nodes = [sim.name for sim in world.live()]
     for write in rng.sample(named, min(ASKED_MAX, len(named))):
         for attempt in range(ATTEMPTS_MAX):
             node = rng.choice(nodes)
             try:
-                answer = await endpoint.forward(node, kv_pb2.OperationRequest(operation_id=write.operation_id), 2.0, 0)
+                answer = await endpoint.forward(
+                    node, kv_pb2.OperationRequest(operation_id=write.operation_id), 2.0, 0
+                )
             except (KvnodeError, PeerUnreachable) as error:
                 if attempt + 1 == ATTEMPTS_MAX:
-                    world.violate("progress", f"{node} does not say what became of {write.operation_id}: {error}")
+                    world.violate(
+                        "progress", f"{node} does not say what became of {write.operation_id}: {error}"
+                    )
                 await world.sleep(0.1)
                 continue
             world.counts[f"operations told {STATES.get(answer.state, 'unknown')}"] += 1
@@ -57,7 +62,10 @@ def check_fates(world: World, workload: Workload) -> list[Violation]:
     found = []
     lost = [node.name for node in world.nodes.values() if node.lost]
     for write, told in workload.fates:
-        if STATES.get(told.state) in (None, EventualState.PENDING) or write.operation_id.split(".")[1] in lost:
+        if (
+            STATES.get(told.state) in (None, EventualState.PENDING)
+            or write.operation_id.split(".")[1] in lost
+        ):
             continue
         world.counts["fates told"] += 1
         if wrong := contradiction(told, _expected(world, workload.outcome_of(write))):
@@ -66,7 +74,9 @@ def check_fates(world: World, workload: Workload) -> list[Violation]:
 
 
 def _expected(world: World, outcome: EventualWrite) -> EventualWrite:
-    return replace(outcome, revision=world.witness.lowered_revisions.get(outcome.operation_id, outcome.revision))
+    return replace(
+        outcome, revision=world.witness.lowered_revisions.get(outcome.operation_id, outcome.revision)
+    )
 
 
 def contradiction(answer: kv_pb2.OperationResponse, known: EventualWrite) -> Violation | None:

@@ -21,7 +21,11 @@ def is_majority(configuration: Configuration, names: Collection[NodeName]) -> bo
 def heard_by_majority(configuration: Configuration, moments: Mapping[NodeName, float]) -> float:
     """The latest moment that a majority has reached."""
     return max(
-        (moment for moment in moments.values() if is_majority(configuration, [n for n, at in moments.items() if at >= moment])),
+        (
+            moment
+            for moment in moments.values()
+            if is_majority(configuration, [n for n, at in moments.items() if at >= moment])
+        ),
         default=float("-inf"),
     )
 

@@ -47,7 +47,10 @@ class Promises:
 
     def watch(self, sim: SimNode, replica: Replica) -> None:
         """Looks at this replica's strong reads, and at what it leads."""
-        read, ready, shard, waiting = replica.read, replica.ready, replica.shard, dict[object, _Read]()
+        read = replica.read
+        ready = replica.ready
+        shard = replica.shard
+        waiting = dict[object, _Read]()
 
         def read_and_note(token: object, now: Seconds) -> None:
             waiting[token] = _Read(now, self._applied.get(shard, 0))
@@ -67,15 +70,20 @@ class Promises:
 
     # ---- strong reads -----------------------------------------------------------------------------------------------
 
-    def _check_reads(self, sim: SimNode, replica: Replica, waiting: dict[object, _Read], now: Seconds) -> None:
+    def _check_reads(
+        self, sim: SimNode, replica: Replica, waiting: dict[object, _Read], now: Seconds
+    ) -> None:
         """Reads that were released just now: by a majority that was asked after they came, or by a lease (12.3)."""
-        raft, where = replica.raft, f"{sim.name}, shard {replica.shard}, term {replica.raft.term}"
+        raft = replica.raft
+        where = f"{sim.name}, shard {replica.shard}, term {replica.raft.term}"
         for released in raft.out_reads:
             read = waiting.pop(released.token, None)
             if read is None or released.index is None:
                 continue
             if released.index < read.applied:
-                message = f"{where}: it may see {released.index}, and {read.applied} was applied before it came"
+                message = (
+                    f"{where}: it may see {released.index}, and {read.applied} was applied before it came"
+                )
                 self._world.violate("a strong read sees what was applied before it", message)
             if raft.role is not Role.LEADER or not raft.progress:
                 continue
@@ -87,10 +95,14 @@ class Promises:
                 message = f"{where}: it came at {read.at}, a majority answered what was sent at {asked_at}"
                 self._world.violate("a strong read's round starts after it came", message)
             elif others := self._later_leaders(sim, replica):
-                self._world.violate("who serves reads by a lease leads alone", f"{where}: {others} lead in later terms")
+                self._world.violate(
+                    "who serves reads by a lease leads alone", f"{where}: {others} lead in later terms"
+                )
 
     def _later_leaders(self, sim: SimNode, replica: Replica) -> list[NodeName]:
-        nodes = [other.node for other in self._world.nodes.values() if other is not sim and other.node is not None]
+        nodes = [
+            other.node for other in self._world.nodes.values() if other is not sim and other.node is not None
+        ]
         others = [node.replicas[replica.shard].raft for node in nodes if replica.shard in node.replicas]
         return [raft.me for raft in others if raft.role is Role.LEADER and raft.term > replica.raft.term]
 
@@ -99,7 +111,8 @@ class Promises:
     def _check_leader(self, sim: SimNode, replica: Replica) -> None:
         """After each turn of a shard: a new leader has a majority's votes on their disks (invariant 1, its own
         too), and an old one has committed through an entry of its term only (12.2)."""
-        raft, key = replica.raft, (replica.shard, sim.name)
+        raft = replica.raft
+        key = (replica.shard, sim.name)
         if raft.role is not Role.LEADER:
             self._leading.pop(key, None)
             return
@@ -117,7 +130,11 @@ class Promises:
     def _check_changes(self, sim: SimNode, replica: Replica) -> None:
         """Of replicas: one at a time, and none before an entry of the own term is committed."""
         raft = replica.raft
-        open_ = [index for index, _ in raft.configurations._known if index > max(raft.commit, raft.term_start_index - 1)]
+        open_ = [
+            index
+            for index, _ in raft.configurations._known
+            if index > max(raft.commit, raft.term_start_index - 1)
+        ]
         if len(open_) > (raft.commit >= raft.term_start_index):
             where = f"{sim.name}, shard {replica.shard}, term {raft.term}"
             message = f"{where}: changes at {open_}, the term begins at {raft.term_start_index}, committed is {raft.commit}"
@@ -142,10 +159,13 @@ class Promises:
                 if operation not in self._world.witness.stamps and not any(
                     sequence in other.durable.shard(shard).eventual.get(origin, {}) for other in others
                 ):
-                    self._world.violate("who gives a shard up hands its eventual writes on", f"{sim.name}: {operation}")
+                    self._world.violate(
+                        "who gives a shard up hands its eventual writes on", f"{sim.name}: {operation}"
+                    )
 
     def _check_votes(self, sim: SimNode, replica: Replica) -> None:
-        raft, voted = replica.raft, []
+        raft = replica.raft
+        voted = []
         for name in raft.configuration.electorate:
             voter = self._world.nodes[name]
             # (What a node with a new disk says is not a vote.)
@@ -172,7 +192,9 @@ class Promises:
         mine = at_arrival if response.pre_vote else max(model.end, model.floor)
         theirs = request.last_log_term, request.last_log_index
         if response.granted and sim.lost:
-            self._world.violate("who has forgotten what it promised does not vote", f"{sim.name}, shard {response.shard}")
+            self._world.violate(
+                "who has forgotten what it promised does not vote", f"{sim.name}, shard {response.shard}"
+            )
         if response.granted and 0 < mine[0] < request.term and mine > theirs:
             message = f"{sim.name}, shard {response.shard}, to {request.message.from_node}: it has {mine}, they have {theirs}"
             self._world.violate("nobody votes for a log that lacks what it has", message)
@@ -182,9 +204,14 @@ class Promises:
         for record in records:
             if type(record) is HardStateRecord:
                 model = sim.durable.shard(record.shard)
-                before, after = (model.term, model.vote), (record.term, record.vote)
-                if record.term < model.term or (record.term == model.term and model.vote not in ("", record.vote)):
-                    message = f"{sim.name}, shard {record.shard}: term and vote were {before}, and are {after}"
+                before = (model.term, model.vote)
+                after = (record.term, record.vote)
+                if record.term < model.term or (
+                    record.term == model.term and model.vote not in ("", record.vote)
+                ):
+                    message = (
+                        f"{sim.name}, shard {record.shard}: term and vote were {before}, and are {after}"
+                    )
                     self._world.violate("a vote does not change within its term", message)
 
     # ---- clocks -----------------------------------------------------------------------------------------------------
@@ -194,14 +221,17 @@ class Promises:
         node = sim.node
         if node is not None and node.clock.last >= node.clock.bound > 0:
             self._world.violate(
-                "stamps stay below their durable bound", f"{sim.name}: {node.clock.last}, the bound is {node.clock.bound}"
+                "stamps stay below their durable bound",
+                f"{sim.name}: {node.clock.last}, the bound is {node.clock.bound}",
             )
 
     def on_start(self, sim: SimNode, node: Node) -> None:
         """A life begins: the clock goes on where the last one was."""
         before = self._stamps.get(sim.name, 0)
         if not sim.lost and node.clock.last < before:
-            self._world.violate("a clock does not go back", f"{sim.name} starts at {node.clock.last}, it was at {before}")
+            self._world.violate(
+                "a clock does not go back", f"{sim.name} starts at {node.clock.last}, it was at {before}"
+            )
 
     def on_end(self, sim: SimNode) -> None:
         """A life ends."""
@@ -221,4 +251,6 @@ class Promises:
             if other.lost or sequence in other.durable.shard(shard).eventual.get(origin, {}):
                 holders.append(name)
         if len(holders) < acks:
-            self._world.violate("as many replicas hold it as was said", f"{operation} by {sim.name}: {acks}, not {holders}")
+            self._world.violate(
+                "as many replicas hold it as was said", f"{operation} by {sim.name}: {acks}, not {holders}"
+            )

@@ -21,9 +21,12 @@ from .world import World
 if TYPE_CHECKING:
     from .workloads.txn import Invariant
 
-STRONG, SESSION = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_SESSION
-EQUAL, NOT_EQUAL = kv_pb2.COMPARE_OPERATOR_EQUAL, kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
-GREATER, LESS = kv_pb2.COMPARE_OPERATOR_GREATER, kv_pb2.COMPARE_OPERATOR_LESS
+STRONG = kv_pb2.CONSISTENCY_STRONG
+SESSION = kv_pb2.CONSISTENCY_SESSION
+EQUAL = kv_pb2.COMPARE_OPERATOR_EQUAL
+NOT_EQUAL = kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
+GREATER = kv_pb2.COMPARE_OPERATOR_GREATER
+LESS = kv_pb2.COMPARE_OPERATOR_LESS
 
 
 def put(key: bytes, value: bytes) -> kv_pb2.BatchOperation:
@@ -81,7 +84,11 @@ class RecordedClient(Client):
         otherwise: Sequence[kv_pb2.BatchOperation] = (),
     ) -> Transaction:
         """A transaction; afterwards, perhaps, a session read of what it wrote."""
-        expected = {c.key: c.revision for c in compare if c.WhichOneof("operand") == "revision" and c.operator in (0, EQUAL)}
+        expected = {
+            c.key: c.revision
+            for c in compare
+            if c.WhichOneof("operand") == "revision" and c.operator in (0, EQUAL)
+        }
         record = self.transactions.invoke(self.name, _writes(then), _writes(otherwise), expected)
         request = kv_pb2.TxnRequest(compare=compare, then=then, otherwise=otherwise, session=self.token)
         is_write = bool(record.then or record.otherwise)
@@ -127,7 +134,9 @@ class RecordedClient(Client):
             elif result.HasField("delete"):
                 revisions[operation.delete.key] = result.delete.revision
             elif result.HasField("range"):
-                reads.update((item.key, Seen(item.value, item.revision, item.version)) for item in result.range.items)
+                reads.update(
+                    (item.key, Seen(item.value, item.revision, item.version)) for item in result.range.items
+                )
                 record.prefixes.append(operation.range.prefix)
         self.transactions.ok(record, reads, revisions, succeeded=response.succeeded)
         self._note(record)
@@ -151,7 +160,9 @@ class RecordedClient(Client):
             return
         self.world.counts["transactions read back"] += 1
         if response.found and not response.tentative and response.revision < record.revisions[key]:
-            self.world.violate("a session reads what its transaction wrote", f"{key!r} in {record}: {response}")
+            self.world.violate(
+                "a session reads what its transaction wrote", f"{key!r} in {record}: {response}"
+            )
 
     # ---- one key ----------------------------------------------------------------------------------------------------
 
@@ -164,8 +175,12 @@ class RecordedClient(Client):
         """A strong deletion."""
         return await self._write(key, None, None, kv_pb2.DeleteRequest(key=key, consistency=STRONG))
 
-    async def _write(self, key: bytes, value: bytes | None, expected: int | None, request: Any) -> Transaction:
-        record = self.transactions.invoke(self.name, {key: value}, {}, {} if expected is None else {key: expected})
+    async def _write(
+        self, key: bytes, value: bytes | None, expected: int | None, request: Any
+    ) -> Transaction:
+        record = self.transactions.invoke(
+            self.name, {key: value}, {}, {} if expected is None else {key: expected}
+        )
         try:
             response = await self.write(request, *self._patience())
         except CompareFailed as error:
@@ -204,7 +219,9 @@ class RecordedClient(Client):
         self._note(record)
 
     def _note(self, record: Transaction) -> None:
-        self.world.counts[f"transactions {record.outcome if record.succeeded in (None, True) else 'compared in vain'}"] += 1
+        self.world.counts[
+            f"transactions {record.outcome if record.succeeded in (None, True) else 'compared in vain'}"
+        ] += 1
         self.world.note("", str(record))
 
 
@@ -215,7 +232,8 @@ def seen_in(response: kv_pb2.GetResponse) -> Seen:
 
 def holds(compare: kv_pb2.Compare, seen: Seen) -> bool:
     """Whether a comparison holds of what was read, by kv.proto's words."""
-    operand, operator = compare.WhichOneof("operand"), compare.operator or EQUAL
+    operand = compare.WhichOneof("operand")
+    operator = compare.operator or EQUAL
     if operand == "value" and seen.value is None:
         return operator == NOT_EQUAL
     actual: Any = {"value": seen.value, "revision": seen.revision, "exists": seen.revision > 0}[operand]

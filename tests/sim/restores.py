@@ -38,7 +38,9 @@ async def take_backup(stand: SimulatedCluster, node: str = "n1") -> Backup:
     return Backup(file.header, list(file))
 
 
-def in_cluster(work: Callable[[SimulatedCluster, AsyncClient], Awaitable[Any]], nodes: int = 1, shards: int = 1) -> Any:
+def in_cluster(
+    work: Callable[[SimulatedCluster, AsyncClient], Awaitable[Any]], nodes: int = 1, shards: int = 1
+) -> Any:
     """Run `work` in a new cluster, which is lost afterwards. Return its result."""
 
     async def main() -> Any:
@@ -61,7 +63,12 @@ def in_restored_cluster(
     loop = SimulatedLoop("restored")
     loop.until = 3_600.0
     stand = SimulatedCluster(
-        loop, Trace(lambda: loop.now), nodes=nodes, shards=shards, replication_factor=min(3, nodes), is_founded=False
+        loop,
+        Trace(lambda: loop.now),
+        nodes=nodes,
+        shards=shards,
+        replication_factor=min(3, nodes),
+        is_founded=False,
     )
     log_to(stand)
 
@@ -72,13 +79,20 @@ def in_restored_cluster(
             machine = stand.nodes[name]
             config = stand.config_of(name)
             now_ms = EPOCH_MS + LATER_MS
-            cluster_map = restore.first_map(config, backup.header, f"{name}-restored", history, now_ms, serves_alone, False)
-            restore.restore(config, cluster_map, backup.header, backup.chunks, machine.disk, machine.store, now_ms)
+            cluster_map = restore.first_map(
+                config, backup.header, f"{name}-restored", history, now_ms, serves_alone, False
+            )
+            restore.restore(
+                config, cluster_map, backup.header, backup.chunks, machine.disk, machine.store, now_ms
+            )
             machine.start()
         await asyncio.sleep(0)
         return await work(stand)
 
-    with simulated_sdk(stand), unwitnessed():  # The witness knows only logs that it has seen from their first entry.
+    with (
+        simulated_sdk(stand),
+        unwitnessed(),
+    ):  # The witness knows only logs that it has seen from their first entry.
         try:
             result = loop.run_until_complete(main())
             assert not loop.unhandled, loop.unhandled

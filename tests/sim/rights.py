@@ -27,7 +27,9 @@ def accesses(request: Any, response: Any = None) -> Iterator[tuple[str, bytes]]:
         yield READ, request.key
     elif isinstance(request, kv_pb2.RangeRequest):
         yield READ, request.prefix
-    elif isinstance(request, kv_pb2.PutRequest | kv_pb2.DeleteRequest | kv_pb2.IncrementRequest | kv_pb2.GrantRequest):
+    elif isinstance(
+        request, kv_pb2.PutRequest | kv_pb2.DeleteRequest | kv_pb2.IncrementRequest | kv_pb2.GrantRequest
+    ):
         yield WRITE, request.key
     elif isinstance(request, kv_pb2.BatchOperation):
         yield from accesses(getattr(request, request.WhichOneof("operation") or ""))
@@ -41,7 +43,9 @@ def accesses(request: Any, response: Any = None) -> Iterator[tuple[str, bytes]]:
             yield from accesses(operation)
 
 
-def why_not_allowed(rules: access_pb2.AccessRules, token_id: str, wall_ms: int, request: Any, response: Any) -> str:
+def why_not_allowed(
+    rules: access_pb2.AccessRules, token_id: str, wall_ms: int, request: Any, response: Any
+) -> str:
     """Return why the holder of a token must not get the response, or "" if it may."""
     token = next((one for one in rules.tokens if one.id == token_id), None)
     if token is None:
@@ -54,7 +58,9 @@ def why_not_allowed(rules: access_pb2.AccessRules, token_id: str, wall_ms: int, 
     roles = [role for role in rules.roles if role.name in names]
     writable = tuple(prefix for role in roles for prefix in role.write)
     allowed = {WRITE: writable, READ: writable + tuple(prefix for role in roles for prefix in role.read)}
-    denied = [(right, key) for right, key in accesses(request, response) if not key.startswith(allowed[right])]
+    denied = [
+        (right, key) for right, key in accesses(request, response) if not key.startswith(allowed[right])
+    ]
     return f"{token.user} lacks the rights {denied}" if denied else ""
 
 
@@ -77,6 +83,8 @@ def watch_call(sim: SimNode, metadata: Pairs, request: Any) -> Callable[[Any], N
     def check(response: Any) -> None:
         sim.world.counts["answers checked against the access rules"] += 1
         if why := why_not_allowed(node.map.access, token_id, arrived_ms, asked, response):
-            sim.world.violate(REVOKED_RIGHTS, f"{sim.name} sent a {type(response).__name__} for token {token_id}: {why}")
+            sim.world.violate(
+                REVOKED_RIGHTS, f"{sim.name} sent a {type(response).__name__} for token {token_id}: {why}"
+            )
 
     return check

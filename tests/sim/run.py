@@ -81,7 +81,11 @@ class Total:
     def summary(self) -> str:
         """In some lines."""
         never = [name for name in PLACES if not self.places[name]]
-        some = f", and {len(never) - NEVER_SHOWN_MAX} more (--places shows all)" if len(never) > NEVER_SHOWN_MAX else ""
+        some = (
+            f", and {len(never) - NEVER_SHOWN_MAX} more (--places shows all)"
+            if len(never) > NEVER_SHOWN_MAX
+            else ""
+        )
         lines = [
             self.progress(),
             f"run twice: {self.rechecked}",
@@ -110,7 +114,9 @@ def hash_elsewhere(seed: str, scenario: str, hash_seed: int) -> str:
         "PYTHONHASHSEED": str(hash_seed),
         "PYTHONPATH": os.pathsep.join(map(str, (ROOT, ROOT / "client"))),
     }
-    there = subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=environment, capture_output=True, text=True, check=True)
+    there = subprocess.run(
+        [sys.executable, "-c", code], cwd=ROOT, env=environment, capture_output=True, text=True, check=True
+    )
     return there.stdout.strip()
 
 
@@ -121,7 +127,9 @@ def run_one(task: tuple[str, str]) -> Result:
     if is_rechecked(seed, scenario):
         other = hash_elsewhere(seed, scenario, zlib.crc32(seed.encode()))
         if other != result.trace_hash:
-            message = f"trace {result.trace_hash} here, {other} in another process under another PYTHONHASHSEED"
+            message = (
+                f"trace {result.trace_hash} here, {other} in another process under another PYTHONHASHSEED"
+            )
             result.violations.append(Violation("one seed decides all", message))
     return result
 
@@ -145,9 +153,12 @@ def _tasks(scenarios: list[str], names: Iterable[str]) -> Iterator[tuple[str, st
     return zip(itertools.cycle(scenarios), names, strict=False)
 
 
-def run_many(tasks: Iterable[tuple[str, str]], jobs: int, until: float, *, keep_going: bool, tail: int) -> Total:
+def run_many(
+    tasks: Iterable[tuple[str, str]], jobs: int, until: float, *, keep_going: bool, tail: int
+) -> Total:
     """Runs until all are done, the time is over, or one has failed."""
-    total, told = Total(), time.perf_counter()
+    total = Total()
+    told = time.perf_counter()
     live = sys.stderr.isatty()
     # Workers must inherit the modules as they are in this process. Since Python 3.14 the default start method is not fork.
     with multiprocessing.get_context("fork").Pool(jobs, maxtasksperchild=20) as pool:
@@ -174,7 +185,11 @@ def run_many(tasks: Iterable[tuple[str, str]], jobs: int, until: float, *, keep_
                     over = over or not keep_going
             if live or (done and time.perf_counter() - told > PROGRESS_S):
                 told = time.perf_counter()
-                print(f"\r\x1b[K{total.progress()}" if live else total.progress(), end="" if live else "\n", file=sys.stderr)
+                print(
+                    f"\r\x1b[K{total.progress()}" if live else total.progress(),
+                    end="" if live else "\n",
+                    file=sys.stderr,
+                )
     if live:
         print(file=sys.stderr)
     return total
@@ -202,14 +217,22 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.sim.run", description=__doc__)
     parser.add_argument("--seeds", type=int, default=50, help="how many (default: 50)")
     parser.add_argument("--minutes", type=float, help="as many as fit into this time, instead")
-    parser.add_argument("--first", type=int, help="numbers from here on, instead of seeds that nobody has seen")
+    parser.add_argument(
+        "--first", type=int, help="numbers from here on, instead of seeds that nobody has seen"
+    )
     parser.add_argument("--scenario", choices=[*SCENARIOS, "all"], default="all")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: one a core)")
+    parser.add_argument(
+        "--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: one a core)"
+    )
     parser.add_argument("--keep-going", action="store_true", help="do not stop at the first failure")
-    parser.add_argument("--tail", type=int, default=60, help="lines of a failure's trace that are shown (default: 60)")
+    parser.add_argument(
+        "--tail", type=int, default=60, help="lines of a failure's trace that are shown (default: 60)"
+    )
     parser.add_argument("--places", action="store_true", help="print how often each named place was reached")
     parser.add_argument("--seed", help="run this one again")
-    parser.add_argument("--without", default="", help="kinds of faults (or: transactions, sdk) to leave out, with --seed")
+    parser.add_argument(
+        "--without", default="", help="kinds of faults (or: transactions, sdk) to leave out, with --seed"
+    )
     parser.add_argument("--trace", help="a file for the whole trace, with --seed")
     arguments = parser.parse_args()
     if arguments.seed is not None:

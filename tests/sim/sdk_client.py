@@ -18,7 +18,20 @@ from contextlib import contextmanager
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvclient import AsyncClient, AsyncSession, Compare, Consistency, Delete, Get, Key, Operation, Put, Range, errors, parse_uri
+from kvclient import (
+    AsyncClient,
+    AsyncSession,
+    Compare,
+    Consistency,
+    Delete,
+    Get,
+    Key,
+    Operation,
+    Put,
+    Range,
+    errors,
+    parse_uri,
+)
 from kvclient import types as sdk
 from kvclient._auth_channel import authenticated
 from kvclient._backend import async_ as backend
@@ -73,7 +86,9 @@ def simulated_sdk(world: World) -> Iterator[None]:
         if name.partition(".")[0] == "kvclient":
             # The backend needs the real process id: a client that was made earlier would take another one for a fork.
             outside = (time,) if module is backend else (time, os)
-            replaced += [(module, each.__name__, each) for each in outside if vars(module).get(each.__name__) is each]
+            replaced += [
+                (module, each.__name__, each) for each in outside if vars(module).get(each.__name__) is each
+            ]
     simulated = {"time": _Time(world), "os": _Os(world), "open_channel": open_channel}
     try:
         for module, name, _ in replaced:
@@ -107,11 +122,14 @@ class SdkClient(Client):
         members = self.world.config.cluster.members
         addresses = [members[name] for name in self.world.founders]
         endpoints = given or rng.sample(addresses, rng.randint(1, len(addresses)))
-        return AsyncClient(parse_uri(f"kv://{','.join(endpoints)}?pipeline={rng.choice((1, 2, 2, 8))}"), None, rng)
+        return AsyncClient(
+            parse_uri(f"kv://{','.join(endpoints)}?pipeline={rng.choice((1, 2, 2, 8))}"), None, rng
+        )
 
     async def reconnect(self, given: Sequence[str] = ()) -> None:
         """Closes the client, whatever it is doing, and makes another: of these addresses, or of some founders'."""
-        kv, self.kv = self.kv, self._connect(given)
+        kv = self.kv
+        self.kv = self._connect(given)
         self._sessions.clear()
         await kv.close()
 
@@ -152,7 +170,8 @@ class SdkClient(Client):
 
     async def told(self, work: Awaitable[Any], timeout: float, request: object) -> Any:
         """What the SDK gives, in time. Raises `KvnodeError`."""
-        world, started = self.world, self.world.loop.time()
+        world = self.world
+        started = self.world.loop.time()
         self.enter()
         try:
             return await work
@@ -162,7 +181,9 @@ class SdkClient(Client):
             world.counts["SDK operations"] += 1
             late = world.loop.time() - started - timeout
             if late > LATE_S_MAX:
-                world.violate("the SDK keeps the deadline", f"{self.name}: {late:.6f} s after {timeout} s: {request}")
+                world.violate(
+                    "the SDK keeps the deadline", f"{self.name}: {late:.6f} s after {timeout} s: {request}"
+                )
 
     def translated(self, error: errors.KvError, request: object) -> KvnodeError:
         """The error, for those who expect the servers'."""
@@ -177,11 +198,15 @@ class SdkClient(Client):
         level = Consistency(request.consistency)
         session = self.session(request.session) if request.session or level is Consistency.SESSION else None
         staleness = request.max_staleness_ms / 1000 if level is Consistency.BOUNDED else None
-        result = await (session or self.kv).get_result(request.key, consistency=level, max_staleness=staleness, timeout=timeout)
+        result = await (session or self.kv).get_result(
+            request.key, consistency=level, max_staleness=staleness, timeout=timeout
+        )
         return get_response(result.value, result.served, self._keep(session) if session else b"")
 
     async def _put(self, request: kv_pb2.PutRequest, timeout: float) -> kv_pb2.PutResponse:
-        key, value, kv = request.key, request.value, self.kv
+        key = request.key
+        value = request.value
+        kv = self.kv
         if request.consistency != kv_pb2.CONSISTENCY_EVENTUAL:
             if not request.HasField("if_revision"):
                 result = await kv.put(key, value, timeout=timeout)
@@ -191,14 +216,18 @@ class SdkClient(Client):
                 result = await kv.put(key, value, if_revision=request.if_revision, timeout=timeout)
             return put_response(result)
         session = self.session(request.session)
-        result = await session.put(key, value, consistency="eventual", acks=request.acks or None, timeout=timeout)
+        result = await session.put(
+            key, value, consistency="eventual", acks=request.acks or None, timeout=timeout
+        )
         return put_response(result, self._keep(session))
 
     async def _delete(self, request: kv_pb2.DeleteRequest, timeout: float) -> kv_pb2.DeleteResponse:
         if request.consistency != kv_pb2.CONSISTENCY_EVENTUAL:
             return delete_response(await self.kv.delete(request.key, timeout=timeout))
         session = self.session(request.session)
-        result = await session.delete(request.key, consistency="eventual", acks=request.acks or None, timeout=timeout)
+        result = await session.delete(
+            request.key, consistency="eventual", acks=request.acks or None, timeout=timeout
+        )
         return delete_response(result, self._keep(session))
 
     async def _txn(self, request: kv_pb2.TxnRequest, timeout: float) -> kv_pb2.TxnResponse:
@@ -229,20 +258,28 @@ def get_response(value: sdk.Value | None, by: sdk.Served, token: bytes = b"") ->
     """A read's answer."""
     response = kv_pb2.GetResponse(found=value is not None, served=served(by, token))
     if value is not None:
-        response.value, response.revision, response.create_revision = value.value, value.revision, value.create_revision
-        response.version, response.hlc, response.tentative = value.version, value.hlc, value.tentative
+        response.value = value.value
+        response.revision = value.revision
+        response.create_revision = value.create_revision
+        response.version = value.version
+        response.hlc = value.hlc
+        response.tentative = value.tentative
     return response
 
 
 def put_response(result: sdk.PutResult, token: bytes = b"") -> kv_pb2.PutResponse:
     """A write's answer."""
     by = served(result.served, token)
-    return kv_pb2.PutResponse(revision=result.revision, operation_id=result.operation_id, acks=result.acks, served=by)
+    return kv_pb2.PutResponse(
+        revision=result.revision, operation_id=result.operation_id, acks=result.acks, served=by
+    )
 
 
 def delete_response(result: sdk.DeleteResult, token: bytes = b"") -> kv_pb2.DeleteResponse:
     """A deletion's answer."""
-    response = kv_pb2.DeleteResponse(found=result.found, revision=result.revision, operation_id=result.operation_id)
+    response = kv_pb2.DeleteResponse(
+        found=result.found, revision=result.revision, operation_id=result.operation_id
+    )
     response.acks = result.acks
     response.served.CopyFrom(served(result.served, token))
     return response
@@ -267,7 +304,11 @@ def _compare(compare: kv_pb2.Compare) -> Compare:
     operand = compare.WhichOneof("operand")
     if operand == "exists":
         key = Key(compare.key)
-        return key.exists() if compare.exists is (compare.operator != kv_pb2.COMPARE_OPERATOR_NOT_EQUAL) else key.absent()
+        return (
+            key.exists()
+            if compare.exists is (compare.operator != kv_pb2.COMPARE_OPERATOR_NOT_EQUAL)
+            else key.absent()
+        )
     left: Any = getattr(Key(compare.key), operand or "")
     right = getattr(compare, operand or "")
     if compare.operator == kv_pb2.COMPARE_OPERATOR_NOT_EQUAL:

@@ -81,7 +81,9 @@ class Transaction:
     def __str__(self) -> str:
         end = "" if self.answered_at is None else f"-{self.answered_at:.6f}"
         seen = ", ".join(f"{key.decode()}@{seen.revision}" for key, seen in self.reads.items())
-        wrote = ", ".join(f"{key.decode()}@{self.revisions.get(key, '?')}" for key in self.writes or self.then)
+        wrote = ", ".join(
+            f"{key.decode()}@{self.revisions.get(key, '?')}" for key in self.writes or self.then
+        )
         facts = f"saw {seen or 'nothing'}; {'would write' if self.succeeded is None else 'wrote'} {wrote or 'nothing'}"
         return f"T{self.id} [{self.invoked_at:.6f}{end} s, {self.client}, {self.outcome}] {facts} {self.note}".rstrip()
 
@@ -135,7 +137,8 @@ class Transactions:
             raise ValueError(f"{transaction} was answered twice")
         self._events += 1
         transaction.answered, transaction.answered_at = self._events, self._clock()
-        transaction.outcome, transaction.note = outcome, note
+        transaction.outcome = outcome
+        transaction.note = note
 
 
 def check_serializability(transactions: Sequence[Transaction]) -> list[Violation]:
@@ -151,7 +154,9 @@ def check_serializability(transactions: Sequence[Transaction]) -> list[Violation
         for key, revision in transaction.revisions.items():
             other = versions.setdefault(key, {}).setdefault(revision, transaction)
             if other is not transaction:
-                violations.append(Violation("two writes share a revision", f"{_at(key, revision)}: {other}; {transaction}"))
+                violations.append(
+                    Violation("two writes share a revision", f"{_at(key, revision)}: {other}; {transaction}")
+                )
     if violations:
         return violations
     cycle = _shortest_cycle(_dependencies(placed, transactions, versions))
@@ -195,14 +200,18 @@ def _identify(transactions: Sequence[Transaction]) -> list[Violation]:
                 violations.append(Violation("a value was written by somebody", f"{what}; {reader}"))
                 continue
             if writer.outcome is Outcome.FAILED:
-                violations.append(Violation("definite means definite", f"{what}, seen by {reader}, of {writer}"))
+                violations.append(
+                    Violation("definite means definite", f"{what}, seen by {reader}, of {writer}")
+                )
                 continue
             if writer.succeeded not in (None, branch):
                 violations.append(Violation("one branch is taken", f"{what}, seen by {reader}, of {writer}"))
                 continue
             writer.succeeded = branch
             if writer.revisions.setdefault(key, seen.revision) != seen.revision:
-                violations.append(Violation("a write takes effect once", f"{what}, seen by {reader}, of {writer}"))
+                violations.append(
+                    Violation("a write takes effect once", f"{what}, seen by {reader}, of {writer}")
+                )
     return violations
 
 
@@ -213,7 +222,9 @@ Edges = dict[int, dict[int, str]]
 
 
 def _dependencies(
-    placed: Sequence[Transaction], transactions: Sequence[Transaction], versions: Mapping[bytes, Mapping[int, Transaction]]
+    placed: Sequence[Transaction],
+    transactions: Sequence[Transaction],
+    versions: Mapping[bytes, Mapping[int, Transaction]],
 ) -> Edges:
     edges: Edges = {transaction.id: {} for transaction in placed}
 
@@ -227,13 +238,23 @@ def _dependencies(
             why = f"wrote {key!r} at revision {revision}, and at {following} it was overwritten by"
             before(versions[key][revision], versions[key][following], why)
     # Whoever finds nothing where something may have been deleted does not know which absence it saw.
-    deleted = {key for t in transactions for writes in (t.then, t.otherwise) for key, value in writes.items() if value is None}
+    deleted = {
+        key
+        for t in transactions
+        for writes in (t.then, t.otherwise)
+        for key, value in writes.items()
+        if value is None
+    }
     for reader in placed:
         for key, seen in reader.reads.items():
             if key not in versions or (not seen.revision and key in deleted):
                 continue
             if seen.revision in versions[key]:
-                before(versions[key][seen.revision], reader, f"wrote {key!r} at revision {seen.revision}, which was seen by")
+                before(
+                    versions[key][seen.revision],
+                    reader,
+                    f"wrote {key!r} at revision {seen.revision}, which was seen by",
+                )
             place = bisect_right(orders[key], seen.revision)
             if place < len(orders[key]):
                 following = orders[key][place]
@@ -243,9 +264,13 @@ def _dependencies(
     return edges
 
 
-def _keep_real_time(placed: Sequence[Transaction], before: Callable[[Transaction, Transaction, str], None]) -> None:
+def _keep_real_time(
+    placed: Sequence[Transaction], before: Callable[[Transaction, Transaction, str], None]
+) -> None:
     """Who was answered before another one began comes before it; what follows from other such pairs is left out."""
-    events = [(t.invoked, False, t) for t in placed] + [(t.answered, True, t) for t in placed if t.outcome is Outcome.OK]
+    events = [(t.invoked, False, t) for t in placed] + [
+        (t.answered, True, t) for t in placed if t.outcome is Outcome.OK
+    ]
     latest: dict[int, Transaction] = {}
     preceding: dict[int, list[Transaction]] = {}
     for _, is_answer, transaction in sorted(events, key=lambda event: event[0]):
@@ -277,7 +302,8 @@ def _shortest_cycle(edges: Edges) -> list[tuple[int, str]] | None:
                     queue.append(following)
         if start not in came_from:
             continue
-        place, cycle = start, []
+        place = start
+        cycle = []
         while not cycle or place != start:
             earlier = came_from[place]
             cycle.append((earlier, edges[earlier][place]))
@@ -317,9 +343,14 @@ def _cyclic(edges: Edges) -> dict[int, None]:
 
 def _explain(cycle: Sequence[tuple[int, str]], transactions: Sequence[Transaction]) -> str:
     by_id = {transaction.id: transaction for transaction in transactions}
-    arrows = [f"T{transaction} {why} T{cycle[(place + 1) % len(cycle)][0]}" for place, (transaction, why) in enumerate(cycle)]
+    arrows = [
+        f"T{transaction} {why} T{cycle[(place + 1) % len(cycle)][0]}"
+        for place, (transaction, why) in enumerate(cycle)
+    ]
     members = [str(by_id[transaction]) for transaction, _ in cycle]
-    return "\n  ".join([f"no order of these {len(cycle)} transactions explains what they saw:", *arrows, *members])
+    return "\n  ".join(
+        [f"no order of these {len(cycle)} transactions explains what they saw:", *arrows, *members]
+    )
 
 
 # --- one key at a time -------------------------------------------------------------------------------------------------
@@ -329,7 +360,9 @@ def project(transactions: Iterable[Transaction], shard_of: Callable[[bytes], int
     """The transactions as operations on single keys, for the checks of those: with deletions, which the graph cannot place."""
     operations: list[Operation] = []
 
-    def add(t: Transaction, kind: Kind, key: bytes, value: bytes | None, expected: int | None, found: bool | None) -> None:
+    def add(
+        t: Transaction, kind: Kind, key: bytes, value: bytes | None, expected: int | None, found: bool | None
+    ) -> None:
         seen = t.reads[key].revision if kind is Kind.GET else t.revisions.get(key)
         operations.append(
             Operation(

@@ -33,7 +33,11 @@ def check_read_your_writes(world: World, workload: Workload) -> list[Violation]:
         outcome = workload.outcome_of(missed)
         if missed.operation_id.split(".")[1] in lost:
             continue
-        included = outcome.state is EventualState.APPLIED and not read.tentative and read.revision >= outcome.revision
+        included = (
+            outcome.state is EventualState.APPLIED
+            and not read.tentative
+            and read.revision >= outcome.revision
+        )
         later = False
         if read.seen > 0:
             shown = by_key[read.key][read.seen - 1]
@@ -55,7 +59,9 @@ def _is_later(world: World, seen: str, missed: str) -> bool:
 
 def check_writes_follow_reads(world: World, workload: Workload) -> list[Violation]:
     """A session's eventual write comes after the version that the session has seen of the key."""
-    applied = [write for places in world.witness.applied.values() for writes in places.values() for write in writes]
+    applied = [
+        write for places in world.witness.applied.values() for writes in places.values() for write in writes
+    ]
     clocks = {write.operation_id: write.hlc for write in applied if write.operation_id}
     lost = [node.name for node in world.nodes.values() if node.lost]
     found = []

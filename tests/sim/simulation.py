@@ -85,7 +85,9 @@ class Mix(NamedTuple):
     think_time_factor: float = 1.0
 
 
-_MIGRATION = Mix(watchers=2, holders=2, backup_pause_s_mean=0.5, queues=True, is_light=True, think_time_factor=5.0)
+_MIGRATION = Mix(
+    watchers=2, holders=2, backup_pause_s_mean=0.5, queues=True, is_light=True, think_time_factor=5.0
+)
 MIXES = {
     "transactions": Mix(transactions=True),
     "counters": Mix(sums=True),
@@ -168,7 +170,11 @@ class Simulation:
         nodes, factor = rng.choice(((3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
         shards = rng.choice((2, 3, 4) if scenario in ("transactions", "backup") else (1, 2, 4))
         leases = True if scenario == "leases" else None
-        spares = rng.choice((2, 3, 4)) if scenario == "members" else {"watches": 1, "everything": 2}.get(scenario, 0)
+        spares = (
+            rng.choice((2, 3, 4))
+            if scenario == "members"
+            else {"watches": 1, "everything": 2}.get(scenario, 0)
+        )
         self.world = World(
             loop,
             trace,
@@ -185,7 +191,9 @@ class Simulation:
         self.world.think_time_factor = mix.think_time_factor
         if legacy is None and (mix.access or migration):
             authenticate_sdk_clients(self.world)
-        self.rng, self.loop, self.scenario = rng, loop, scenario
+        self.rng = rng
+        self.loop = loop
+        self.scenario = scenario
         interval_s_mean = rng.choice((0.2, 0.5, 1.0) if mix.is_light else (0.1, 0.3, 1.0, 3.0))
         self.faults = Faults(self.world, scenario, without=without, interval_s_mean=interval_s_mean)
         clients = rng.choice((2, 4) if mix.is_light else (2, 4, 8, 12))
@@ -195,9 +203,16 @@ class Simulation:
         if "transactions" in without:
             self.transactions.leave_out()
         self.sdk = SdkWorkload(
-            self.world, self.workload, self.transactions, self.faults, always=mix.is_light, leave_out="sdk" in without
+            self.world,
+            self.workload,
+            self.transactions,
+            self.faults,
+            always=mix.is_light,
+            leave_out="sdk" in without,
         )
-        self.sums = SumWorkload(self.world, clients=self.world.loop.random("sums").choice((2, 4, 8)) * mix.sums)
+        self.sums = SumWorkload(
+            self.world, clients=self.world.loop.random("sums").choice((2, 4, 8)) * mix.sums
+        )
         self.watchers = Watchers(self.world, clients=mix.watchers)
         self.holders = Holders(self.world, clients=mix.holders)
         self.backups = Backups(self.world, self.transactions, mix.backup_pause_s_mean)
@@ -210,7 +225,9 @@ class Simulation:
             (mix.small_disks, Hoarder(self.world)),
         )
         self._background = [workload for is_wanted, workload in optional if is_wanted]
-        self._successor = legacy and Successor(self.world, legacy, migration == "import", self.holders, self.queues)
+        self._successor = legacy and Successor(
+            self.world, legacy, migration == "import", self.holders, self.queues
+        )
         self.releases = Releases(self.world, self.faults.operators)
         self.fault_time = rng.uniform(5.0, 20.0) + 10.0 * (scenario == "expiry")
         if scenario in MIGRATIONS:
@@ -263,7 +280,9 @@ class Simulation:
         self.faults.heal(dead)
         await self._demand_progress("with a majority healed", dead)
         if self.scenario == "members":
-            await world.sleep(self.rng.choice((0.0, 8.0)))  # (Who comes back may not know anybody who leads by then.)
+            await world.sleep(
+                self.rng.choice((0.0, 8.0))
+            )  # (Who comes back may not know anybody who leads by then.)
         world.note("", "all are healed")
         self.faults.heal()
         if self.scenario == "levels":
@@ -336,7 +355,9 @@ class Simulation:
             return []
         self.faults.heal()
         await self.world.sleep(3.0)
-        return [] if self.faults.operators.misses_somebody else await self.faults.operators.break_off_a_change()
+        return (
+            [] if self.faults.operators.misses_somebody else await self.faults.operators.break_off_a_change()
+        )
 
     def _dead(self) -> list[str]:
         """A minority of every shard's replicas, lost disks counted."""
@@ -355,7 +376,11 @@ class Simulation:
     async def _demand_progress_without_calls_to_a_leader(self) -> None:
         """Block all calls to the leader of shard 0: clients of the other nodes must be served again (invariant 4)."""
         world = self.world
-        leaders = [sim.name for sim in world.live() if sim.node and (one := sim.node.replicas.get(0)) and one.is_leader]
+        leaders = [
+            sim.name
+            for sim in world.live()
+            if sim.node and (one := sim.node.replicas.get(0)) and one.is_leader
+        ]
         if leaders and not world.violations:
             world.network.set_callable(leaders[0], False)
             await self._demand_progress(f"while {leaders[0]} cannot be called", leaders[:1])
@@ -408,7 +433,8 @@ class Simulation:
     # ---- the checks -------------------------------------------------------------------------------------------------
 
     def _check_end(self) -> None:
-        world, workload = self.world, self.workload
+        world = self.world
+        workload = self.workload
         found: list[Violation] = []
         lost = [node.name for node in world.nodes.values() if node.lost]
         outcomes: dict[int, list[EventualWrite]] = {}
@@ -420,27 +446,44 @@ class Simulation:
             if not doubtful:
                 outcomes.setdefault(operation.shard, []).append(outcome)
             if operation.outcome == "pending":
-                revision = outcome.revision if outcome.state is EventualState.APPLIED and not doubtful else None
+                revision = (
+                    outcome.revision if outcome.state is EventualState.APPLIED and not doubtful else None
+                )
                 if revision is None and operation.value is not None:
                     revision = world.witness.placed_values.get(operation.value)
-                if revision is None and write.operation_id and outcome.state is EventualState.SUPERSEDED and not doubtful:
+                if (
+                    revision is None
+                    and write.operation_id
+                    and outcome.state is EventualState.SUPERSEDED
+                    and not doubtful
+                ):
                     workload.history.fail(operation, "superseded")
                 elif revision is None and operation.value is not None:
                     workload.history.fail(operation, "without a place at the end")
                 else:
                     workload.history.unknown(operation, "eventual", revision=revision)
             elif operation.value is not None and operation.value in world.witness.placed_values:
-                found.append(Violation("definite means definite", f"{kind_of(operation)} took effect: {operation.note}"))
+                found.append(
+                    Violation(
+                        "definite means definite", f"{kind_of(operation)} took effect: {operation.note}"
+                    )
+                )
         for shard in range(world.config.cluster.shards):
-            applied = [w for _, writes in sorted(world.witness.applied.get(shard, {}).items()) for w in writes]
-            found += check_eventual_contract(outcomes.get(shard, []), applied, horizons=world.witness.horizons.get(shard, ()))
+            applied = [
+                w for _, writes in sorted(world.witness.applied.get(shard, {}).items()) for w in writes
+            ]
+            found += check_eventual_contract(
+                outcomes.get(shard, []), applied, horizons=world.witness.horizons.get(shard, ())
+            )
             found += check_acknowledged_applied(
                 (o for o in workload.history.operations if o.shard == shard and o.outcome == "ok"), applied
             )
         found += check_read_your_writes(world, workload)
         found += check_writes_follow_reads(world, workload)
         found += check_fates(world, workload)
-        found += check_weak_reads(workload.weak_reads, workload.history.operations, world.witness.placed_values)
+        found += check_weak_reads(
+            workload.weak_reads, workload.history.operations, world.witness.placed_values
+        )
         found += world.witness.transaction_promises.check()
         found += check_revision_order(workload.history.operations)
         if not found:
@@ -472,12 +515,19 @@ def check_weak_reads(
             found.append(Violation("definite means definite", f"{read}: {writer.answer()}"))
         place = placed.get(read.value, writer.revision if writer.outcome is Outcome.OK else None)
         if not read.tentative and place is not None and place != read.revision:
-            found.append(Violation("a read tells the revision of what it shows", f"{read}, written at {place}"))
+            found.append(
+                Violation("a read tells the revision of what it shows", f"{read}, written at {place}")
+            )
     return found
 
 
 def simulate(
-    seed: int | str, scenario: str = "mixed", *, sink: TextIO | None = None, tail: int = 200, without: Sequence[str] = ()
+    seed: int | str,
+    scenario: str = "mixed",
+    *,
+    sink: TextIO | None = None,
+    tail: int = 200,
+    without: Sequence[str] = (),
 ) -> Result:
     """Runs one seed. Never raises for what the cluster did; everything is in the result.
 
@@ -506,7 +556,9 @@ def _run_cluster(
     async def main(loop: SimulatedLoop) -> None:
         trace = Trace(lambda: loop.now, sink=sink)
         if result.trace_hash:
-            trace.event("", f"a new cluster replaces the lost one, whose trace has the hash {result.trace_hash}")
+            trace.event(
+                "", f"a new cluster replaces the lost one, whose trace has the hash {result.trace_hash}"
+            )
         simulation = phases(loop, trace)
         kept.append((simulation, trace))
         try:

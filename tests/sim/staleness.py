@@ -46,7 +46,10 @@ class Staleness:
 
     def watch(self, replica: Replica) -> None:
         """Looks at what this replica applies."""
-        machine, write, apply, shard = replica.machine, replica.machine._write, replica.machine.apply, replica.shard
+        machine = replica.machine
+        write = replica.machine._write
+        apply = replica.machine.apply
+        shard = replica.shard
 
         def write_and_note(revision: Index, key: bytes, value: bytes | None, *rest: Any) -> None:
             write(revision, key, value, *rest)
@@ -88,10 +91,13 @@ class Staleness:
         if not number:
             return
         self._world.counts["bounded reads of a key that was written before"] += 1
-        last, later = history[number - 1], history[number:]
+        last = history[number - 1]
+        later = history[number:]
         gone = any(left.deleted for left in [last, *later] if left.place <= response.served.revision)
         if response.found and response.revision < last.revision:
             message = f"{what}: revision {response.revision}, and {last} had been applied by then"
             self._world.violate("a bounded read is as fresh as asked", message)
         elif not response.found and not gone:
-            self._world.violate("a bounded read is as fresh as asked", f"{what}: nothing, and {last} had been applied by then")
+            self._world.violate(
+                "a bounded read is as fresh as asked", f"{what}: nothing, and {last} had been applied by then"
+            )

@@ -21,13 +21,16 @@ class Pipe:
     """One direction of one call. None is its last message."""
 
     def __init__(self, network: Network, source: str, target: str) -> None:
-        self._network, self._source, self._target = network, source, target
+        self._network = network
+        self._source = source
+        self._target = target
         self._lives = self._lives_now()
         self._under_way: dict[int, bytes | None] = {}
         self._early: dict[int, bytes | None] = {}
         self._sent = self._arrived = 0
         self._unread: deque[bytes | None] = deque()
-        self._readable, self._writable = asyncio.Event(), asyncio.Event()
+        self._readable = asyncio.Event()
+        self._writable = asyncio.Event()
         self.is_broken = False
         self.on_dead: Callable[[], None] = lambda: None
         """Told when nothing has come through for as long as keepalives bear."""
@@ -64,7 +67,9 @@ class Pipe:
             self.on_dead()
             return
         if not self.is_broken and self._lives == self._lives_now():
-            network._send(self._source, self._target, len(self._under_way[number] or b""), self._arrive, number)
+            network._send(
+                self._source, self._target, len(self._under_way[number] or b""), self._arrive, number
+            )
         network._later(RESEND_S, self._send, number, since)
 
     def _arrive(self, number: int) -> None:

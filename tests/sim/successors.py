@@ -58,7 +58,9 @@ class Legacy:
 class Successor:
     """The workload of the lost cluster's operator and clients."""
 
-    def __init__(self, world: World, legacy: Legacy, is_import: bool, holders: Holders, queues: Queues) -> None:
+    def __init__(
+        self, world: World, legacy: Legacy, is_import: bool, holders: Holders, queues: Queues
+    ) -> None:
         self._world = world
         self._legacy = legacy
         self._is_import = is_import
@@ -72,7 +74,9 @@ class Successor:
         holders.inherit({row.value: row.ttl_ms / 1000 for row in self._rows.values() if row.ttl_ms})
         if is_import:
             queues.is_waiting = True
-            world.witness.transaction_promises.values_are_unique = False  # An import repeats the lines that are in doubt.
+            world.witness.transaction_promises.values_are_unique = (
+                False  # An import repeats the lines that are in doubt.
+            )
         else:
             holders.fencing_token = legacy.fencing_token
             queues.newest = dict(legacy.newest_in_queues)
@@ -81,7 +85,9 @@ class Successor:
     def _restore(self) -> None:
         world = self._world
         sim = world.nodes[self._rng.choice(world.founders)]
-        restore_into(world.config_of(sim.name), self._legacy.backup, sim.disk, sim.store, sim.wall_ms(), self._rng)
+        restore_into(
+            world.config_of(sim.name), self._legacy.backup, sim.disk, sim.store, sim.wall_ms(), self._rng
+        )
         values = {key: row.value for key, row in self._rows.items()}
         world.witness.on_restored(sim.durable.flushed(0), values, self._legacy.revisions)
 
@@ -96,7 +102,9 @@ class Successor:
         if self._taking_over.done():
             self._taking_over.result()
         else:
-            self._world.violate(IMPORTS if self._is_import else RESTORES, "the new cluster does not serve the data")
+            self._world.violate(
+                IMPORTS if self._is_import else RESTORES, "the new cluster does not serve the data"
+            )
         self._is_running = False
         await self._presenting
 
@@ -128,7 +136,9 @@ class Successor:
             lines.skip(from_line - 1)
             items = iter(lines)
             try:
-                while await client.kv.put_many(import_export._next_part(items), timeout=self._rng.choice((0.05, 0.5, 5.0))):
+                while await client.kv.put_many(
+                    import_export._next_part(items), timeout=self._rng.choice((0.05, 0.5, 5.0))
+                ):
                     lines.settle()
                 break
             except KvError as error:
@@ -157,16 +167,26 @@ class Successor:
         due = {key: row.value for key, row in self._rows.items() if key.startswith(CHAIN)}
         # A replica may not have applied all of the import yet, so only a restore promises all keys.
         if view.items() - due.items() if self._is_import else view != due:
-            self._world.violate("a watch of a lost cluster is resynchronized", str(sorted(view.items() ^ due.items())[:5]))
+            self._world.violate(
+                "a watch of a lost cluster is resynchronized", str(sorted(view.items() ^ due.items())[:5])
+            )
         self._world.counts["watches of a lost cluster resumed"] += 1
 
     async def _compare(self, client: SdkClient) -> None:
         """Check that each key which the new cluster has not written is as in the backup."""
-        found = {item.key: (item.value, item.revision, item.version) async for item in client.kv.range(prefix=b"")}
-        saved = {key: (row.value, row.revision, row.version) for key, row in self._rows.items() if not self._is_import}
+        found = {
+            item.key: (item.value, item.revision, item.version) async for item in client.kv.range(prefix=b"")
+        }
+        saved = {
+            key: (row.value, row.revision, row.version)
+            for key, row in self._rows.items()
+            if not self._is_import
+        }
         for key in sorted({*found, *saved} - {*self._written}):
             if found.get(key) != saved.get(key):
-                self._world.violate(RESTORES, f"{key!r} is {found.get(key)}, and was saved as {saved.get(key)}"[:600])
+                self._world.violate(
+                    RESTORES, f"{key!r} is {found.get(key)}, and was saved as {saved.get(key)}"[:600]
+                )
             self._world.counts["restored keys read"] += 1
 
     async def _overwrite(self, client: SdkClient) -> None:
@@ -179,26 +199,38 @@ class Successor:
                 await writer.write(request, 2.0, 5)
             except KvnodeError as error:
                 if "revision" in error.metadata:
-                    self._world.violate(RESTORES, f"{key!r}, saved at revision {request.if_revision}: {error}")
+                    self._world.violate(
+                        RESTORES, f"{key!r}, saved at revision {request.if_revision}: {error}"
+                    )
 
     async def _present_old_tokens(self) -> None:
         world = self._world
         legacy = self._legacy
-        stubs: list[Any] = [kv_pb2_grpc.KVStub(Admin(world).channel(name, "old client")) for name in world.founders]
+        stubs: list[Any] = [
+            kv_pb2_grpc.KVStub(Admin(world).channel(name, "old client")) for name in world.founders
+        ]
         credentials = (("authorization", f"Bearer {legacy.access_token}"),)
         while self._is_running:
             await world.sleep(self._rng.expovariate(1 / 0.1))
             stub = self._rng.choice(stubs)
             key = CHAIN + b"%d" % self._rng.randrange(20)
-            level = self._rng.choice((kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_EVENTUAL))
+            level = self._rng.choice(
+                (kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_EVENTUAL)
+            )
             where = f"{key!r} in shard {shard_of(key, world.config.cluster.shards)}"
             with contextlib.suppress(grpc.RpcError):
-                await stub.Get(kv_pb2.GetRequest(key=key, consistency=level, session=legacy.session_token), timeout=0.3)
+                await stub.Get(
+                    kv_pb2.GetRequest(key=key, consistency=level, session=legacy.session_token), timeout=0.3
+                )
                 world.violate(NOTHING_TAKEN_OVER, f"a read of {where} was answered")
             with contextlib.suppress(grpc.RpcError):
-                await stub.Put(kv_pb2.PutRequest(key=key, value=b"x", session=legacy.session_token), timeout=0.3)
+                await stub.Put(
+                    kv_pb2.PutRequest(key=key, value=b"x", session=legacy.session_token), timeout=0.3
+                )
                 world.violate(NOTHING_TAKEN_OVER, f"a write of {where} was answered")
             with contextlib.suppress(grpc.RpcError):
-                await stub.Get(kv_pb2.GetRequest(key=key, consistency=level), metadata=credentials, timeout=0.3)
+                await stub.Get(
+                    kv_pb2.GetRequest(key=key, consistency=level), metadata=credentials, timeout=0.3
+                )
                 world.violate(REVOKED_RIGHTS, "a token of the lost cluster was accepted")
             world.counts["tokens of a lost cluster presented"] += 3

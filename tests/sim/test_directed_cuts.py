@@ -25,7 +25,8 @@ NAMES = ("n1", "n2", "n3")
 LINKS = tuple(itertools.permutations(NAMES, 2))
 SHARDS = 3
 """Each node leads one, so that the cuts meet every place a leader can have."""
-SETTLED_S, WATCHED_S = 6.0, 12.0
+SETTLED_S = 6.0
+WATCHED_S = 12.0
 GAP_S_MAX = 3.0
 WANTED = os.environ.get("KVNODE_SIM_CUTS", "6")
 
@@ -38,7 +39,9 @@ def _pairs(cut: tuple[tuple[str, str], ...]) -> list[tuple[str, str]]:
 
 def _cuts() -> list[tuple[tuple[str, str], ...]]:
     """Every set of directed links whose loss leaves two nodes that hear each other."""
-    every = [cut for size in range(1, len(LINKS)) for cut in itertools.combinations(LINKS, size) if _pairs(cut)]
+    every = [
+        cut for size in range(1, len(LINKS)) for cut in itertools.combinations(LINKS, size) if _pairs(cut)
+    ]
     step = 1 if WANTED == "all" else max(1, len(every) // int(WANTED))
     return every[::step]
 
@@ -54,10 +57,14 @@ class Writer:
     """
 
     def __init__(self, world: World, nodes: list[str], shard: int) -> None:
-        self.world, self.nodes, self.shard = world, nodes, shard
+        self.world = world
+        self.nodes = nodes
+        self.shard = shard
         self.key = next(key for n in range(1000) if shard_of(key := b"cut%d" % n, SHARDS) == shard)
         self.endpoint = world.network.endpoint(f"writer {shard}")
-        self.longest, self._last, self._count = 0.0, world.loop.now, 0
+        self.longest = 0.0
+        self._last = world.loop.now
+        self._count = 0
 
     async def run(self, until: float) -> None:
         """Writes until then."""

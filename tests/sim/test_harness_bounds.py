@@ -30,7 +30,9 @@ from .simulation import check_weak_reads, simulate
 from .staleness import Staleness
 from .workload import WeakRead
 
-STUCK_SEED, STALE_SEED, LATE_SEED = "2", "109", "5"
+STUCK_SEED = "2"
+STALE_SEED = "109"
+LATE_SEED = "5"
 """Seeds that catch the canaries, in worlds that cost little: few nodes, slow heartbeats."""
 
 
@@ -49,7 +51,9 @@ class FakeWorld:
         self.nodes = {name: self._node(name) for name in ("n1", "n2", "n3")}
 
     def _link(self, source: str, target: str) -> Any:
-        return self.links.setdefault((source, target), SimpleNamespace(is_cut=False, flapping=0, quality=LinkQuality()))
+        return self.links.setdefault(
+            (source, target), SimpleNamespace(is_cut=False, flapping=0, quality=LinkQuality())
+        )
 
     def _node(self, name: str) -> Any:
         role = Role.LEADER if name == "n1" else Role.FOLLOWER
@@ -63,7 +67,9 @@ class FakeWorld:
             progress=progress,
         )
         machine = SimpleNamespace(transactions=SimpleNamespace(prepared=self.prepared))
-        replica = SimpleNamespace(shard=0, raft=raft, takes_proposals=True, machine=machine, waiting=Proposals())
+        replica = SimpleNamespace(
+            shard=0, raft=raft, takes_proposals=True, machine=machine, waiting=Proposals()
+        )
         worker = SimpleNamespace(_hung=False)
         return SimpleNamespace(
             name=name,
@@ -126,14 +132,21 @@ def test_answer_after_its_deadline_is_found(late: float, resumed_at: float, pass
 
 def test_node_that_bounds_nothing_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every queue of a node is looked at: a limit of nothing is broken by whatever waits."""
-    for name in ("PROPOSED_SIZE_BYTES_MAX", "FORWARDS_IN_FLIGHT_MAX", "TRANSACTIONS_COORDINATED_MAX", "APPENDS_IN_FLIGHT_MAX"):
+    for name in (
+        "PROPOSED_SIZE_BYTES_MAX",
+        "FORWARDS_IN_FLIGHT_MAX",
+        "TRANSACTIONS_COORDINATED_MAX",
+        "APPENDS_IN_FLIGHT_MAX",
+    ):
         monkeypatch.setattr(limits, name, 0)
     waiting = {1: SimpleNamespace(token=object(), size_bytes=3)}
     node: Any = SimpleNamespace(
         config=SimpleNamespace(cluster=SimpleNamespace(shards=1)),
         replicas={0: SimpleNamespace(waiting=SimpleNamespace(by_index=waiting))},
         router=SimpleNamespace(forwards_in_flight=1, leader_waits=1),
-        two_phase=SimpleNamespace(coordinators=SimpleNamespace(_running=1), pushes=SimpleNamespace(_tasks=range(33))),
+        two_phase=SimpleNamespace(
+            coordinators=SimpleNamespace(_running=1), pushes=SimpleNamespace(_tasks=range(33))
+        ),
         outbox=SimpleNamespace(_links={"n2": SimpleNamespace(appends=SimpleNamespace(_in_flight=1))}),
     )
     world = FakeWorld()
@@ -193,7 +206,9 @@ def test_lock_between_leaders_that_were_parted_is_judged_from_then_on() -> None:
             progress=first.raft.progress,
         )
         nothing = SimpleNamespace(transactions=SimpleNamespace(prepared={}))
-        sim.node.replicas[1] = SimpleNamespace(shard=1, raft=raft, takes_proposals=True, machine=nothing, waiting=Proposals())
+        sim.node.replicas[1] = SimpleNamespace(
+            shard=1, raft=raft, takes_proposals=True, machine=nothing, waiting=Proposals()
+        )
     age = LockAge(world)  # type: ignore[arg-type]
     world.prepared[Txn(1, b"a")] = SimpleNamespace(command=SimpleNamespace(anchor=1, participants=[0, 1]))
     link = world._link("n1", "n2")
@@ -210,7 +225,9 @@ def test_lock_between_leaders_that_were_parted_is_judged_from_then_on() -> None:
 def test_lock_that_its_recovery_leaves_is_found_in_runs(monkeypatch: pytest.MonkeyPatch) -> None:
     """A canary: nodes that push nothing, neither by themselves nor when asked, leave locks behind where all is well."""
     monkeypatch.setattr(Pushes, "push", lambda self, shard, txn: None)
-    assert any(violation.rule == "no lock is stuck" for violation in simulate(STUCK_SEED, "transactions").violations)
+    assert any(
+        violation.rule == "no lock is stuck" for violation in simulate(STUCK_SEED, "transactions").violations
+    )
 
 
 def test_replica_that_calls_any_state_fresh_is_found_in_runs(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -258,15 +275,19 @@ def test_bounded_read_of_an_older_state_is_found(
         staleness.on_write(key, place, place, deleted=deleted)
         staleness.on_applied(0, place)
     request = kv_pb2.GetRequest(key=b"k", max_staleness_ms=1000)
-    response = kv_pb2.GetResponse(found=found, revision=revision, served=kv_pb2.Served(node="n1", revision=served))
+    response = kv_pb2.GetResponse(
+        found=found, revision=revision, served=kv_pb2.Served(node="n1", revision=served)
+    )
     staleness.check(request, response, asked_at)
     assert (world.rules == []) == passes
 
 
 # ---- what is said of writes, and shown of them --------------------------------------------------------------------------
 
-APPLIED, SUPERSEDED = kv_pb2.OPERATION_STATE_APPLIED, kv_pb2.OPERATION_STATE_SUPERSEDED
-SETTLED, PENDING = kv_pb2.OPERATION_STATE_SETTLED, kv_pb2.OPERATION_STATE_PENDING
+APPLIED = kv_pb2.OPERATION_STATE_APPLIED
+SUPERSEDED = kv_pb2.OPERATION_STATE_SUPERSEDED
+SETTLED = kv_pb2.OPERATION_STATE_SETTLED
+PENDING = kv_pb2.OPERATION_STATE_PENDING
 
 
 @pytest.mark.parametrize(
@@ -300,7 +321,9 @@ def test_operation_whose_outcome_is_told_wrongly_is_found(
         (b"w", Outcome.OK, 7, ["a value was written by somebody"]),
     ],
 )
-def test_weak_read_of_what_nobody_wrote_is_found(value: bytes, outcome: Outcome, revision: int, rules: list[str]) -> None:
+def test_weak_read_of_what_nobody_wrote_is_found(
+    value: bytes, outcome: Outcome, revision: int, rules: list[str]
+) -> None:
     """Weak reads show what was written, at its revision."""
     written = Operation(1, "c1", Kind.PUT, b"k", b"v", outcome=outcome, revision=7)
     found = check_weak_reads([WeakRead(b"k", value, revision, False, "c2")], [written], {})

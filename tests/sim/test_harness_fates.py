@@ -12,15 +12,19 @@ from kvapi.v1 import kv_pb2
 from tests.sim.history import EventualState, EventualWrite
 from tests.sim.outcomes import check_fates
 
-APPLIED, SUPERSEDED = kv_pb2.OPERATION_STATE_APPLIED, kv_pb2.OPERATION_STATE_SUPERSEDED
-SETTLED, PENDING = kv_pb2.OPERATION_STATE_SETTLED, kv_pb2.OPERATION_STATE_PENDING
+APPLIED = kv_pb2.OPERATION_STATE_APPLIED
+SUPERSEDED = kv_pb2.OPERATION_STATE_SUPERSEDED
+SETTLED = kv_pb2.OPERATION_STATE_SETTLED
+PENDING = kv_pb2.OPERATION_STATE_PENDING
 UNKNOWN = kv_pb2.OPERATION_STATE_UNKNOWN
 
 
 def _check(told: int, revision: int, truth: EventualState, lost: bool = False) -> list[Any]:
     answer = kv_pb2.OperationResponse(state=told, revision=revision, key=b"k")  # type: ignore[arg-type]
     outcome = EventualWrite("0.n1.1.1", b"k", True, truth, 7)
-    workload: Any = SimpleNamespace(fates=[(SimpleNamespace(operation_id="0.n1.1.1"), answer)], outcome_of=lambda _: outcome)
+    workload: Any = SimpleNamespace(
+        fates=[(SimpleNamespace(operation_id="0.n1.1.1"), answer)], outcome_of=lambda _: outcome
+    )
     world: Any = SimpleNamespace(nodes={"n1": SimpleNamespace(name="n1", lost=lost)}, counts=Counter())
     world.witness = SimpleNamespace(lowered_revisions={})
     return check_fates(world, workload)

@@ -58,7 +58,9 @@ def told(outcome: Outcome, succeeded: bool | None = None) -> Transaction:
         (Rows, [2, 3, 3], False),
     ],
 )
-def test_invariant_state_is_whole_or_said_to_be_broken(kind: type[Invariant], numbers: list[int], is_whole: bool) -> None:
+def test_invariant_state_is_whole_or_said_to_be_broken(
+    kind: type[Invariant], numbers: list[int], is_whole: bool
+) -> None:
     """A state of all keys is judged by what its numbers mean."""
     invariant = with_keys(kind, len(numbers))
     assert (invariant.broken(state_of(invariant, numbers)) == "") == is_whole
@@ -69,7 +71,9 @@ def test_invariant_set_up_is_whole(kind: type[Invariant], shards: int) -> None:
     """Each begins with a whole state, on keys in neighbouring shards."""
     invariant = kind(random.Random(2), shards)
     assert invariant.broken(state_of(invariant, invariant.numbers())) == ""
-    assert [shard_of(key, shards) for key in invariant.keys] == [place % shards for place in range(len(invariant.keys))]
+    assert [shard_of(key, shards) for key in invariant.keys] == [
+        place % shards for place in range(len(invariant.keys))
+    ]
 
 
 def bank_after(records: list[Transaction]) -> tuple[Bank, dict[bytes, Seen]]:
@@ -145,7 +149,9 @@ def test_versions_write_executed_twice_is_found(version: int, passes: bool) -> N
         (kv_pb2.Compare(exists=True, operator=NOT_EQUAL), Seen(b"1", 5), False),
     ],
 )
-def test_comparison_of_what_was_read_holds_by_the_proto(compare: kv_pb2.Compare, seen: Seen, expected: bool) -> None:
+def test_comparison_of_what_was_read_holds_by_the_proto(
+    compare: kv_pb2.Compare, seen: Seen, expected: bool
+) -> None:
     """The simulator's own reading of kv.proto, against which the server's is checked."""
     assert holds(compare, seen) == expected
 
@@ -162,7 +168,11 @@ def eventual_write(name: str, revision: int, hlc: int, base: int) -> AppliedWrit
 
 def test_eventual_writes_that_waited_for_a_transaction_pass() -> None:
     """Two of one key take effect where the transaction ended, a third loses there against the second."""
-    applied = [transaction_write(5, 9, 10), eventual_write("0.n1.1.1", 9, 11, 9), eventual_write("0.n1.1.2", 9, 12, 9)]
+    applied = [
+        transaction_write(5, 9, 10),
+        eventual_write("0.n1.1.1", 9, 11, 9),
+        eventual_write("0.n1.1.2", 9, 12, 9),
+    ]
     outcomes = [
         EventualWrite("0.n1.1.1", b"k", True, EventualState.APPLIED, 9),
         EventualWrite("0.n2.1.1", b"k", True, EventualState.SUPERSEDED, 9, 9),

@@ -28,7 +28,9 @@ from .linearizability import Verdict, check_key, check_linearizability
 K = b"k"
 
 
-def put(history: History, value: bytes, revision: int | None, client: str = "c1", expected: int | None = None) -> Operation:
+def put(
+    history: History, value: bytes, revision: int | None, client: str = "c1", expected: int | None = None
+) -> Operation:
     """A put that is answered at once; `revision` None: without an answer."""
     operation = history.invoke(client, Kind.PUT, K, value, expected=expected)
     if revision is None:
@@ -62,7 +64,8 @@ def atomic_register_history(
     while started < count or running:
         if started < count and idle and (not running or rng.random() < 0.5):
             started += 1
-            client, key = idle.pop(rng.randrange(len(idle))), b"k" + b"+" * rng.randrange(keys)
+            client = idle.pop(rng.randrange(len(idle)))
+            key = b"k" + b"+" * rng.randrange(keys)
             kind = rng.choice([Kind.GET, Kind.GET, Kind.PUT, Kind.PUT, Kind.DELETE])
             expected = None
             if kind is not Kind.GET and rng.random() < 0.3:
@@ -107,7 +110,10 @@ def is_linearizable_by_force(operations: list[Operation]) -> bool:
 
     def explains(order: tuple[Operation, ...]) -> bool:
         for place, first in enumerate(order):
-            if any(o.answered is not None and not o.is_open and o.answered < first.invoked for o in order[place + 1 :]):
+            if any(
+                o.answered is not None and not o.is_open and o.answered < first.invoked
+                for o in order[place + 1 :]
+            ):
                 return False
         value: bytes | None = None
         present: object = 0
@@ -142,7 +148,8 @@ def is_linearizable_by_force(operations: list[Operation]) -> bool:
             if o.revision and o.revision <= floor:
                 return False
             floor = max(floor, o.revision or 0)
-            value, present = o.value, (o.revision or ("any", o.id)) if o.kind is Kind.PUT else 0
+            value = o.value
+            present = (o.revision or ("any", o.id)) if o.kind is Kind.PUT else 0
         return True
 
     return any(
@@ -170,9 +177,14 @@ def test_small_history_mutated_same_verdict_as_by_force(
 ) -> None:
     """The search agrees with brute force over all orders, on histories that may be wrong."""
     history = atomic_register_history(seed, 6, clients=3, unknown=0.2, revisions=revisions)
-    changed, source = history.operations[place], history.operations[other]
+    changed = history.operations[place]
+    source = history.operations[other]
     if changed.kind is Kind.GET and changed.outcome is Outcome.OK:
-        changed.value, changed.found, changed.revision = source.value, source.value is not None, source.revision
+        changed.value, changed.found, changed.revision = (
+            source.value,
+            source.value is not None,
+            source.revision,
+        )
     elif changed.outcome is Outcome.OK and source.outcome is Outcome.OK:
         changed.revision, source.revision = source.revision, changed.revision
     verdict, _ = check_key(history.operations)
@@ -339,7 +351,11 @@ def test_revision_order_finds_what_revisions_prove() -> None:
     get(history, b"1", 9)
     get(history, b"2", 9)
     rules = {violation.rule for violation in check_revision_order(history.operations)}
-    assert rules == {"two writes share a revision", "a later write has a smaller revision", "one revision has two values"}
+    assert rules == {
+        "two writes share a revision",
+        "a later write has a smaller revision",
+        "one revision has two values",
+    }
 
 
 def test_history_saved_and_loaded_is_the_same() -> None:
@@ -380,11 +396,21 @@ def test_eventual_contract_kept_passes() -> None:
             AppliedWrite(K, 9, 90, strong=False, base=8, operation_id="a"),
             "superseded means without effect",
         ),
-        (EventualWrite("a", K, True, EventualState.SUPERSEDED, 9, superseded_by=6), None, "something supersedes"),
-        (EventualWrite("a", K, True, EventualState.SUPERSEDED, 7, superseded_by=8), None, "something supersedes"),
+        (
+            EventualWrite("a", K, True, EventualState.SUPERSEDED, 9, superseded_by=6),
+            None,
+            "something supersedes",
+        ),
+        (
+            EventualWrite("a", K, True, EventualState.SUPERSEDED, 7, superseded_by=8),
+            None,
+            "something supersedes",
+        ),
     ],
 )
-def test_eventual_contract_broken_is_named(write: EventualWrite | None, applied: AppliedWrite | None, rule: str) -> None:
+def test_eventual_contract_broken_is_named(
+    write: EventualWrite | None, applied: AppliedWrite | None, rule: str
+) -> None:
     """Each promise of eventual writes, broken once."""
     log = [AppliedWrite(K, 8, 80, strong=True)] + ([applied] if applied else [])
     violations = check_eventual_contract([write] if write else [], log)

@@ -50,7 +50,9 @@ def busy_run(seed: int, fuzz: bool = False) -> tuple[str, float, int]:
 
         with pytest.raises(ExceptionGroup):
             await work()
-        done, _ = await asyncio.wait({asyncio.ensure_future(asyncio.sleep(0.1, number)) for number in range(20)})
+        done, _ = await asyncio.wait(
+            {asyncio.ensure_future(asyncio.sleep(0.1, number)) for number in range(20)}
+        )
         trace.event("", " ".join(str(task.result()) for task in done))
         return trace.hash(), loop.time(), trace.count
 
@@ -71,7 +73,9 @@ def test_loop_other_hash_seed_same_trace() -> None:
     paths = os.pathsep.join([str(root), *sys.path])
     for hash_seed in ("1", "77"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed, "PYTHONPATH": paths}
-        answer = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True)
+        answer = subprocess.run(
+            [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True
+        )
         assert answer.stdout.strip() == str(busy_run(5))
 
 
@@ -99,7 +103,8 @@ def test_loop_nothing_can_happen_raises_deadlock_with_the_waiting_tasks() -> Non
         lock = asyncio.Lock()
         node = loop.group("n1")
         await asyncio.gather(
-            node.create_task(waits_for_a_lock(lock), name="holder"), node.create_task(waits_for_a_lock(lock), name="waiter")
+            node.create_task(waits_for_a_lock(lock), name="holder"),
+            node.create_task(waits_for_a_lock(lock), name="waiter"),
         )
 
     with pytest.raises(Deadlock) as caught:
@@ -242,7 +247,8 @@ def test_group_paused_goes_on_where_it_was() -> None:
 def test_trace_tail_shows_lanes_and_hash_covers_all() -> None:
     """The tail is readable; the hash covers events that are no longer kept."""
     now = 0.0
-    trace, other = Trace(lambda: now, kept=3), Trace(lambda: now, kept=3)
+    trace = Trace(lambda: now, kept=3)
+    other = Trace(lambda: now, kept=3)
     other.event("n2", "only here")
     for number in range(5):
         now += 0.25

@@ -140,7 +140,9 @@ def test_streamed_requests_are_never_reordered() -> None:
     """Heartbeats arrive in the order of the calls, however bad the link."""
 
     async def main(loop: SimulatedLoop) -> None:
-        _, n1, n2 = world(loop, LinkQuality(spike_probability=0.3, loss_probability=0.1, duplicate_probability=0.1))
+        _, n1, n2 = world(
+            loop, LinkQuality(spike_probability=0.3, loss_probability=0.1, duplicate_probability=0.1)
+        )
         calls = [n1.endpoint.call("n2", HeartbeatRequest(round=number), 1.0) for number in range(200)]
         await asyncio.gather(*calls, return_exceptions=True)
         rounds = [request.round for request in n2.requests]
@@ -233,7 +235,9 @@ def test_snapshot_arrives_in_order_or_not_at_all() -> None:
 
     async def main(loop: SimulatedLoop) -> None:
         network, n1, n2 = world(loop)
-        parts = [InstallSnapshotRequest(offset=number, data=b"x" * 100, done=number == 19) for number in range(20)]
+        parts = [
+            InstallSnapshotRequest(offset=number, data=b"x" * 100, done=number == 19) for number in range(20)
+        ]
         answer = await n1.endpoint.install_snapshot("n2", parts, 5.0)
         assert answer.success
         assert answer.last_index == 2_000

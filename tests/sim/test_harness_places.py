@@ -105,7 +105,9 @@ def test_group_timer_is_never_early_by_its_own_clock() -> None:
     async def main(loop: SimulatedLoop) -> None:
         random = loop.random("rates")
         for number in range(300):
-            group = loop.group(f"g{number}", rate=1 + random.uniform(-0.05, 0.05), offset_s=random.uniform(0, 1e5))
+            group = loop.group(
+                f"g{number}", rate=1 + random.uniform(-0.05, 0.05), offset_s=random.uniform(0, 1e5)
+            )
             when = group.offset_s + random.uniform(0, 100)
             true = group.true_time(when)
             assert group.offset_s + group.rate * true >= when

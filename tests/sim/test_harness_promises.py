@@ -45,7 +45,8 @@ class FakeWorld:
     def vote(self, name: str, term: int, vote: str) -> None:
         """The node's disk has this vote."""
         model = self.nodes[name].durable.model
-        model.term, model.vote = term, vote
+        model.term = term
+        model.vote = vote
 
 
 def leader(term: int, commit: int, terms: dict[int, int] | None = None, changes: Sequence[int] = ()) -> Any:
@@ -69,7 +70,9 @@ def leader(term: int, commit: int, terms: dict[int, int] | None = None, changes:
     [(10, (9, 10, 11), True), (10, (11, 12), False), (7, (5, 6, 7), True), (7, (9,), False)],
     ids=["the last one is open", "two are open", "earlier leaders'", "before an own entry is committed"],
 )
-def test_second_change_of_a_shards_replicas_is_found(commit: int, changes: tuple[int, ...], passes: bool) -> None:
+def test_second_change_of_a_shards_replicas_is_found(
+    commit: int, changes: tuple[int, ...], passes: bool
+) -> None:
     """A leader begins none before the one before is committed, and its term's first entry."""
     world = FakeWorld()
     Promises(world)._check_changes(world.nodes["n1"], leader(5, commit, changes=changes))  # type: ignore[arg-type]
@@ -86,7 +89,9 @@ def test_second_change_of_a_shards_replicas_is_found(commit: int, changes: tuple
     ],
     ids=["two votes", "one went on to a later term", "only its own", "not its own"],
 )
-def test_leader_without_a_majoritys_durable_votes_is_found(votes: dict[str, tuple[int, str]], passes: bool) -> None:
+def test_leader_without_a_majoritys_durable_votes_is_found(
+    votes: dict[str, tuple[int, str]], passes: bool
+) -> None:
     """Whoever begins to lead has the votes of a majority on their disks, and its own on its own."""
     world = FakeWorld()
     for name, (term, vote) in votes.items():
@@ -128,9 +133,12 @@ def test_record_that_changes_a_vote_within_its_term_is_found(term: int, vote: st
     ],
     ids=["both sides agree still", "it stays", "it leaves"],
 )
-def test_leader_that_ends_the_change_by_which_it_leaves_is_found(configuration: Configuration, passes: bool) -> None:
+def test_leader_that_ends_the_change_by_which_it_leaves_is_found(
+    configuration: Configuration, passes: bool
+) -> None:
     """n1 leads, and has just put this into its log."""
-    world, replica = FakeWorld(), leader(5, 10)
+    world = FakeWorld()
+    replica = leader(5, 10)
     replica.raft.configuration = configuration
     Promises(world).check_configured(world.nodes["n1"], replica)  # type: ignore[arg-type]
     assert (world.rules == []) == passes
@@ -141,7 +149,9 @@ def test_leader_that_ends_the_change_by_which_it_leaves_is_found(configuration: 
     [({}, ["n1", "n2"], True), ({"0.n1.1.7": None}, ["n1"], True), ({}, ["n1"], False)],
     ids=["another disk has it", "it has its place", "it is lost"],
 )
-def test_eventual_write_that_goes_with_a_shard_is_found(placed: dict[str, None], held_by: list[str], passes: bool) -> None:
+def test_eventual_write_that_goes_with_a_shard_is_found(
+    placed: dict[str, None], held_by: list[str], passes: bool
+) -> None:
     """n1 gives the shard up, and held a write."""
     world = FakeWorld()
     world.witness = SimpleNamespace(stamps=placed, operation_id=operation_id)
@@ -151,8 +161,12 @@ def test_eventual_write_that_goes_with_a_shard_is_found(placed: dict[str, None],
     assert (world.rules == []) == passes
 
 
-@pytest.mark.parametrize(("floor", "passes"), [((5, 11), True), ((5, 12), True), ((5, 10), False), ((0, 0), False)])
-def test_replica_that_forgets_where_its_former_log_ended_is_found(floor: tuple[int, int], passes: bool) -> None:
+@pytest.mark.parametrize(
+    ("floor", "passes"), [((5, 11), True), ((5, 12), True), ((5, 10), False), ((0, 0), False)]
+)
+def test_replica_that_forgets_where_its_former_log_ended_is_found(
+    floor: tuple[int, int], passes: bool
+) -> None:
     """The shard went away with entry 11 of term 5 as its last, and comes back."""
     disk = DurableNode(MemoryStore())
     disk.shard(0).append(11, 5)
@@ -164,7 +178,9 @@ def test_replica_that_forgets_where_its_former_log_ended_is_found(floor: tuple[i
     assert (disk.on_taken(replica) == []) == passes
 
 
-@pytest.mark.parametrize(("is_left", "floor", "passes"), [(True, (5, 1), True), (True, (0, 0), False), (False, (5, 1), False)])
+@pytest.mark.parametrize(
+    ("is_left", "floor", "passes"), [(True, (5, 1), True), (True, (0, 0), False), (False, (5, 1), False)]
+)
 def test_start_without_a_log_passes_only_where_the_shard_was_leaving(
     is_left: bool, floor: tuple[int, int], passes: bool
 ) -> None:
@@ -173,7 +189,9 @@ def test_start_without_a_log_passes_only_where_the_shard_was_leaving(
     disk.shard(0).append(1, 5)
     disk.on_write([EntryRecord(0, 0, 0, 0, b"")] if is_left else [])
     raft = SimpleNamespace(term=0, vote="", floor=floor, log=RaftLog(0, 0))
-    replica: Any = SimpleNamespace(shard=0, raft=raft, holder=SimpleNamespace(writes=list), machine=SimpleNamespace(applied=0))
+    replica: Any = SimpleNamespace(
+        shard=0, raft=raft, holder=SimpleNamespace(writes=list), machine=SimpleNamespace(applied=0)
+    )
     assert (disk.check_start(replica) == []) == passes
 
 
@@ -189,7 +207,14 @@ def test_eventual_write_that_fewer_hold_than_was_said_is_found(acks: int, passes
 
 @pytest.mark.parametrize(
     ("key", "expected"),
-    [(b"compared", True), (b"got", True), (b"put", True), (b"other branch", True), (b"pre.7", True), (b"else", False)],
+    [
+        (b"compared", True),
+        (b"got", True),
+        (b"put", True),
+        (b"other branch", True),
+        (b"pre.7", True),
+        (b"else", False),
+    ],
 )
 def test_footprint_of_a_transaction_has_all_that_its_vote_rests_on(key: bytes, expected: bool) -> None:
     """Comparisons, both branches, and every key of a range, whether it exists or not."""
@@ -232,7 +257,12 @@ def test_transaction_that_ends_differently_or_not_everywhere_is_found(
         ((6, 12), (5, 11), True, True),
         ((6, 12), (6, 12), True, False),
     ],
-    ids=["as complete", "vote for a shorter log", "pre-vote that waited for the disk", "pre-vote for a shorter log"],
+    ids=[
+        "as complete",
+        "vote for a shorter log",
+        "pre-vote that waited for the disk",
+        "pre-vote for a shorter log",
+    ],
 )
 def test_vote_for_a_log_that_lacks_what_is_on_the_disk_is_found(
     on_disk: tuple[int, int], at_arrival: tuple[int, int], pre_vote: bool, passes: bool

@@ -14,7 +14,10 @@ from .rights import why_not_allowed
 RULES = access_pb2.AccessRules(
     roles=[{"name": "app", "read": [b"shared/"], "write": [b"own/"]}, {"name": "unused", "write": [b""]}],
     users=[{"name": "alice", "roles": ["app"]}],
-    tokens=[{"id": "valid", "user": "alice", "expires_ms": 2_000}, {"id": "old", "user": "alice", "expires_ms": 500}],
+    tokens=[
+        {"id": "valid", "user": "alice", "expires_ms": 2_000},
+        {"id": "old", "user": "alice", "expires_ms": 500},
+    ],
 )
 BATCH = kv_pb2.BatchRequest(operations=[get(b"own/1"), get(b"other")])
 
@@ -35,7 +38,9 @@ BATCH = kv_pb2.BatchRequest(operations=[get(b"own/1"), get(b"other")])
         ("valid", None, kv_pb2.WatchResponse(events=[{"item": {"key": b"other"}}]), "lacks"),
     ],
 )
-def test_answer_is_allowed_only_by_a_valid_token_with_the_right(token: str, asked: Any, answer: Any, why: str) -> None:
+def test_answer_is_allowed_only_by_a_valid_token_with_the_right(
+    token: str, asked: Any, answer: Any, why: str
+) -> None:
     """The user may read `shared/` and write `own/`."""
     found = why_not_allowed(RULES, token, 1_000, asked, answer)
     assert why in found

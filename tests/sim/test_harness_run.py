@@ -27,7 +27,9 @@ def test_run_trace_that_differs_elsewhere_is_a_failure(monkeypatch: pytest.Monke
     """A run that another process under another hash seed does not repeat breaks the first promise of the simulator."""
     monkeypatch.setattr(run, "simulate", lambda seed, scenario: _result(seed))
     monkeypatch.setattr(run, "hash_elsewhere", lambda *_: "another")
-    assert [violation.rule for violation in run.run_one(("mixed", TWICE)).violations] == ["one seed decides all"]
+    assert [violation.rule for violation in run.run_one(("mixed", TWICE)).violations] == [
+        "one seed decides all"
+    ]
     assert run.run_one(("mixed", ONCE)).ok
 
 
@@ -57,7 +59,8 @@ def test_run_summary_counts_seeds_failures_and_places_never_reached() -> None:
     total = run.Total()
     total.add(_result("1"))
     failed = _result("2", "progress", kill=3)
-    failed.places[PLACES[0]], failed.deaths[PLACES[0]] = 7, 1
+    failed.places[PLACES[0]] = 7
+    failed.deaths[PLACES[0]] = 1
     total.add(failed)
     shown = total.summary()
     assert shown.startswith("2 seeds, 1 failed; 20 s simulated")

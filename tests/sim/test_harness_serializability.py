@@ -13,7 +13,8 @@ from .history import Outcome
 from .linearizability import check_linearizability
 from .serializability import Seen, Transaction, Transactions, Writes, check_serializability, project
 
-X, Y = b"x", b"y"
+X = b"x"
+Y = b"y"
 
 
 def done(
@@ -57,7 +58,9 @@ def serial_history(seed: int, count: int, *, unknown: float = 0.15) -> Transacti
         otherwise: Writes = dict.fromkeys(rng.sample(keys, rng.choice((0, 0, 1))), b"%d'" % number)
         if rng.random() < 0.2:
             then[rng.choice(keys)] = None
-        expected = {key: store.get(key, Seen(None, 0)).revision for key in rng.sample(keys, rng.choice((0, 0, 1, 2)))}
+        expected = {
+            key: store.get(key, Seen(None, 0)).revision for key in rng.sample(keys, rng.choice((0, 0, 1, 2)))
+        }
         if rng.random() < 0.2:
             expected = {key: rng.randrange(revision + 1) for key in expected}
         waiting.append(history.invoke(f"c{rng.randrange(4)}", then, otherwise, expected))
@@ -67,7 +70,9 @@ def serial_history(seed: int, count: int, *, unknown: float = 0.15) -> Transacti
                 history.unknown(transaction)
                 continue
             reads = {key: store.get(key, Seen(None, 0)) for key in rng.sample(keys, rng.randrange(4))}
-            succeeded = all(store.get(key, Seen(None, 0)).revision == at for key, at in transaction.expected.items())
+            succeeded = all(
+                store.get(key, Seen(None, 0)).revision == at for key, at in transaction.expected.items()
+            )
             revision += rng.randrange(1, 3)
             writes = transaction.then if succeeded else transaction.otherwise
             for key, value in writes.items():
@@ -104,7 +109,8 @@ def test_serial_store_one_stale_snapshot_is_found(seed: int) -> None:
 
 def write_skew(history: Transactions) -> None:
     start(history)
-    first, second = history.invoke("c1", {X: b"x1"}), history.invoke("c2", {Y: b"y1"})
+    first = history.invoke("c1", {X: b"x1"})
+    second = history.invoke("c2", {Y: b"y1"})
     both: dict[bytes, tuple[bytes | None, int]] = {X: (b"x0", 5), Y: (b"y0", 5)}
     answer(history, first, both, {X: (b"x1", 7)})
     answer(history, second, both, {Y: (b"y1", 8)})
@@ -112,14 +118,16 @@ def write_skew(history: Transactions) -> None:
 
 def lost_update(history: Transactions) -> None:
     start(history)
-    first, second = history.invoke("c1", {X: b"x1"}), history.invoke("c2", {X: b"x2"})
+    first = history.invoke("c1", {X: b"x1"})
+    second = history.invoke("c2", {X: b"x2"})
     answer(history, first, {X: (b"x0", 5)}, {X: (b"x1", 7)})
     answer(history, second, {X: (b"x0", 5)}, {X: (b"x2", 8)})
 
 
 def half_of_a_transaction_is_seen(history: Transactions) -> None:
     start(history)
-    writer, reader = history.invoke("c1", {X: b"x1", Y: b"y1"}), history.invoke("c2")
+    writer = history.invoke("c1", {X: b"x1", Y: b"y1"})
+    reader = history.invoke("c2")
     answer(history, writer, {}, {X: (b"x1", 7), Y: (b"y1", 9)})
     answer(history, reader, {X: (b"x1", 7), Y: (b"y0", 5)}, {})
 
@@ -134,8 +142,10 @@ def half_of_an_unknown_transaction_is_seen(history: Transactions) -> None:
 
 def long_fork(history: Transactions) -> None:
     start(history)
-    first, second = history.invoke("c1", {X: b"x1"}), history.invoke("c2", {Y: b"y1"})
-    one, other = history.invoke("c3"), history.invoke("c4")
+    first = history.invoke("c1", {X: b"x1"})
+    second = history.invoke("c2", {Y: b"y1"})
+    one = history.invoke("c3")
+    other = history.invoke("c4")
     answer(history, one, {X: (b"x1", 7), Y: (b"y0", 5)}, {})
     answer(history, other, {X: (b"x0", 5), Y: (b"y1", 8)}, {})
     answer(history, first, {}, {X: (b"x1", 7)})
@@ -168,7 +178,8 @@ def comparison_held_of_what_was_overwritten(history: Transactions) -> None:
 
 def phantom(history: Transactions) -> None:
     done(history, {}, {b"list/a": (b"a", 3)})
-    listing, writer = history.invoke("c1", {X: b"x1"}), history.invoke("c2", {b"list/b": b"b"})
+    listing = history.invoke("c1", {X: b"x1"})
+    writer = history.invoke("c2", {b"list/b": b"b"})
     listing.prefixes.append(b"list/")
     answer(history, writer, {X: (None, 0)}, {b"list/b": (b"b", 7)})
     answer(history, listing, {b"list/a": (b"a", 3)}, {X: (b"x1", 6)})
@@ -178,7 +189,13 @@ def phantom(history: Transactions) -> None:
 @pytest.mark.parametrize(
     "happen",
     [
-        *(write_skew, lost_update, half_of_a_transaction_is_seen, half_of_an_unknown_transaction_is_seen, long_fork),
+        *(
+            write_skew,
+            lost_update,
+            half_of_a_transaction_is_seen,
+            half_of_an_unknown_transaction_is_seen,
+            long_fork,
+        ),
         *(stale_read_of_one_key, acknowledged_write_is_not_there, revisions_against_real_time),
         *(comparison_held_of_what_was_overwritten, phantom),
     ],
@@ -238,7 +255,12 @@ def two_transactions_share_a_place(history: Transactions) -> str:
 @pytest.mark.parametrize(
     "happen",
     [
-        *(value_from_nowhere, failed_transaction_is_seen, retry_is_executed_twice, unknown_transaction_is_executed_twice),
+        *(
+            value_from_nowhere,
+            failed_transaction_is_seen,
+            retry_is_executed_twice,
+            unknown_transaction_is_executed_twice,
+        ),
         *(both_branches_are_seen, other_branch_is_seen, two_transactions_share_a_place),
     ],
     ids=lambda happen: happen.__name__,
@@ -265,7 +287,8 @@ def test_concurrent_transactions_any_order_passes() -> None:
     """Without an answer before the other's call there is no order between two transactions that do not touch."""
     history = Transactions()
     start(history)
-    writer, reader = history.invoke("c1", {X: b"x1", Y: b"y1"}), history.invoke("c2")
+    writer = history.invoke("c1", {X: b"x1", Y: b"y1"})
+    reader = history.invoke("c2")
     answer(history, writer, {}, {X: (b"x1", 7), Y: (b"y1", 9)})
     answer(history, reader, {X: (b"x0", 5), Y: (b"y0", 5)}, {})
     assert check_serializability(history.all) == []

@@ -12,12 +12,15 @@ from tests.sim.history import EventualState, EventualWrite
 from tests.sim.invariant_checker import InvariantChecker, Stamped
 from tests.sim.session_guarantees import check_read_your_writes, check_writes_follow_reads
 
-FIRST, SECOND = "0.n1.1.1", "0.n2.1.1"
+FIRST = "0.n1.1.1"
+SECOND = "0.n2.1.1"
 
 
 def _world(stamps: dict[str, Stamped], token_cut_down: tuple[str, ...] = ()) -> Any:
     applied = [SimpleNamespace(operation_id=name, hlc=stamped.counted) for name, stamped in stamps.items()]
-    witness: Any = SimpleNamespace(stamps=stamps, applied={0: {1: applied}}, _token_cut_down=dict.fromkeys(token_cut_down))
+    witness: Any = SimpleNamespace(
+        stamps=stamps, applied={0: {1: applied}}, _token_cut_down=dict.fromkeys(token_cut_down)
+    )
     witness.was_cut_down = lambda operation: InvariantChecker.was_cut_down(witness, operation)
     return SimpleNamespace(witness=witness, nodes={}, counts=Counter())
 
@@ -29,7 +32,9 @@ def _read(**changes: Any) -> Any:
 
 def _workload(read: Any, state: EventualState = EventualState.APPLIED) -> Any:
     writes = [
-        SimpleNamespace(operation=SimpleNamespace(key=b"p"), number=number, operation_id=name, is_in_token=True)
+        SimpleNamespace(
+            operation=SimpleNamespace(key=b"p"), number=number, operation_id=name, is_in_token=True
+        )
         for number, name in enumerate((FIRST, SECOND), 1)
     ]
     outcome = EventualWrite(SECOND, b"p", True, state, 7)
@@ -45,7 +50,9 @@ def _workload(read: Any, state: EventualState = EventualState.APPLIED) -> Any:
     ],
     ids=["earlier clock", "later clock without a reason", "cut down and later all the same"],
 )
-def test_session_that_misses_its_write_is_found(first: Stamped, second: Stamped, cut_down: tuple[str, ...]) -> None:
+def test_session_that_misses_its_write_is_found(
+    first: Stamped, second: Stamped, cut_down: tuple[str, ...]
+) -> None:
     """A read shows the session's first write although the second was acknowledged."""
     found = check_read_your_writes(_world({FIRST: first, SECOND: second}, cut_down), _workload(_read()))
     assert [violation.rule for violation in found] == ["read your writes"]
@@ -56,7 +63,9 @@ def test_session_that_misses_its_write_is_found(first: Stamped, second: Stamped,
     [(Stamped(11, 11), Stamped(11, 11), (SECOND,)), (Stamped(50, 20), Stamped(60, 20), ())],
     ids=["the session's clock was cut down", "the write's clock was cut down"],
 )
-def test_session_whose_clock_was_too_far_ahead_is_excused(first: Stamped, second: Stamped, cut_down: tuple[str, ...]) -> None:
+def test_session_whose_clock_was_too_far_ahead_is_excused(
+    first: Stamped, second: Stamped, cut_down: tuple[str, ...]
+) -> None:
     """The second write's clock was cut down to what nodes tolerate, and the first has the later one."""
     assert not check_read_your_writes(_world({FIRST: first, SECOND: second}, cut_down), _workload(_read()))
 
@@ -66,7 +75,12 @@ def test_write_whose_answer_was_lost_may_win_by_its_clock_only(clock: int, is_fo
     """The token knows nothing of it."""
     workload = _workload(_read())
     workload.eventual[0].is_in_token = False
-    assert bool(check_read_your_writes(_world({FIRST: Stamped(clock, clock), SECOND: Stamped(10, 10)}), workload)) is is_found
+    assert (
+        bool(
+            check_read_your_writes(_world({FIRST: Stamped(clock, clock), SECOND: Stamped(10, 10)}), workload)
+        )
+        is is_found
+    )
 
 
 def test_session_that_reads_a_state_behind_its_write_passes() -> None:

@@ -61,7 +61,9 @@ class Servicer(kv_pb2_grpc.KVServicer):
         return kv_pb2.GetResponse(found=True, value=b"value")
 
 
-async def outcome(stub: Any, key: bytes, *, timeout: float | None = 5.0, method: str = "Get", **options: Any) -> Any:
+async def outcome(
+    stub: Any, key: bytes, *, timeout: float | None = 5.0, method: str = "Get", **options: Any
+) -> Any:
     """How a call ends: the value, or code, words and trailing metadata."""
     request = kv_pb2.GetRequest(key=key)
     try:

@@ -22,10 +22,20 @@ from tests.support.source_files import PRODUCT, python_files
 
 CANARIES = ("requests-not-remembered", "reads-pass-locks", "log-not-synced")
 INVARIANT_CANARIES = [
-    ("callers-cached-across-changes", mutants_seeds.Seed("access", "9"), "no answer under revoked rights", " sent a "),
+    (
+        "callers-cached-across-changes",
+        mutants_seeds.Seed("access", "9"),
+        "no answer under revoked rights",
+        " sent a ",
+    ),
     ("waiter-trusts-its-wakeup", mutants_seeds.Seed("expiry", "1"), "no two lock holders", " beside "),
     ("increments-share-a-revision", mutants_seeds.Seed("counters", "1"), "one value per revision", " again"),
-    ("verify-ignores-the-trailer", mutants_seeds.Seed("backup", "3"), "a verified backup restores", " keys differ"),
+    (
+        "verify-ignores-the-trailer",
+        mutants_seeds.Seed("backup", "3"),
+        "a verified backup restores",
+        " keys differ",
+    ),
 ]
 """A mutant, a seed, the rule that must catch it, and a part of the message, because some rules have several checks."""
 SEEDS_MAX = 6
@@ -65,7 +75,9 @@ def test_mutants_names_are_unique() -> None:
 def test_mutant_text_absent_or_repeated_is_an_error(old: str) -> None:
     """A mutant whose text is not there once says so: it would test nothing, or something else."""
     mutant = Mutant("stale", "", ("calm",), (Change(CLOCK, old, "pass"),))
-    with pytest.raises(ValueError, match=r"mutant stale: its text is \d+ times in kvnode\.protocol\.clock, not once"):
+    with pytest.raises(
+        ValueError, match=r"mutant stale: its text is \d+ times in kvnode\.protocol\.clock, not once"
+    ):
         mutant.code(CLOCK)
 
 
@@ -82,13 +94,18 @@ def test_mutant_after_the_import_is_an_error() -> None:
     [
         ([], ""),
         ([("one leader a term", "n1 and n2"), ("progress", "none")], "one leader a term"),
-        ([("a node does not stop by itself", "n1: InvariantViolated('twice')")], "a node does not stop by itself"),
+        (
+            [("a node does not stop by itself", "n1: InvariantViolated('twice')")],
+            "a node does not stop by itself",
+        ),
         ([(verdict.HARNESS, "ValueError")], ""),
         ([("a node does not stop by itself", "n1: NameError(\"name 'x' is not defined\")")], ""),
         ([("progress", "none"), ("no error goes unnoticed", "AttributeError: 'NoneType'")], ""),
     ],
 )
-def test_judge_failed_run_is_a_catch_only_if_a_promise_was_broken(violations: list[verdict.Found], rule: str) -> None:
+def test_judge_failed_run_is_a_catch_only_if_a_promise_was_broken(
+    violations: list[verdict.Found], rule: str
+) -> None:
     """Errors of a mutant that is not a program, and of the harness, are no catch, whatever else was seen."""
     assert verdict.caught_by(violations) == rule
 
@@ -104,8 +121,12 @@ def test_hunt_canary_is_caught_and_its_seed_passes_without_it(name: str) -> None
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("name", "seed", "rule", "text"), INVARIANT_CANARIES, ids=[one[0] for one in INVARIANT_CANARIES])
-async def test_named_invariant_catches_its_canary(name: str, seed: mutants_seeds.Seed, rule: str, text: str) -> None:
+@pytest.mark.parametrize(
+    ("name", "seed", "rule", "text"), INVARIANT_CANARIES, ids=[one[0] for one in INVARIANT_CANARIES]
+)
+async def test_named_invariant_catches_its_canary(
+    name: str, seed: mutants_seeds.Seed, rule: str, text: str
+) -> None:
     """The check of each named invariant can fail. The kept seeds show that it accepts the unchanged product."""
     others = [mutants_seeds.Seed(seed.scenario, f"canary.{number}") for number in range(1, SEEDS_MAX)]
     rules = []
@@ -124,12 +145,20 @@ def _hunted(runs: dict[str, list[verdict.Found] | None], seeds: int = 9) -> Muta
     @asynccontextmanager
     async def workers(name: str) -> AsyncIterator[Ask]:
         async def ask(seed: mutants_seeds.Seed) -> list[verdict.Found] | None:
-            return runs.get(seed.number, []) if name != UNCHANGED else [("always", "")] if seed.number == "2" else []
+            return (
+                runs.get(seed.number, [])
+                if name != UNCHANGED
+                else [("always", "")]
+                if seed.number == "2"
+                else []
+            )
 
         yield ask
 
     mutant = Mutant("thought-out", "", ("calm", "mixed"), ())
-    hunt = MutantRunner([mutant], {"thought-out": mutants_seeds.Seed("clocks", "77")}, seeds=seeds, first=1, workers=workers)
+    hunt = MutantRunner(
+        [mutant], {"thought-out": mutants_seeds.Seed("clocks", "77")}, seeds=seeds, first=1, workers=workers
+    )
     asyncio.run(hunt.run(1))
     return hunt.quarries[0]
 

@@ -29,7 +29,8 @@ def _events(point: Point) -> list[str]:
     return outcome.events
 
 
-WITHOUT_THE_LAST_VOTE, DECIDED = ("PrepareResponse", -1), ("ResolveRequest", 0)
+WITHOUT_THE_LAST_VOTE = ("PrepareResponse", -1)
+DECIDED = ("ResolveRequest", 0)
 """A message of a transaction, and which of that name. When the last vote gets lost all others have voted, so that, whoever
 leads the anchor next, another one must ask it."""
 
@@ -107,4 +108,7 @@ def test_crash_points_of_a_transaction_cover_its_protocol_and_its_disks() -> Non
     kinds = {name.split()[0] for name in _events(Point(2))}
     kinds |= {name.split()[0] for name in _events(_without_coordinator(WITHOUT_THE_LAST_VOTE))}
     messages = ("Txn", "Prepare", "Append", "Resolve", "TransactionStatus")
-    assert kinds >= {"sync", *(f"{message}{kind}" for message in messages for kind in ("Request", "Response"))}
+    assert kinds >= {
+        "sync",
+        *(f"{message}{kind}" for message in messages for kind in ("Request", "Response")),
+    }

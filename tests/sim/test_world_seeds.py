@@ -28,7 +28,11 @@ PURPOSES = {
         "answers checked against the access rules",
     ),
     ("dates", "6"): (FAST_PATH,),
-    ("restore", "2"): ("restored keys read", "watches of a lost cluster resumed", "tokens of a lost cluster presented"),
+    ("restore", "2"): (
+        "restored keys read",
+        "watches of a lost cluster resumed",
+        "tokens of a lost cluster presented",
+    ),
     ("import", "2"): ("keys imported", "sequential puts"),
     ("everything", "2"): (
         "transactions ok",
@@ -83,8 +87,12 @@ def test_world_kept_seed_passes_every_check(scenario: str, seed: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("scenario", "seed", "has_sdk"), [("crashes", "3", False), ("transactions", "42", True)])
-def test_world_same_seed_gives_same_trace_under_another_hash_seed(scenario: str, seed: str, has_sdk: bool) -> None:
+@pytest.mark.parametrize(
+    ("scenario", "seed", "has_sdk"), [("crashes", "3", False), ("transactions", "42", True)]
+)
+def test_world_same_seed_gives_same_trace_under_another_hash_seed(
+    scenario: str, seed: str, has_sdk: bool
+) -> None:
     """One seed decides all: the trace of a run does not depend on the order of sets, nor on what ran before, nor on the
     SDK's real clock and randomness."""
     here = simulate(seed, scenario)

@@ -79,14 +79,17 @@ class Trace:
                 when = f"{event.time:14.6f} {f'+{(event.time - previous) * 1000:.3f}':>10}"
             previous = event.time
             marks = " ".join(
-                (lane if lane == event.node else "|").center(width) for lane, width in zip(lanes, widths, strict=True)
+                (lane if lane == event.node else "|").center(width)
+                for lane, width in zip(lanes, widths, strict=True)
             )
             head = f"{when}  {marks}{'  ' if lanes else ''}"
             first, *more = event.text.splitlines() or [""]
             lines.append((head if event.node else head.replace("|", "-")) + first)
             lines += [" " * len(head) + line for line in more]
         hidden = self.count - len(events)
-        return "\n".join([*lines, f"({len(events)} of {self.count} events, {hidden} not shown; hash {self.hash()})"])
+        return "\n".join(
+            [*lines, f"({len(events)} of {self.count} events, {hidden} not shown; hash {self.hash()})"]
+        )
 
 
 def window(texts: Sequence[str], count: int) -> slice:

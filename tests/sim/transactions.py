@@ -31,7 +31,8 @@ class TransactionWorkload:
     def __init__(self, world: World, workload: Workload, *, always: bool) -> None:
         rng = world.loop.random("transactions")
         shards = world.config.cluster.shards
-        self.world, self.transactions = world, Transactions(world.loop.time)
+        self.world = world
+        self.transactions = Transactions(world.loop.time)
         self.running = True
         self.invariants: list[Invariant] = []
         self._workload = workload
@@ -49,11 +50,14 @@ class TransactionWorkload:
             self.invariants.append(Rows(more, shards, world.namespace))
         self._clients = [self._client(f"t{number + 1}") for number in range(rng.choice((1, 2, 4)))]
         self._at_once = rng.choice((1, 1, 3))
-        self._pause_s_mean = world.think_time_factor * len(self._clients) * self._at_once / rng.choice((10.0, 40.0, 80.0))
+        self._pause_s_mean = (
+            world.think_time_factor * len(self._clients) * self._at_once / rng.choice((10.0, 40.0, 80.0))
+        )
 
     def leave_out(self) -> None:
         """Nothing of it happens."""
-        self.invariants, self._clients = [], []
+        self.invariants = []
+        self._clients = []
 
     def _client(self, name: str) -> RecordedClient:
         return RecordedClient(self.world, name, self.world.loop.random(f"client {name}"), self.transactions)
@@ -139,7 +143,9 @@ class TransactionWorkload:
         return [await self._last_state(invariant) for invariant in self.invariants]
 
     async def _last_state(self, invariant: Invariant) -> dict[bytes, Seen]:
-        client, keys, state = self._client("last"), invariant.keys_to_check(), dict[bytes, Seen]()
+        client = self._client("last")
+        keys = invariant.keys_to_check()
+        state = dict[bytes, Seen]()
         for _ in range(LAST_READS_MAX):
             record = await client.look(keys[len(state) : len(state) + KEYS_READ_AT_ONCE])
             state.update(record.reads)
@@ -156,7 +162,9 @@ class TransactionWorkload:
             for broken in invariant.check(state)
         ]
         violations += check_serializability(self.transactions.all)
-        operations = project(self.transactions.all, lambda key: shard_of(key, self.world.config.cluster.shards))
+        operations = project(
+            self.transactions.all, lambda key: shard_of(key, self.world.config.cluster.shards)
+        )
         for shard, places in self.world.witness.applied.items():
             applied = [write for writes in places.values() for write in writes]
             violations += check_acknowledged_applied((o for o in operations if o.shard == shard), applied)

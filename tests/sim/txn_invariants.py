@@ -61,8 +61,11 @@ class TransactionPromises:
 
     def watch(self, sim: SimNode, replica: Replica) -> None:
         """Looks at everything that this replica applies."""
-        machine, shard = replica.machine, replica.shard
-        write, end_of, record = machine._write, machine._end, machine._record
+        machine = replica.machine
+        shard = replica.shard
+        write = machine._write
+        end_of = machine._end
+        record = machine._record
 
         def write_and_check(revision: Index, key: bytes, value: bytes | None, *rest: Any) -> None:
             self._check_unlocked(sim, replica, key)
@@ -71,17 +74,25 @@ class TransactionPromises:
             write(revision, key, value, *rest)
 
         def end_and_check(
-            index: Index, now: int, name: two_phase_commit_pb2.TransactionId, end: TxnOutcome, prepared: Prepared | None
+            index: Index,
+            now: int,
+            name: two_phase_commit_pb2.TransactionId,
+            end: TxnOutcome,
+            prepared: Prepared | None,
         ) -> None:
             if prepared is not None:
-                self._on_end(sim, shard, (name.start, name.id), end.committed, tuple(prepared.command.participants))
+                self._on_end(
+                    sim, shard, (name.start, name.id), end.committed, tuple(prepared.command.participants)
+                )
             end_of(index, now, name, end, prepared)
 
         def record_and_check(index: Index, request: kv_pb2.RequestId, result: Any) -> None:
             first = self._executed.setdefault((shard, request.session, request.sequence), index)
             if first != index:
                 which = f"request {request.sequence} of {request.session.hex()[:8]}"
-                message = f"{sim.name}, shard {shard}: {which} is executed by entry {index}, and was by {first}"
+                message = (
+                    f"{sim.name}, shard {shard}: {which} is executed by entry {index}, and was by {first}"
+                )
                 self._world.violate("a request is executed once", message)
             record(index, request, result)
 
@@ -107,7 +118,12 @@ class TransactionPromises:
                 self._world.violate("what a vote rests on does not change", message)
 
     def _on_end(
-        self, sim: SimNode, shard: Shard, name: tuple[int, bytes], committed: bool, participants: tuple[Shard, ...]
+        self,
+        sim: SimNode,
+        shard: Shard,
+        name: tuple[int, bytes],
+        committed: bool,
+        participants: tuple[Shard, ...],
     ) -> None:
         known, first = self._ends.setdefault(name, (committed, shard))
         if known != committed:

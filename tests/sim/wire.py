@@ -37,7 +37,10 @@ from .streams import Pipe
 
 CONNECT_S_MAX = 1.0
 """An attempt to connect lasts at most so long; both of kvnode's kinds of channels have about that."""
-BACKOFF_S_MIN, BACKOFF_S_MAX, BACKOFF_FACTOR, BACKOFF_JITTER = 0.1, 2.0, 1.6, 0.2
+BACKOFF_S_MIN = 0.1
+BACKOFF_S_MAX = 2.0
+BACKOFF_FACTOR = 1.6
+BACKOFF_JITTER = 0.2
 """Between attempts to connect, as gRPC's connection-backoff.md has it, with the SDK's bounds."""
 
 Code = grpc.StatusCode
@@ -69,7 +72,9 @@ def checked(metadata: Iterable[tuple[str, str | bytes]] | None) -> Pairs:
         if key != key.lower() or not key:
             raise ValueError(f"metadata key {key!r} is not in lower case")
         if isinstance(value, bytes) is not key.endswith("-bin"):
-            raise TypeError(f"metadata {key!r} is {type(value).__name__}: bytes go with keys in -bin, str with all others")
+            raise TypeError(
+                f"metadata {key!r} is {type(value).__name__}: bytes go with keys in -bin, str with all others"
+            )
     return pairs
 
 
@@ -79,10 +84,16 @@ def checked(metadata: Iterable[tuple[str, str | bytes]] | None) -> Pairs:
 class ServerContext:
     """What a handler learns of its call: as much of `grpc.aio.ServicerContext` as unary handlers may use."""
 
-    def __init__(self, network: Network, metadata: Pairs, timeout: float, answer: Callable[[Status], None], peer: str) -> None:
-        self._network, self._metadata, self._answer, self._peer = network, metadata, answer, peer
+    def __init__(
+        self, network: Network, metadata: Pairs, timeout: float, answer: Callable[[Status], None], peer: str
+    ) -> None:
+        self._network = network
+        self._metadata = metadata
+        self._answer = answer
+        self._peer = peer
         self._deadline = network._loop.now + timeout
-        self._code, self._details = Code.OK, ""
+        self._code = Code.OK
+        self._details = ""
         self._trailing: Pairs = ()
         self.aborted: grpc.aio.AbortError | None = None
 
@@ -131,7 +142,10 @@ class ServerContext:
         return self._trailing
 
     async def abort(
-        self, code: grpc.StatusCode, details: str = "", trailing_metadata: Iterable[tuple[str, str | bytes]] = ()
+        self,
+        code: grpc.StatusCode,
+        details: str = "",
+        trailing_metadata: Iterable[tuple[str, str | bytes]] = (),
     ) -> NoReturn:
         """Ends the call here and now; never returns."""
         if self.aborted is not None:
@@ -208,8 +222,14 @@ class PromptedCall:
 class _ServerCall:
     """One call, where it is served."""
 
-    def __init__(self, connection: _Connection, number: int, path: str, metadata: Pairs, timeout: float) -> None:
-        self.connection, self.number, self.path, self.metadata, self.timeout = connection, number, path, metadata, timeout
+    def __init__(
+        self, connection: _Connection, number: int, path: str, metadata: Pairs, timeout: float
+    ) -> None:
+        self.connection = connection
+        self.number = number
+        self.path = path
+        self.metadata = metadata
+        self.timeout = timeout
         self.task: asyncio.Task[None] | None = None
         self.answered = False
         self.pipes = connection.pipes.pop(number, None)
@@ -232,8 +252,11 @@ class _ServerCall:
 class SimulatedServer:
     """Takes servicers as `grpc.aio.server` does. Belongs to one life of a node."""
 
-    def __init__(self, network: Network, watch: Watch | None = None, watch_rights: WatchRights = lambda *_: None) -> None:
-        self._network, self._watch = network, watch
+    def __init__(
+        self, network: Network, watch: Watch | None = None, watch_rights: WatchRights = lambda *_: None
+    ) -> None:
+        self._network = network
+        self._watch = watch
         self._watch_rights = watch_rights
         self._generic: list[grpc.GenericRpcHandler] = []
         self._registered: dict[str, Any] = {}
@@ -258,7 +281,8 @@ class SimulatedServer:
             return self._registered[path]
 
         class Details(grpc.HandlerCallDetails):
-            method, invocation_metadata = path, metadata
+            method = path
+            invocation_metadata = metadata
 
         return next((found for each in self._generic if (found := each.service(Details())) is not None), None)
 
@@ -288,7 +312,9 @@ class SimulatedServer:
         prompted = PromptedCall(self._network, call, peer)
         check_rights = self._watch_rights(call.metadata, request)
         if check_rights is not None:
-            prompted.on_respond = lambda answer: check_rights(FORWARDED_RPCS[type(request)].response.FromString(answer))
+            prompted.on_respond = lambda answer: check_rights(
+                FORWARDED_RPCS[type(request)].response.FromString(answer)
+            )
         if call.path in self._prompts and self._prompts[call.path](prompted, data):
             status = await prompted.status
             if status is not None:
@@ -319,7 +345,9 @@ class SimulatedServer:
         ends: list[Status] = []
         context = ServerContext(self._network, call.metadata, call.timeout, ends.append, call.connection.peer)
         with contextlib.suppress(grpc.aio.AbortError):
-            async for response in handler.stream_stream(requests.messages(handler.request_deserializer), context):
+            async for response in handler.stream_stream(
+                requests.messages(handler.request_deserializer), context
+            ):
                 data = handler.response_serializer(response)
                 if check_rights := self._watch_rights(call.metadata, None):
                     check_rights(WatchResponse.FromString(data))
@@ -350,8 +378,11 @@ class _Connection:
 
     def __init__(self, channel: SimulatedChannel) -> None:
         """Begins to connect. Raises PeerUnreachable if this side is gone."""
-        self.network, self.source, self.target = channel.network, channel.endpoint.name, channel.target
-        self._channel, self._endpoint = channel, channel.endpoint
+        self.network = channel.network
+        self.source = channel.endpoint.name
+        self.target = channel.target
+        self._channel = channel
+        self._endpoint = channel.endpoint
         self.peer = f"ipv4:127.0.0.1:{self.source}"
         """The caller's address as the server sees it. Nodes accept a token without TLS only from loopback."""
         self.calls: dict[int, SimulatedCall] = {}
@@ -366,7 +397,9 @@ class _Connection:
         self._stream = f"connection {self._line.number}"
         assert self._line.future is not None
         self._line.future.add_done_callback(self._on_broken)
-        self._timer = self.network._loop.call_at_true(self.network._loop.now + CONNECT_S_MAX, self._on_connect_timeout)
+        self._timer = self.network._loop.call_at_true(
+            self.network._loop.now + CONNECT_S_MAX, self._on_connect_timeout
+        )
         self._send(self.source, self.target, 0, self._on_syn)
 
     def _send(self, source: str, target: str, size: int, deliver: Callable[..., None], *args: Any) -> None:
@@ -381,15 +414,20 @@ class _Connection:
         node = self.network._node(self.target)
         if node.server is None or node.context is None or not node.is_callable:
             self.network.faults["nobody there"] += 1
-            if self.network._rng.random() < self.network._link(self.target, self.source).quality.reset_probability:
+            if (
+                self.network._rng.random()
+                < self.network._link(self.target, self.source).quality.reset_probability
+            ):
                 self._reply(0, self._on_refused)
             return
-        self._life, self._server = node.life, node.server
+        self._life = node.life
+        self._server = node.server
         node.server.connections[self] = None
         self._reply(0, self._on_ready)
 
     def _on_request(self, number: int, path: str, data: bytes, metadata: Pairs, timeout: float) -> None:
-        node, server = self.network._node(self.target), self._server
+        node = self.network._node(self.target)
+        server = self._server
         if node.life != self._life or server is None or not node.is_callable:
             self._reply(0, self.end, "recvmsg:Connection reset by peer")
             return
@@ -399,7 +437,8 @@ class _Connection:
         if self.network.on_place(self.target, f"{path.rsplit('/', 1)[1]} {ARRIVED}"):
             return
         call = self._served[number] = _ServerCall(self, number, path, metadata, timeout)
-        loop, name = self.network._loop, f"{self.target}:{path}#{self._line.number}.{number}"
+        loop = self.network._loop
+        name = f"{self.target}:{path}#{self._line.number}.{number}"
         call.task = loop.create_task(server.serve(call, data), name=name, context=node.context.copy())
         self._line.handlers.append(call.task)
         deadline = self.network._later(timeout, call.cancel) if timeout < math.inf else None
@@ -489,7 +528,9 @@ class _Connection:
     def _fail(self, why: str) -> None:
         if not self.ended and not self.ready:
             address = f"ipv4:{self._channel.address}"
-            self._channel.on_failed(f"failed to connect to all addresses; last error: UNKNOWN: {address}: {why}")
+            self._channel.on_failed(
+                f"failed to connect to all addresses; last error: UNKNOWN: {address}: {why}"
+            )
             self.end(self._channel.failed)
 
     def _on_broken(self, line: asyncio.Future[Any]) -> None:
@@ -504,7 +545,9 @@ class _Connection:
         """Both sides lose it, each at its own time: answers on their way are lost, handlers are cancelled."""
         for call in list(self._served.values()):
             self.network._later(self.network._rng.expovariate(1 / 0.01), call.cancel)
-        self._fail("Failed to connect to remote host: connect: Connection reset by peer (104)")  # (Unless it was ready.)
+        self._fail(
+            "Failed to connect to remote host: connect: Connection reset by peer (104)"
+        )  # (Unless it was ready.)
         self.end("recvmsg:Connection reset by peer")
 
     def end(self, why: str) -> None:
@@ -520,7 +563,8 @@ class _Connection:
         if self._server is not None:
             self._server.connections.pop(self, None)
         self._channel.on_gone(self)
-        calls, self.calls = self.calls, {}
+        calls = self.calls
+        self.calls = {}
         for call in calls.values():
             call.finish(Status(Code.UNAVAILABLE, why))
 
@@ -535,7 +579,10 @@ class SimulatedChannel:
     """
 
     def __init__(self, network: Network, endpoint: Endpoint, target: str, address: str) -> None:
-        self.network, self.endpoint, self._target, self.address = network, endpoint, target, address
+        self.network = network
+        self.endpoint = endpoint
+        self._target = target
+        self.address = address
         self.failed = ""
         """Why there was no connection the last time; empty: there was one, or nobody tried."""
         self.closed = False
@@ -562,14 +609,19 @@ class SimulatedChannel:
         """A stub's method."""
 
         def call(
-            request: Any, *, timeout: float | None = None, metadata: Iterable[tuple[str, str | bytes]] | None = None
+            request: Any,
+            *,
+            timeout: float | None = None,
+            metadata: Iterable[tuple[str, str | bytes]] | None = None,
         ) -> SimulatedCall:
             if self.closed:
                 raise grpc.aio.UsageError("Channel is closed.")
             data = request if request_serializer is None else request_serializer(request)
             self._number += 1
             deadline = math.inf if timeout is None else self.network._loop.now + timeout
-            made = SimulatedCall(self, self._number, method, data, response_deserializer, deadline, checked(metadata))
+            made = SimulatedCall(
+                self, self._number, method, data, response_deserializer, deadline, checked(metadata)
+            )
             self._calls[made] = None
             self.network._loop.call_soon(self._begin, made)
             return made
@@ -587,7 +639,9 @@ class SimulatedChannel:
 
         def call(*, metadata: Iterable[tuple[str, str | bytes]] | None = None) -> SimulatedStream:
             self._number += 1
-            made = SimulatedStream(self, self._number, method, request_serializer, response_deserializer, checked(metadata))
+            made = SimulatedStream(
+                self, self._number, method, request_serializer, response_deserializer, checked(metadata)
+            )
             self._calls[made] = None
             self.network._loop.call_soon(self._begin, made)
             return made
@@ -628,7 +682,8 @@ class SimulatedChannel:
 
     def on_ready(self) -> None:
         """There is a connection."""
-        self.failed, self._backoff_s = "", BACKOFF_S_MIN
+        self.failed = ""
+        self._backoff_s = BACKOFF_S_MIN
 
     def on_failed(self, why: str) -> None:
         """There could be none. gRPC tries again by itself, and until that works every call fails at once."""
@@ -636,7 +691,9 @@ class SimulatedChannel:
         pause = self._backoff_s * self.network._rng.uniform(1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER)
         self._backoff_s = min(self._backoff_s * BACKOFF_FACTOR, BACKOFF_S_MAX)
         if not self.closed:
-            self._retry = self.network._loop.call_at_true(self.network._loop.now + pause, self._connect, context=self._context)
+            self._retry = self.network._loop.call_at_true(
+                self.network._loop.now + pause, self._connect, context=self._context
+            )
 
     def on_gone(self, connection: _Connection) -> None:
         """Another one is made with the next call."""
@@ -655,7 +712,9 @@ class SimulatedChannel:
             return grpc.ChannelConnectivity.TRANSIENT_FAILURE
         if self._connection is None:
             return grpc.ChannelConnectivity.IDLE
-        return grpc.ChannelConnectivity.READY if self._connection.ready else grpc.ChannelConnectivity.CONNECTING
+        return (
+            grpc.ChannelConnectivity.READY if self._connection.ready else grpc.ChannelConnectivity.CONNECTING
+        )
 
     async def close(self, grace: float | None = None) -> None:
         """Cancels calls under way, then closes."""
@@ -681,10 +740,15 @@ class SimulatedCall:
         deadline: float,
         metadata: Pairs,
     ) -> None:
-        self.number, self.path, self.data, self.deadline, self.metadata = number, path, data, deadline, metadata
+        self.number = number
+        self.path = path
+        self.data = data
+        self.deadline = deadline
+        self.metadata = metadata
         self.connection: _Connection | None = None
         self.sent = False
-        self._channel, self._deserialize = channel, deserialize
+        self._channel = channel
+        self._deserialize = deserialize
         loop = channel.network._loop
         self._status: asyncio.Future[Status] = loop.create_future()
         self._timer = loop.call_at_true(deadline, self._give_up, OVERDUE) if deadline < math.inf else None
@@ -735,7 +799,9 @@ class SimulatedCall:
 
     def time_remaining(self) -> float | None:
         """Seconds; None: it has no deadline."""
-        return None if self.deadline == math.inf else max(self.deadline - self._channel.network._loop.now, 0.0)
+        return (
+            None if self.deadline == math.inf else max(self.deadline - self._channel.network._loop.now, 0.0)
+        )
 
     async def code(self) -> grpc.StatusCode:
         """The status, when it is there."""
@@ -768,7 +834,8 @@ class SimulatedStream(SimulatedCall):
         metadata: Pairs,
     ) -> None:
         super().__init__(channel, number, path, b"", None, math.inf, metadata)
-        self._serialize, self._parse = serialize, parse
+        self._serialize = serialize
+        self._parse = parse
         self.requests = Pipe(channel.network, channel.endpoint.name, channel.target)
         self.responses = Pipe(channel.network, channel.target, channel.endpoint.name)
         self.requests.on_dead = lambda: self._give_up(Status(Code.UNAVAILABLE, "keepalive watchdog timeout"))

@@ -21,8 +21,10 @@ from .client import Client
 from .history import EventualState, EventualWrite, History, Kind, Operation, Outcome
 from .world import World
 
-STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
-SESSION, BOUNDED = kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_BOUNDED
+STRONG = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
+SESSION = kv_pb2.CONSISTENCY_SESSION
+BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
 
 TIMEOUTS_S = (0.05, 0.5, 2.0, 5.0)
 SESSION_KEYS = 3
@@ -163,8 +165,11 @@ class Workload:
 
     async def strong(self, client: Client, timeout: float) -> None:
         """A strong operation, or two: a read, and what it leads to."""
-        rng, name = client.rng, client.name
-        key = rng.choice(self.strong_keys if rng.random() < 0.7 or not self.eventual_share else self.mixed_keys)
+        rng = client.rng
+        name = client.name
+        key = rng.choice(
+            self.strong_keys if rng.random() < 0.7 or not self.eventual_share else self.mixed_keys
+        )
         what = rng.random()
         if what < 0.4:
             await self._get(client, key, timeout)
@@ -191,7 +196,11 @@ class Workload:
     async def _write(self, operation: Operation, client: Client, request: Any, timeout: float) -> None:
         # With a name it may be asked again and again, and is executed once all the same.
         named = client.rng.random() < 0.7
-        attempt = client.write(request, timeout, client.rng.choice((1, 2, 5))) if named else client.ask(request, timeout)
+        attempt = (
+            client.write(request, timeout, client.rng.choice((1, 2, 5)))
+            if named
+            else client.ask(request, timeout)
+        )
         await self._conclude(operation, attempt)
 
     async def _conclude(self, operation: Operation, attempt: Awaitable[Any]) -> None:
@@ -222,7 +231,9 @@ class Workload:
             self.history.ok(operation, revision=answer.revision, found=found)
         else:
             if answer.tentative:
-                self.world.violate("a strong read shows nothing tentative", f"{operation.describe()} -> {answer}")
+                self.world.violate(
+                    "a strong read shows nothing tentative", f"{operation.describe()} -> {answer}"
+                )
             self.history.ok(operation, found=answer.found, value=answer.value, revision=answer.revision)
         self._note(operation)
 
@@ -249,7 +260,9 @@ class Workload:
                 if response.tentative:
                     self.world.violate("a bounded read shows nothing tentative", str(response))
             if response.found:
-                self.weak_reads.append(WeakRead(key, response.value, response.revision, response.tentative, client.name))
+                self.weak_reads.append(
+                    WeakRead(key, response.value, response.revision, response.tentative, client.name)
+                )
             return
         await self.put_eventually(client, key, None if rng.random() < 0.15 else self.value(rng), timeout, b"")
 
@@ -259,7 +272,9 @@ class Workload:
         if known:
             write = client.rng.choice(known)
             try:
-                response = await Client.ask(client, kv_pb2.OperationRequest(operation_id=write.operation_id), timeout)
+                response = await Client.ask(
+                    client, kv_pb2.OperationRequest(operation_id=write.operation_id), timeout
+                )
             except KvnodeError:
                 return
             self.fates.append((write, response))
@@ -289,14 +304,20 @@ class Workload:
             if write.operation_id:
                 write.acks = 1
         else:
-            write.operation_id, write.acks, served = response.operation_id, response.acks, response.served.session
+            write.operation_id = response.operation_id
+            write.acks = response.acks
+            served = response.served.session
             if response.acks < max(acks, 1):
-                self.world.violate("as many replicas hold it as asked", f"{operation.describe()}: {response.acks} of {acks}")
+                self.world.violate(
+                    "as many replicas hold it as asked", f"{operation.describe()}: {response.acks} of {acks}"
+                )
         shown = kind_of(operation) + f" eventual acks={write.acks} {write.operation_id} {operation.note}"
         self.world.note("", f"{client.name} -> {client.home}: {shown}")
         return write, served
 
-    async def in_session(self, client: Client, timeout: float, session: Session, place: int | None = None) -> None:
+    async def in_session(
+        self, client: Client, timeout: float, session: Session, place: int | None = None
+    ) -> None:
         """A session's write or read of one of its own keys, of which only one at a time may be under way."""
         rng = client.rng
         if self._shares_keys and place is None and rng.random() < 0.5:
@@ -304,14 +325,16 @@ class Workload:
             return
         number = rng.randrange(SESSION_KEYS) if place is None else place
         key = b"%sp%s.%d" % (self.world.namespace, client.name.encode(), number)
-        own, sent = session.writes.setdefault(key, []), session.token
+        own = session.writes.setdefault(key, [])
+        sent = session.token
         if rng.random() < 0.5:
             write, served = await self.put_eventually(client, key, self.value(rng), timeout, sent)
             own.append(write)
             write.number = len(own)
             if served is not None:
                 session.on_token(sent, served)
-                session.acknowledged[key], write.is_in_token = write.number, True
+                session.acknowledged[key] = write.number
+                write.is_in_token = True
             return
         request = kv_pb2.GetRequest(key=key, consistency=SESSION, session=sent)
         try:
@@ -319,7 +342,9 @@ class Workload:
         except KvnodeError:
             return
         session.on_token(sent, response.served.session)
-        seen = next((w.number for w in own if w.operation.value == response.value), -1) if response.found else 0
+        seen = (
+            next((w.number for w in own if w.operation.value == response.value), -1) if response.found else 0
+        )
         read = SessionRead(
             key,
             self.world.loop.time(),
@@ -341,7 +366,8 @@ class Workload:
 
     async def _in_shared_session(self, client: Client, timeout: float, session: Session) -> None:
         """A session's read or write of a key that others write too: it never goes back, and its writes follow its reads."""
-        rng, sent = client.rng, session.token
+        rng = client.rng
+        sent = session.token
         key = rng.choice(self.mixed_keys)
         if rng.random() < 0.4:
             seen_hlc = session.clocks.get(key, 0)
@@ -351,36 +377,50 @@ class Workload:
                 session.on_token(sent, served)
             return
         try:
-            response = await client.ask(kv_pb2.GetRequest(key=key, consistency=SESSION, session=sent), timeout)
+            response = await client.ask(
+                kv_pb2.GetRequest(key=key, consistency=SESSION, session=sent), timeout
+            )
         except KvnodeError:
             return
         session.on_token(sent, response.served.session)
         self.world.counts["session reads of shared keys"] += 1
         if not response.found:
             return
-        self.weak_reads.append(WeakRead(key, response.value, response.revision, response.tentative, client.name))
+        self.weak_reads.append(
+            WeakRead(key, response.value, response.revision, response.tentative, client.name)
+        )
         session.clocks[key] = max(session.clocks.get(key, 0), response.hlc)
         if not response.tentative:
             before = session.revisions.get(key, 0)
             if response.revision < before:
-                self.world.violate("session reads are monotonic", f"{client.name}: {key!r} after revision {before}: {response}")
+                self.world.violate(
+                    "session reads are monotonic",
+                    f"{client.name}: {key!r} after revision {before}: {response}",
+                )
             session.revisions[key] = max(before, response.revision)
 
     def _note(self, operation: Operation) -> None:
-        self.world.note("", f"{operation.client}: {operation.key!r} {kind_of(operation)} -> {operation.answer()[:120]}")
+        self.world.note(
+            "", f"{operation.client}: {operation.key!r} {kind_of(operation)} -> {operation.answer()[:120]}"
+        )
 
     # ---- the end ----------------------------------------------------------------------------------------------------
 
     def outcome_of(self, write: Eventual) -> EventualWrite:
         """What became of an eventual write, as the log says."""
-        world, operation = self.world, write.operation
+        world = self.world
+        operation = write.operation
         acknowledged = write.acks > 0
         if write.operation_id in world.witness.superseded:
             place, by = world.witness.superseded[write.operation_id]
-            return EventualWrite(write.operation_id, operation.key, acknowledged, EventualState.SUPERSEDED, place, by)
+            return EventualWrite(
+                write.operation_id, operation.key, acknowledged, EventualState.SUPERSEDED, place, by
+            )
         revision = world.witness.places.get(write.operation_id)
         if revision is not None:
-            return EventualWrite(write.operation_id, operation.key, acknowledged, EventualState.APPLIED, revision)
+            return EventualWrite(
+                write.operation_id, operation.key, acknowledged, EventualState.APPLIED, revision
+            )
         return EventualWrite(write.operation_id, operation.key, acknowledged, EventualState.UNKNOWN)
 
 

@@ -58,7 +58,9 @@ class World:
         `clocks_keep_bound`: they drift within `election.clock_drift_max`, also without leaders' leases.
         `is_successor`: the cluster replaces a lost one, an hour after that one began and under another id."""
         self._clocks_keep_bound = clocks_keep_bound
-        self._numbers = [number + 10 * (is_successor and number > nodes) for number in range(1, nodes + spares + 1)]
+        self._numbers = [
+            number + 10 * (is_successor and number > nodes) for number in range(1, nodes + spares + 1)
+        ]
         """The numbers in the machines' names. A spare with a lost member's name would join as `n4~2`, unlike its machine."""
         self._cluster_id = "sim-2" if is_successor else "sim"
         self.epoch_ms = EPOCH_MS + SUCCESSOR_LATER_MS * is_successor
@@ -71,7 +73,8 @@ class World:
         """The access rules with which the cluster is founded."""
         self.sdk_token = ""
         """The token that all clients of the SDK present, if any."""
-        self.loop, self.trace = loop, trace
+        self.loop = loop
+        self.trace = trace
         self.rng = loop.random("world")
         self.faults: Counter[str] = Counter()
         self.violations: list[Violation] = []
@@ -79,16 +82,21 @@ class World:
         """The verdict is out; what is still torn down says nothing."""
         self.network = Network(loop, loop.random("network"), trace=trace)
         self.places = Places(lambda sim, place, power: sim.die(place, power))
-        self.network.on_place = lambda name, place: name in self.nodes and self.places.reach(self.nodes[name], place)
+        self.network.on_place = lambda name, place: (
+            name in self.nodes and self.places.reach(self.nodes[name], place)
+        )
         self.config = self._random_config(nodes + spares, shards, replication_factor)
-        self.founders, self.is_founded = list(self.config.cluster.members)[:nodes], is_founded
+        self.founders = list(self.config.cluster.members)[:nodes]
+        self.is_founded = is_founded
         if leader_lease is not None:
             election = self.config.election.model_copy(update={"leader_lease": leader_lease})
             self.config = self.config.model_copy(update={"election": election})
         self.network.addresses = dict(self.config.cluster.members)
         self.listed: dict[NodeName, Mapping[NodeName, str]] = {}
         """`cluster.members` of the nodes whose files are not kept up to date."""
-        if spares and not is_founded:  # A new cluster waits for all configured nodes, so the founders list only each other.
+        if (
+            spares and not is_founded
+        ):  # A new cluster waits for all configured nodes, so the founders list only each other.
             founders = {name: self.config.cluster.members[name] for name in self.founders}
             self.listed = dict.fromkeys(founders, founders)
         self.nodes = {name: SimNode(self, name) for name in self.config.cluster.members}
@@ -104,7 +112,9 @@ class World:
         config = Config.randomized(
             rng,
             node=NodeConfig(name="n1", listen=members["n1"], data_dir="simulated"),  # type: ignore[arg-type]
-            cluster=Cluster(id=self._cluster_id, shards=shards, replication_factor=replication_factor, members=members),
+            cluster=Cluster(
+                id=self._cluster_id, shards=shards, replication_factor=replication_factor, members=members
+            ),
         )
         # Far below what the configuration permits, so that segments roll, tables are flushed and logs are cut all the time.
         storage = config.storage.model_copy(
@@ -134,7 +144,8 @@ class World:
 
     def monotonic_clock(self, name: NodeName) -> tuple[float, float]:
         """A machine's own: how fast it runs (with leases within what they tolerate), and what it shows at time 0."""
-        rng, election = self.loop.random(f"monotonic clock {name}"), self.config.election
+        rng = self.loop.random(f"monotonic clock {name}")
+        election = self.config.election
         is_bounded = election.leader_lease or self._clocks_keep_bound
         drift = election.clock_drift_max if is_bounded else rng.choice((0.0, 1e-4, MONOTONIC_DRIFT_MAX))
         return 1.0 + rng.uniform(-drift, drift) * 0.999, rng.uniform(0.0, 1e5)

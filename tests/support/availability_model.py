@@ -72,7 +72,11 @@ class World:
     """Nodes n1, n2, ... Say what happens at which moment, then `run`; all times are milliseconds since the beginning."""
 
     def __init__(
-        self, nodes: int = 3, skews_ms: Iterable[int] = (), seed: int = 0, detection_ms: tuple[int, int] = DETECTION_MS
+        self,
+        nodes: int = 3,
+        skews_ms: Iterable[int] = (),
+        seed: int = 0,
+        detection_ms: tuple[int, int] = DETECTION_MS,
     ):
         skews = [*skews_ms, *[0] * nodes]
         self.nodes = {f"n{i + 1}": Node(f"n{i + 1}", skews[i]) for i in range(nodes)}
@@ -158,7 +162,9 @@ class World:
                     previous=previous,
                     at_ms=self.wall_ms(node.name) + late_ms,
                     leaderless_ms=leaderless_ms + late_ms if is_known else 0,
-                    cause=cluster_pb2.LeadershipCause.Value(f"LEADERSHIP_CAUSE_{cause if is_known else 'UNSPECIFIED'}"),
+                    cause=cluster_pb2.LeadershipCause.Value(
+                        f"LEADERSHIP_CAUSE_{cause if is_known else 'UNSPECIFIED'}"
+                    ),
                 )
 
     # ---- a process -------------------------------------------------------------------------------------------------
@@ -167,9 +173,13 @@ class World:
         node = self.nodes[name]
         if node.runs:
             return
-        node.runs, node.paused, node.stopped, node.started_ms = True, False, False, self.now_ms
+        node.runs = True
+        node.paused = False
+        node.stopped = False
+        node.started_ms = self.now_ms
         node.incarnation += 1
-        node.held_alive_ms, node.alive_ms = node.alive_ms, 0
+        node.held_alive_ms = node.alive_ms
+        node.alive_ms = 0
         node.views = {other: View(self.now_ms, self._limit_ms()) for other in self.nodes if other != name}
         node.state = NODE_STATE_INACTIVE
 
@@ -193,7 +203,8 @@ class World:
         state = NODE_STATE_INACTIVE if node.stopped else state
         if state != node.state:
             event = self._event(node, node.name, node.state, state, node.incarnation)
-            event.last_alive_ms, node.held_alive_ms = node.held_alive_ms, 0
+            event.last_alive_ms = node.held_alive_ms
+            node.held_alive_ms = 0
             node.state = state
         if self.wall_ms(node.name) >= node.alive_ms + ALIVE_INTERVAL_MS:
             node.alive_ms = self.wall_ms(node.name)
@@ -203,25 +214,38 @@ class World:
             if self._reaches(node, other):
                 if beats or view.state == NODE_STATE_FAILED:
                     self._hear(node, other, view)
-            elif self.now_ms - view.heard_ms >= view.limit_ms and view.state != NODE_STATE_FAILED and not view.left:
-                if not any(self._reaches(node, helper) and self._reaches(helper, other) for helper in self.nodes.values()):
+            elif (
+                self.now_ms - view.heard_ms >= view.limit_ms
+                and view.state != NODE_STATE_FAILED
+                and not view.left
+            ):
+                if not any(
+                    self._reaches(node, helper) and self._reaches(helper, other)
+                    for helper in self.nodes.values()
+                ):
                     event = self._event(node, name, view.state, NODE_STATE_FAILED, view.incarnation)
                     event.silent_ms = self.now_ms - view.heard_ms
                     view.state = NODE_STATE_FAILED
 
     def _reaches(self, one: Node, other: Node) -> bool:
-        return all(node.runs and not node.paused for node in (one, other)) and not self._cut[one.name, other.name]
+        return (
+            all(node.runs and not node.paused for node in (one, other))
+            and not self._cut[one.name, other.name]
+        )
 
     def _hear(self, node: Node, other: Node, view: View) -> None:
         if other.state == NODE_STATE_INACTIVE and not other.stopped:
             return  # it has not begun to speak
         view.heard_ms, view.limit_ms = self.now_ms, self._limit_ms()
-        view.incarnation, view.left = other.incarnation, other.stopped
+        view.incarnation = other.incarnation
+        view.left = other.stopped
         if view.state != other.state:
             self._event(node, other.name, view.state, other.state, other.incarnation)
             view.state = other.state
 
-    def _event(self, node: Node, about: str, was: NodeState, now: NodeState, incarnation: int) -> cluster_pb2.NodeEvent:
+    def _event(
+        self, node: Node, about: str, was: NodeState, now: NodeState, incarnation: int
+    ) -> cluster_pb2.NodeEvent:
         event = cluster_pb2.NodeEvent(
             node=about, to=now, at_ms=self.wall_ms(node.name), incarnation=incarnation, **{"from": was}
         )

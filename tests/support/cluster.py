@@ -60,7 +60,9 @@ def create_cluster(
     the command line that starts a node.
     """
     port = base_port or free_base_port(max(nodes, nodes_max))
-    return Playground.create(directory, nodes, port, shards=shards, transport=transport, settings=settings, command=command)
+    return Playground.create(
+        directory, nodes, port, shards=shards, transport=transport, settings=settings, command=command
+    )
 
 
 @contextmanager

@@ -20,7 +20,8 @@ import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
-COMMANDS, OUTPUT = "sh", "text"
+COMMANDS = "sh"
+OUTPUT = "text"
 SHOWN = ("toml", "ini")
 """Languages of what is only to be read. Any other is a mistake, or commands could hide in it."""
 ANYTHING = "…"
@@ -58,17 +59,24 @@ def blocks(text: str) -> list[Block]:
             found.append(_block(section, line, words, content))
         elif language == OUTPUT:
             if previous != line - 1 or not found or words:
-                raise PageError(f"line {line}: output belongs right below the block of commands that prints it")
+                raise PageError(
+                    f"line {line}: output belongs right below the block of commands that prints it"
+                )
             found[-1] = replace(found[-1], expected=tuple(content))
         elif language not in SHOWN:
-            raise PageError(f"line {line}: {language or 'no language'}: it must be {COMMANDS}, {OUTPUT} or {', '.join(SHOWN)}")
+            raise PageError(
+                f"line {line}: {language or 'no language'}: it must be {COMMANDS}, {OUTPUT} or {', '.join(SHOWN)}"
+            )
         previous = after if language == COMMANDS else -1
     return found
 
 
 def _fences(text: str) -> Iterator[tuple[str, int, int, str, list[str]]]:
     """Of each fenced block: its section, the line where it begins and the one where it ends, what its fence says, its lines."""
-    section, begin, info, content = "", 0, "", list[str]()
+    section = ""
+    begin = 0
+    info = ""
+    content = list[str]()
     for number, line in enumerate(text.splitlines(), 1):
         fence = _FENCE.fullmatch(line.strip())
         if begin and fence and not fence[1]:
@@ -77,7 +85,9 @@ def _fences(text: str) -> Iterator[tuple[str, int, int, str, list[str]]]:
         elif begin:
             content.append(line)
         elif fence:
-            begin, info, content = number, fence[1], []
+            begin = number
+            info = fence[1]
+            content = []
         elif line.startswith(("## ", "### ")):
             section = line.lstrip("# ")
     if begin:
@@ -86,8 +96,12 @@ def _fences(text: str) -> Iterator[tuple[str, int, int, str, list[str]]]:
 
 def _block(section: str, line: int, words: Sequence[str], content: Sequence[str]) -> Block:
     if not words:
-        raise PageError(f"line {line}: where do these commands run? Say it behind the language: ```{COMMANDS} workstation")
-    place, exit_code, is_repeatable = words[0], 0, False
+        raise PageError(
+            f"line {line}: where do these commands run? Say it behind the language: ```{COMMANDS} workstation"
+        )
+    place = words[0]
+    exit_code = 0
+    is_repeatable = False
     for word in words[1:]:
         if word.startswith("exit="):
             exit_code = int(word.removeprefix("exit="))
@@ -122,7 +136,9 @@ def inline_commands(text: str, programs: Sequence[str]) -> Iterator[tuple[int, s
     """The line and the first words, program and subcommands, of each command of these programs in the text of a page."""
     fenced = {number for _, begin, end, _, _ in _fences(text) for number in range(begin, end + 1)}
     for number, line in enumerate(text.splitlines(), 1):
-        for program, words in re.findall(rf"`({'|'.join(programs)}) ([^`]*)`", line) if number not in fenced else ():
+        for program, words in (
+            re.findall(rf"`({'|'.join(programs)}) ([^`]*)`", line) if number not in fenced else ()
+        ):
             subcommands = itertools.takewhile(lambda word: re.fullmatch(r"[a-z]+", word), words.split())
             yield number, " ".join([program, *itertools.islice(subcommands, 2)])
 

@@ -55,4 +55,7 @@ def examples(name: str) -> list[Example]:
     """Those of a page in `docs/`, in order."""
     page = ROOT / "docs" / name
     text = page.read_text(encoding="utf-8")
-    return [Example(page, text.count("\n", 0, match.start(2)) + 1, bool(match[1]), match[2]) for match in _BLOCK.finditer(text)]
+    return [
+        Example(page, text.count("\n", 0, match.start(2)) + 1, bool(match[1]), match[2])
+        for match in _BLOCK.finditer(text)
+    ]

@@ -90,10 +90,14 @@ class FakeNode(cluster_pb2_grpc.ClusterServicer):
 
     def __init__(self, name: str = "n2", cluster_id: str = "orders", ahead: float = 0.0) -> None:
         """`ahead`: of its clock, in seconds."""
-        self.name, self.cluster_id, self.ahead = name, cluster_id, ahead
+        self.name = name
+        self.cluster_id = cluster_id
+        self.ahead = ahead
         self.nodes = [node_shards(name, address) for name, address in MEMBERS.items()]
 
-    async def Topology(self, request: cluster_pb2.TopologyRequest, context: Any) -> cluster_pb2.TopologyResponse:
+    async def Topology(
+        self, request: cluster_pb2.TopologyRequest, context: Any
+    ) -> cluster_pb2.TopologyResponse:
         """Eight shards."""
         return cluster_pb2.TopologyResponse(
             cluster_id=self.cluster_id, shards=[cluster_pb2.ShardPlacement(shard=shard) for shard in range(8)]
@@ -105,15 +109,21 @@ class FakeNode(cluster_pb2_grpc.ClusterServicer):
 
     async def Status(self, request: cluster_pb2.StatusRequest, context: Any) -> cluster_pb2.StatusResponse:
         """Itself."""
-        return cluster_pb2.StatusResponse(node=cluster_pb2.Member(name=self.name), version=__version__, uptime_ms=90_000)
+        return cluster_pb2.StatusResponse(
+            node=cluster_pb2.Member(name=self.name), version=__version__, uptime_ms=90_000
+        )
 
-    async def Latency(self, request: observability_pb2.LatencyRequest, context: Any) -> observability_pb2.LatencyResponse:
+    async def Latency(
+        self, request: observability_pb2.LatencyRequest, context: Any
+    ) -> observability_pb2.LatencyResponse:
         """The time."""
         return observability_pb2.LatencyResponse(node=self.name, at_ms=int((time.time() + self.ahead) * 1000))
 
 
 @asynccontextmanager
-async def serving(node: cluster_pb2_grpc.ClusterServicer | None, transport: str = "kvwire") -> AsyncIterator[str]:
+async def serving(
+    node: cluster_pb2_grpc.ClusterServicer | None, transport: str = "kvwire"
+) -> AsyncIterator[str]:
     """The node at a port of its own, "host:port"; None: a gRPC server without the service."""
     server: Any = kvwire.server() if transport == "kvwire" else grpc.aio.server()
     if node is not None:

@@ -64,14 +64,20 @@ class Load:
         """All keys begin with `name`. `callers`: how many of each kind: "put", "eventual", "batch", "txn" (over three shards),
         "get", "session" (reads its eventual put), "increment" (of one counter, by transactions over two shards)."""
         self.record = Record()
-        self._client, self._tags, self._callers, self._pause_s, self._name = client, tags(shards), callers, pause_s, name
+        self._client = client
+        self._tags = tags(shards)
+        self._callers = callers
+        self._pause_s = pause_s
+        self._name = name
         self._in_session = client.session()
         self._over = False
         self._tasks: list[asyncio.Task[None]] = []
 
     async def __aenter__(self) -> Load:
         self._tasks = [
-            asyncio.create_task(self._call(kind, number)) for kind, count in self._callers.items() for number in range(count)
+            asyncio.create_task(self._call(kind, number))
+            for kind, count in self._callers.items()
+            for number in range(count)
         ]
         return self
 
@@ -85,7 +91,9 @@ class Load:
         callers = [f"{kind} {number}" for kind, count in self._callers.items() for number in range(count)]
         targets = {caller: record.succeeded[caller] + operations for caller in callers}
         await harness.eventually(
-            lambda: record.failed or all(record.succeeded[caller] >= target for caller, target in targets.items()),
+            lambda: (
+                record.failed or all(record.succeeded[caller] >= target for caller, target in targets.items())
+            ),
             "the progress of every caller",
         )
 
@@ -157,7 +165,9 @@ class Load:
 
 
 @contextmanager
-def blocking_writer(client: kvclient.Client, record: Record, shards: int, pause_s: float = 0.01) -> Iterator[None]:
+def blocking_writer(
+    client: kvclient.Client, record: Record, shards: int, pause_s: float = 0.01
+) -> Iterator[None]:
     """A thread that writes to one shard after the other through the blocking client, while the block runs."""
     over = threading.Event()
 

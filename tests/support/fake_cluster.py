@@ -25,7 +25,16 @@ from kvcommon.hashing import KEY_HASH, anchor_key, shard_of
 from tests.support.fake_refusals import CONFLICT, NO_LEADER, NO_SPACE, OUTCOME_UNKNOWN, OVERLOADED, Refusal
 from tests.support.fake_transactions import ClientSessions, added, transact
 
-__all__ = ["CONFLICT", "NO_LEADER", "NO_SPACE", "OUTCOME_UNKNOWN", "OVERLOADED", "FakeCluster", "Fault", "Refusal"]
+__all__ = [
+    "CONFLICT",
+    "NO_LEADER",
+    "NO_SPACE",
+    "OUTCOME_UNKNOWN",
+    "OVERLOADED",
+    "FakeCluster",
+    "Fault",
+    "Refusal",
+]
 
 
 @dataclass
@@ -81,7 +90,8 @@ class Shard:
 
     def append(self, key: bytes, value: bytes | None, strong: bool, effective: bool = True) -> int:
         """A new entry; its index."""
-        table, index = dict(self.tables[-1]), self.last + 1
+        table = dict(self.tables[-1])
+        index = self.last + 1
         if effective:
             old = table.get(key)
             alive = old is not None and old.value is not None
@@ -120,7 +130,9 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
 
     async def start(self) -> None:
         """Listen, on the same port as before."""
-        self.server = grpc.aio.server(options=(("grpc.so_reuseport", 0), ("grpc.max_receive_message_length", 4 * 1024 * 1024)))
+        self.server = grpc.aio.server(
+            options=(("grpc.so_reuseport", 0), ("grpc.max_receive_message_length", 4 * 1024 * 1024))
+        )
         self.register(self.server)
         self.port = self.server.add_insecure_port(f"127.0.0.1:{self.port}")
         await self.server.start()
@@ -133,7 +145,8 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
     async def stop(self) -> None:
         """Stop at once: calls under way break off."""
         if self.server is not None:
-            server, self.server = self.server, None
+            server = self.server
+            self.server = None
             await server.stop(None)
 
     def applied(self, shard: int) -> int:
@@ -177,7 +190,9 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         """A question about an eventual write."""
         return await self._serve("Operation", context, lambda: self.operation(request))  # type: ignore[no-any-return]
 
-    async def Topology(self, request: cluster_pb2.TopologyRequest, context: Any) -> cluster_pb2.TopologyResponse:
+    async def Topology(
+        self, request: cluster_pb2.TopologyRequest, context: Any
+    ) -> cluster_pb2.TopologyResponse:
         """The shard map."""
         return await self._serve("Topology", context, self.cluster.topology)  # type: ignore[no-any-return]
 
@@ -187,7 +202,9 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
 
     async def _serve(self, name: str, context: Any, execute: Callable[[], Any]) -> Any:
         self.calls[name] += 1
-        self.metadata.append({key: value for key, value in context.invocation_metadata() or () if isinstance(value, str)})
+        self.metadata.append(
+            {key: value for key, value in context.invocation_metadata() or () if isinstance(value, str)}
+        )
         fault = self.faults.popleft() if self.faults and name != "Topology" else Fault()
         if fault.stall is not None:
             await fault.stall.wait()
@@ -208,8 +225,12 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         self._refuse("put", request.key, request)
         if request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
             write = self._accept(request.key, request.value)
-            served = self._served(write.shard, kv_pb2.CONSISTENCY_EVENTUAL, request.session, self, write.operation_id)
-            return kv_pb2.PutResponse(operation_id=write.operation_id, acks=max(1, request.acks), served=served)
+            served = self._served(
+                write.shard, kv_pb2.CONSISTENCY_EVENTUAL, request.session, self, write.operation_id
+            )
+            return kv_pb2.PutResponse(
+                operation_id=write.operation_id, acks=max(1, request.acks), served=served
+            )
         return self._once(request, lambda: self._put_strong(request))  # type: ignore[no-any-return]
 
     def _put_strong(self, request: kv_pb2.PutRequest) -> kv_pb2.PutResponse:
@@ -221,21 +242,31 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         self._refuse("delete", request.key, request)
         if request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
             write = self._accept(request.key, None)
-            served = self._served(write.shard, kv_pb2.CONSISTENCY_EVENTUAL, request.session, self, write.operation_id)
-            return kv_pb2.DeleteResponse(operation_id=write.operation_id, acks=max(1, request.acks), served=served)
+            served = self._served(
+                write.shard, kv_pb2.CONSISTENCY_EVENTUAL, request.session, self, write.operation_id
+            )
+            return kv_pb2.DeleteResponse(
+                operation_id=write.operation_id, acks=max(1, request.acks), served=served
+            )
         return self._once(request, lambda: self._delete_strong(request))  # type: ignore[no-any-return]
 
     def _delete_strong(self, request: kv_pb2.DeleteRequest) -> kv_pb2.DeleteResponse:
         shard, found, revision = self._write(request, None)
-        return kv_pb2.DeleteResponse(found=found, revision=revision, served=self._strong(shard, request.session))
+        return kv_pb2.DeleteResponse(
+            found=found, revision=revision, served=self._strong(shard, request.session)
+        )
 
     def increment(self, request: kv_pb2.IncrementRequest) -> kv_pb2.IncrementResponse:
         """Add; as put."""
         self._refuse("increment", request.key, request)
         if request.consistency == kv_pb2.CONSISTENCY_EVENTUAL:
             write = self._accept(request.key, b"%d" % request.by)
-            served = self._served(write.shard, kv_pb2.CONSISTENCY_EVENTUAL, request.session, self, write.operation_id)
-            return kv_pb2.IncrementResponse(operation_id=write.operation_id, acks=max(1, request.acks), served=served)
+            served = self._served(
+                write.shard, kv_pb2.CONSISTENCY_EVENTUAL, request.session, self, write.operation_id
+            )
+            return kv_pb2.IncrementResponse(
+                operation_id=write.operation_id, acks=max(1, request.acks), served=served
+            )
         return self._once(request, lambda: self._increment_strong(request))  # type: ignore[no-any-return]
 
     def _increment_strong(self, request: kv_pb2.IncrementRequest) -> kv_pb2.IncrementResponse:
@@ -255,16 +286,18 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         response = kv_pb2.GetResponse(served=node._served(shard.number, level, request.session, node))
         overlay = node._tentative(request.key) if level != kv_pb2.CONSISTENCY_STRONG else None
         if overlay is not None:
-            response.found, response.value, response.tentative = overlay.value is not None, overlay.value or b"", True
+            response.found = overlay.value is not None
+            response.value = overlay.value or b""
+            response.tentative = True
             return response
         record = shard.tables[node.applied(shard.number)].get(request.key)
         if record is not None and record.value is not None:
-            response.found, response.value, response.revision = True, record.value, record.revision
-            response.create_revision, response.version, response.hlc = (
-                record.create_revision,
-                record.version,
-                record.revision << 16,
-            )
+            response.found = True
+            response.value = record.value
+            response.revision = record.revision
+            response.create_revision = record.create_revision
+            response.version = record.version
+            response.hlc = record.revision << 16
         return response
 
     def range(self, request: kv_pb2.RangeRequest) -> kv_pb2.RangeResponse:
@@ -272,7 +305,10 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         level = request.consistency or kv_pb2.CONSISTENCY_STRONG
         if request.limit > 1_000:
             raise Refusal(
-                grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT", {"field": "limit"}, message="limit: more than 1000"
+                grpc.StatusCode.INVALID_ARGUMENT,
+                "INVALID_ARGUMENT",
+                {"field": "limit"},
+                message="limit: more than 1000",
             )
         items: dict[bytes, kv_pb2.KeyValue] = {}
         response = kv_pb2.RangeResponse(reverse=request.reverse)
@@ -291,7 +327,9 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         wanted = [
             key
             for key in sorted(items)
-            if key.startswith(request.prefix) and key >= request.start and (not request.end or key < request.end)
+            if key.startswith(request.prefix)
+            and key >= request.start
+            and (not request.end or key < request.end)
         ]
         response.count = len(wanted)
         if not request.count_only:
@@ -313,7 +351,8 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
             try:
                 getattr(result, kind).CopyFrom(getattr(self, kind)(getattr(operation, kind)))
             except Refusal as refusal:
-                result.error.code, result.error.message = refusal.code.value[0], refusal.message
+                result.error.code = refusal.code.value[0]
+                result.error.message = refusal.message
                 result.error.reason = refusal.reason
                 result.error.metadata.update(refusal.metadata)
                 if refusal.retry_after_ms is not None:
@@ -329,7 +368,9 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         return kv_pb2.OperationResponse(
             state=write.state,  # type: ignore[arg-type]
             revision=write.revision,
-            reason=kv_pb2.SUPERSEDED_REASON_STRONG_WRITE if superseded else kv_pb2.SUPERSEDED_REASON_UNSPECIFIED,
+            reason=kv_pb2.SUPERSEDED_REASON_STRONG_WRITE
+            if superseded
+            else kv_pb2.SUPERSEDED_REASON_UNSPECIFIED,
             superseded_by=write.superseded_by,
             key=write.key,
         )
@@ -348,7 +389,9 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
     def _refuse(self, kind: str, key: bytes, write: Any = None) -> None:
         if write is not None:
             named = write.HasField("request")
-            self.cluster.request_ids.append(kv_pb2.RequestId.FromString(write.request.SerializeToString()) if named else None)
+            self.cluster.request_ids.append(
+                kv_pb2.RequestId.FromString(write.request.SerializeToString()) if named else None
+            )
         for entry in self.refusals:
             if entry[0](kind, key):
                 self.refusals.remove(entry)
@@ -360,7 +403,9 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
             raise NO_LEADER
         if leader != self.name and not self.cluster.forwards:
             address = self.cluster.nodes[leader].address
-            raise Refusal(grpc.StatusCode.FAILED_PRECONDITION, "NOT_LEADER", {"leader": address, "shard": str(shard)}, 0)
+            raise Refusal(
+                grpc.StatusCode.FAILED_PRECONDITION, "NOT_LEADER", {"leader": address, "shard": str(shard)}, 0
+            )
         return self.cluster.nodes[leader]
 
     def _write(self, request: Any, value: bytes | None) -> tuple[int, bool, int]:
@@ -385,7 +430,9 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
 
     def _tentative(self, key: bytes) -> Eventual | None:
         """The latest eventual write of this node that waits for a place in the log."""
-        waiting = [write for write in self.cluster.pending() if write.origin == self.name and write.key == key]
+        waiting = [
+            write for write in self.cluster.pending() if write.origin == self.name and write.key == key
+        ]
         return waiting[-1] if waiting else None
 
     def _reader(self, shard: Shard, level: int, session: bytes) -> FakeNode:
@@ -395,7 +442,11 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
             indexes, operations = parse_token(session)
             for operation_id in operations:
                 write = self.cluster.eventual[operation_id]
-                if write.shard == shard.number and write.state == kv_pb2.OPERATION_STATE_PENDING and write.origin != self.name:
+                if (
+                    write.shard == shard.number
+                    and write.state == kv_pb2.OPERATION_STATE_PENDING
+                    and write.origin != self.name
+                ):
                     return self.cluster.nodes[write.origin]
             if self.applied(shard.number) < indexes.get(shard.number, 0):
                 return self.cluster.nodes[self.cluster.leaders[shard.number] or self.name]
@@ -405,7 +456,9 @@ class FakeNode(kv_pb2_grpc.KVServicer, cluster_pb2_grpc.ClusterServicer):
         leader = self._leader_of(shard)
         return leader._served(shard, kv_pb2.CONSISTENCY_STRONG, session, leader)
 
-    def _served(self, shard: int, level: int, session: bytes, node: FakeNode, operation_id: str = "") -> kv_pb2.Served:
+    def _served(
+        self, shard: int, level: int, session: bytes, node: FakeNode, operation_id: str = ""
+    ) -> kv_pb2.Served:
         indexes, operations = parse_token(session)
         indexes[shard] = max(indexes.get(shard, 0), node.applied(shard))
         if operation_id:
@@ -433,7 +486,9 @@ class FakeCluster:
         self.shards = [Shard(number) for number in range(shards)]
         names = list(self.nodes)
         count = replication_factor or nodes
-        self.replicas = [[names[(shard + offset) % nodes] for offset in range(count)] for shard in range(shards)]
+        self.replicas = [
+            [names[(shard + offset) % nodes] for offset in range(count)] for shard in range(shards)
+        ]
         self.leaders: list[str | None] = [replicas[0] for replicas in self.replicas]
         self.eventual: dict[str, Eventual] = {}
         self.request_ids: list[kv_pb2.RequestId | None] = []
@@ -505,13 +560,17 @@ class FakeCluster:
 
     def topology(self) -> cluster_pb2.TopologyResponse:
         """The shard map."""
-        response = cluster_pb2.TopologyResponse(epoch=self.epoch, cluster_id="fake", key_hash=self.key_hash, hlc=self.hlc)
+        response = cluster_pb2.TopologyResponse(
+            epoch=self.epoch, cluster_id="fake", key_hash=self.key_hash, hlc=self.hlc
+        )
         for name, node in self.nodes.items():
             state = self.states.get(name, message_pb2.NODE_STATE_ACTIVE)
             response.members.add(name=name, address=node.address, state=state)
         for shard in self.shards:
             leader = self.leaders[shard.number] or ""
-            response.shards.add(shard=shard.number, leader=leader, term=shard.term, replicas=self.replicas[shard.number])
+            response.shards.add(
+                shard=shard.number, leader=leader, term=shard.term, replicas=self.replicas[shard.number]
+            )
         return response
 
     def locate(self, key: bytes) -> cluster_pb2.LocateResponse:
@@ -528,7 +587,9 @@ class FakeCluster:
 
 def make_token(indexes: dict[int, int], operations: list[str]) -> bytes:
     """Return a session token with an index for each shard, and the id of each eventual write as an origin."""
-    token = kv_pb2.SessionToken(positions=[{"shard": shard, "revision": index} for shard, index in sorted(indexes.items())])
+    token = kv_pb2.SessionToken(
+        positions=[{"shard": shard, "revision": index} for shard, index in sorted(indexes.items())]
+    )
     for operation in dict.fromkeys(operations):
         token.positions[0].origins.add(node=operation)
     return token.SerializeToString()

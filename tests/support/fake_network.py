@@ -30,7 +30,9 @@ def run_on_fake_network(coroutine: Coroutine[Any, Any, Result]) -> Result:
     """Run `coroutine` as `asyncio.run` does, but in virtual time."""
 
     async def main(loop: SimulatedLoop) -> Result:
-        network = Network(loop, loop.random("network"), quality=LinkQuality(spike_probability=0, reset_probability=1))
+        network = Network(
+            loop, loop.random("network"), quality=LinkQuality(spike_probability=0, reset_probability=1)
+        )
         ports = itertools.count(7401)
 
         async def start(node: Any) -> None:
@@ -42,7 +44,8 @@ def run_on_fake_network(coroutine: Coroutine[Any, Any, Result]) -> Result:
 
         async def stop(node: Any) -> None:
             if node.server is not None:
-                server, node.server = node.server, None
+                server = node.server
+                node.server = None
                 network.unregister(node.name)
                 await server.stop(0)
 

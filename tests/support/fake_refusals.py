@@ -22,7 +22,9 @@ class Refusal(Exception):
     def trailing(self) -> tuple[tuple[str, bytes], ...]:
         """The rich status in trailing metadata."""
         status = status_pb2.Status(code=self.code.value[0], message=self.message)
-        status.details.add().Pack(error_details_pb2.ErrorInfo(reason=self.reason, domain="kvnode", metadata=self.metadata))
+        status.details.add().Pack(
+            error_details_pb2.ErrorInfo(reason=self.reason, domain="kvnode", metadata=self.metadata)
+        )
         if self.retry_after_ms is not None:
             seconds, ms = divmod(self.retry_after_ms, 1_000)
             delay = duration_pb2.Duration(seconds=seconds, nanos=ms * 1_000_000)

@@ -32,7 +32,9 @@ class ClientSessions:
 
     def forget_all(self, horizon: int) -> None:
         """All sessions were idle for too long."""
-        self.results, self.forgotten, self.horizon = {}, {}, horizon
+        self.results = {}
+        self.forgotten = {}
+        self.horizon = horizon
 
     def once(self, request: kv_pb2.RequestId, execute: Callable[[], Any]) -> Any:
         """Execute, or answer as the first time."""
@@ -50,7 +52,9 @@ class ClientSessions:
                 if refusal.reason != "COMPARE_FAILED":
                     raise
                 results[request.sequence] = refusal
-        forgotten = self.forgotten[request.session] = max(request.acknowledged, self.forgotten.get(request.session, 0))
+        forgotten = self.forgotten[request.session] = max(
+            request.acknowledged, self.forgotten.get(request.session, 0)
+        )
         for sequence in [sequence for sequence in results if sequence <= forgotten]:
             del results[sequence]
         result = results[request.sequence]
@@ -73,21 +77,25 @@ def transact(node: FakeNode, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
 
     def execute() -> kv_pb2.TxnResponse:
         succeeded = all(_holds(compare, _record(node, compare.key)) for compare in request.compare)
-        sums = [added(node, operation.increment) for operation in request.then if operation.HasField("increment")]
+        sums = [
+            added(node, operation.increment) for operation in request.then if operation.HasField("increment")
+        ]
         succeeded = succeeded and not any(one.out_of_bounds for one in sums)
         response = kv_pb2.TxnResponse(succeeded=succeeded, transaction_id="t1")
         touched = {anchor.number: None}
         writes = []
         for operation in request.then if succeeded else request.otherwise:
             kind = operation.WhichOneof("operation")
-            one, result = getattr(operation, kind or ""), response.results.add()
+            one = getattr(operation, kind or "")
+            result = response.results.add()
             record = None if kind == "range" else _record(node, one.key)
             if kind == "range":
                 result.range.CopyFrom(node.range(one))
             elif kind == "get":
                 result.get.found = record is not None
                 if record is not None:
-                    result.get.value, result.get.revision = record.value or b"", record.revision
+                    result.get.value = record.value or b""
+                    result.get.revision = record.revision
             elif kind == "increment":
                 result.increment.CopyFrom(added(node, one))
                 if not result.increment.out_of_bounds:
@@ -100,7 +108,9 @@ def transact(node: FakeNode, request: kv_pb2.TxnRequest) -> kv_pb2.TxnResponse:
             if kind != "range":
                 touched[shard_of(one.key, len(cluster.shards))] = None
         for key, value, result in writes:
-            result.revision = cluster.shards[shard_of(key, len(cluster.shards))].append(key, value, strong=True)
+            result.revision = cluster.shards[shard_of(key, len(cluster.shards))].append(
+                key, value, strong=True
+            )
         token = request.session
         for number in touched:
             holder = cluster.nodes[cluster.leaders[number] or node.name]
@@ -118,12 +128,20 @@ def added(node: FakeNode, request: kv_pb2.IncrementRequest) -> kv_pb2.IncrementR
     record = _record(node, request.key)
     value = record.value or b"" if record is not None else b"0"
     if not value.removeprefix(b"-").isdigit():
-        raise Refusal(grpc.StatusCode.FAILED_PRECONDITION, "NOT_A_NUMBER", {"key": repr(request.key)}, message=f"{value!r}")
+        raise Refusal(
+            grpc.StatusCode.FAILED_PRECONDITION,
+            "NOT_A_NUMBER",
+            {"key": repr(request.key)},
+            message=f"{value!r}",
+        )
     total = int(value) + request.by
-    low, high = request.min if request.HasField("min") else total, request.max if request.HasField("max") else total
+    low = request.min if request.HasField("min") else total
+    high = request.max if request.HasField("max") else total
     if low <= total <= high:
         return kv_pb2.IncrementResponse(value=total)
-    return kv_pb2.IncrementResponse(value=int(value), out_of_bounds=True, revision=record.revision if record is not None else 0)
+    return kv_pb2.IncrementResponse(
+        value=int(value), out_of_bounds=True, revision=record.revision if record is not None else 0
+    )
 
 
 def _record(node: FakeNode, key: bytes) -> Record | None:
@@ -138,9 +156,11 @@ def _holds(compare: kv_pb2.Compare, record: Record | None) -> bool:
     actual: Any = record.value if record is not None else None
     operand: Any = compare.value
     if subject == "revision":
-        actual, operand = record.revision if record is not None else 0, compare.revision
+        actual = record.revision if record is not None else 0
+        operand = compare.revision
     elif subject == "number":
-        actual, operand = int(record.value or 0) if record is not None else 0, compare.number
+        actual = int(record.value or 0) if record is not None else 0
+        operand = compare.number
     elif record is None:
         return compare.operator == kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
     return bool(

@@ -94,11 +94,15 @@ def await_log(cluster: Playground, name: str, text: str, timeout_s: float = CONV
     """The first line of a node's log with `text`, once it is there."""
     path = cluster.node(name).log_path
     return until(
-        lambda: next((line for line in path.read_text().splitlines() if text in line), ""), timeout_s, f"{text!r} in {path}"
+        lambda: next((line for line in path.read_text().splitlines() if text in line), ""),
+        timeout_s,
+        f"{text!r} in {path}",
     )
 
 
-def until(probe: Callable[[], Answer], timeout_s: float = CONVERGENCE_TIMEOUT_S, what: str = "the condition") -> Answer:
+def until(
+    probe: Callable[[], Answer], timeout_s: float = CONVERGENCE_TIMEOUT_S, what: str = "the condition"
+) -> Answer:
     """The first true answer of `probe`. Blocks."""
     deadline = time.monotonic() + timeout_s
     while not (answer := probe()):
@@ -109,7 +113,9 @@ def until(probe: Callable[[], Answer], timeout_s: float = CONVERGENCE_TIMEOUT_S,
 
 
 async def until_async(
-    probe: Callable[[], Awaitable[Answer]], timeout_s: float = CONVERGENCE_TIMEOUT_S, what: str = "the condition"
+    probe: Callable[[], Awaitable[Answer]],
+    timeout_s: float = CONVERGENCE_TIMEOUT_S,
+    what: str = "the condition",
 ) -> Answer:
     """The first true answer of `probe`; errors of the cluster count as not yet."""
     deadline = time.monotonic() + timeout_s
@@ -138,7 +144,9 @@ def uri(cluster: Playground, timeout_s: float = REQUEST_TIMEOUT_S, transport: st
     return f"{cluster.uri}?timeout={timeout_s}&transport={transport}"
 
 
-def connect(cluster: Playground, timeout_s: float = REQUEST_TIMEOUT_S, transport: str = TRANSPORT) -> kvclient.AsyncClient:
+def connect(
+    cluster: Playground, timeout_s: float = REQUEST_TIMEOUT_S, transport: str = TRANSPORT
+) -> kvclient.AsyncClient:
     """Return an asyncio client of the cluster."""
     return kvclient.connect(uri(cluster, timeout_s, transport))
 
@@ -176,7 +184,9 @@ async def cluster_map(node: NodeStubs, cluster_id: str) -> members_pb2.ClusterMa
         response_deserializer=members_pb2.IntroduceResponse.FromString,
     )
     stranger = message_pb2.Message(from_node="test", cluster_id=cluster_id, from_uid="test")
-    answer: members_pb2.IntroduceResponse = await introduce(members_pb2.IntroduceRequest(message=stranger), timeout=30)
+    answer: members_pb2.IntroduceResponse = await introduce(
+        members_pb2.IntroduceRequest(message=stranger), timeout=30
+    )
     return answer.map
 
 
@@ -210,12 +220,19 @@ def restore_preferred_leaders(cluster: Playground) -> None:
 
         def are_restored() -> bool:
             views = probe.topology(cluster.names).values()
-            moves = {place.shard: place for view in views for place in view.shards if place.leader != place.replicas[0]}
+            moves = {
+                place.shard: place
+                for view in views
+                for place in view.shards
+                if place.leader != place.replicas[0]
+            }
             for place in moves.values():
                 if place.leader:
                     request = cluster_pb2.TransferLeadershipRequest(shard=place.shard, to=place.replicas[0])
                     with suppress(grpc.RpcError):  # The view may be outdated; the next round looks again.
-                        admin.cluster(addresses[place.leader]).TransferLeadership(request, timeout=REQUEST_TIMEOUT_S)
+                        admin.cluster(addresses[place.leader]).TransferLeadership(
+                            request, timeout=REQUEST_TIMEOUT_S
+                        )
             return len(views) == len(addresses) and not moves
 
         until(are_restored, what="every shard's preferred leader")
@@ -223,7 +240,11 @@ def restore_preferred_leaders(cluster: Playground) -> None:
 
 def statuses(cluster: Playground) -> dict[str, cluster_pb2.StatusResponse]:
     """`Cluster.Status` of every node that runs and answers."""
-    return {found.node.name: found.answer for found in cluster.status(REQUEST_TIMEOUT_S) if found.answer is not None}
+    return {
+        found.node.name: found.answer
+        for found in cluster.status(REQUEST_TIMEOUT_S)
+        if found.answer is not None
+    }
 
 
 def await_agreement(cluster: Playground, timeout_s: float = CONVERGENCE_TIMEOUT_S) -> None:
@@ -239,7 +260,9 @@ def await_agreement(cluster: Playground, timeout_s: float = CONVERGENCE_TIMEOUT_
         for answer in answers.values():
             for shard in answer.shards:
                 pending += shard.pending_eventual
-                states.setdefault(shard.shard, {}).setdefault(shard.applied_index, set()).add(shard.state_hash)
+                states.setdefault(shard.shard, {}).setdefault(shard.applied_index, set()).add(
+                    shard.state_hash
+                )
         for shard, by_index in states.items():
             for index, hashes in by_index.items():
                 assert len(hashes) == 1, f"shard {shard}: replicas differ at index {index}"
@@ -273,16 +296,26 @@ class Writers:
     BUSY = b"{busy}"
 
     def __init__(
-        self, client: kvclient.AsyncClient, name: str, *, strong: int = 6, eventual: int = 0, pause_s: float = 0.01
+        self,
+        client: kvclient.AsyncClient,
+        name: str,
+        *,
+        strong: int = 6,
+        eventual: int = 0,
+        pause_s: float = 0.01,
     ) -> None:
         self.ledger = Ledger()
-        self._client, self._name, self._pause_s = client, name, pause_s
+        self._client = client
+        self._name = name
+        self._pause_s = pause_s
         self._kinds = ["strong"] * strong + ["eventual"] * eventual
         self._tasks: list[asyncio.Task[None]] = []
         self._over = False
 
     async def __aenter__(self) -> Writers:
-        self._tasks = [asyncio.create_task(self._write(kind, number)) for number, kind in enumerate(self._kinds)]
+        self._tasks = [
+            asyncio.create_task(self._write(kind, number)) for number, kind in enumerate(self._kinds)
+        ]
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -290,7 +323,8 @@ class Writers:
         await asyncio.gather(*self._tasks, return_exceptions=bool(error[0]))
 
     async def _write(self, kind: str, writer: int) -> None:
-        ledger, client = self.ledger, self._client
+        ledger = self.ledger
+        client = self._client
         tag = self.BUSY if kind == "strong" and writer % 2 == 0 else b""
         for count in itertools.count():
             if self._over:
@@ -324,9 +358,13 @@ class Writers:
 
 async def verify(client: kvclient.AsyncClient, ledger: Ledger, name: str) -> None:
     """Every acknowledged write is there, or, of the eventual ones, reported superseded."""
-    present = {item.key: item.value async for item in client.range(prefix=name, timeout=CONVERGENCE_TIMEOUT_S)}
+    present = {
+        item.key: item.value async for item in client.range(prefix=name, timeout=CONVERGENCE_TIMEOUT_S)
+    }
     lost = [key for key, value in ledger.strong.items() if present.get(key) != value]
-    assert not lost, f"{len(lost)} of {len(ledger.strong)} acknowledged strong writes are lost, as {lost[0]!r}"
+    assert not lost, (
+        f"{len(lost)} of {len(ledger.strong)} acknowledged strong writes are lost, as {lost[0]!r}"
+    )
     for key, (value, operation_id) in ledger.eventual.items():
         if present.get(key) != value:
             await until_async(lambda i=operation_id: _settled(client, i), what=f"the fate of {key!r}")  # type: ignore[misc]
@@ -334,13 +372,19 @@ async def verify(client: kvclient.AsyncClient, ledger: Ledger, name: str) -> Non
 
 async def _settled(client: kvclient.AsyncClient, operation_id: str) -> bool:
     found = await client.operation(operation_id)
-    return found.state in (kvclient.OperationState.APPLIED, kvclient.OperationState.SUPERSEDED, kvclient.OperationState.SETTLED)
+    return found.state in (
+        kvclient.OperationState.APPLIED,
+        kvclient.OperationState.SUPERSEDED,
+        kvclient.OperationState.SETTLED,
+    )
 
 
 @contextmanager
 def running(*command: object) -> Iterator[subprocess.Popen[str]]:
     """A program whose output is read."""
-    with subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen(
+        list(map(str, command)), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    ) as process:
         try:
             yield process
         finally:

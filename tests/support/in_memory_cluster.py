@@ -27,7 +27,8 @@ class Wires(PostsByCall):
 
     def __init__(self, cluster: InMemoryCluster, name: str) -> None:
         super().__init__()
-        self._cluster, self._name = cluster, name
+        self._cluster = cluster
+        self._name = name
 
     def _node(self, to: str) -> Node:
         if {to, self._name} & self._cluster.cut_off:
@@ -52,7 +53,9 @@ class Wires(PostsByCall):
     async def forward(self, to: str, request: Any, timeout: float, hops: int) -> Any:
         """See `Transport`."""
         node = self._node(to)
-        return copied(await node.kv.dispatch(copied(request), RequestContext(node.loop.time() + timeout, hops)))
+        return copied(
+            await node.kv.dispatch(copied(request), RequestContext(node.loop.time() + timeout, hops))
+        )
 
     async def close(self) -> None:
         """Nothing is open."""

@@ -54,7 +54,12 @@ class Issued:
         self.subject = x509.Name.from_rfc4514_string(f"CN={name}")
         now = datetime.now(UTC)
         draft = x509.CertificateBuilder(
-            self.issuer.subject, self.subject, self.key.public_key(), x509.random_serial_number(), now + begins, now + ends
+            self.issuer.subject,
+            self.subject,
+            self.key.public_key(),
+            x509.random_serial_number(),
+            now + begins,
+            now + ends,
         )
         is_authority = issuer is None or is_intermediate
         draft = draft.add_extension(x509.BasicConstraints(ca=is_authority, path_length=None), critical=True)

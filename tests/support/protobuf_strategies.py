@@ -18,12 +18,26 @@ from kvapi.v1 import kv_pb2, replication_pb2
 
 DEPTH_MAX = 5
 REPEATED_MAX = 4
-U32, U64 = 2**32 - 1, 2**64 - 1
+U32 = 2**32 - 1
+U64 = 2**64 - 1
 
 _NUMBERS_64 = (0, 1, 2, 3, 5, 2**31, 2**32, 2**62, 2**63 - 1, 2**63, U64 - 1, U64)
 _NUMBERS_32 = (0, 1, 2, 3, 5, 255, 2**16, 2**31 - 1, 2**31, U32)
 _NAMES = ("n1", "n2", "n3", "", "n9", "N1", "x" * 300, "\0", "n1\0", "é" * 40, "..", "0.n1.1.1", "1.n2.1.2")
-_KEYS = (b"", b"a", b"b", b"c", b"{t}a", b"{t}b", b"\0", b"\xff", b"\xff" * 3, b"k" * 400, b"k" * 401, b"k" * 2000)
+_KEYS = (
+    b"",
+    b"a",
+    b"b",
+    b"c",
+    b"{t}a",
+    b"{t}b",
+    b"\0",
+    b"\xff",
+    b"\xff" * 3,
+    b"k" * 400,
+    b"k" * 401,
+    b"k" * 2000,
+)
 _IDS = (b"", b"i" * 16, b"j" * 16, bytes(16), b"i" * 15, b"s" * 600)
 
 numbers_64 = st.sampled_from(_NUMBERS_64) | st.integers(0, U64) | st.integers(0, 40)
@@ -92,7 +106,9 @@ def _meaningful() -> dict[str, st.SearchStrategy[Any]]:
 
 
 @st.composite
-def _message(draw: st.DrawFn, descriptor: Descriptor, fixed: Mapping[str, st.SearchStrategy[Any]], depth: int) -> Message:
+def _message(
+    draw: st.DrawFn, descriptor: Descriptor, fixed: Mapping[str, st.SearchStrategy[Any]], depth: int
+) -> Message:
     message = message_factory.GetMessageClass(descriptor)()
     chosen = {oneof.name: draw(st.integers(0, len(oneof.fields))) for oneof in descriptor.oneofs}
     for field in descriptor.fields:
@@ -124,7 +140,9 @@ def _fill_repeated(draw: st.DrawFn, message: Message, field: FieldDescriptor, fi
     getattr(message, field.name).extend(values)
 
 
-def _value(field: FieldDescriptor, fixed: Mapping[str, st.SearchStrategy[Any]], depth: int) -> st.SearchStrategy[Any]:
+def _value(
+    field: FieldDescriptor, fixed: Mapping[str, st.SearchStrategy[Any]], depth: int
+) -> st.SearchStrategy[Any]:
     known = fixed.get(f"{field.containing_type.name}.{field.name}")
     if known is None:
         known = fixed.get(field.name if field.message_type is None else field.message_type.name)

@@ -81,7 +81,9 @@ class PureNode:
         self.disk = Disk()
         self.up = False
         self.life = 0
-        self.offset, self.rate, self.skew_ms = 0.0, 1.0, 0
+        self.offset = 0.0
+        self.rate = 1.0
+        self.skew_ms = 0
         self.round = 0
         self.echoes: dict[NodeName, Seconds] = {}
         self.pending: deque[Write] = deque()
@@ -102,9 +104,12 @@ class PureNode:
 class PureCluster:
     """Nodes "1", "2", … with one shard. Subclasses watch `on_…`."""
 
-    def __init__(self, nodes: int = 3, seed: int = 0, settings: RaftSettings | None = None, retained: int = 4096) -> None:
+    def __init__(
+        self, nodes: int = 3, seed: int = 0, settings: RaftSettings | None = None, retained: int = 4096
+    ) -> None:
         self.rng = random.Random(seed)
-        self.settings, self.retained = settings or RaftSettings(), retained
+        self.settings = settings or RaftSettings()
+        self.retained = retained
         self.relay_after: Seconds = 0.5
         self.time: Seconds = 0.0
         self.names = [str(number) for number in range(1, nodes + 1)]
@@ -142,7 +147,8 @@ class PureCluster:
         node = self.nodes[name]
         disk = node.disk
         disk.life += 1
-        node.up, node.life = True, disk.life
+        node.up = True
+        node.life = disk.life
         node.pending.clear()
         node.echoes.clear()
         found = replay(disk.records).shard(SHARD)
@@ -185,8 +191,11 @@ class PureCluster:
 
     def _lose_connection(self, node: PureNode, peer: NodeName) -> None:
         # What is still on its way fails by itself, once it arrives nowhere.
-        on_its_way = any(m.source == node.name and m.to == peer and m.kind == "snapshot?" for m in self.network)
-        raft, now = node.replica.raft, self.now(node.name)
+        on_its_way = any(
+            m.source == node.name and m.to == peer and m.kind == "snapshot?" for m in self.network
+        )
+        raft = node.replica.raft
+        now = self.now(node.name)
         leader.on_append_failed(raft, peer, now)
         if not on_its_way:
             leader.on_snapshot_done(raft, peer, 0, False, now)
@@ -204,11 +213,14 @@ class PureCluster:
                 return
 
     def _collect(self, node: PureNode, ready: Ready) -> None:
-        raft, now = node.replica.raft, self.now(node.name)
+        raft = node.replica.raft
+        now = self.now(node.name)
         for send in ready.send:
             kind = type(send.message).__name__
             send.message.message.from_node = node.name
-            self._send(node.name, send.to, "vote?" if kind == "RequestVoteRequest" else "timeout-now", send.message)
+            self._send(
+                node.name, send.to, "vote?" if kind == "RequestVoteRequest" else "timeout-now", send.message
+            )
         for peer in ready.append_to:
             append = leader.next_append(raft, peer, now) if node.replica.is_leader else None
             if append is not None:
@@ -278,7 +290,8 @@ class PureCluster:
         self.on_flushed(node)
 
     def _cut(self, disk: Disk, flushed: Index, written: int) -> None:
-        end, hard_state = 0, None
+        end = 0
+        hard_state = None
         for record in disk.records[:written]:
             if isinstance(record, EntryRecord) and record.index > flushed:
                 break
@@ -326,7 +339,8 @@ class PureCluster:
         node = self.nodes[name]
         if not node.up:
             return
-        raft, now = node.replica.raft, self.now(name)
+        raft = node.replica.raft
+        now = self.now(name)
         node.round += 1
         if node.replica.is_leader:
             leader.on_round_started(raft, node.round)
@@ -341,7 +355,9 @@ class PureCluster:
         if node.up:
             for peer in self.names:
                 if peer != name:
-                    for batch in node.replica.holder.batches_for(peer, node.replica.raft.leader, 64, 1 << 20, self.now(name)):
+                    for batch in node.replica.holder.batches_for(
+                        peer, node.replica.raft.leader, 64, 1 << 20, self.now(name)
+                    ):
                         self._send(name, peer, "eventual?", batch)
 
     def hand_over(self, name: NodeName, to: NodeName) -> bool:
@@ -363,7 +379,9 @@ class PureCluster:
         with node.disk.store.snapshot(SHARD) as rows:
             shared = [row for row in rows if not row[0].startswith(LOCAL)]
         position = StateMachine.position(node.disk.store.get(SHARD, META))
-        self._send(node.name, peer, "snapshot?", (node.replica.raft.term, position.index, position.term, shared))
+        self._send(
+            node.name, peer, "snapshot?", (node.replica.raft.term, position.index, position.term, shared)
+        )
 
     def deliver(self, message: Message, keep: bool = False) -> None:
         """A message arrives; `keep`: and once more later."""
@@ -375,7 +393,9 @@ class PureCluster:
                 self._fail(message)
             return
         asked = Asked(message.source, self.nodes[message.source].life, message.kind.replace("?", "!"))
-        handler = getattr(self, "_on_" + message.kind.replace("?", "").replace("!", "_answer").replace("-", "_"))
+        handler = getattr(
+            self, "_on_" + message.kind.replace("?", "").replace("!", "_answer").replace("-", "_")
+        )
         handler(node, message.source, message.body, asked, self.now(message.to))
         self.drain(node)
 
@@ -390,7 +410,8 @@ class PureCluster:
         node = self.nodes[asker]
         if not node.up or (message.life and message.life != node.life):
             return
-        raft, now = node.replica.raft, self.now(asker)
+        raft = node.replica.raft
+        now = self.now(asker)
         if message.kind.startswith("append") and node.replica.is_leader and raft.term == message.body.term:
             leader.on_append_failed(raft, peer, now)
         elif message.kind.startswith("snapshot"):
@@ -400,16 +421,22 @@ class PureCluster:
     def _on_vote(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
         node.replica.raft.on_request_vote(body, asked, now)
 
-    def _on_vote_answer(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
+    def _on_vote_answer(
+        self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
+    ) -> None:
         node.replica.raft.on_vote(source, body, now)
 
-    def _on_timeout_now(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
+    def _on_timeout_now(
+        self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
+    ) -> None:
         node.replica.raft.on_timeout_now(body, now)
 
     def _on_append(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
         node.replica.on_append(source, body, asked, now)
 
-    def _on_append_answer(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
+    def _on_append_answer(
+        self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
+    ) -> None:
         node.replica.raft.on_append_result(source, body, now)
 
     def _on_heartbeat(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
@@ -420,7 +447,9 @@ class PureCluster:
             ack = failure_detection_pb2.ShardAck(shard=SHARD, term=node.replica.raft.term, accepted=accepted)
         self._send(node.name, source, "heartbeat!", (ack, round_, now, sent_at), asked.life)
 
-    def _on_heartbeat_answer(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
+    def _on_heartbeat_answer(
+        self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
+    ) -> None:
         ack, round_, stamp, sent_at = body
         node.echoes[source] = stamp
         if ack is not None:
@@ -429,7 +458,9 @@ class PureCluster:
     def _on_eventual(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
         node.replica.on_eventual(body, asked, now)
 
-    def _on_eventual_answer(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
+    def _on_eventual_answer(
+        self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
+    ) -> None:
         node.replica.holder.on_peer_holds(source, Origin(body.node, body.incarnation), body.held)
 
     def _on_snapshot(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
@@ -442,7 +473,9 @@ class PureCluster:
         else:
             self._install(node, index, index_term, rows, asked)
 
-    def _install(self, node: PureNode, index: Index, term: Term, rows: list[tuple[bytes, bytes]], asked: Asked) -> None:
+    def _install(
+        self, node: PureNode, index: Index, term: Term, rows: list[tuple[bytes, bytes]], asked: Asked
+    ) -> None:
         node.replica.installing = True
         node.disk.store.replace(SHARD, LOCAL, rows)
 
@@ -460,7 +493,9 @@ class PureCluster:
         if not node.pending[0].records:
             self.durable(node.name, 0)
 
-    def _on_snapshot_answer(self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds) -> None:
+    def _on_snapshot_answer(
+        self, node: PureNode, source: NodeName, body: Any, asked: Asked, now: Seconds
+    ) -> None:
         index, success = body
         leader.on_snapshot_done(node.replica.raft, source, index, success, now)
 

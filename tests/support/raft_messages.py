@@ -17,7 +17,9 @@ def follower(commit: int = 2, leader: str = "") -> Raft:
     """n1 of three, in term 3, with entries of the terms 1, 2, 2."""
     log = RaftLog(0, 0, [Entry(index, term, 1, DATA) for index, term in ((1, 1), (2, 2), (3, 2))])
     voters = Configuration(("n1", "n2", "n3"))
-    raft = Raft(0, "n1", voters, log, HardState(3, "", commit), RaftSettings(), random.Random(0), lambda: DATA, 0.0)
+    raft = Raft(
+        0, "n1", voters, log, HardState(3, "", commit), RaftSettings(), random.Random(0), lambda: DATA, 0.0
+    )
     raft.leader = leader
     return raft
 
@@ -27,4 +29,6 @@ def append(
 ) -> replication_pb2.ShardAppend:
     """An append of entries with these terms behind (index, term)."""
     entries = [replication_pb2.LogEntry(term=one, kind=kind, data=data) for one in terms]
-    return replication_pb2.ShardAppend(term=term, previous_index=previous[0], previous_term=previous[1], entries=entries)
+    return replication_pb2.ShardAppend(
+        term=term, previous_index=previous[0], previous_term=previous[1], entries=entries
+    )

@@ -44,7 +44,9 @@ def over_time(*means_ms: dict[str, float] | None, requests: int = 10, step_ms: i
         for place, means in enumerate(means_ms)
         if means is not None
     ]
-    return OverTime(step_ms, AT_MS, AT_MS + len(means_ms) * step_ms, intervals, {"sampled": requests * len(intervals)})
+    return OverTime(
+        step_ms, AT_MS, AT_MS + len(means_ms) * step_ms, intervals, {"sampled": requests * len(intervals)}
+    )
 
 
 def availability(node: str = "n2", why: str = "silent", leader: str = "n1") -> Availability:
@@ -55,7 +57,8 @@ def availability(node: str = "n2", why: str = "silent", leader: str = "n1") -> A
     names = sorted({node, leader, "n3"})
     outages = {name: (outage,) if name == node else () for name in names}
     nodes = tuple(
-        NodeAvailability(name, "ACTIVE", figures([window], outages[name]), outages[name], (window,)) for name in names
+        NodeAvailability(name, "ACTIVE", figures([window], outages[name]), outages[name], (window,))
+        for name in names
     )
     elections = (
         Election(0, 1, node, "", AT_MS, 900, "START"),
@@ -72,9 +75,14 @@ def report(**changes: Any) -> Report:
     given: dict[str, Any] = {
         "sources": Sources(AT_MS, asked=["127.0.0.1:7401"], spans=100, requests=20),
         "cluster_id": "0123456789abcdef",
-        "members": [Member(name, f"127.0.0.1:740{at}", "ACTIVE", 1, 1, ()) for at, name in enumerate(("n1", "n2", "n3"), 1)],
+        "members": [
+            Member(name, f"127.0.0.1:740{at}", "ACTIVE", 1, 1, ())
+            for at, name in enumerate(("n1", "n2", "n3"), 1)
+        ],
         "window": (AT_MS, AT_MS + 60_000),
-        "latency": Latency(AT_MS, {PUT: histogram(range(1000, 3000)), GET: histogram([500] * 100)}, {PUT: [], GET: []}),
+        "latency": Latency(
+            AT_MS, {PUT: histogram(range(1000, 3000)), GET: histogram([500] * 100)}, {PUT: [], GET: []}
+        ),
         "over_time": {PUT: over_time({"fsync": 2, "network": 1}, None, {"fsync": 4})},
         "availability": availability(),
         "outcomes": success_rates(

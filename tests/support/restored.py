@@ -14,7 +14,9 @@ from tests.support.cluster import create_cluster
 
 def kvnode(*arguments: object, exit_code: int = 0) -> subprocess.CompletedProcess[bytes]:
     """A command of the server's."""
-    done = subprocess.run([sys.executable, "-m", "kvnode", *map(str, arguments)], capture_output=True, timeout=90)
+    done = subprocess.run(
+        [sys.executable, "-m", "kvnode", *map(str, arguments)], capture_output=True, timeout=90
+    )
     assert done.returncode == exit_code, done.stderr.decode()
     return done
 
@@ -23,7 +25,14 @@ def restore(file: Path, cluster: Playground, *more: str, exit_code: int = 0, on:
     """Restore on one node, and return the command's standard error."""
     node = cluster.node(on)
     return kvnode(
-        "restore", file, "--config", node.config_path, "--node.data_dir", node.data_path, *more, exit_code=exit_code
+        "restore",
+        file,
+        "--config",
+        node.config_path,
+        "--node.data_dir",
+        node.data_path,
+        *more,
+        exit_code=exit_code,
     ).stderr.decode()
 
 

@@ -58,7 +58,8 @@ class RouterHarness:
         self.answer: Any = None
         self.index = 0
         self.answers_rounds = True
-        self._stamp, self._round = 1 << 16, 0
+        self._stamp = 1 << 16
+        self._round = 0
         self.replicas = {shard: self._replica(shard) for shard in range(shards)}
         self.replica = self.replicas[0]
         worker: Any = InlineWorker(loop)
@@ -96,7 +97,8 @@ class RouterHarness:
         raise error
 
     def _lead(self, replica: Replica) -> None:
-        raft, now = replica.raft, self.loop.time()
+        raft = replica.raft
+        now = self.loop.time()
         raft.leader_heard_at = float("-inf")
         raft.deadline = now
         raft.on_time(now)

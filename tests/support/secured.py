@@ -25,7 +25,9 @@ def certify(cluster: Playground) -> CertificateAuthority:
     """An authority beside the playground, whose files are the nodes' own."""
     authority = CertificateAuthority.create(cluster.directory.with_name("certificates"))
     for node in cluster.nodes:
-        node.config_path.with_name("credentials").symlink_to(authority.issue("node", node.name, ["127.0.0.1"]))
+        node.config_path.with_name("credentials").symlink_to(
+            authority.issue("node", node.name, ["127.0.0.1"])
+        )
     return authority
 
 
@@ -35,7 +37,9 @@ def as_admin(authority: CertificateAuthority) -> Any:
 
 
 @contextmanager
-def secured(directory: Path, settings: Mapping[str, Any], transport: str) -> Iterator[tuple[Playground, CertificateAuthority]]:
+def secured(
+    directory: Path, settings: Mapping[str, Any], transport: str
+) -> Iterator[tuple[Playground, CertificateAuthority]]:
     """Three nodes that run."""
     cluster = create_cluster(directory / "cluster", 3, 4, SETTINGS | dict(settings), transport)
     with as_admin(authority := certify(cluster)), cluster:
@@ -44,7 +48,16 @@ def secured(directory: Path, settings: Mapping[str, Any], transport: str) -> Ite
 
 def kvctl(cluster: Playground, *arguments: object, exit_code: int = 0) -> Any:
     """What a command answers, or its error, as JSON."""
-    command = [sys.executable, "-m", "kvctl", *map(str, arguments), "-o", "json", "--dir", str(cluster.directory)]
+    command = [
+        sys.executable,
+        "-m",
+        "kvctl",
+        *map(str, arguments),
+        "-o",
+        "json",
+        "--dir",
+        str(cluster.directory),
+    ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=90, check=False)
     assert done.returncode == exit_code, f"{arguments}: {done.returncode} {done.stdout} {done.stderr}"
     return json.loads(done.stdout or done.stderr)

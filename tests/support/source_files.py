@@ -29,7 +29,9 @@ def _files(below: Path) -> Iterator[Path]:
         subdirectories[:] = sorted(
             name
             for name in subdirectories
-            if name not in _FOREIGN and not name.endswith(".egg-info") and (not name.startswith(".") or name == ".ci")
+            if name not in _FOREIGN
+            and not name.endswith(".egg-info")
+            and (not name.startswith(".") or name == ".ci")
         )
         for name in sorted(names):
             if name != ".git":  # (In a worktree it is a file.)

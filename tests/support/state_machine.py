@@ -13,7 +13,9 @@ from kvnode.types import Entry, Txn
 
 Command = replication_pb2.Command
 EventualWrite = replication_pb2.EventualWrite
-Compare, Operation, RequestId = kv_pb2.Compare, kv_pb2.BatchOperation, kv_pb2.RequestId
+Compare = kv_pb2.Compare
+Operation = kv_pb2.BatchOperation
+RequestId = kv_pb2.RequestId
 Part = two_phase_commit_pb2.TransactionPart
 NOW = 1_000_000 << 16
 
@@ -35,9 +37,13 @@ class Machine:
             command.request.CopyFrom(request)
         return self.apply(Entry(self.applied + 1, 1, 1, command.SerializeToString()))
 
-    def put(self, key: bytes = b"k", value: bytes = b"v", if_revision: int | None = None, hlc: int = NOW) -> object:
+    def put(
+        self, key: bytes = b"k", value: bytes = b"v", if_revision: int | None = None, hlc: int = NOW
+    ) -> object:
         """A strong put."""
-        return self.do(Command(put=replication_pb2.PutCommand(key=key, value=value, if_revision=if_revision)), hlc)
+        return self.do(
+            Command(put=replication_pb2.PutCommand(key=key, value=value, if_revision=if_revision)), hlc
+        )
 
     def delete(self, key: bytes = b"k", if_revision: int | None = None) -> object:
         """A strong delete."""
@@ -55,9 +61,13 @@ class Machine:
         """A transaction inside the shard."""
         return self.do(Command(transact=replication_pb2.TransactCommand(part=part)), hlc, request)
 
-    def prepare(self, txn: Txn, part: Part, anchor: int = 0, participants: Sequence[int] = (0, 1), hlc: int = NOW) -> object:
+    def prepare(
+        self, txn: Txn, part: Part, anchor: int = 0, participants: Sequence[int] = (0, 1), hlc: int = NOW
+    ) -> object:
         """A vote."""
-        prepare = replication_pb2.PrepareCommand(transaction=named(txn), anchor=anchor, participants=participants, part=part)
+        prepare = replication_pb2.PrepareCommand(
+            transaction=named(txn), anchor=anchor, participants=participants, part=part
+        )
         return self.do(Command(prepare=prepare), hlc)
 
     def decide(
@@ -70,10 +80,14 @@ class Machine:
         response: bytes = b"",
     ) -> object:
         """A decision, in the anchor's log."""
-        decide = replication_pb2.DecideCommand(transaction=named(txn), commit=commit, succeeded=succeeded, response=response)
+        decide = replication_pb2.DecideCommand(
+            transaction=named(txn), commit=commit, succeeded=succeeded, response=response
+        )
         return self.do(Command(decide=decide), hlc, request)
 
-    def resolve(self, txn: Txn, commit: bool = True, succeeded: bool = True, committed_at: int = NOW, hlc: int = NOW) -> object:
+    def resolve(
+        self, txn: Txn, commit: bool = True, succeeded: bool = True, committed_at: int = NOW, hlc: int = NOW
+    ) -> object:
         """The end, in a participant's log."""
         resolve = replication_pb2.ResolveCommand(
             transaction=named(txn), commit=commit, succeeded=succeeded, committed_at=committed_at

@@ -62,11 +62,15 @@ class Scene:
         self.spans.append(span)
         return span
 
-    def stage(self, name: str, start_ms: float, end_ms: float, parent: Span, *, node: str = "", **attributes: Any) -> Span:
+    def stage(
+        self, name: str, start_ms: float, end_ms: float, parent: Span, *, node: str = "", **attributes: Any
+    ) -> Span:
         """A stage of `parent`."""
         return self.add(name, start_ms, end_ms, parent, node=node, kvnode__stage=name, **attributes)
 
-    def client(self, operation: str, start_ms: float, end_ms: float, parent: Span | None = None, **attributes: Any) -> Span:
+    def client(
+        self, operation: str, start_ms: float, end_ms: float, parent: Span | None = None, **attributes: Any
+    ) -> Span:
         """The SDK's span of an operation."""
         given = {
             "db__system__name": "kvnode",
@@ -98,7 +102,9 @@ class Scene:
         name = f"kvapi.v1.KV/{operation}" if kind == "server" else operation
         return self.add(name, start_ms, end_ms, parent, node=node, kind=kind, **given | more)
 
-    def stages(self, parent: Span, node: str, start_ms: float, durations_ms: Mapping[str, float], **attributes: Any) -> float:
+    def stages(
+        self, parent: Span, node: str, start_ms: float, durations_ms: Mapping[str, float], **attributes: Any
+    ) -> float:
         """Stages one after the other; where the last ends. `attributes`: of one stage, by its name."""
         at = start_ms
         for name, duration_ms in durations_ms.items():
@@ -146,7 +152,9 @@ class Put:
     attributes: Mapping[str, Any] = field(default_factory=dict)
     """Of the server's span, with "__" for the dots."""
 
-    def scene(self, trace_id: str = TRACE, at_ms: float = 0, skew_ms: Mapping[str, float] | None = None) -> Scene:
+    def scene(
+        self, trace_id: str = TRACE, at_ms: float = 0, skew_ms: Mapping[str, float] | None = None
+    ) -> Scene:
         """Its spans."""
         scene = Scene(trace_id, skew_ms or {}, at_ms)
         arrived = self.queue + self.network / 2
@@ -163,11 +171,17 @@ class Put:
             scene.stage("client.queue", 0, self.queue, root)
             call = scene.stage("client.call", self.queue, back, root, kvnode__attempt=1)
         server = scene.server("Put", arrived, answered, call, self.leader, **self.attributes)
-        stages = {"admission": self.admission, "log_queue": self.log_queue, "log_write": self.write + self.fsync}
+        stages = {
+            "admission": self.admission,
+            "log_queue": self.log_queue,
+            "log_write": self.write + self.fsync,
+        }
         stages |= {"quorum": committed - durable, "apply": self.apply, "reply": self.reply}
         batch = {"kvnode__batch__id": f"{self.leader}/3/871", "kvnode__batch__records": 12}
         log = batch | {"kvnode__log__write_us": self.write * 1000, "kvnode__log__fsync_us": self.fsync * 1000}
-        at = scene.stages(server, self.leader, arrived, stages, log_write=log, quorum={"kvnode__quorum__node": deciding})
+        at = scene.stages(
+            server, self.leader, arrived, stages, log_write=log, quorum={"kvnode__quorum__node": deciding}
+        )
         assert abs(at - answered) < 1e-6
         for name, one in self.followers.items():
             append = {
@@ -187,7 +201,16 @@ def slow_put() -> Put:
     """The one of the documentation: n3 is FAILED, and the disk of n2 is slow."""
     slow = {"n2": Follower(write=2, fsync=41.6)}
     attributes = {"kvnode__nodes__failed": ["n3"], "kvnode__kept": "slow"}
-    return Put(network=4, admission=2, write=0.5, fsync=1.2, apply=1, reply=1.3, followers=slow, attributes=attributes)
+    return Put(
+        network=4,
+        admission=2,
+        write=0.5,
+        fsync=1.2,
+        apply=1,
+        reply=1.3,
+        followers=slow,
+        attributes=attributes,
+    )
 
 
 def trace_id_of(number: int) -> str:
@@ -201,7 +224,9 @@ def usual_puts(count: int, first: int = 1, put: Put | None = None) -> list[Span]
     return [
         span
         for number in range(first, first + count)
-        for span in replace(put, fsync=put.fsync * (1 + (number * 7 % 11) / 100), network=put.network * (1 + number % 5 / 50))
+        for span in replace(
+            put, fsync=put.fsync * (1 + (number * 7 % 11) / 100), network=put.network * (1 + number % 5 / 50)
+        )
         .scene(trace_id_of(number), at_ms=number * 10)
         .spans
     ]

@@ -63,7 +63,9 @@ class TwoPhaseHarness(RouterHarness):
 
     async def propose(self, shard: int = 0, **operation: Any) -> Any:
         """An entry of the shard's log, as any leader could have proposed it; its outcome."""
-        return await self.local.propose(self.replicas[shard], replication_pb2.Command(**operation), self.context())
+        return await self.local.propose(
+            self.replicas[shard], replication_pb2.Command(**operation), self.context()
+        )
 
     async def prepare(
         self, one: Txn, work: Part, shard: int = 0, anchor: int = 0, participants: tuple[int, ...] = (0, 1)
@@ -71,7 +73,9 @@ class TwoPhaseHarness(RouterHarness):
         """A vote, whose coordinator is somewhere else."""
         return await self.propose(
             shard,
-            prepare=replication_pb2.PrepareCommand(transaction=named(one), anchor=anchor, participants=participants, part=work),
+            prepare=replication_pb2.PrepareCommand(
+                transaction=named(one), anchor=anchor, participants=participants, part=work
+            ),
         )
 
     async def lock(self, one: Txn, *operations: kv_pb2.BatchOperation, shard: int = 0) -> Any:

@@ -70,7 +70,9 @@ class ServedStream(Stream):
 
     def on_request(self, head: RequestHeaders, ended: bool) -> None:
         """The call begins."""
-        self.head, self.remote_ended, self.ended = head, ended, ended
+        self.head = head
+        self.remote_ended = ended
+        self.ended = ended
 
     def on_request_too_large(self, error: HeadersTooLarge, ended: bool) -> None:
         """Refused at once, as a server does."""
@@ -200,7 +202,8 @@ class FrameReader:
     """Cuts bytes into frames: (kind, flags, stream, payload)."""
 
     def __init__(self, preface: bytes = b"") -> None:
-        self._preface, self._rest = len(preface), b""
+        self._preface = len(preface)
+        self._rest = b""
 
     def feed(self, data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
         """The frames that end in these bytes."""
@@ -211,8 +214,11 @@ class FrameReader:
             size = int.from_bytes(self._rest[:3], "big")
             if len(self._rest) < 9 + size:
                 return
-            kind, flags, stream = self._rest[3], self._rest[4], int.from_bytes(self._rest[5:9], "big")
-            payload, self._rest = self._rest[9 : 9 + size], self._rest[9 + size :]
+            kind = self._rest[3]
+            flags = self._rest[4]
+            stream = int.from_bytes(self._rest[5:9], "big")
+            payload = self._rest[9 : 9 + size]
+            self._rest = self._rest[9 + size :]
             yield kind, flags, stream, payload
 
 
@@ -220,7 +226,8 @@ class Flow:
     """What one side may send: its peer's windows as they were delivered to it, less what it sent."""
 
     def __init__(self, preface: bytes, peer_preface: bytes) -> None:
-        self._sent, self._received = FrameReader(preface), FrameReader(peer_preface)
+        self._sent = FrameReader(preface)
+        self._received = FrameReader(peer_preface)
         self.connection = self.initial = frames.WINDOW_DEFAULT
         self.frame_size = 16_384
         self.streams: dict[int, int] = {}
@@ -243,7 +250,9 @@ class Flow:
     def _apply(self, settings: bytes) -> None:
         for key, value in frames.read_settings(settings):
             if key == frames.INITIAL_WINDOW_SIZE:
-                self.streams = {known: window + value - self.initial for known, window in self.streams.items()}
+                self.streams = {
+                    known: window + value - self.initial for known, window in self.streams.items()
+                }
                 self.initial = value
             elif key == frames.MAX_FRAME_SIZE:
                 self.frame_size = value
@@ -258,7 +267,9 @@ class Flow:
                 self.connection -= len(payload)
                 self.streams[stream] = self.streams.get(stream, self.initial) - len(payload)
                 assert self.connection >= 0, "more data than the connection's window"
-                assert not payload or self.streams[stream] >= 0, f"more data than the window of stream {stream}"
+                assert not payload or self.streams[stream] >= 0, (
+                    f"more data than the window of stream {stream}"
+                )
 
 
 class Pair:

@@ -46,7 +46,9 @@ def three_hosts(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> It
         network = stack.enter_context(Network())
         machines = {}
         for number in (1, 2, 3):
-            machine = stack.enter_context(Machine(installed, tmp_path_factory.mktemp(f"host{number}"), f"host{number}"))
+            machine = stack.enter_context(
+                Machine(installed, tmp_path_factory.mktemp(f"host{number}"), f"host{number}")
+            )
             network.attach(machine, number)
             machines[f"n{number}"] = machine
         yield Hosts(network, machines)
@@ -57,7 +59,9 @@ def cluster(three_hosts: Hosts) -> Hosts:
     """The same, each running its node on the example's configuration as it is, n3 with certificates as credentials; they are
     healthy."""
     first = three_hosts.machines["n1"]
-    first.run("kvctl", "cert", "new", CERTIFICATES, *(f"n{number}=10.0.0.{number}:7401" for number in (1, 2, 3)))
+    first.run(
+        "kvctl", "cert", "new", CERTIFICATES, *(f"n{number}=10.0.0.{number}:7401" for number in (1, 2, 3))
+    )
     for name, machine in three_hosts.machines.items():
         place = "/etc/kvnode/credentials/n3" if name == "n3" else f"/etc/kvnode/{name}"
         machine.run("mkdir", place)
@@ -70,7 +74,16 @@ def cluster(three_hosts: Hosts) -> Hosts:
         example = f"/usr/share/kvnode/examples/{name}.toml"
         machine.run("install", "-m", "0640", "-g", "kvnode", example, f"/etc/kvnode/{name}.toml")
         machine.run("systemctl", "enable", "--quiet", "--now", "--no-block", f"kvnode@{name}")
-    first.run("kvctl", "--credentials", f"{CERTIFICATES}/admin", "--endpoints", "10.0.0.1:7401", "health", "--wait", "60")
+    first.run(
+        "kvctl",
+        "--credentials",
+        f"{CERTIFICATES}/admin",
+        "--endpoints",
+        "10.0.0.1:7401",
+        "health",
+        "--wait",
+        "60",
+    )
     return three_hosts
 
 

@@ -31,7 +31,8 @@ class Deployment:
 
     def __init__(self, machine: Machine, addresses: Mapping[str, str], here: tuple[str, ...] = ()) -> None:
         """`addresses` has all nodes of the cluster; those that are `here`, by default all, get their configuration."""
-        self.machine, self.addresses = machine, dict(addresses)
+        self.machine = machine
+        self.addresses = dict(addresses)
         self.names = here or tuple(addresses)
         """Of the nodes on this machine."""
         for name in self.names:
@@ -53,7 +54,9 @@ class Deployment:
             **settings,
         }
         self.machine.write(
-            f"/etc/kvnode/{name}.toml", "".join(f"{key} = {value}\n" for key, value in all_settings.items()), 0o640
+            f"/etc/kvnode/{name}.toml",
+            "".join(f"{key} = {value}\n" for key, value in all_settings.items()),
+            0o640,
         )
         self.machine.run("chgrp", "kvnode", f"/etc/kvnode/{name}.toml")
 
@@ -69,9 +72,13 @@ class Deployment:
 
     def start_all(self) -> None:
         """All nodes of this machine run and lead all shards of the cluster between them, whatever was before."""
-        self.machine.run("systemctl", "reset-failed", *self._units(()), check=False)  # (Units that never ran are not loaded.)
+        self.machine.run(
+            "systemctl", "reset-failed", *self._units(()), check=False
+        )  # (Units that never ran are not loaded.)
         self.start()
-        self.machine.until(lambda: sum(self.leads(name) for name in self.names) == 8, "a leader of each shard")
+        self.machine.until(
+            lambda: sum(self.leads(name) for name in self.names) == 8, "a leader of each shard"
+        )
 
     def _units(self, names: tuple[str, ...]) -> list[str]:
         return [f"kvnode@{name}" for name in names or self.names]
@@ -106,11 +113,15 @@ class Deployment:
 
     # ---- from inside -------------------------------------------------------------------------------------------------
 
-    def with_client(self, work: Callable[[kvclient.AsyncClient], Awaitable[Answer]], timeout_s: float = 30.0) -> Answer:
+    def with_client(
+        self, work: Callable[[kvclient.AsyncClient], Awaitable[Answer]], timeout_s: float = 30.0
+    ) -> Answer:
         """What `work` answers, given a client that is on this machine."""
 
         async def connected() -> Answer:
-            async with kvclient.connect(f"kv://{','.join(self.addresses.values())}?timeout={timeout_s}") as client:
+            async with kvclient.connect(
+                f"kv://{','.join(self.addresses.values())}?timeout={timeout_s}"
+            ) as client:
                 return await work(client)
 
         return self.machine.call(lambda: asyncio.run(connected()))
@@ -118,12 +129,16 @@ class Deployment:
     def in_place_of(self, name: str, *command: str) -> dict[str, object]:
         """What a command says, as JSON, that runs in the place of a node: in all its unit says, but for the program."""
         unit = f"kvnode@{name}.service"
-        instead = f"[Service]\nType=oneshot\nRestart=no\nWatchdogSec=0\nExecStart=\nExecStart={' '.join(command)}\n"
+        instead = (
+            f"[Service]\nType=oneshot\nRestart=no\nWatchdogSec=0\nExecStart=\nExecStart={' '.join(command)}\n"
+        )
         self.machine.add_drop_in(unit, "instead", instead)
         since = self.machine.mark()
         self.machine.run("systemctl", "start", unit)
         self.machine.remove_drop_in(unit, "instead")
-        said = "\n".join(entry.message for entry in self.machine.journal(unit, since=since) if entry.is_from_process)
+        said = "\n".join(
+            entry.message for entry in self.machine.journal(unit, since=since) if entry.is_from_process
+        )
         answer: dict[str, object] = json.loads(said)
         return answer
 

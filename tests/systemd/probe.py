@@ -16,10 +16,17 @@ import sys
 from collections.abc import Callable
 
 LIBC = ctypes.CDLL(None, use_errno=True)
-MOUNT, UNSHARE, IO_URING_SETUP, PTRACE = 165, 272, 425, 101
+MOUNT = 165
+UNSHARE = 272
+IO_URING_SETUP = 425
+PTRACE = 101
 """Numbers of system calls, on x86-64."""
-CLONE_NEWUSER, PTRACE_SEIZE, IMMEDIATELY = 0x10000000, 0x4206, 0.3
-STATE, OTHER_STATE, OTHER_PID = sys.argv[1], sys.argv[2], int(sys.argv[3])
+CLONE_NEWUSER = 0x10000000
+PTRACE_SEIZE = 0x4206
+IMMEDIATELY = 0.3
+STATE = sys.argv[1]
+OTHER_STATE = sys.argv[2]
+OTHER_PID = int(sys.argv[3])
 
 results: dict[str, str] = {}
 

@@ -45,7 +45,8 @@ def secret(host: Deployment) -> Iterator[Deployment]:
 def test_secret_of_a_node_arrives_with_its_spans_and_is_shown_to_nobody(secret: Deployment) -> None:
     """The collector knows the node by it; `config dump` says where it comes from and not what it is; spans that wait are sent
     before a stopping node ends."""
-    host, collector = secret, Collector()
+    host = secret
+    collector = Collector()
     host.stop("n1")
 
     def serve() -> grpc.Server:
@@ -64,7 +65,9 @@ def test_secret_of_a_node_arrives_with_its_spans_and_is_shown_to_nobody(secret: 
     host.stop("n1")
     server.stop(0)
     assert set(collector.headers) == {SECRET}
-    assert host.machine.path("/var/lib/kvnode/n1/spans.jsonl").stat().st_size  # (A relative path means the state directory.)
+    assert (
+        host.machine.path("/var/lib/kvnode/n1/spans.jsonl").stat().st_size
+    )  # (A relative path means the state directory.)
     dump = host.in_place_of("n1", "/opt/kvnode/bin/kvnode config dump --config /etc/kvnode/n1.toml -o json")
     assert "5f2b7c" not in json.dumps(dump)
     assert "credential" in dump["origins"]["tracing.otlp_headers"]  # type: ignore[index]

@@ -23,7 +23,16 @@ def test_doctor_beside_a_service_looks_with_its_users_eyes(host: Deployment) -> 
     host.start_all()
     pid = host.pid("n1")
     found = _examine(host, "n1")
-    good = ("configuration", "data directory", "data format", "port", "peer n2", "peer n3", "clocks of peers", "open files")
+    good = (
+        "configuration",
+        "data directory",
+        "data format",
+        "port",
+        "peer n2",
+        "peer n3",
+        "clocks of peers",
+        "open files",
+    )
     for name in good:
         assert found[name]["level"] == "ok", found[name]
     assert found["data directory"]["found"] == (

@@ -23,10 +23,14 @@ def begun(one_host: Deployment) -> str:
     """A node is started that cannot run, and fails while the other tests of this module run; answers when, as a mark."""
     # (All drop-ins come before that: whenever units are loaded again, systemd forgets how often they have been started.)
     python = "ExecStart=\nExecStart=/opt/kvnode/bin/python -c"
-    one_host.machine.add_drop_in(HANGING, "hangs", f"[Service]\nTimeoutStartSec=5s\nRestart=no\n{python} {SLEEP!r}\n")
+    one_host.machine.add_drop_in(
+        HANGING, "hangs", f"[Service]\nTimeoutStartSec=5s\nRestart=no\n{python} {SLEEP!r}\n"
+    )
     one_host.machine.add_drop_in(DISK_FAILED, "fails", f"[Service]\n{python} 'import sys; sys.exit(74)'\n")
     one_host.write_configuration("n9", {"security.open_to_everyone": "true"}, alone_at=NOWHERE)
-    one_host.machine.run("systemctl", "stop", HOPELESS)  # This fixture runs again if other modules ran in between.
+    one_host.machine.run(
+        "systemctl", "stop", HOPELESS
+    )  # This fixture runs again if other modules ran in between.
     one_host.machine.run("systemctl", "reset-failed", HOPELESS, check=False)
     since = one_host.machine.mark()
     one_host.machine.run("systemctl", "start", "--no-block", HOPELESS)
@@ -73,7 +77,12 @@ def test_node_that_needs_a_person_is_not_started_again(
     since = machine.mark()
     assert machine.run("systemctl", "start", unit, check=False).returncode
     shown = machine.show(unit, "ActiveState", "Result", "NRestarts", "ExecMainStatus")
-    assert shown == {"ActiveState": "failed", "Result": "exit-code", "NRestarts": "0", "ExecMainStatus": str(code)}
+    assert shown == {
+        "ActiveState": "failed",
+        "Result": "exit-code",
+        "NRestarts": "0",
+        "ExecMainStatus": str(code),
+    }
     errors = [entry.message for entry in machine.journal(unit, since=since) if entry.priority <= ERROR]
     assert any(re.search(said, message) for message in errors), errors
 
@@ -89,7 +98,9 @@ def test_node_that_hangs_at_its_start_is_ended_with_a_traceback(host: Deployment
     assert '  File "<string>", line 1 in <module>' in said
 
 
-def test_node_that_fails_again_and_again_ends_as_failed_with_its_reason_in_the_journal(host: Deployment, begun: str) -> None:
+def test_node_that_fails_again_and_again_ends_as_failed_with_its_reason_in_the_journal(
+    host: Deployment, begun: str
+) -> None:
     """Six starts, and no more: `systemctl --failed` has it, the journal has the reason of each and that it was given up."""
     machine = host.machine
     shown = _settled(machine, HOPELESS)
@@ -101,6 +112,8 @@ def test_node_that_fails_again_and_again_ends_as_failed_with_its_reason_in_the_j
     assert all(NOWHERE.partition(":")[0] in str(entry.fields["error"]) for entry in reasons)
     assert any("Start request repeated too quickly" in entry.message for entry in entries)
     assert any("Failed to start" in entry.message and entry.priority <= ERROR for entry in entries)
-    assert machine.run("systemctl", "start", HOPELESS, check=False).returncode  # Nobody starts it by accident,
+    assert machine.run(
+        "systemctl", "start", HOPELESS, check=False
+    ).returncode  # Nobody starts it by accident,
     machine.run("systemctl", "reset-failed", HOPELESS)  # but who means it.
     assert machine.show(HOPELESS, "ActiveState")["ActiveState"] == "inactive"

@@ -34,7 +34,11 @@ def test_request_that_fails_leaves_its_trace_id_in_the_journal_of_its_node(host:
 
     def told() -> list[dict[str, object]]:
         entries = host.machine.journal("kvnode@n1", since=since)
-        return [entry.fields | {"priority": entry.priority} for entry in entries if entry.event == "request failed"]
+        return [
+            entry.fields | {"priority": entry.priority}
+            for entry in entries
+            if entry.event == "request failed"
+        ]
 
     (line,) = host.machine.until(told, "the line of the request")
     assert (line["trace_id"], line["operation"], line["outcome"]) == (TRACE_ID, "put", "SESSION_EXPIRED")

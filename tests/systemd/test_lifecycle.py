@@ -25,7 +25,11 @@ async def _write(client: kvclient.AsyncClient, keys: list[str]) -> None:
 
 async def _missing(client: kvclient.AsyncClient, keys: list[str]) -> list[str]:
     found = await asyncio.gather(*(client.get(key) for key in keys))
-    return [key for key, value in zip(keys, found, strict=True) if value is None or value.text != f"value of {key}"]
+    return [
+        key
+        for key, value in zip(keys, found, strict=True)
+        if value is None or value.text != f"value of {key}"
+    ]
 
 
 def test_node_that_systemd_calls_started_has_its_port_open(host: Deployment) -> None:
@@ -48,7 +52,9 @@ def test_status_of_a_cluster_that_serves_tells_leaders_term_and_lag(host: Deploy
     host.start_all()
     expected = re.compile(r"ACTIVE: leads \d of 8 shards, term [1-9]\d*, lag \d+ entries")
     for name in host.names:
-        host.machine.until(lambda name=name: expected.fullmatch(host.property(name, "StatusText")), f"the status of {name}")  # type: ignore[misc]
+        host.machine.until(
+            lambda name=name: expected.fullmatch(host.property(name, "StatusText")), f"the status of {name}"
+        )  # type: ignore[misc]
 
 
 def test_nodes_killed_all_at_once_come_back_with_every_acknowledged_write(host: Deployment) -> None:
@@ -70,12 +76,17 @@ def test_node_that_hangs_is_ended_by_the_watchdog_and_started_again(host: Deploy
     prints its stack, and that stack would often be incomplete.
     """
     machine = host.machine
-    machine.add_drop_in("kvnode@n2.service", "watchdog", "[Service]\nWatchdogSec=5s\nEnvironment=KVNODE_FAULTS__ENABLED=true\n")
+    machine.add_drop_in(
+        "kvnode@n2.service",
+        "watchdog",
+        "[Service]\nWatchdogSec=5s\nEnvironment=KVNODE_FAULTS__ENABLED=true\n",
+    )
     host.stop("n2")
     host.start_all()
     keys = [f"hung/{number}" for number in range(20)]
     host.with_client(lambda client: _write(client, keys))
-    before, since = host.restarts("n2"), machine.mark()
+    before = host.restarts("n2")
+    since = machine.mark()
     machine.run("kvctl", "--endpoints", host.addresses["n2"], "fault", "disk", "n2", "--delay", "60000")
     host.with_client(lambda client: _write(client, keys))
     host.await_restart("n2", before)
@@ -86,7 +97,9 @@ def test_node_that_hangs_is_ended_by_the_watchdog_and_started_again(host: Deploy
     assert any("Watchdog timeout (limit 5s)!" in message for message in said)
     assert any("Failed with result 'watchdog'" in message for message in said)
     assert "Fatal Python error: Aborted" in said
-    assert any(re.match(r'  File ".*kvnode/process/daemon.py", line \d+ in run_node', message) for message in said)
+    assert any(
+        re.match(r'  File ".*kvnode/process/daemon.py", line \d+ in run_node', message) for message in said
+    )
     assert host.with_client(lambda client: _missing(client, keys)) == []
 
 
@@ -94,7 +107,8 @@ def test_node_under_load_stops_in_order(host: Deployment) -> None:
     """It says that it stops, hands over what it leads, ends with 0, and is not started again."""
     host.start_all()
     most = max(host.names, key=host.leads)
-    since, unit = host.machine.mark(), f"kvnode@{most}"
+    since = host.machine.mark()
+    unit = f"kvnode@{most}"
 
     async def stop_under_load(client: kvclient.AsyncClient) -> downtime.Record:
         async with downtime.Load(client, 8, {"put": 16}, pause_s=0.0, name="stop") as load:
@@ -106,8 +120,13 @@ def test_node_under_load_stops_in_order(host: Deployment) -> None:
     shown = host.machine.show(unit, "ActiveState", "Result", "ExecMainStatus")
     assert shown == {"ActiveState": "inactive", "Result": "success", "ExecMainStatus": "0"}
     entries = host.machine.journal(unit, since=since)
-    stop = entries[_position(entries, '"event":"stopping"') :]  # Before that, rebalancing may have moved a leadership.
-    positions = [_position(stop, text) for text in ('"role":"follower"', '"event":"stopped"', "Deactivated successfully")]
+    stop = entries[
+        _position(entries, '"event":"stopping"') :
+    ]  # Before that, rebalancing may have moved a leadership.
+    positions = [
+        _position(stop, text)
+        for text in ('"role":"follower"', '"event":"stopped"', "Deactivated successfully")
+    ]
     assert positions == sorted(positions)
     assert not [entry for entry in entries if entry.priority <= ERROR]
 

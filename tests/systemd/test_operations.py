@@ -21,7 +21,8 @@ from tests.systemd.workstation import Host, Workstation
 
 PAGE = ROOT / "docs" / "operations.md"
 ALERTS = ROOT / "monitoring" / "prometheus" / "alerts.yml"
-WORKSTATION, HOSTS = "workstation", ("kv1", "kv2", "kv3", "kv4")
+WORKSTATION = "workstation"
+HOSTS = ("kv1", "kv2", "kv3", "kv4")
 BLOCKS = blocks(PAGE.read_text())
 SECTIONS = list(dict.fromkeys(block.section for block in BLOCKS))
 OWN_PROGRAMS = ("kvctl", "kvnode")
@@ -41,14 +42,19 @@ class Walk:
     """The way through the page, on hosts on which nothing is installed, 10.0.0.1 to 10.0.0.4: each block once, in order."""
 
     def __init__(self, places: dict[str, Host | Workstation]) -> None:
-        self._places, self._left, self._failed = places, list(BLOCKS), ""
+        self._places = places
+        self._left = list(BLOCKS)
+        self._failed = ""
 
     def go_to_the_end_of(self, section: str) -> None:
         """Execute what is left up to there; each section needs what those before it have done."""
         if self._failed:
             pytest.fail(f"not reached: {self._failed} failed", pytrace=False)
-        last = max((number for number, block in enumerate(self._left) if block.section == section), default=-1)
-        steps, self._left = self._left[: last + 1], self._left[last + 1 :]
+        last = max(
+            (number for number, block in enumerate(self._left) if block.section == section), default=-1
+        )
+        steps = self._left[: last + 1]
+        self._left = self._left[last + 1 :]
         for block in steps:
             self._failed = f"{PAGE}:{block.line}"
             execute(block, self._places[block.place])
@@ -59,7 +65,9 @@ class Walk:
 def walk(installed: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Walk]:
     """With nothing done yet."""
     with ExitStack() as stack:
-        boots = stack.enter_context(ThreadPoolExecutor())  # (A machine ends with the thread that has started it.)
+        boots = stack.enter_context(
+            ThreadPoolExecutor()
+        )  # (A machine ends with the thread that has started it.)
         network = stack.enter_context(Network())
         roots = [tmp_path_factory.mktemp(name) for name in HOSTS]
         found = boots.map(lambda root, name: Machine(None, root, name), roots, HOSTS)
@@ -105,7 +113,9 @@ def test_blocks_of_the_page_are_all_to_be_executed_at_places_that_a_reader_is_to
     assert {block.place for block in BLOCKS} == {WORKSTATION, *HOSTS}
     for block in BLOCKS:
         above = "\n".join(text.splitlines()[: block.line - 1]).rsplit("```\n", 1)[-1]
-        assert block.place == WORKSTATION or block.place in above, f"{PAGE}:{block.line}: say above it: on {block.place}"
+        assert block.place == WORKSTATION or block.place in above, (
+            f"{PAGE}:{block.line}: say above it: on {block.place}"
+        )
 
 
 def test_commands_of_ours_in_the_page_s_text_are_executed_somewhere_in_it() -> None:
@@ -124,12 +134,19 @@ def test_settings_that_the_page_calls_reloadable_are_those_that_are() -> None:
 def test_alerts_that_link_to_the_page_link_to_a_section_that_names_them() -> None:
     """An alert's link leads to what to do about it."""
     text = PAGE.read_text()
-    rules = [rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"] if "alert" in rule]
+    rules = [
+        rule
+        for group in yaml.safe_load(ALERTS.read_text())["groups"]
+        for rule in group["rules"]
+        if "alert" in rule
+    ]
     linked = {rule["alert"]: rule["annotations"]["runbook"].partition("#") for rule in rules}
     ours = {alert: anchor for alert, (page, _, anchor) in linked.items() if page == "docs/operations.md"}
     assert len(ours) > 10
     sections = anchors(text)
-    assert {alert: anchor for alert, anchor in ours.items() if f"`{alert}`" not in sections.get(anchor, "")} == {}
+    assert {
+        alert: anchor for alert, anchor in ours.items() if f"`{alert}`" not in sections.get(anchor, "")
+    } == {}
 
 
 def test_links_of_the_page_lead_somewhere() -> None:

@@ -37,21 +37,27 @@ def _reloaded(host: Deployment, since: str) -> dict[str, object]:
 
 def test_reload_of_a_node_applies_what_can_be_applied_and_names_the_rest(node: Deployment) -> None:
     """The level of its log changes at once; what takes a restart is in the status line until there is one."""
-    pid, since = node.pid("n1"), node.machine.mark()
+    pid = node.pid("n1")
+    since = node.machine.mark()
     node.write_configuration("n1", {"log.level": '"debug"', "election.timeout_ms_min": "900"})
     node.machine.run("systemctl", "reload", UNIT)
     assert _reloaded(node, since)["applied"] == ["log.level = 'debug' (was 'info')"]
     waiting = "; a restart is needed for election.timeout_ms_min"
-    node.machine.until(lambda: node.property("n1", "StatusText").endswith(waiting), "what takes a restart, in the status")
+    node.machine.until(
+        lambda: node.property("n1", "StatusText").endswith(waiting), "what takes a restart, in the status"
+    )
     assert (node.pid("n1"), node.property("n1", "ActiveState")) == (pid, "active")
 
 
 def test_reload_with_a_mistake_in_the_file_fails_and_changes_nothing(node: Deployment) -> None:
     """`systemctl reload` fails, with the reason in the journal; the node has not even been asked."""
-    pid, since = node.pid("n1"), node.machine.mark()
+    pid = node.pid("n1")
+    since = node.machine.mark()
     node.write_configuration("n1", {"log.level": '"debug"', "election.timeout_min": "900"})
     assert node.machine.run("systemctl", "reload", UNIT, check=False).returncode
     entries = node.machine.journal(UNIT, since=since)
-    assert any("election.timeout_min: unknown field" in entry.message for entry in entries if entry.priority <= ERROR)
+    assert any(
+        "election.timeout_min: unknown field" in entry.message for entry in entries if entry.priority <= ERROR
+    )
     assert not [entry for entry in entries if entry.event == "reloaded"]
     assert (node.pid("n1"), node.property("n1", "ActiveState")) == (pid, "active")

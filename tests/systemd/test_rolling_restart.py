@@ -30,5 +30,8 @@ def test_rolling_restart_of_all_units_under_load_fails_nothing(host: Deployment)
 
     host.with_client(work)
     for name, (pid, restarts) in before.items():
-        assert host.machine.show(f"kvnode@{name}", "Result", "NRestarts") == {"Result": "success", "NRestarts": str(restarts)}
+        assert host.machine.show(f"kvnode@{name}", "Result", "NRestarts") == {
+            "Result": "success",
+            "NRestarts": str(restarts),
+        }
         assert host.pid(name) != pid

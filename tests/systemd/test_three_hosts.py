@@ -24,7 +24,9 @@ async def _put_and_get(admin: kvclient.Credentials) -> str:
     return found.text
 
 
-def test_examples_on_three_hosts_make_a_cluster_that_the_network_reaches(cluster: Hosts, hosts: Hosts) -> None:
+def test_examples_on_three_hosts_make_a_cluster_that_the_network_reaches(
+    cluster: Hosts, hosts: Hosts
+) -> None:
     """Installed, copied, enabled: the three find each other, and serve a client elsewhere on the private network."""
     admin = kvclient.Credentials.read(hosts.machines["n1"].path(f"{CERTIFICATES}/admin"))
     assert hosts.network.call(lambda: asyncio.run(_put_and_get(admin))) == "hello"

@@ -17,14 +17,18 @@ UNITS = ("kvnode@n1.service", "kvnode.target")
 
 def test_units_verified_by_systemd_leave_nothing_to_say(host: Deployment) -> None:
     """Every setting is known and every program is there. (For an unknown setting the exit code alone would be 0.)"""
-    done = host.machine.run("systemd-analyze", "verify", "--man=no", "--recursive-errors=no", *UNITS, check=False)
+    done = host.machine.run(
+        "systemd-analyze", "verify", "--man=no", "--recursive-errors=no", *UNITS, check=False
+    )
     assert (done.returncode, done.stdout, done.stderr) == (0, "", "")
 
 
 def test_units_with_a_misspelt_setting_do_not_pass_verification(host: Deployment) -> None:
     """The check above sees what it is for."""
     host.machine.add_drop_in("kvnode@n1.service", "misspelt", "[Service]\nProtectSystems=strict\n")
-    done = host.machine.run("systemd-analyze", "verify", "--man=no", "--recursive-errors=no", *UNITS, check=False)
+    done = host.machine.run(
+        "systemd-analyze", "verify", "--man=no", "--recursive-errors=no", *UNITS, check=False
+    )
     host.machine.remove_drop_in("kvnode@n1.service", "misspelt")
     assert "ProtectSystems" in done.stderr
 
@@ -66,7 +70,9 @@ def test_examples_of_two_nodes_on_a_host_share_its_zone_and_nothing_else() -> No
     configs = [Config.load(EXAMPLES / f"{name}.toml", {}, {}) for name in ("kv1a", "kv1b")]
     assert configs[0].cluster == configs[1].cluster
     assert {config.node.zone for config in configs} == {"kv1"}
-    assert len({address for config in configs for address in (config.node.listen, config.metrics.listen)}) == 4
+    assert (
+        len({address for config in configs for address in (config.node.listen, config.metrics.listen)}) == 4
+    )
     for config in configs:
         assert config.cluster.members[config.node.name] == config.node.listen
         assert str(config.node.data_dir) == f"/var/lib/kvnode/{config.node.name}"
@@ -74,15 +80,20 @@ def test_examples_of_two_nodes_on_a_host_share_its_zone_and_nothing_else() -> No
 
 def _settings() -> dict[str, float]:
     """The numbers in the unit: durations in seconds."""
-    found = re.findall(r"^(\w+)=(\d+)(s|min|)$", (ROOT / "systemd" / "kvnode@.service").read_text(), re.MULTILINE)
+    found = re.findall(
+        r"^(\w+)=(\d+)(s|min|)$", (ROOT / "systemd" / "kvnode@.service").read_text(), re.MULTILINE
+    )
     return {name: float(number) * {"min": 60, "s": 1, "": 1}[unit] for name, number, unit in found}
 
 
 def test_restart_policy_on_paper_ends_every_loop_in_the_failed_state() -> None:
     """A node that hangs at its start, or whenever it has started, meets the limit of starts, with time to spare; one that
     fails at once does so within a minute, if a start takes 5 s."""
-    unit, start_s = _settings(), 5.0
-    starts, again_s, abort_s = unit["StartLimitBurst"], unit["RestartSec"], unit["TimeoutAbortSec"]
+    unit = _settings()
+    start_s = 5.0
+    starts = unit["StartLimitBurst"]
+    again_s = unit["RestartSec"]
+    abort_s = unit["TimeoutAbortSec"]
     assert starts * (start_s + again_s) < 60
     assert starts * (unit["TimeoutStartSec"] + abort_s + again_s) < unit["StartLimitIntervalSec"]
     assert starts * (start_s + unit["WatchdogSec"] + abort_s + again_s) < unit["StartLimitIntervalSec"]

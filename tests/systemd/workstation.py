@@ -86,7 +86,8 @@ class Workstation:
     def __init__(self, network: Network, stage: Path, directory: Path, hosts: Mapping[str, Machine]) -> None:
         self._network = network
         places = {"hosts": directory / "hosts", "stage": stage, "state": directory / "state"}
-        self._home, programs = directory / "kvnode", directory / "programs"
+        self._home = directory / "kvnode"
+        programs = directory / "programs"
         for made in (self._home, programs, places["hosts"]):
             made.mkdir()
         for name, machine in hosts.items():
@@ -112,6 +113,11 @@ def _filled(text: str, places: Mapping[str, Path]) -> str:
 
 def _run(*command: str) -> tuple[int, str]:
     done = subprocess.run(
-        command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=TIMEOUT_S
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        timeout=TIMEOUT_S,
     )
     return done.returncode, done.stdout

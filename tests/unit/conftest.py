@@ -60,7 +60,9 @@ def _no_sockets_processes_or_whole_nodes(request: pytest.FixtureRequest) -> Iter
     """The scope is the module, so that the guard also covers fixtures of that scope."""
     for module in sorted(imported_test_modules(request.path) - ALLOWED_FAKES):
         if module.startswith(WHOLE_NODES):
-            pytest.fail(f"a unit test imports {module}, which is for tests of whole nodes; move it to tests/sim/directed")
+            pytest.fail(
+                f"a unit test imports {module}, which is for tests of whole nodes; move it to tests/sim/directed"
+            )
     with pytest.MonkeyPatch.context() as patch:
         for owner, names in FORBIDDEN_CALLS:
             for name in names:

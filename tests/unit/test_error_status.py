@@ -14,7 +14,9 @@ from kvnode.errors import CompareFailed, InvalidRequest, KvnodeError, NotLeader
 CLASSES = [
     cls
     for cls in vars(errors).values()
-    if isinstance(cls, type) and issubclass(cls, KvnodeError) and cls not in (KvnodeError, InvalidRequest, errors.DamagedRow)
+    if isinstance(cls, type)
+    and issubclass(cls, KvnodeError)
+    and cls not in (KvnodeError, InvalidRequest, errors.DamagedRow)
 ]
 """(A damaged row is told as `Corrupt`: it is none of the node that hears of it.)"""
 
@@ -52,7 +54,11 @@ def test_error_sent_comes_back_as_itself(cls: type[KvnodeError]) -> None:
     error = cls("what happened", shard=3, revision=7)
     back = grpc_status.from_rpc_error(failed(error))
     assert back is not None
-    assert (type(back), back.message, back.metadata) == (cls, "what happened", {"shard": "3", "revision": "7"})
+    assert (type(back), back.message, back.metadata) == (
+        cls,
+        "what happened",
+        {"shard": "3", "revision": "7"},
+    )
     assert grpc.StatusCode(grpc_status.CODES[error.code]).value[0] == error.code
 
 
@@ -87,7 +93,9 @@ def test_failure_of_the_transport_is_no_error_of_ours() -> None:
     assert grpc_status.from_rpc_error(Failed((("other", b""),))) is None
     foreign = grpc_status.status_pb2.Status(code=5)
     grpc_status._pack(foreign, error_details_pb2.ErrorInfo(reason="NO_LEADER", domain="elsewhere"))
-    assert grpc_status.from_rpc_error(Failed(((grpc_status.DETAILS_KEY, foreign.SerializeToString()),))) is None
+    assert (
+        grpc_status.from_rpc_error(Failed(((grpc_status.DETAILS_KEY, foreign.SerializeToString()),))) is None
+    )
 
 
 def test_reason_of_a_later_release_is_kept_as_unknown() -> None:
@@ -102,7 +110,12 @@ def test_reason_of_a_later_release_is_kept_as_unknown() -> None:
 def test_operation_error_of_a_batch_has_the_same_facts() -> None:
     """As a failed call of its own."""
     error = grpc_status.to_operation_error(CompareFailed("no", revision=4))
-    assert (error.code, error.reason, error.message, dict(error.metadata)) == (9, "COMPARE_FAILED", "no", {"revision": "4"})
+    assert (error.code, error.reason, error.message, dict(error.metadata)) == (
+        9,
+        "COMPARE_FAILED",
+        "no",
+        {"revision": "4"},
+    )
     assert not error.HasField("retry_after_ms")
     assert grpc_status.to_operation_error(NotLeader("x")).retry_after_ms == 0
 

@@ -26,7 +26,18 @@ import kvwire
 from kvwire.server.server import UNPACKERS
 from tests.wire import frames as h2
 from tests.wire.clock import VirtualClock, eventually
-from tests.wire.pairs import HOST, SERVICE, Context, path, service, soon, stream_stream, stream_unary, unary_stream, unary_unary
+from tests.wire.pairs import (
+    HOST,
+    SERVICE,
+    Context,
+    path,
+    service,
+    soon,
+    stream_stream,
+    stream_unary,
+    unary_stream,
+    unary_unary,
+)
 
 MIB = 1024 * 1024
 WORK_PER_TURN_MAX = 15_000
@@ -103,7 +114,8 @@ class AbusiveClient:
     """One connection of an attacker."""
 
     def __init__(self, sock: socket.socket) -> None:
-        self._sock, self._loop = sock, asyncio.get_running_loop()
+        self._sock = sock
+        self._loop = asyncio.get_running_loop()
         self._tail = b""
         self._reading: asyncio.Task[None] | None = asyncio.ensure_future(self._read())
 
@@ -115,7 +127,8 @@ class AbusiveClient:
     async def stop_reading(self) -> None:
         """The server's bytes stay in the sockets."""
         assert self._reading is not None
-        reading, self._reading = self._reading, None
+        reading = self._reading
+        self._reading = None
         reading.cancel()
         await asyncio.gather(reading, return_exceptions=True)
 
@@ -135,7 +148,9 @@ class AbusiveClient:
             self._reading = asyncio.ensure_future(self._read())
         await self._reading
         place = self._tail.rfind(b"\x07\x00\x00\x00\x00\x00")
-        is_last = place >= 3 and place + 6 + int.from_bytes(self._tail[place - 3 : place], "big") == len(self._tail)
+        is_last = place >= 3 and place + 6 + int.from_bytes(self._tail[place - 3 : place], "big") == len(
+            self._tail
+        )
         return int.from_bytes(self._tail[place + 10 : place + 14], "big") if is_last else None
 
     async def close(self) -> None:
@@ -242,7 +257,9 @@ class Siege:
                 return
             yield part
 
-    async def send(self, parts: Iterable[bytes], *, preface: bytes = SETTLED, reads: bool = True) -> int | None:
+    async def send(
+        self, parts: Iterable[bytes], *, preface: bytes = SETTLED, reads: bool = True
+    ) -> int | None:
         """Send `parts` on a new connection until the server closes it. Return the code of the server's GOAWAY, if any."""
         async with raid(self.port, preface) as raider:
             if not reads:
@@ -290,8 +307,12 @@ class Siege:
                 sys.setprofile(None)
                 is_over = True
                 await soon(bystander)
-        assert max(turns_per_call) <= TURNS_PER_CALL_MAX, f"a call of the well-behaved client took {max(turns_per_call)} turns"
-        assert self._work_max <= work_per_turn_max, f"one turn of the event loop made {self._work_max} function calls"
+        assert max(turns_per_call) <= TURNS_PER_CALL_MAX, (
+            f"a call of the well-behaved client took {max(turns_per_call)} turns"
+        )
+        assert self._work_max <= work_per_turn_max, (
+            f"one turn of the event loop made {self._work_max} function calls"
+        )
         await self.assert_nothing_is_left()
 
     async def assert_nothing_is_left(self) -> None:

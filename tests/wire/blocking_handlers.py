@@ -9,7 +9,17 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.wire.pairs import GRPCIO, Context, Rig, path, soon, stream_stream, stream_unary, unary_stream, unary_unary
+from tests.wire.pairs import (
+    GRPCIO,
+    Context,
+    Rig,
+    path,
+    soon,
+    stream_stream,
+    stream_unary,
+    unary_stream,
+    unary_unary,
+)
 
 StatusCode = grpc.StatusCode
 KINDS = ["unary_unary", "unary_stream", "stream_unary", "stream_stream"]

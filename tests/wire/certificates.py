@@ -24,7 +24,9 @@ class Pair(NamedTuple):
 
 def pair(certificate: trustme.LeafCert) -> Pair:
     """A certificate as gRPC takes it."""
-    return Pair(certificate.private_key_pem.bytes(), b"".join(part.bytes() for part in certificate.cert_chain_pems))
+    return Pair(
+        certificate.private_key_pem.bytes(), b"".join(part.bytes() for part in certificate.cert_chain_pems)
+    )
 
 
 class Authority:
@@ -40,7 +42,8 @@ class Authority:
 
     def issue_without_names(self, common_name: str) -> Pair:
         """A certificate that has a common name and no alternative ones, which trustme cannot make."""
-        key, now = ec.generate_private_key(ec.SECP256R1()), datetime.datetime.now(datetime.UTC)
+        key = ec.generate_private_key(ec.SECP256R1())
+        now = datetime.datetime.now(datetime.UTC)
         certificate = (
             x509.CertificateBuilder()
             .subject_name(x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, common_name)]))
@@ -51,8 +54,12 @@ class Authority:
             .not_valid_after(now + datetime.timedelta(days=1))
             .sign(serialization.load_pem_private_key(self.ca.private_key_pem.bytes(), None), hashes.SHA256())
         )
-        encoding, form = serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8
-        return Pair(key.private_bytes(encoding, form, serialization.NoEncryption()), certificate.public_bytes(encoding))
+        encoding = serialization.Encoding.PEM
+        form = serialization.PrivateFormat.PKCS8
+        return Pair(
+            key.private_bytes(encoding, form, serialization.NoEncryption()),
+            certificate.public_bytes(encoding),
+        )
 
     @functools.cached_property
     def server(self) -> Pair:

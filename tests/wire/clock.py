@@ -125,10 +125,14 @@ def _has_segments_in_flight(descriptor: int) -> bool:
     A retransmission or a closed window means that the peer accepts nothing more.
     """
     with _borrowed(descriptor) as sock:
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1)  # This sends a delayed acknowledgement now.
+        sock.setsockopt(
+            socket.IPPROTO_TCP, socket.TCP_QUICKACK, 1
+        )  # This sends a delayed acknowledgement now.
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
         state, retransmits, unacked, unsent_bytes, window_bytes = TCP_INFO.unpack(info)
-        return state != TCP_LISTEN and not retransmits and (unacked > 0 or min(unsent_bytes, window_bytes) > 0)
+        return (
+            state != TCP_LISTEN and not retransmits and (unacked > 0 or min(unsent_bytes, window_bytes) > 0)
+        )
     return False
 
 

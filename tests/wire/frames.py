@@ -11,7 +11,9 @@ from typing import NamedTuple
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
-DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = range(10)
+DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS, PUSH_PROMISE, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION = (
+    range(10)
+)
 NAMES = [
     "DATA",
     "HEADERS",
@@ -25,9 +27,20 @@ NAMES = [
     "CONTINUATION",
 ]
 
-END_STREAM, ACK, END_HEADERS, PADDED, PRIORITISED = 0x1, 0x1, 0x4, 0x8, 0x20
+END_STREAM = 0x1
+ACK = 0x1
+END_HEADERS = 0x4
+PADDED = 0x8
+PRIORITISED = 0x20
 
-HEADER_TABLE_SIZE, ENABLE_PUSH, MAX_CONCURRENT_STREAMS, INITIAL_WINDOW_SIZE, MAX_FRAME_SIZE, MAX_HEADER_LIST_SIZE = range(1, 7)
+(
+    HEADER_TABLE_SIZE,
+    ENABLE_PUSH,
+    MAX_CONCURRENT_STREAMS,
+    INITIAL_WINDOW_SIZE,
+    MAX_FRAME_SIZE,
+    MAX_HEADER_LIST_SIZE,
+) = range(1, 7)
 
 (
     NO_ERROR,
@@ -136,7 +149,8 @@ def integer(value: int, prefix: int, pattern: int = 0) -> bytes:
     most = (1 << prefix) - 1
     if value < most:
         return bytes([pattern | value])
-    out, value = bytearray([pattern | most]), value - most
+    out = bytearray([pattern | most])
+    value = value - most
     while value >= 128:
         out.append(value & 127 | 128)
         value >>= 7
@@ -207,12 +221,16 @@ def request_fields(path: str, extra: Fields = (), /, **changes: str | None) -> l
     return [*fields.items(), *extra]
 
 
-def request(stream: int, path: str, extra: Fields = (), /, *, end: bool = False, **changes: str | None) -> bytes:
+def request(
+    stream: int, path: str, extra: Fields = (), /, *, end: bool = False, **changes: str | None
+) -> bytes:
     """The HEADERS frame of a gRPC request."""
     return headers(stream, block(request_fields(path, extra, **changes)), end=end)
 
 
-def response(stream: int, extra: Fields = (), *, status: str = "200", content_type: str | None = "application/grpc") -> bytes:
+def response(
+    stream: int, extra: Fields = (), *, status: str = "200", content_type: str | None = "application/grpc"
+) -> bytes:
     """The first HEADERS frame of a gRPC response."""
     kind = [("content-type", content_type)] if content_type is not None else []
     return headers(stream, block([(":status", status), *kind, *extra]))

@@ -70,7 +70,9 @@ def name(answer: raw.Answer) -> str:
 
 async def departures(wire: Wire, address: str, cases: Mapping[str, Case]) -> dict[str, str]:
     """Plays all cases at once, each on a connection of its own: where the outcome is not the expected one, what it was."""
-    words = await asyncio.gather(*(play(address, case, "IGNORED" in case.expected(wire)) for case in cases.values()))
+    words = await asyncio.gather(
+        *(play(address, case, "IGNORED" in case.expected(wire)) for case in cases.values())
+    )
     return {
         name: f"{word}, not {' or '.join(sorted(case.expected(wire)))}"
         for (name, case), word in zip(cases.items(), words, strict=True)

@@ -172,7 +172,9 @@ class Rig:
         if register is not None:
             register(server)
         address = address or f"{HOST}:{port or self._servers.enter_context(reserved())}"
-        bound = server.add_secure_port(address, credentials) if credentials else server.add_insecure_port(address)
+        bound = (
+            server.add_secure_port(address, credentials) if credentials else server.add_insecure_port(address)
+        )
         await server.start()
         self._servers.push_async_callback(server.stop, None)
         return Served(server, bound)
@@ -189,25 +191,35 @@ class Rig:
         self._channels.push_async_callback(channel.close)
         return channel
 
-    async def open(self, *, server: dict[str, Any] | None = None, channel: dict[str, Any] | None = None, **methods: Any) -> Any:
+    async def open(
+        self, *, server: dict[str, Any] | None = None, channel: dict[str, Any] | None = None, **methods: Any
+    ) -> Any:
         """A server of these methods, and a channel to it."""
         return self.connect(await self.serve(service(**methods), **(server or {})), **(channel or {}))
 
     async def unary_unary(self, handler: Handler, *serializers: Any, **sides: Any) -> Any:
         """Calls of this one handler. `serializers`: the client's of requests, then its deserializer of responses."""
-        return (await self.open(Method=unary_unary(handler), **sides)).unary_unary(path("Method"), *serializers)
+        return (await self.open(Method=unary_unary(handler), **sides)).unary_unary(
+            path("Method"), *serializers
+        )
 
     async def unary_stream(self, handler: Handler, *serializers: Any, **sides: Any) -> Any:
         """Calls of this one handler."""
-        return (await self.open(Method=unary_stream(handler), **sides)).unary_stream(path("Method"), *serializers)
+        return (await self.open(Method=unary_stream(handler), **sides)).unary_stream(
+            path("Method"), *serializers
+        )
 
     async def stream_unary(self, handler: Handler, *serializers: Any, **sides: Any) -> Any:
         """Calls of this one handler."""
-        return (await self.open(Method=stream_unary(handler), **sides)).stream_unary(path("Method"), *serializers)
+        return (await self.open(Method=stream_unary(handler), **sides)).stream_unary(
+            path("Method"), *serializers
+        )
 
     async def stream_stream(self, handler: Handler, *serializers: Any, **sides: Any) -> Any:
         """Calls of this one handler."""
-        return (await self.open(Method=stream_stream(handler), **sides)).stream_stream(path("Method"), *serializers)
+        return (await self.open(Method=stream_stream(handler), **sides)).stream_stream(
+            path("Method"), *serializers
+        )
 
     async def close(self) -> None:
         """Closes every channel, then every server, whatever the others do."""

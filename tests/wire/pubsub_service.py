@@ -67,7 +67,8 @@ class Process:
     """A server in a process of its own."""
 
     def __init__(self, process: asyncio.subprocess.Process, port: int) -> None:
-        self._process, self.port = process, port
+        self._process = process
+        self.port = port
 
     @property
     def target(self) -> str:

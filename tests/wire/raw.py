@@ -58,7 +58,8 @@ class Answer:
     @property
     def messages(self) -> list[bytes]:
         """The bodies of the messages that are complete."""
-        rest, found = self.data, []
+        rest = self.data
+        found = []
         while len(rest) >= 5 and len(rest) - 5 >= (length := int.from_bytes(rest[1:5], "big")):
             found.append(rest[5 : 5 + length])
             rest = rest[5 + length :]
@@ -69,15 +70,19 @@ class Peer:
     """One connection. `inbox` holds frames that nobody has taken yet, `seen` all that ever came."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.reader, self.writer = reader, writer
+        self.reader = reader
+        self.writer = writer
         self.inbox: list[Frame] = []
         self.seen: list[Frame] = []
         self.ended = False
         self.acks_settings = self.answers_pings = self.refills = True
         self._decoder = hpack.Decoder(max_header_list_size=1 << 24)
-        self._block, self._opener = b"", Frame(0, 0, 0, b"")
+        self._block = b""
+        self._opener = Frame(0, 0, 0, b"")
         self._held: list[bytes] | None = None
-        self._sent, self._settings_sent, self._settings_acked = b"", 0, 0
+        self._sent = b""
+        self._settings_sent = 0
+        self._settings_acked = 0
         self._owes_ack = False
         self._news = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
@@ -102,12 +107,17 @@ class Peer:
             await self.send(whole[at : at + step])
             at += step
             await asyncio.sleep(0)
-        held, self._held = self._held, None
+        held = self._held
+        self._held = None
         await self.send(*held)
 
-    async def call(self, stream: int, path: str, body: bytes = b"", extra: Fields = (), /, **changes: str | None) -> Answer:
+    async def call(
+        self, stream: int, path: str, body: bytes = b"", extra: Fields = (), /, **changes: str | None
+    ) -> Answer:
         """A unary call and its answer."""
-        await self.send(h2.request(stream, path, extra, **changes), h2.data(stream, h2.message(body), end=True))
+        await self.send(
+            h2.request(stream, path, extra, **changes), h2.data(stream, h2.message(body), end=True)
+        )
         return await self.answer(stream)
 
     # Reading.
@@ -134,7 +144,9 @@ class Peer:
 
         Raises `Ended` when the connection ends first, TimeoutError when nothing comes.
         """
-        found = await self.until(lambda: next((frame for frame in self.inbox if self._fits(frame, match, stream)), None))
+        found = await self.until(
+            lambda: next((frame for frame in self.inbox if self._fits(frame, match, stream)), None)
+        )
         self.inbox.remove(found)
         return found
 
@@ -144,7 +156,9 @@ class Peer:
             async with asyncio.timeout(guard_s()):
                 while (found := ready()) is None:
                     if self.ended:
-                        raise Ended(f"the connection ended; read before: {', '.join(map(str, self.seen[-12:])) or 'nothing'}")
+                        raise Ended(
+                            f"the connection ended; read before: {', '.join(map(str, self.seen[-12:])) or 'nothing'}"
+                        )
                     self._news.clear()
                     await self._news.wait()
         except TimeoutError:
@@ -190,7 +204,9 @@ class Peer:
             while True:
                 head = await self.reader.readexactly(9)
                 payload = await self.reader.readexactly(int.from_bytes(head[:3], "big"))
-                frame = self._decode(Frame(head[3], head[4], int.from_bytes(head[5:], "big") & 0x7FFFFFFF, payload))
+                frame = self._decode(
+                    Frame(head[3], head[4], int.from_bytes(head[5:], "big") & 0x7FFFFFFF, payload)
+                )
                 self._behave(frame)
                 self.seen.append(frame)
                 self.inbox.append(frame)
@@ -208,7 +224,8 @@ class Peer:
             return frame
         if frame.type == h2.HEADERS:
             skipped = 5 if frame.flags & h2.PRIORITISED else 0
-            self._block, self._opener = frame.payload[skipped:], frame
+            self._block = frame.payload[skipped:]
+            self._opener = frame
         else:
             self._block += frame.payload
         if not frame.flags & h2.END_HEADERS:
@@ -255,7 +272,9 @@ class Peer:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
         transport = self.writer.transport
-        if not transport.is_closing() or transport.get_write_buffer_size():  # abort() raises on a transport that has closed.
+        if (
+            not transport.is_closing() or transport.get_write_buffer_size()
+        ):  # abort() raises on a transport that has closed.
             transport.abort()
         with contextlib.suppress(OSError, ssl.SSLError):
             await self.writer.wait_closed()
@@ -275,7 +294,9 @@ async def connect(
         reader, writer = await asyncio.open_unix_connection(address.removeprefix("unix:"))
     else:
         host, _, port = address.rpartition(":")
-        reader, writer = await asyncio.open_connection(host.strip("[]"), int(port), ssl=tls, server_hostname=name)
+        reader, writer = await asyncio.open_connection(
+            host.strip("[]"), int(port), ssl=tls, server_hostname=name
+        )
     peer = Peer(reader, writer)
     try:
         peer.start()
@@ -289,7 +310,8 @@ class Listener:
     """The server role: takes connections, whose prefaces it reads, and hands them out as peers."""
 
     def __init__(self, settings: dict[int, int], greets: bool) -> None:
-        self.settings, self.greets = settings, greets
+        self.settings = settings
+        self.greets = greets
         self.port = 0
         self.peers: list[Peer] = []
         self._arrived: asyncio.Queue[Peer] = asyncio.Queue()
@@ -334,7 +356,11 @@ class Listener:
 
 @contextlib.asynccontextmanager
 async def listen(
-    settings: dict[int, int] | None = None, *, greets: bool = True, port: int = 0, tls: ssl.SSLContext | None = None
+    settings: dict[int, int] | None = None,
+    *,
+    greets: bool = True,
+    port: int = 0,
+    tls: ssl.SSLContext | None = None,
 ) -> AsyncIterator[Listener]:
     """A listening raw server on 127.0.0.1; with `greets=False` it accepts connections and sends no SETTINGS by itself."""
     listener = Listener(settings or {}, greets)

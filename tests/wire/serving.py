@@ -13,7 +13,11 @@ from tests.wire.pairs import HOST, Wire, soon
 
 @contextlib.asynccontextmanager
 async def served(
-    wire: Wire, *handlers: grpc.GenericRpcHandler, address: str = f"{HOST}:0", credentials: Any = None, **settings: Any
+    wire: Wire,
+    *handlers: grpc.GenericRpcHandler,
+    address: str = f"{HOST}:0",
+    credentials: Any = None,
+    **settings: Any,
 ) -> AsyncIterator[str]:
     """The address, as `raw.connect()` takes it, of a started server with these handlers."""
     server = wire.server(**settings)

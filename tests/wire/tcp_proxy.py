@@ -38,7 +38,8 @@ class Tap:
         self._tasks.add(task)
         with contextlib.suppress(OSError, asyncio.CancelledError):
             beyond, outlet = await asyncio.open_connection(HOST, port)
-            there, back = asyncio.ensure_future(self._there(reader, outlet)), asyncio.ensure_future(self._back(beyond, writer))
+            there = asyncio.ensure_future(self._there(reader, outlet))
+            back = asyncio.ensure_future(self._back(beyond, writer))
             try:
                 await asyncio.wait([there, back], return_when=asyncio.FIRST_COMPLETED)
             finally:

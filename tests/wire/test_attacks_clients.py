@@ -59,7 +59,9 @@ ENDED: dict[str, Parts] = {
     "GOAWAY that leaves the call": repeated(h2.goaway(1)),
     "WINDOW_UPDATE": repeated(h2.window_update(0, 1)),
     "CONTINUATION": repeated(h2.frame(h2.CONTINUATION, 0, 1), h2.headers(1, b"", flags=0)),
-    "large CONTINUATION": repeated(h2.frame(h2.CONTINUATION, 0, 1, bytes(16_000)), h2.headers(1, b"", flags=0)),
+    "large CONTINUATION": repeated(
+        h2.frame(h2.CONTINUATION, 0, 1, bytes(16_000)), h2.headers(1, b"", flags=0)
+    ),
     "headers of 60 KB": lambda: iter(h2.cut(h2.block([(":status", "200"), ("x", "y" * 60_000)]), 1, 16_000)),
     "header bomb": lambda: iter(
         [
@@ -72,16 +74,26 @@ ENDED: dict[str, Parts] = {
     "message without headers": lambda: iter([h2.data(1, h2.message(b"x"))]),
     "message of a gigabyte": lambda: iter([RESPONSE + h2.data(1, h2.message(b"x", length=2**30))]),
     "gzip bomb": lambda: iter([GZIP + h2.data(1, h2.message(LARGE_BOMB, flag=1)) + h2.trailers(1)]),
-    "message that is not gzip": lambda: iter([GZIP + h2.data(1, h2.message(b"nonsense", flag=1)) + h2.trailers(1)]),
-    "message longer than announced": lambda: iter([RESPONSE + h2.data(1, h2.message(b"xyz" * 9, length=3)) + h2.trailers(1)]),
-    "message that is cut short": lambda: iter([RESPONSE + h2.data(1, h2.message(b"x", length=3)) + h2.trailers(1)]),
+    "message that is not gzip": lambda: iter(
+        [GZIP + h2.data(1, h2.message(b"nonsense", flag=1)) + h2.trailers(1)]
+    ),
+    "message longer than announced": lambda: iter(
+        [RESPONSE + h2.data(1, h2.message(b"xyz" * 9, length=3)) + h2.trailers(1)]
+    ),
+    "message that is cut short": lambda: iter(
+        [RESPONSE + h2.data(1, h2.message(b"x", length=3)) + h2.trailers(1)]
+    ),
     "more messages than one": repeated(h2.data(1, h2.message(b"x")), RESPONSE),
-    "more data than the window": repeated(h2.data(1, bytes(16_000)), RESPONSE, h2.data(1, h2.message(b"", length=4 * MIB - 9))),
+    "more data than the window": repeated(
+        h2.data(1, bytes(16_000)), RESPONSE, h2.data(1, h2.message(b"", length=4 * MIB - 9))
+    ),
     "reset": lambda: iter([h2.rst(1, h2.CANCEL)]),
     "data after the end": lambda: iter([h2.trailers_only(1, 5) + h2.data(1, b"x") * 10]),
     "status of no number": lambda: iter([h2.trailers_only(1, "many")]),
     "status that there is not": lambda: iter([h2.trailers_only(1, 4_000)]),
-    "no gRPC": lambda: iter([h2.response(1, status="200", content_type="text/html") + h2.data(1, b"<html>", end=True)]),
+    "no gRPC": lambda: iter(
+        [h2.response(1, status="200", content_type="text/html") + h2.data(1, b"<html>", end=True)]
+    ),
     "frame that is too large": lambda: iter([h2.data(1, bytes(20_000))]),
     "no HTTP/2": lambda: iter([b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n" * 10]),
 }
@@ -93,7 +105,9 @@ LASTING: dict[str, Parts] = {
     "half a message": lambda: iter([RESPONSE + h2.data(1, h2.message(b"x", length=4 * MIB - 9))]),
     "a window that is shut": lambda: iter([h2.settings({h2.INITIAL_WINDOW_SIZE: 0})]),
     "no stream at all": lambda: iter([h2.settings({h2.MAX_CONCURRENT_STREAMS: 0})]),
-    "SETTINGS now and then": lambda: iter([h2.settings({h2.INITIAL_WINDOW_SIZE: size}) for size in range(0, 900, 18)]),
+    "SETTINGS now and then": lambda: iter(
+        [h2.settings({h2.INITIAL_WINDOW_SIZE: size}) for size in range(0, 900, 18)]
+    ),
 }
 """What a client must bear; the deadline ends the call."""
 
@@ -145,7 +159,9 @@ def held(channel: Any) -> int:
 
 
 @pytest.mark.parametrize("name", ENDED)
-async def test_server_that_breaks_rules_ends_its_calls_alone(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_server_that_breaks_rules_ends_its_calls_alone(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A status long before the deadline, bounded memory, and nothing that is held behind it."""
     monkeypatch.setattr(limits, "WINDOW_UPDATES_PER_SECOND_MAX", 2_000)
     async with hostile(ENDED[name]) as (channel, _):
@@ -169,7 +185,9 @@ async def test_server_that_does_nothing_more_is_left_at_the_deadline(name: str) 
     [h2.data(1, h2.message()), h2.data(1, h2.message(b"x" * 1_000)), h2.data(1, h2.message(BOMB, flag=1))],
     ids=["messages of no bytes", "messages of 1 KB", "gzip bombs"],
 )
-async def test_stream_that_nobody_reads_holds_a_window_and_no_more(part: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stream_that_nobody_reads_holds_a_window_and_no_more(
+    part: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The window shuts; what is compressed stays so until it is read. Whoever sends on is cut off."""
     monkeypatch.setattr(limits, "STREAM_WINDOW_BYTES", 64 * 1024)
     async with hostile(repeated(part, GZIP)) as (channel, peers):
@@ -178,7 +196,10 @@ async def test_stream_that_nobody_reads_holds_a_window_and_no_more(part: bytes, 
         async with asyncio.timeout(guard_s()):
             while not (peers[0].ended or call.done()):
                 await asyncio.sleep(0)
-                most = limits.STREAM_WINDOW_BYTES // 5 * limits.MESSAGE_OVERHEAD_BYTES + limits.STREAM_WINDOW_BYTES
+                most = (
+                    limits.STREAM_WINDOW_BYTES // 5 * limits.MESSAGE_OVERHEAD_BYTES
+                    + limits.STREAM_WINDOW_BYTES
+                )
                 assert held(channel) <= most
         call.cancel()
         assert held(channel) == 0
@@ -242,7 +263,9 @@ async def test_server_that_resets_every_call_costs_each_call_alone() -> None:
         async with kvwire.insecure_channel(listener.address) as channel:
             call = channel.unary_unary(path("Method"))
             for _ in range(5):
-                codes = await soon(asyncio.gather(*(outcome(call(b"x", timeout=FOREVER_S)) for _ in range(100))))
+                codes = await soon(
+                    asyncio.gather(*(outcome(call(b"x", timeout=FOREVER_S)) for _ in range(100)))
+                )
                 assert set(codes) == {grpc.StatusCode.INTERNAL}
         for task in serving:
             task.cancel()

@@ -67,7 +67,9 @@ CUT_OFF = {
     "rapid reset (CVE-2023-44487)": streams(lambda number: h2.headers(number, ECHO) + h2.rst(number)),
     "rapid reset of handlers": streams(lambda number: call(number, "Wait") + h2.rst(number)),
     "two HEADERS (CVE-2025-8671)": streams(lambda number: h2.headers(number, ECHO) * 2),
-    "an update of nothing (CVE-2025-8671)": streams(lambda number: h2.headers(number, ECHO) + h2.window_update(number, 0)),
+    "an update of nothing (CVE-2025-8671)": streams(
+        lambda number: h2.headers(number, ECHO) + h2.window_update(number, 0)
+    ),
     "a window that overflows (CVE-2025-8671)": streams(
         lambda number: h2.headers(number, ECHO) + h2.window_update(number, 2**31 - 1)
     ),
@@ -82,12 +84,18 @@ IN_TURN = {
     "calls that are too late at once": streams(lambda number: call(number, "Wait", grpc_timeout="1n")),
     "calls with ever different headers": streams(lambda number: call(number, "Echo", extra=str(number))),
     "calls with bad messages": streams(lambda number: call(number, "Echo", b"\x01\x00\x00\x00\x00")),
-    "calls with trailers": streams(lambda number: h2.headers(number, ECHO) + h2.headers(number, b"\x00\x01a\x01b", end=True)),
+    "calls with trailers": streams(
+        lambda number: h2.headers(number, ECHO) + h2.headers(number, b"\x00\x01a\x01b", end=True)
+    ),
     "messages of no bytes": again(h2.data(1, BODY * 3_276) * 4, h2.request(1, path("Count"))),
     "messages of a byte": again(h2.data(1, h2.message(b"x")), h2.request(1, path("Count"))),
     "WINDOW_UPDATE of the connection": again(h2.window_update(0, 1)),
-    "WINDOW_UPDATE of a stream that ended": again(h2.window_update(1, 1), h2.request(1, path("Echo"), end=True)),
-    "windows that open by one byte": again(b"".join(h2.window_update(number, 1) for number in range(1, 2_000, 2)), BLOCKED),
+    "WINDOW_UPDATE of a stream that ended": again(
+        h2.window_update(1, 1), h2.request(1, path("Echo"), end=True)
+    ),
+    "windows that open by one byte": again(
+        b"".join(h2.window_update(number, 1) for number in range(1, 2_000, 2)), BLOCKED
+    ),
     "endless responses of no bytes": lambda: iter([WIDE + call(1, "Endless", h2.message(b"0"))]),
     "endless responses of 1 KB": lambda: iter([WIDE + call(1, "Endless", h2.message(b"1000"))]),
     "endless responses of 1 MB": lambda: iter([WIDE + call(1, "Endless", h2.message(b"1000000"))]),

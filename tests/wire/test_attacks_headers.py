@@ -32,7 +32,9 @@ BOMBS = {
         h2.headers(3, ECHO + h2.indexed(62) * 15_000, end=True),
     ],
     "static field 60,000 times": h2.cut(ECHO + h2.indexed(16) * 60_000, 1, 16_000, end=True),
-    "Huffman codes of 100 KB": h2.cut(ECHO + h2.literal("x", "0" * 100_000, huffman=True), 1, 16_000, end=True),
+    "Huffman codes of 100 KB": h2.cut(
+        ECHO + h2.literal("x", "0" * 100_000, huffman=True), 1, 16_000, end=True
+    ),
     "block of 65 KB": h2.cut(ECHO + h2.literal("x", "y" * 66_000), 1, 16_000, end=True),
     "10,000 fields of one letter": h2.cut(ECHO + h2.literal("x", "") * 12_000, 1, 16_000, end=True),
     "integer without end": [h2.headers(1, b"\x7f" + b"\xff" * 1_000, end=True)],
@@ -50,7 +52,9 @@ async def test_header_bomb_is_refused_before_it_expands(siege: Siege, name: str,
     """GOAWAY says COMPRESSION_ERROR, or ENHANCE_YOUR_CALM for what is too much; or, where the decoder needs no state, the call
     alone is refused."""
     with allocates_at_most(BOMB_MIB_MAX):
-        async with raw.connect(siege.address, preface=PREFACE + (h2.settings_ack() if settled else b"")) as peer:
+        async with raw.connect(
+            siege.address, preface=PREFACE + (h2.settings_ack() if settled else b"")
+        ) as peer:
             peer.acks_settings = False
             await peer.send(*BOMBS[name])
             last = int.from_bytes(BOMBS[name][-1][5:9], "big")
@@ -68,7 +72,9 @@ async def test_header_bomb_is_refused_before_it_expands(siege: Siege, name: str,
     [[(f"name-{number}", "value") for number in range(400)], [("name", "v" * 17_000)], [("n", "")] * 513],
     ids=["many fields", "a large value", "more fields than one may have"],
 )
-async def test_metadata_above_the_limit_are_refused_by_their_call_alone(siege: Siege, fields: list[tuple[str, str]]) -> None:
+async def test_metadata_above_the_limit_are_refused_by_their_call_alone(
+    siege: Siege, fields: list[tuple[str, str]]
+) -> None:
     """RESOURCE_EXHAUSTED; the next call of the connection is served."""
     async with raw.connect(siege.address) as peer:
         await peer.send(*h2.cut(ECHO + h2.block(fields), 1, 16_000))
@@ -80,13 +86,20 @@ TABLE = [h2.headers(1, ECHO + h2.literal("x", "y" * 3_000, remember=True)), h2.r
 HUFFMAN = h2.literal("x", "0" * 9_000, huffman=True)
 COSTLY: dict[str, Callable[[], Iterator[bytes]]] = {
     "fields that are ever new": streams(
-        lambda n: h2.headers(n, ECHO + h2.block((f"x{n}-{i}", "y") for i in range(20))) + h2.data(n, BODY, end=True), batch=50
+        lambda n: (
+            h2.headers(n, ECHO + h2.block((f"x{n}-{i}", "y") for i in range(20))) + h2.data(n, BODY, end=True)
+        ),
+        batch=50,
     ),
-    "Huffman codes of 6 KB": streams(lambda n: h2.headers(n, ECHO + h2.literal("x", str(n)) + HUFFMAN, end=True), batch=20),
+    "Huffman codes of 6 KB": streams(
+        lambda n: h2.headers(n, ECHO + h2.literal("x", str(n)) + HUFFMAN, end=True), batch=20
+    ),
     "metadata of 500 fields": streams(
         lambda n: h2.headers(n, ECHO + h2.block([("a", str(n))] * 300)) + h2.data(n, BODY, end=True), batch=20
     ),
-    "lists that are refused": streams(lambda n: h2.headers(n, ECHO + h2.indexed(16) * 700, end=True), batch=100),
+    "lists that are refused": streams(
+        lambda n: h2.headers(n, ECHO + h2.indexed(16) * 700, end=True), batch=100
+    ),
     "4 KB entry within the limit": lambda: itertools.chain(
         TABLE, streams(lambda n: h2.headers(n + 2, ECHO + h2.indexed(62) * 4, end=True))()
     ),

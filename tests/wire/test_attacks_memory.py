@@ -44,7 +44,9 @@ def packed(size: int) -> bytes:
 
 BOMB = packed(4 * MIB - 1)
 PART = bytes(16_000)
-FIELDS = h2.block(h2.request_fields(path("Wait"))) + h2.block((f"x{number}", "y" * 20) for number in range(230))
+FIELDS = h2.block(h2.request_fields(path("Wait"))) + h2.block(
+    (f"x{number}", "y" * 20) for number in range(230)
+)
 
 
 def half(number: int) -> bytes:
@@ -80,7 +82,10 @@ ATTACKS: dict[str, tuple[Callable[[], Iterator[bytes]], int]] = {
     ),
     "gzip bombs in a stream that nobody reads": (
         streams(
-            lambda n: h2.request(n, path("Deaf"), grpc_encoding="gzip") + h2.data(n, h2.message(BOMB, flag=1)) * 60, batch=5
+            lambda n: (
+                h2.request(n, path("Deaf"), grpc_encoding="gzip") + h2.data(n, h2.message(BOMB, flag=1)) * 60
+            ),
+            batch=5,
         ),
         1,
     ),
@@ -97,7 +102,9 @@ ATTACKS: dict[str, tuple[Callable[[], Iterator[bytes]], int]] = {
         1,
     ),
     "responses of 1 MB that are let through but for their last byte": (
-        lambda: iter([h2.settings({h2.INITIAL_WINDOW_SIZE: 1_000_004}) + h2.window_update(0, 2**30), *calls_of_big()]),
+        lambda: iter(
+            [h2.settings({h2.INITIAL_WINDOW_SIZE: 1_000_004}) + h2.window_update(0, 2**30), *calls_of_big()]
+        ),
         1,
     ),
 }
@@ -140,7 +147,9 @@ async def test_gzip_bombs_above_the_message_limit_are_not_unpacked(siege: Siege)
     numbers = range(1, 11, 2)
     with allocates_at_most(ALLOCATED_MIB_MAX + UNPACKING_MIB):
         async with siege.attacked(math.inf), raw.connect(siege.address) as peer:
-            await peer.send(*(h2.request(n, path("Wait"), grpc_encoding="gzip") + large(n, bomb) for n in numbers))
+            await peer.send(
+                *(h2.request(n, path("Wait"), grpc_encoding="gzip") + large(n, bomb) for n in numbers)
+            )
             assert {(await peer.answer(number)).status for number in numbers} == {8}
 
 

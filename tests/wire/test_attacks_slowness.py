@@ -34,7 +34,10 @@ async def raids(siege: Siege, count: int, first: bytes) -> AsyncIterator[list[Ab
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     try:
         async with contextlib.AsyncExitStack() as stack:
-            yield [await stack.enter_async_context(raid(siege.port, first)) for _ in range(min(count, hard // 2 - 100))]
+            yield [
+                await stack.enter_async_context(raid(siege.port, first))
+                for _ in range(min(count, hard // 2 - 100))
+            ]
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
@@ -59,7 +62,11 @@ DRIPS = {
 async def test_peers_that_send_byte_by_byte_are_given_up(siege: Siege, name: str) -> None:
     """However regularly the bytes come, what they begin must end in time."""
     first, bytewise = DRIPS[name]
-    limit_s = limits.FRAME_SECONDS_MAX if first.startswith(h2.PREFACE + h2.settings()) else limits.HANDSHAKE_SECONDS_MAX
+    limit_s = (
+        limits.FRAME_SECONDS_MAX
+        if first.startswith(h2.PREFACE + h2.settings())
+        else limits.HANDSHAKE_SECONDS_MAX
+    )
 
     async def drip(raider: AbusiveClient) -> None:
         with contextlib.suppress(Cut):

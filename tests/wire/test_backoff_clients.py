@@ -17,9 +17,13 @@ from tests.wire.clock import takes
 from tests.wire.frames import data, message, response, trailers
 from tests.wire.pairs import FOREVER_S, HOST, Context, Rig, Wire, path, reserved, service, soon, unary_unary
 
-OK, UNAVAILABLE = grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE
-IDLE, CONNECTING, READY = grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING, grpc.ChannelConnectivity.READY
-TRANSIENT_FAILURE, SHUTDOWN = grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN
+OK = grpc.StatusCode.OK
+UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
+IDLE = grpc.ChannelConnectivity.IDLE
+CONNECTING = grpc.ChannelConnectivity.CONNECTING
+READY = grpc.ChannelConnectivity.READY
+TRANSIENT_FAILURE = grpc.ChannelConnectivity.TRANSIENT_FAILURE
+SHUTDOWN = grpc.ChannelConnectivity.SHUTDOWN
 
 
 def backoff(initial_ms: int, max_ms: int = 120_000, connect_ms: int = 60_000) -> list[tuple[str, Any]]:
@@ -44,7 +48,9 @@ async def calling(wire: Wire, port: int, options: list[tuple[str, Any]]) -> Asyn
 
 def begin(channel: grpc.aio.Channel, **options: Any) -> asyncio.Future[grpc.StatusCode]:
     """A call's code, once it has one."""
-    return asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q", **{"timeout": FOREVER_S, **options}).code())
+    return asyncio.ensure_future(
+        channel.unary_unary(path("Method"))(b"q", **{"timeout": FOREVER_S, **options}).code()
+    )
 
 
 async def reach(channel: grpc.aio.Channel, state: grpc.ChannelConnectivity) -> None:
@@ -102,7 +108,9 @@ async def test_call_of_a_port_that_is_refused_fails_at_once(client_wire: Wire) -
 
 
 @pytest.mark.parametrize("kind", ["unary_unary", "unary_stream", "stream_unary", "stream_stream"])
-async def test_call_that_waits_for_a_server_is_served_by_the_one_that_appears(client_wire: Wire, kind: str) -> None:
+async def test_call_that_waits_for_a_server_is_served_by_the_one_that_appears(
+    client_wire: Wire, kind: str
+) -> None:
     """With wait_for_ready no failure of an attempt ends it; the others fail meanwhile."""
     with reserved() as port:
         async with calling(client_wire, port, backoff(100, 200)) as channel:
@@ -199,7 +207,10 @@ async def test_attempts_after_a_success_begin_with_the_first_interval(client_wir
 @pytest.mark.parametrize("greets", [False, True])
 async def test_server_that_says_nothing_fails_the_attempt_in_time(client_wire: Wire, greets: bool) -> None:
     """A port that takes connections is not a server before its SETTINGS; one that sends no more than these is."""
-    async with raw.listen(greets=greets) as listener, calling(client_wire, listener.port, backoff(100, 100, 300)) as channel:
+    async with (
+        raw.listen(greets=greets) as listener,
+        calling(client_wire, listener.port, backoff(100, 100, 300)) as channel,
+    ):
         code = begin(channel, timeout=0.5)
         if greets:
             await listener.accept()
@@ -259,7 +270,10 @@ async def test_server_restarted_again_and_again_loses_no_call_that_waits(rig: Ri
         channel = rig.connect(f"{HOST}:{port}", options=backoff(50, 100))
         method = channel.unary_unary(path("Echo"))
         for _ in range(3):
-            calls = [asyncio.ensure_future(method(b"x", timeout=FOREVER_S, wait_for_ready=True).code()) for _ in range(10)]
+            calls = [
+                asyncio.ensure_future(method(b"x", timeout=FOREVER_S, wait_for_ready=True).code())
+                for _ in range(10)
+            ]
             await reach(channel, TRANSIENT_FAILURE)
             server = rig.pair.server.server()
             server.add_generic_rpc_handlers([service(Echo=unary_unary(echo))])
@@ -278,7 +292,9 @@ async def test_channel_that_is_closed_while_it_connects_ends_what_waits(client_w
         for state in (CONNECTING, TRANSIENT_FAILURE):
             async with (
                 raw.listen(greets=False) as silent,
-                calling(client_wire, silent.port if state is CONNECTING else port, backoff(60_000, 60_000, 60_000)) as channel,
+                calling(
+                    client_wire, silent.port if state is CONNECTING else port, backoff(60_000, 60_000, 60_000)
+                ) as channel,
             ):
                 waiting = begin(channel, wait_for_ready=True)
                 await reach(channel, state)

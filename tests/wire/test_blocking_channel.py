@@ -25,11 +25,15 @@ class Server:
         self.ended = threading.Event()
         handlers = {
             "Echo": grpc.unary_unary_rpc_method_handler(lambda request, _: request),
-            "Refuse": grpc.unary_unary_rpc_method_handler(lambda _, context: context.abort(grpc.StatusCode.NOT_FOUND, "no")),
+            "Refuse": grpc.unary_unary_rpc_method_handler(
+                lambda _, context: context.abort(grpc.StatusCode.NOT_FOUND, "no")
+            ),
             "Wait": grpc.unary_unary_rpc_method_handler(self._wait),
             "Stream": grpc.stream_stream_rpc_method_handler(lambda requests, _: requests),
         }
-        self.server = grpc.server(ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler("t.T", handlers)])
+        self.server = grpc.server(
+            ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler("t.T", handlers)]
+        )
         self.target = f"localhost:{self.server.add_insecure_port('127.0.0.1:0')}"
 
     def _wait(self, request: bytes, context: Any) -> bytes:
@@ -64,7 +68,8 @@ def code_of(call: Any) -> grpc.StatusCode:
 
 def test_threads_each_get_their_own_response_or_error(channel: kvwire.BlockingChannel) -> None:
     """A callback runs once, whether it is added before or after the call has ended."""
-    echo, requests = channel.unary_unary("/t.T/Echo"), [b"%d" % number for number in range(100)]
+    echo = channel.unary_unary("/t.T/Echo")
+    requests = [b"%d" % number for number in range(100)]
     with ThreadPoolExecutor(8) as pool:
         assert list(pool.map(echo, requests)) == requests
     assert code_of(lambda: channel.unary_unary("/t.T/Refuse")(b"")) is grpc.StatusCode.NOT_FOUND
@@ -77,7 +82,9 @@ def test_threads_each_get_their_own_response_or_error(channel: kvwire.BlockingCh
 
 
 @pytest.mark.parametrize("how", ["cancel", "close"])
-def test_call_that_is_cancelled_or_closed_ends_on_both_sides(server: Server, channel: kvwire.BlockingChannel, how: str) -> None:
+def test_call_that_is_cancelled_or_closed_ends_on_both_sides(
+    server: Server, channel: kvwire.BlockingChannel, how: str
+) -> None:
     """The waiting thread gets CANCELLED."""
     future = channel.unary_unary("/t.T/Wait").future(b"")
     assert server.began.wait(GUARD_S_REAL)
@@ -94,7 +101,10 @@ def test_caller_keeps_its_deadline_while_the_thread_is_stuck(
     unblock = threading.Event()
     channel.thread.call_soon(unblock.wait)
     try:
-        assert code_of(lambda: channel.unary_unary("/t.T/Echo")(b"", timeout=0.01)) is grpc.StatusCode.DEADLINE_EXCEEDED
+        assert (
+            code_of(lambda: channel.unary_unary("/t.T/Echo")(b"", timeout=0.01))
+            is grpc.StatusCode.DEADLINE_EXCEEDED
+        )
     finally:
         unblock.set()
 

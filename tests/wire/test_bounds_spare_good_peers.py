@@ -57,7 +57,8 @@ async def test_calls_that_are_refused_by_thousands_leave_their_connection_alone(
     """A server that sheds load, or does not know a method, says so to each call; none of them ends otherwise."""
     served = await rig.serve(service(Echo=unary_unary(echo)), maximum_concurrent_rpcs=1)
     channel = rig.connect(served)
-    unknown, known = channel.unary_unary(path("Unknown")), channel.unary_unary(path("Echo"))
+    unknown = channel.unary_unary(path("Unknown"))
+    known = channel.unary_unary(path("Echo"))
     for call in (unknown, known):
         for _ in range(3):
             outcomes = await asyncio.gather(*(call(b"request") for _ in range(1_000)), return_exceptions=True)
@@ -148,7 +149,8 @@ async def test_binary_metadata_that_are_none_harm_no_other_call(rig: Rig, value:
 
 async def test_connection_that_is_closed_for_its_memory_leaves_no_handler_behind(rig: Rig) -> None:
     """Also a handler that was about to begin when its connection was given up."""
-    begun, ended = 0, 0
+    begun = 0
+    ended = 0
 
     async def wait(request: bytes, context: Context) -> bytes:
         nonlocal begun, ended
@@ -163,7 +165,8 @@ async def test_connection_that_is_closed_for_its_memory_leaves_no_handler_behind
     server: Any = served.server
     server._memory.limit = 100_000
     call = b"".join(
-        h2.request(stream, path("Wait")) + h2.data(stream, h2.message(bytes(1_000)), end=True) for stream in range(1, 60, 2)
+        h2.request(stream, path("Wait")) + h2.data(stream, h2.message(bytes(1_000)), end=True)
+        for stream in range(1, 60, 2)
     )
     async with raw.connect(served.target) as peer:
         await peer.send(call)
@@ -191,7 +194,10 @@ async def test_connection_that_others_push_out_is_closed_although_it_never_reads
         await deaf.send(wide, h2.request(1, path("Big")), h2.data(1, h2.message(b"x"), end=True))
         await eventually(lambda: server._memory.held >= 4 * MIB)
         for stream in range(1, 20, 2):
-            half = h2.data(stream, h2.message(bytes(16_000), length=3 * MIB)) + h2.data(stream, bytes(16_000)) * 15
+            half = (
+                h2.data(stream, h2.message(bytes(16_000), length=3 * MIB))
+                + h2.data(stream, bytes(16_000)) * 15
+            )
             await other.send(h2.request(stream, path("Count")), half)
         await eventually(lambda: len(server._links) == 1)
         assert not other.ended
@@ -228,7 +234,11 @@ async def test_stream_that_is_made_again_elsewhere_reaches_its_waiting_reader(ri
     async with raw.listen() as listener:
         serving = asyncio.ensure_future(serve())
         channel = rig.connect(listener.address)
-        call = channel.unary_stream(path("Many"))(b"") if kind == "unary_stream" else channel.stream_stream(path("Many"))()
+        call = (
+            channel.unary_stream(path("Many"))(b"")
+            if kind == "unary_stream"
+            else channel.stream_stream(path("Many"))()
+        )
         assert await soon(call.read()) == b"here"
         assert await soon(call.read()) is grpc.aio.EOF
         await serving

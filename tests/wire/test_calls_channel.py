@@ -118,9 +118,15 @@ async def test_call_without_server_is_unavailable_at_once(rig: Rig) -> None:
             error = await refusal(channel.unary_unary(path("E"))(b"x", **more))
         assert error.code() is StatusCode.UNAVAILABLE
         assert "127.0.0.1" in error.details()
-        assert (await refusal(collect(channel.unary_stream(path("G"))(b"x", **more)))).code() is StatusCode.UNAVAILABLE
-        assert (await refusal(channel.stream_unary(path("E"))([b"x"], **more))).code() is StatusCode.UNAVAILABLE
-        assert (await refusal(collect(channel.stream_stream(path("E"))([b"x"], **more)))).code() is StatusCode.UNAVAILABLE
+        assert (
+            await refusal(collect(channel.unary_stream(path("G"))(b"x", **more)))
+        ).code() is StatusCode.UNAVAILABLE
+        assert (
+            await refusal(channel.stream_unary(path("E"))([b"x"], **more))
+        ).code() is StatusCode.UNAVAILABLE
+        assert (
+            await refusal(collect(channel.stream_stream(path("E"))([b"x"], **more)))
+        ).code() is StatusCode.UNAVAILABLE
     assert channel.get_state() in (State.TRANSIENT_FAILURE, State.CONNECTING)
 
 
@@ -239,7 +245,8 @@ async def test_close_of_an_unused_channel_is_quick(rig: Rig) -> None:
 
 async def test_close_with_grace_waits_for_calls(rig: Rig) -> None:
     """Those that end in time are answered; new ones are refused at once."""
-    started, go = asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    go = asyncio.Event()
 
     async def patient(request: bytes, context: Context) -> bytes:
         started.set()

@@ -69,7 +69,9 @@ async def test_error_of_a_call_says_code_details_and_metadata(rig: Rig) -> None:
 
     async def handler(request: bytes, context: Context) -> bytes:
         await context.send_initial_metadata((("early", "1"),))
-        await context.abort(StatusCode.NOT_FOUND, "gone", (("late", "2"), ("late", "3"), ("raw-bin", b"\x00\xff")))
+        await context.abort(
+            StatusCode.NOT_FOUND, "gone", (("late", "2"), ("late", "3"), ("raw-bin", b"\x00\xff"))
+        )
 
     call = (await rig.unary_unary(handler))(b"")
     error = await refusal(call)
@@ -180,7 +182,9 @@ async def raise_time_out(context: Context) -> bytes:
 
 
 async def raise_error_of_a_call(context: Context) -> bytes:
-    raise grpc.aio.AioRpcError(StatusCode.NOT_FOUND, grpc.aio.Metadata(), grpc.aio.Metadata(), details="inner")
+    raise grpc.aio.AioRpcError(
+        StatusCode.NOT_FOUND, grpc.aio.Metadata(), grpc.aio.Metadata(), details="inner"
+    )
 
 
 async def return_number(context: Context) -> Any:
@@ -208,7 +212,9 @@ FAILURES: list[tuple[Any, StatusCode, str]] = [
 ]
 
 
-async def test_failing_handlers_of_all_sorts_give_code_and_details(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_failing_handlers_of_all_sorts_give_code_and_details(
+    rig: Rig, caplog: pytest.LogCaptureFixture
+) -> None:
     """Aborts, codes that are set, and exceptions: the caller sees what the handler meant, by async and by generator."""
     caplog.set_level(logging.CRITICAL)
 
@@ -265,7 +271,8 @@ async def return_none(context: Context) -> None:
 
 
 @pytest.mark.parametrize(
-    ("how", "answer"), [(set_ok_by_number, b"fine"), (set_ok, b"fine"), (set_details_alone, b"fine"), (return_none, b"")]
+    ("how", "answer"),
+    [(set_ok_by_number, b"fine"), (set_ok, b"fine"), (set_details_alone, b"fine"), (return_none, b"")],
 )
 async def test_calls_that_succeed_have_ok_and_no_details(rig: Rig, how: Any, answer: bytes) -> None:
     """Details of a success are not shown; a handler that returns None answers an empty message."""
@@ -340,4 +347,6 @@ class _Snapshot:
     """What `rpc_status.from_call()` reads."""
 
     def __init__(self, error: grpc.aio.AioRpcError) -> None:
-        self.code, self.details, self.trailing_metadata = error.code, error.details, error.trailing_metadata
+        self.code = error.code
+        self.details = error.details
+        self.trailing_metadata = error.trailing_metadata

@@ -10,7 +10,18 @@ import grpc
 import pytest
 
 from tests.wire.clock import guard_s
-from tests.wire.pairs import GRPCIO, Context, Rig, collect, path, refusal, soon, stream_stream, unary_stream, unary_unary
+from tests.wire.pairs import (
+    GRPCIO,
+    Context,
+    Rig,
+    collect,
+    path,
+    refusal,
+    soon,
+    stream_stream,
+    unary_stream,
+    unary_unary,
+)
 
 StatusCode = grpc.StatusCode
 
@@ -19,7 +30,9 @@ class Crowd:
     """A handler that lets nobody go before so many are there."""
 
     def __init__(self, size: int) -> None:
-        self.size, self.here, self.most = size, 0, 0
+        self.size = size
+        self.here = 0
+        self.most = 0
         self.complete = asyncio.Event()
 
     async def join(self, request: bytes, context: Context) -> bytes:
@@ -68,7 +81,8 @@ async def test_hundreds_of_streams_at_once_get_their_own(rig: Rig) -> None:
             yield request
 
     channel = await rig.open(G=unary_stream(count), B=stream_stream(copy))
-    streams, both = channel.unary_stream(path("G")), channel.stream_stream(path("B"))
+    streams = channel.unary_stream(path("G"))
+    both = channel.stream_stream(path("B"))
     calls = [collect(streams(b"%d" % number)) for number in range(250)]
     calls += [collect(both([b"%d" % number, b"end"])) for number in range(250)]
     wanted: list[Any] = [[b"%d %d" % (number, turn) for turn in range(3)] for number in range(250)]
@@ -96,7 +110,8 @@ async def test_calls_beyond_concurrent_streams_wait_their_turn(rig: Rig) -> None
 
 async def test_calls_that_wait_their_turn_can_be_cancelled(rig: Rig) -> None:
     """In the client's queue, by hand and by deadline; those that stay are served when there is room."""
-    go, started = asyncio.Event(), asyncio.Event()
+    go = asyncio.Event()
+    started = asyncio.Event()
 
     async def patient(request: bytes, context: Context) -> bytes:
         started.set()
@@ -140,7 +155,10 @@ async def test_calls_above_maximum_concurrent_rpcs_are_refused(rig: Rig) -> None
         await soon(started.get())
     for _ in range(3):
         error = await refusal(method(b"one too many"))
-        assert (error.code(), error.details()) == (StatusCode.RESOURCE_EXHAUSTED, "Concurrent RPC limit exceeded!")
+        assert (error.code(), error.details()) == (
+            StatusCode.RESOURCE_EXHAUSTED,
+            "Concurrent RPC limit exceeded!",
+        )
     calls[0].cancel()
     go.set()
     assert await soon(asyncio.gather(*calls[1:])) == [b"1", b"2"]

@@ -73,7 +73,9 @@ async def test_unknown_method_of_any_kind_is_unimplemented(rig: Rig, unknown: st
         collect(channel.stream_stream(unknown)(requests)),
     ):
         code = (await refusal(call)).code()
-        lost = rig.pair.client.name == GRPCIO and code is StatusCode.INTERNAL  # (A request that it could not send any more.)
+        lost = (
+            rig.pair.client.name == GRPCIO and code is StatusCode.INTERNAL
+        )  # (A request that it could not send any more.)
         assert code is StatusCode.UNIMPLEMENTED or lost
     assert await soon(channel.unary_unary(path("Echo"))(b"still here")) == b"still here"
 
@@ -99,13 +101,19 @@ async def test_handlers_of_several_services_are_asked_in_order(rig: Rig) -> None
 
 async def test_serializers_of_both_sides_see_each_message(rig: Rig) -> None:
     """Requests and responses of all four kinds pass through both serializers and both deserializers."""
-    both = {"request_deserializer": lambda raw: int(raw) * 2, "response_serializer": lambda number: b"%d" % (number + 1)}
+    both = {
+        "request_deserializer": lambda raw: int(raw) * 2,
+        "response_serializer": lambda number: b"%d" % (number + 1),
+    }
 
     async def total(requests: AsyncIterator[int], context: Context) -> int:
         return sum(await collect(requests))
 
     channel = await rig.open(
-        U=unary_unary(echo, **both), G=unary_stream(twice, **both), C=stream_unary(total, **both), B=stream_stream(copy, **both)
+        U=unary_unary(echo, **both),
+        G=unary_stream(twice, **both),
+        C=stream_unary(total, **both),
+        B=stream_stream(copy, **both),
     )
     sides = (lambda number: b"%d" % number, lambda raw: [int(raw)])
     assert await soon(channel.unary_unary(path("U"), *sides)(5)) == [11]
@@ -141,7 +149,8 @@ async def test_serializer_of_server_failing_ends_calls_as_unknown(rig: Rig) -> N
 async def test_deserializer_of_client_failing_gives_no_wrong_answer(rig: Rig) -> None:
     """grpcio logs it and hands out None; kvwire ends the call as INTERNAL. The connection goes on."""
     channel = await rig.open(U=unary_unary(echo), G=unary_stream(twice))
-    unary, stream = channel.unary_unary(path("U"), None, fails)(b"a"), channel.unary_stream(path("G"), None, fails)(b"a")
+    unary = channel.unary_unary(path("U"), None, fails)(b"a")
+    stream = channel.unary_stream(path("G"), None, fails)(b"a")
     if rig.pair.client.name == GRPCIO:
         assert await soon(unary) is None
         assert await soon(collect(stream)) == [None, None]
@@ -151,7 +160,9 @@ async def test_deserializer_of_client_failing_gives_no_wrong_answer(rig: Rig) ->
     assert await soon(channel.unary_unary(path("U"))(b"on")) == b"on"
 
 
-@pytest.mark.parametrize("request_", ["text", 5, bytearray(b"x"), object()], ids=["str", "int", "bytearray", "object"])
+@pytest.mark.parametrize(
+    "request_", ["text", 5, bytearray(b"x"), object()], ids=["str", "int", "bytearray", "object"]
+)
 async def test_request_that_is_no_bytes_raises_type_error(rig: Rig, request_: Any) -> None:
     """Without a serializer only bytes can be sent: the caller's mistake is told by TypeError, and nothing is sent."""
     called: list[bytes] = []
@@ -237,7 +248,8 @@ async def test_missing_response_of_unary_call_is_no_answer(rig: Rig) -> None:
 
 async def test_request_iterator_that_raises_cancels_the_call(rig: Rig) -> None:
     """An error in the caller's own iterator ends the call on both sides."""
-    reading, ended = asyncio.Event(), asyncio.Event()
+    reading = asyncio.Event()
+    ended = asyncio.Event()
 
     async def handler(requests: AsyncIterator[bytes], context: Context) -> bytes:
         try:

@@ -140,7 +140,8 @@ async def test_cancel_after_an_error_changes_nothing(rig: Rig) -> None:
 
 async def test_cancel_with_request_iterator_ends_the_iterator(rig: Rig) -> None:
     """The caller's own generator is cancelled where it waits."""
-    stage, closed = Stage(), asyncio.Event()
+    stage = Stage()
+    closed = asyncio.Event()
     calls = await stage.open(rig)
 
     async def requests() -> AsyncIterator[bytes]:

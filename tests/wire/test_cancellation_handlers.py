@@ -43,7 +43,8 @@ async def test_cancel_during_response_stream_stops_the_handler(rig: Rig, style: 
     await assert_cancelled(call)
     assert await soon(ended.get()) == "ended"
 
-    call, got = method(b""), []
+    call = method(b"")
+    got = []
     with pytest.raises(asyncio.CancelledError):
         await soon(_cancel_at_third(call, got))
     assert got == [b"tick"] * 3
@@ -102,7 +103,8 @@ async def test_cancel_during_request_stream_stops_both_sides(rig: Rig) -> None:
 
     (On grpcio it may: the iterator ends first, and the handler is cancelled at its next step.)
     """
-    reading, ended = asyncio.Event(), asyncio.Queue[str]()
+    reading = asyncio.Event()
+    ended = asyncio.Queue[str]()
 
     async def handler(requests: AsyncIterator[bytes], context: Context) -> bytes:
         try:
@@ -128,7 +130,8 @@ async def test_cancel_during_request_stream_stops_both_sides(rig: Rig) -> None:
 
 async def test_cancel_while_the_handler_reads_by_method_stops_it(rig: Rig) -> None:
     """`context.read()` of a cancelled call raises CancelledError (on grpcio perhaps the next step, after an EOF)."""
-    reading, ended = asyncio.Event(), asyncio.Queue[str]()
+    reading = asyncio.Event()
+    ended = asyncio.Queue[str]()
 
     async def handler(requests: AsyncIterator[bytes], context: Context) -> None:
         try:
@@ -147,10 +150,13 @@ async def test_cancel_while_the_handler_reads_by_method_stops_it(rig: Rig) -> No
     await assert_unwound(rig, ended)
 
 
-async def test_abort_in_a_cancelled_handler_reaches_nobody(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_abort_in_a_cancelled_handler_reaches_nobody(
+    rig: Rig, caplog: pytest.LogCaptureFixture
+) -> None:
     """What a handler says after its call was cancelled goes nowhere, and breaks nothing."""
     caplog.set_level(logging.CRITICAL)
-    started, ended = asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    ended = asyncio.Event()
 
     async def handler(request: bytes, context: Context) -> bytes:
         started.set()
@@ -199,7 +205,9 @@ async def test_abort_racing_a_cancel_gives_one_of_both(rig: Rig) -> None:
         assert call.cancelled() == performed
 
 
-async def test_done_callbacks_of_handler_fire_once_however_it_ends(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_done_callbacks_of_handler_fire_once_however_it_ends(
+    rig: Rig, caplog: pytest.LogCaptureFixture
+) -> None:
     """After success, abort, exception and cancellation, each callback is called once, with the context."""
     caplog.set_level(logging.CRITICAL)
     started: asyncio.Queue[None] = asyncio.Queue()
@@ -224,15 +232,21 @@ async def test_done_callbacks_of_handler_fire_once_however_it_ends(rig: Rig, cap
             await soon(started.get())
             call.cancel()
         await soon(call.code())
-        assert sorted([await soon(told.get()), await soon(told.get())]) == [("first", True), ("second", True)], request
+        assert sorted([await soon(told.get()), await soon(told.get())]) == [
+            ("first", True),
+            ("second", True),
+        ], request
     await asyncio.sleep(0.02)
     assert told.empty()
 
 
-async def test_handler_that_swallows_its_cancellation_harms_nobody(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_handler_that_swallows_its_cancellation_harms_nobody(
+    rig: Rig, caplog: pytest.LogCaptureFixture
+) -> None:
     """It may go on; what it returns or writes is dropped."""
     caplog.set_level(logging.CRITICAL)
-    started, ended = asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    ended = asyncio.Event()
 
     async def stubborn(request: bytes, context: Context) -> AsyncIterator[bytes]:
         started.set()
@@ -261,7 +275,8 @@ async def test_handler_that_swallows_its_cancellation_harms_nobody(rig: Rig, cap
 @pytest.mark.parametrize("timeout", [None, 0.2], ids=["cancel", "deadline"])
 async def test_context_of_a_cancelled_call_says_so(rig: Rig, timeout: float | None) -> None:
     """`done()` and `cancelled()` while the handler is unwound, in its callbacks, and for who kept the context."""
-    started, ended = asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    ended = asyncio.Event()
     told: list[tuple[str, bool, bool]] = []
     kept: list[Context] = []
 
@@ -293,7 +308,9 @@ async def test_context_of_a_cancelled_call_says_so(rig: Rig, timeout: float | No
     assert (kept[0].done(), kept[0].cancelled()) == (True, True)
 
 
-async def test_context_of_an_ended_call_is_done_not_cancelled(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_context_of_an_ended_call_is_done_not_cancelled(
+    rig: Rig, caplog: pytest.LogCaptureFixture
+) -> None:
     """An answer, a refusal and an exception are not cancellations."""
     caplog.set_level(logging.CRITICAL)
     told: asyncio.Queue[tuple[bool, bool]] = asyncio.Queue()

@@ -114,7 +114,8 @@ async def test_handler_that_waits_is_cut_off_in_time(rig: Rig) -> None:
 @pytest.mark.usefixtures("virtual_clock")
 async def test_handler_that_ignores_its_end_delays_no_caller(rig: Rig) -> None:
     """The caller's clock decides; what the handler returns afterwards goes nowhere."""
-    go, ended = asyncio.Event(), asyncio.Event()
+    go = asyncio.Event()
+    ended = asyncio.Event()
 
     async def stubborn(request: bytes, context: Context) -> bytes:
         while not go.is_set():
@@ -143,7 +144,9 @@ async def test_deadline_already_past_fails_at_once(rig: Rig, timeout: float) -> 
         await asyncio.Event().wait()
         yield b""
 
-    channel = await rig.open(U=unary_unary(waiting), G=unary_stream(stream), C=stream_unary(waiting), B=stream_stream(stream))
+    channel = await rig.open(
+        U=unary_unary(waiting), G=unary_stream(stream), C=stream_unary(waiting), B=stream_stream(stream)
+    )
     with takes(0):
         await expired(channel.unary_unary(path("U"))(b"", timeout=timeout))
         await expired(channel.unary_stream(path("G"))(b"", timeout=timeout).read())
@@ -337,6 +340,9 @@ async def test_code_at_the_deadline_is_one_for_all_who_ask(rig: Rig) -> None:
     call = method(b"", timeout=SHORT)
     call.add_done_callback(lambda call: told.append((call.done(), call.cancelled())))
     await expired(call)
-    assert (await call.code(), await call.initial_metadata()) == (StatusCode.DEADLINE_EXCEEDED, grpc.aio.Metadata())
+    assert (await call.code(), await call.initial_metadata()) == (
+        StatusCode.DEADLINE_EXCEEDED,
+        grpc.aio.Metadata(),
+    )
     await asyncio.sleep(0)
     assert told == [(True, False)]

@@ -41,7 +41,8 @@ def chunk(number: int) -> bytes:
 
 async def stalled(count: Callable[[], int]) -> int:
     """Waits until a count that has begun moves no more."""
-    last, since = -1, 0
+    last = -1
+    since = 0
     async with asyncio.timeout(guard_s()):
         while since < 3 or not last:
             await asyncio.sleep(0.03)
@@ -110,7 +111,12 @@ async def assert_fluent(channel: Any) -> None:
     echo = channel.unary_unary(path("Echo"))
     large = random.Random(1).randbytes(MIB)
     assert await soon(echo(b"small")) == b"small"
-    assert await soon(asyncio.gather(echo(large), echo(b"1"), echo(large), echo(b"2"))) == [large, b"1", large, b"2"]
+    assert await soon(asyncio.gather(echo(large), echo(b"1"), echo(large), echo(b"2"))) == [
+        large,
+        b"1",
+        large,
+        b"2",
+    ]
     assert await soon(collect(channel.stream_stream(path("Copy"))([large, b"1"]))) == [large, b"1"]
 
 
@@ -202,7 +208,9 @@ async def test_streams_that_are_not_read_hold_up_no_other_call(rig: Rig) -> None
     channel = await stage.open(rig)
     calls = [channel.unary_stream(path("Generate"))(b"") for _ in range(5)]
     calls += [channel.unary_stream(path("Write"))(b"") for _ in range(5)]
-    senders = [channel.stream_unary(path("Take"))(chunk(number) for number in range(CHUNKS)) for _ in range(5)]
+    senders = [
+        channel.stream_unary(path("Take"))(chunk(number) for number in range(CHUNKS)) for _ in range(5)
+    ]
     await stalled(lambda: stage.written)
     await assert_fluent(channel)
     assert not any(call.done() for call in calls + senders)
@@ -237,7 +245,8 @@ async def test_client_that_reads_no_bytes_holds_up_no_other_client(rig: Rig) -> 
     stage = Stage()
     served = await rig.serve(stage.service())
     async with tapped(served) as tap:
-        slow, quick = rig.connect(tap.target), rig.connect(served)
+        slow = rig.connect(tap.target)
+        quick = rig.connect(served)
         await assert_fluent(slow)
         tap.hold()
         stream = slow.unary_stream(path("Generate"))(b"")

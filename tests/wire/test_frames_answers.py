@@ -11,7 +11,17 @@ import pytest
 
 from tests.wire import frames as h2
 from tests.wire import raw
-from tests.wire.frames import data, frame, headers, message, response, rst, trailers, trailers_only, window_update
+from tests.wire.frames import (
+    data,
+    frame,
+    headers,
+    message,
+    response,
+    rst,
+    trailers,
+    trailers_only,
+    window_update,
+)
 from tests.wire.pairs import FOREVER_S, Wire, path, soon
 
 BROKEN = frozenset({"UNKNOWN", "INTERNAL", "UNAVAILABLE"})
@@ -39,7 +49,9 @@ def only_status(status: int, *more: tuple[str, str]) -> Callable[[int], bytes]:
 
 def page(status: int) -> Callable[[int], bytes]:
     """An answer of an HTTP status with a body that is not a message."""
-    return lambda stream: headers(stream, h2.block([(":status", str(status))])) + data(stream, b"<html>", end=True)
+    return lambda stream: (
+        headers(stream, h2.block([(":status", str(status))])) + data(stream, b"<html>", end=True)
+    )
 
 
 def status(value: str) -> Callable[[int], bytes]:
@@ -69,15 +81,22 @@ HTTP |= {
     "503 with a page": Answer(page(503), "UNAVAILABLE"),
     "404 with a page": Answer(page(404), "UNIMPLEMENTED"),
     "503 with a grpc-status": Answer(only_status(503, ("grpc-status", "5")), "NOT_FOUND"),
-    "503, trailers later": Answer(lambda stream: response(stream, status="503") + trailers(stream, 9), "UNAVAILABLE"),
-    "503 with a message and success": Answer(
-        lambda stream: response(stream, status="503") + data(stream, message(b"a")) + trailers(stream), "UNAVAILABLE"
+    "503, trailers later": Answer(
+        lambda stream: response(stream, status="503") + trailers(stream, 9), "UNAVAILABLE"
     ),
-    "no number": Answer(lambda stream: headers(stream, h2.block([(":status", "abc")]), end=True), "INTERNAL", BROKEN),
+    "503 with a message and success": Answer(
+        lambda stream: response(stream, status="503") + data(stream, message(b"a")) + trailers(stream),
+        "UNAVAILABLE",
+    ),
+    "no number": Answer(
+        lambda stream: headers(stream, h2.block([(":status", "abc")]), end=True), "INTERNAL", BROKEN
+    ),
     "200 and nothing else": Answer(only_status(200, ("content-type", "text/html")), "UNKNOWN"),
     # RFC 9113, 8.1: interim responses are skipped. grpcio takes them for the final one.
     "interim responses first": Answer(
-        lambda stream: headers(stream, h2.block([(":status", "103"), ("link", "x")])) + answer()(stream), "UNKNOWN", "OK"
+        lambda stream: headers(stream, h2.block([(":status", "103"), ("link", "x")])) + answer()(stream),
+        "UNKNOWN",
+        "OK",
     ),
 }
 
@@ -94,7 +113,9 @@ RESET = {
     if code != h2.REFUSED_STREAM
 }
 RESET |= {
-    f"{code} after a message": Answer(lambda s, code=code: response(s) + data(s, message(b"a")) + rst(s, code), RESETS[code])
+    f"{code} after a message": Answer(
+        lambda s, code=code: response(s) + data(s, message(b"a")) + rst(s, code), RESETS[code]
+    )
     for code in (h2.NO_ERROR, h2.INTERNAL_ERROR, h2.REFUSED_STREAM, h2.CANCEL, h2.ENHANCE_YOUR_CALM)
 }
 RESET |= {
@@ -113,11 +134,17 @@ STATUS = {
     "fraction": Answer(status("1.5"), "INTERNAL", {"INTERNAL", "UNKNOWN"}),
     "too large": Answer(status("4294967296"), "INTERNAL", {"INTERNAL", "UNKNOWN"}),
     "missing in the trailers": Answer(
-        lambda stream: response(stream) + data(stream, message(b"a")) + headers(stream, h2.block([("x", "y")]), end=True),
+        lambda stream: (
+            response(stream) + data(stream, message(b"a")) + headers(stream, h2.block([("x", "y")]), end=True)
+        ),
         "UNKNOWN",
     ),
-    "missing, END_STREAM on DATA": Answer(lambda stream: response(stream) + data(stream, message(b"a"), end=True), "UNKNOWN"),
-    "missing, END_STREAM on HEADERS": Answer(only_status(200, ("content-type", "application/grpc")), "UNKNOWN"),
+    "missing, END_STREAM on DATA": Answer(
+        lambda stream: response(stream) + data(stream, message(b"a"), end=True), "UNKNOWN"
+    ),
+    "missing, END_STREAM on HEADERS": Answer(
+        only_status(200, ("content-type", "application/grpc")), "UNKNOWN"
+    ),
     "trailers that do not end": Answer(
         lambda stream: response(stream) + headers(stream, h2.block([("grpc-status", "0")])), "UNKNOWN", BROKEN
     ),
@@ -125,22 +152,29 @@ STATUS = {
     "success without a message": Answer(
         lambda stream: response(stream) + trailers(stream), "OK", {"INTERNAL", "UNIMPLEMENTED"}
     ),
-    "success, trailers only": Answer(lambda stream: trailers_only(stream, 0), "OK", {"INTERNAL", "UNIMPLEMENTED"}),
+    "success, trailers only": Answer(
+        lambda stream: trailers_only(stream, 0), "OK", {"INTERNAL", "UNIMPLEMENTED"}
+    ),
     "success with half a message": Answer(answer(body=message(b"a", length=5)), "OK", "INTERNAL"),
     "failure with half a message": Answer(
-        lambda stream: response(stream) + data(stream, message(b"a", length=5)) + trailers(stream, 5), "NOT_FOUND"
+        lambda stream: response(stream) + data(stream, message(b"a", length=5)) + trailers(stream, 5),
+        "NOT_FOUND",
     ),
 }
 
 FIELDS = {
     "content-type of text": Answer(
-        lambda stream: response(stream, content_type="text/html") + data(stream, message(b"a")) + trailers(stream),
+        lambda stream: (
+            response(stream, content_type="text/html") + data(stream, message(b"a")) + trailers(stream)
+        ),
         "OK",
         {"OK", "UNKNOWN"},
     ),
     "content-type of gRPC-Web": Answer(
         lambda stream: (
-            response(stream, content_type="application/grpc-web+proto") + data(stream, message(b"a")) + trailers(stream)
+            response(stream, content_type="application/grpc-web+proto")
+            + data(stream, message(b"a"))
+            + trailers(stream)
         ),
         "OK",
         "UNKNOWN",
@@ -156,7 +190,11 @@ FIELDS = {
     "binary metadata, not base64": Answer(answer(("x-bin", "!!")), "INTERNAL", BROKEN),
     "header fields of 20 KB": Answer(
         lambda stream: b"".join(
-            h2.cut(h2.block([(":status", "200"), ("content-type", "application/grpc"), ("x", "a" * 20_000)]), stream, 9000)
+            h2.cut(
+                h2.block([(":status", "200"), ("content-type", "application/grpc"), ("x", "a" * 20_000)]),
+                stream,
+                9000,
+            )
         ),
         "RESOURCE_EXHAUSTED",
     ),
@@ -167,7 +205,12 @@ FIELDS = {
             response(stream)
             + data(stream, message(b"a"))
             + b"".join(
-                h2.cut(h2.block([("grpc-status", "0"), ("x", "a" * 16_000), ("y", "a" * 6_000)]), stream, 9000, end=True)
+                h2.cut(
+                    h2.block([("grpc-status", "0"), ("x", "a" * 16_000), ("y", "a" * 6_000)]),
+                    stream,
+                    9000,
+                    end=True,
+                )
             )
         ),
         "RESOURCE_EXHAUSTED",
@@ -186,7 +229,9 @@ FIELDS = {
         ),
         "OK",
     ),
-    "padding": Answer(lambda s: response(s) + data(s, message(b"a"), padding=9) + trailers(s), "INTERNAL", "OK"),
+    "padding": Answer(
+        lambda s: response(s) + data(s, message(b"a"), padding=9) + trailers(s), "INTERNAL", "OK"
+    ),
 }
 
 LENGTHS = {
@@ -195,7 +240,9 @@ LENGTHS = {
     "too small": Answer(answer(("content-length", "5")), "OK", "INTERNAL"),
     "too large": Answer(answer(("content-length", "7")), "OK", "INTERNAL"),
     "no number": Answer(answer(("content-length", "six")), "OK", "INTERNAL"),
-    "failure without content": Answer(lambda stream: trailers_only(stream, 5, extra=[("content-length", "0")]), "NOT_FOUND"),
+    "failure without content": Answer(
+        lambda stream: trailers_only(stream, 5, extra=[("content-length", "0")]), "NOT_FOUND"
+    ),
     "failure without the content it speaks of": Answer(
         lambda stream: trailers_only(stream, 5, extra=[("content-length", "1")]), "NOT_FOUND", "INTERNAL"
     ),
@@ -203,19 +250,25 @@ LENGTHS = {
 }
 
 VIOLATIONS = {
-    "header block that cannot be read": Answer(lambda stream: headers(stream, b"\xff\xff\x7f"), "INTERNAL", BROKEN),
+    "header block that cannot be read": Answer(
+        lambda stream: headers(stream, b"\xff\xff\x7f"), "INTERNAL", BROKEN
+    ),
     "increment of 0 on the connection": Answer(lambda stream: window_update(0, 0), "UNKNOWN", BROKEN),
     "increment of 0 on the stream": Answer(lambda stream: window_update(stream, 0), "UNKNOWN", BROKEN),
     "SETTINGS of three octets": Answer(lambda stream: frame(h2.SETTINGS, 0, 0, b"abc"), "UNKNOWN", BROKEN),
     "PING of three octets": Answer(lambda stream: frame(h2.PING, 0, 0, b"abc"), "UNKNOWN", BROKEN),
-    "frame longer than any limit": Answer(lambda stream: b"\xff\xff\xff\0\0\0\0\0" + bytes([stream]), "UNKNOWN", BROKEN),
+    "frame longer than any limit": Answer(
+        lambda stream: b"\xff\xff\xff\0\0\0\0\0" + bytes([stream]), "UNKNOWN", BROKEN
+    ),
 }
 
 IGNORED_BY_GRPCIO = {
     "DATA on an idle stream": lambda stream: data(stream + 2, b"x"),
     "DATA on stream 0": lambda stream: data(0, b"x"),
     "HEADERS on a stream of the server": lambda stream: response(2),
-    "PUSH_PROMISE": lambda stream: frame(h2.PUSH_PROMISE, h2.END_HEADERS, stream, b"\0\0\0\2" + h2.block([(":method", "GET")])),
+    "PUSH_PROMISE": lambda stream: frame(
+        h2.PUSH_PROMISE, h2.END_HEADERS, stream, b"\0\0\0\2" + h2.block([(":method", "GET")])
+    ),
     "overflow of the connection's window": lambda stream: window_update(0, 0x7FFFFFFF) * 2,
 }
 
@@ -281,7 +334,9 @@ async def test_second_message_of_a_unary_answer_is_refused(client_wire: Wire) ->
     async with raw.listen() as listener:
         channel = client_wire.insecure_channel(listener.address)
         try:
-            waiting = asyncio.ensure_future(channel.unary_unary(path("Method"))(b"question", timeout=0.5).code())
+            waiting = asyncio.ensure_future(
+                channel.unary_unary(path("Method"))(b"question", timeout=0.5).code()
+            )
             peer = await listener.accept()
             stream = (await listener.request(peer)).stream
             await peer.send(answer(body=message(b"a") * 2)(stream))
@@ -338,7 +393,9 @@ async def test_frame_of_a_server_on_a_wrong_stream_is_an_error(client_wire: Wire
 async def test_client_after_a_broken_connection_makes_a_new_one(client_wire: Wire, name: str) -> None:
     """The next call has nothing to do with it."""
     async with raw.listen() as listener:
-        channel = client_wire.insecure_channel(listener.address, options=[("grpc.initial_reconnect_backoff_ms", 100)])
+        channel = client_wire.insecure_channel(
+            listener.address, options=[("grpc.initial_reconnect_backoff_ms", 100)]
+        )
         try:
             call = channel.unary_unary(path("Method"))(b"question", timeout=FOREVER_S)
             waiting = asyncio.ensure_future(call.code())
@@ -347,7 +404,9 @@ async def test_client_after_a_broken_connection_makes_a_new_one(client_wire: Wir
             assert await soon(waiting) is not grpc.StatusCode.OK
             await peer.end()
             again = asyncio.ensure_future(
-                channel.unary_unary(path("Method"))(b"question", timeout=FOREVER_S, wait_for_ready=True).code()
+                channel.unary_unary(path("Method"))(
+                    b"question", timeout=FOREVER_S, wait_for_ready=True
+                ).code()
             )
             peer = await listener.accept()
             await peer.send(answer()((await listener.request(peer)).stream))

@@ -38,7 +38,8 @@ def conversation() -> bytes:
 
 async def converse(peer: raw.Peer) -> None:
     """What the conversation must bring, however it was cut."""
-    first, second = await peer.answer(1), await peer.answer(3)
+    first = await peer.answer(1)
+    second = await peer.answer(3)
     assert (first.status, first.messages) == (0, [b"first"])
     assert (second.status, second.messages) == (0, [b"one", b"two"])
     await peer.take(lambda frame: frame.type == h2.PING and frame.payload == b"cutcutcu")
@@ -95,12 +96,19 @@ def reply(stream: int) -> bytes:
             h2.settings({h2.MAX_CONCURRENT_STREAMS: 100, 0xF0F0: 1}),
             h2.window_update(0, 100_000),
             h2.ping(b"fromserv"),
-            *h2.cut(h2.block([(":status", "200"), ("content-type", "application/grpc"), ("x-first", "b" * 30)]), stream, 9),
+            *h2.cut(
+                h2.block([(":status", "200"), ("content-type", "application/grpc"), ("x-first", "b" * 30)]),
+                stream,
+                9,
+            ),
             h2.data(stream, h2.message(b"answer")[:7]),
             h2.frame(0x77, 0xFF, stream, b"unknown"),
             h2.data(stream, h2.message(b"answer")[7:]),
             *h2.cut(
-                h2.block([("grpc-status", "0"), ("grpc-message", ""), ("x-last", "c" * 20)], huffman=True), stream, 5, end=True
+                h2.block([("grpc-status", "0"), ("grpc-message", ""), ("x-last", "c" * 20)], huffman=True),
+                stream,
+                5,
+                end=True,
             ),
         ]
     )

@@ -62,7 +62,9 @@ async def test_client_with_a_whole_answer_leaves_room_for_its_end(size: int) -> 
 
 @pytest.mark.parametrize("size", FILLING)
 @pytest.mark.parametrize("method", ["Size", "Sizes"])
-async def test_server_with_a_whole_request_leaves_room_for_its_end(server_wire: Wire, method: str, size: int) -> None:
+async def test_server_with_a_whole_request_leaves_room_for_its_end(
+    server_wire: Wire, method: str, size: int
+) -> None:
     """The same the other way round, for one request and for a stream of them."""
     async with served(server_wire, METHODS) as address, raw.connect(address) as peer:
         await peer.send(request(1, path(method)))

@@ -10,7 +10,17 @@ import asyncio
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.clock import guard_s
-from tests.wire.frames import data, frame, headers, literal, message, request, request_fields, settings, window_update
+from tests.wire.frames import (
+    data,
+    frame,
+    headers,
+    literal,
+    message,
+    request,
+    request_fields,
+    settings,
+    window_update,
+)
 from tests.wire.observing import Case, departures
 from tests.wire.pairs import Context, Wire, path, service, unary_unary
 from tests.wire.serving import served
@@ -23,7 +33,11 @@ WAITING = request(1, path("Wait")) + data(1, message(b"hi"), end=True)
 END = data(1, message(b"hi"), end=True)
 MOST = 0x7FFFFFFF
 
-PROTOCOL, FLOW, CLOSED_STREAM, SIZE, COMPRESSION = "GOAWAY 1", "GOAWAY 3", "GOAWAY 5", "GOAWAY 6", "GOAWAY 9"
+PROTOCOL = "GOAWAY 1"
+FLOW = "GOAWAY 3"
+CLOSED_STREAM = "GOAWAY 5"
+SIZE = "GOAWAY 6"
+COMPRESSION = "GOAWAY 9"
 LATE = {"RST 5", "RST 1", CLOSED_STREAM, PROTOCOL}
 
 STREAMS = {
@@ -39,7 +53,9 @@ STREAMS = {
     "WINDOW_UPDATE on an idle stream": Case(window_update(7, 5) + CALL, "OK", PROTOCOL),
     "DATA after END_STREAM": Case(WAITING + data(1, b"x"), "IGNORED", LATE),
     "HEADERS after END_STREAM": Case(WAITING + request(1, ECHO, end=True), "IGNORED", LATE),
-    "PUSH_PROMISE of a client": Case(OPEN + frame(h2.PUSH_PROMISE, h2.END_HEADERS, 1, b"\0\0\0\2"), "IGNORED", PROTOCOL),
+    "PUSH_PROMISE of a client": Case(
+        OPEN + frame(h2.PUSH_PROMISE, h2.END_HEADERS, 1, b"\0\0\0\2"), "IGNORED", PROTOCOL
+    ),
     "PRIORITY on stream 0": Case(frame(h2.PRIORITY, 0, 0, bytes(5)) + CALL, "OK", PROTOCOL),
 }
 
@@ -60,8 +76,12 @@ SETTINGS = {
     "acknowledgement with a payload": Case(frame(h2.SETTINGS, h2.ACK, 0, b"abcdef") + CALL, "CLOSED", SIZE),
     "acknowledgement of nothing": Case(h2.settings_ack() * 3 + CALL, "CLOSED", {"OK", PROTOCOL}),
     "on a stream": Case(frame(h2.SETTINGS, 0, 1) + CALL, "CLOSED", PROTOCOL),
-    "window of more than 2^31-1": Case(settings({h2.INITIAL_WINDOW_SIZE: 1 << 31}) + CALL, {"CLOSED", FLOW}, FLOW),
-    "frame size of less than 2^14": Case(settings({h2.MAX_FRAME_SIZE: 100}) + CALL, {"CLOSED", PROTOCOL}, PROTOCOL),
+    "window of more than 2^31-1": Case(
+        settings({h2.INITIAL_WINDOW_SIZE: 1 << 31}) + CALL, {"CLOSED", FLOW}, FLOW
+    ),
+    "frame size of less than 2^14": Case(
+        settings({h2.MAX_FRAME_SIZE: 100}) + CALL, {"CLOSED", PROTOCOL}, PROTOCOL
+    ),
     "push of two": Case(settings({h2.ENABLE_PUSH: 2}) + CALL, {"CLOSED", PROTOCOL}, PROTOCOL),
 }
 
@@ -81,14 +101,18 @@ PADDING = {
     "padding longer than a HEADERS frame": Case(
         headers(1, b"\xff" + BLOCK, flags=h2.END_HEADERS | h2.PADDED), "CLOSED", PROTOCOL
     ),
-    "padding longer than a DATA frame": Case(OPEN + frame(h2.DATA, h2.PADDED, 1, b"\x20abc"), "RST 1", PROTOCOL),
+    "padding longer than a DATA frame": Case(
+        OPEN + frame(h2.DATA, h2.PADDED, 1, b"\x20abc"), "RST 1", PROTOCOL
+    ),
 }
 
 CONTINUATIONS = {
     "CONTINUATION of nothing": Case(frame(h2.CONTINUATION, h2.END_HEADERS, 1, BLOCK), "CLOSED", PROTOCOL),
     "DATA within a header block": Case(headers(1, BLOCK, flags=0) + data(1, b"x"), "CLOSED", PROTOCOL),
     "PING within a header block": Case(headers(1, BLOCK, flags=0) + h2.ping(), "CLOSED", PROTOCOL),
-    "unknown frame within a header block": Case(headers(1, BLOCK, flags=0) + frame(0x77, 0, 1), "CLOSED", PROTOCOL),
+    "unknown frame within a header block": Case(
+        headers(1, BLOCK, flags=0) + frame(0x77, 0, 1), "CLOSED", PROTOCOL
+    ),
     "CONTINUATION of another stream": Case(
         headers(1, BLOCK, flags=0) + frame(h2.CONTINUATION, h2.END_HEADERS, 3), "CLOSED", PROTOCOL
     ),
@@ -99,7 +123,10 @@ REMEMBERED = b"".join(literal(name, value, remember=True) for name, value in req
 COMPRESSED = {
     "Huffman codes": Case(headers(1, h2.block(request_fields(ECHO), huffman=True)) + END, "OK"),
     "fields by their index in the dynamic table": Case(
-        headers(1, REMEMBERED) + END + headers(3, b"".join(map(h2.indexed, range(67, 61, -1)))) + data(3, message(), end=True),
+        headers(1, REMEMBERED)
+        + END
+        + headers(3, b"".join(map(h2.indexed, range(67, 61, -1))))
+        + data(3, message(), end=True),
         "OK",
         stream=3,
     ),
@@ -107,19 +134,25 @@ COMPRESSED = {
     "table emptied and grown": Case(
         headers(1, h2.table_size(0) + h2.table_size(4096) + BLOCK) + END, "OK", {"OK", COMPRESSION}
     ),
-    "table larger than announced": Case(headers(1, h2.table_size(1 << 20) + BLOCK) + END, "CLOSED", COMPRESSION),
+    "table larger than announced": Case(
+        headers(1, h2.table_size(1 << 20) + BLOCK) + END, "CLOSED", COMPRESSION
+    ),
     "table's size after a field": Case(headers(1, BLOCK + h2.table_size(0)) + END, "OK", COMPRESSION),
     "index of nothing": Case(headers(1, b"\xff\xff\x7f"), "CLOSED", COMPRESSION),
     "index of zero": Case(headers(1, b"\x80"), "CLOSED", COMPRESSION),
     "index without an end": Case(headers(1, b"\xff" * 11 + b"\x7f"), "CLOSED", COMPRESSION),
     "block that stops within a field": Case(headers(1, BLOCK[:-3]), "CLOSED", COMPRESSION),
-    "Huffman code of no symbol": Case(headers(1, BLOCK + b"\0\1x\x84\xff\xff\xff\xff") + END, "OK", COMPRESSION),
+    "Huffman code of no symbol": Case(
+        headers(1, BLOCK + b"\0\1x\x84\xff\xff\xff\xff") + END, "OK", COMPRESSION
+    ),
 }
 
 PREFACES = {
     "no SETTINGS after the preface": Case(CALL, "CLOSED", PROTOCOL, preface=h2.PREFACE),
     "garbage": Case(b"", "CLOSED", {PROTOCOL, "CLOSED"}, preface=b"GARBAGE\r\n\r\n" * 9),
-    "preface with a flaw at its end": Case(b"", "CLOSED", {PROTOCOL, "CLOSED"}, preface=h2.PREFACE[:-1] + b"!" + settings()),
+    "preface with a flaw at its end": Case(
+        b"", "CLOSED", {PROTOCOL, "CLOSED"}, preface=h2.PREFACE[:-1] + b"!" + settings()
+    ),
 }
 
 

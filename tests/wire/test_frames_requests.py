@@ -49,11 +49,14 @@ def without(**changes: str | None) -> bytes:
 
 
 BASIC = request_fields(ECHO)
-PSEUDO, REGULAR = BASIC[:4], BASIC[4:]
+PSEUDO = BASIC[:4]
+REGULAR = BASIC[4:]
 
 FIELDS = {
     "pseudo-header fields in another order": Case(of(*reversed(PSEUDO), *REGULAR), "OK"),
-    "host instead of :authority": Case(request(1, ECHO, [("host", "localhost")], authority=None) + BODY, "OK"),
+    "host instead of :authority": Case(
+        request(1, ECHO, [("host", "localhost")], authority=None) + BODY, "OK"
+    ),
     "https scheme": Case(without(scheme="https"), "OK"),
     "unknown method": Case(request(1, path("Nothing")) + BODY, "12"),
     "unknown method, request still open": Case(request(1, path("Nothing")), "12"),
@@ -75,7 +78,9 @@ FIELDS = {
     "content-type of JSON": Case(without(content_type="application/json"), "OK", "HTTP 415"),
     "no content-type": Case(without(content_type=None), "OK", "HTTP 415"),
     "content-type of gRPC-Web": Case(without(content_type="application/grpc-web+proto"), "OK", "HTTP 415"),
-    "content-type that only begins like gRPC's": Case(without(content_type="application/grpcs"), "OK", "HTTP 415"),
+    "content-type that only begins like gRPC's": Case(
+        without(content_type="application/grpcs"), "OK", "HTTP 415"
+    ),
     "no te": Case(without(te=None), "RST 2", {"OK", *REFUSED}),
     "te without trailers": Case(without(te="gzip"), "13", {"OK", *REFUSED}),
     "field name in upper case": Case(with_field("X-Upper", "1"), "13", REFUSED),
@@ -109,16 +114,22 @@ LENGTHS = {
     "too small": Case(with_field("content-length", "3"), "OK", REFUSED),
     "too large": Case(with_field("content-length", "8"), "OK", REFUSED),
     "too large, trailers": Case(
-        request(1, ECHO, [("content-length", "8")]) + data(1, message(b"hi")) + headers(1, h2.block([("x", "y")]), end=True),
+        request(1, ECHO, [("content-length", "8")])
+        + data(1, message(b"hi"))
+        + headers(1, h2.block([("x", "y")]), end=True),
         "OK",
         REFUSED,
     ),
     "no content": Case(request(1, path("Count"), [("content-length", "1")], end=True), "OK", REFUSED),
-    "said twice, differently": Case(request(1, ECHO, [("content-length", "8"), ("content-length", "7")]) + BODY, "OK", REFUSED),
+    "said twice, differently": Case(
+        request(1, ECHO, [("content-length", "8"), ("content-length", "7")]) + BODY, "OK", REFUSED
+    ),
     "no number": Case(with_field("content-length", "+7"), "OK", REFUSED),
     "a number of 5,000 digits": Case(with_field("content-length", "7" * 5_000), "OK", REFUSED),
     "of a client stream": Case(
-        request(1, path("Count"), [("content-length", "8")]) + data(1, message(b"hi")) + data(1, end=True), "OK", REFUSED
+        request(1, path("Count"), [("content-length", "8")]) + data(1, message(b"hi")) + data(1, end=True),
+        "OK",
+        REFUSED,
     ),
 }
 
@@ -140,9 +151,13 @@ ENCODINGS = {
 
 HALF_CLOSES = {
     "END_STREAM on the message": Case(request(1, ECHO) + BODY, "OK"),
-    "END_STREAM on an empty DATA frame": Case(request(1, ECHO) + data(1, message(b"hi")) + data(1, end=True), "OK"),
+    "END_STREAM on an empty DATA frame": Case(
+        request(1, ECHO) + data(1, message(b"hi")) + data(1, end=True), "OK"
+    ),
     "END_STREAM on HEADERS of a client stream": Case(request(1, path("Count"), end=True), "OK"),
-    "trailers": Case(request(1, ECHO) + data(1, message(b"hi")) + headers(1, h2.block([("x", "y")]), end=True), "OK"),
+    "trailers": Case(
+        request(1, ECHO) + data(1, message(b"hi")) + headers(1, h2.block([("x", "y")]), end=True), "OK"
+    ),
     "trailers that do not end": Case(
         request(1, ECHO) + data(1, message(b"hi")) + headers(1, h2.block([("x", "y")])), "CLOSED", REFUSED
     ),
@@ -174,13 +189,17 @@ TIMEOUTS_TAKEN = {
     "99999999M": 99_999_999 * 60,
     "99999999H": 99_999_999 * 3600,
 }
-TIMEOUTS = {text: Case(request(1, ECHO, [("grpc-timeout", text)]) + BODY, "13", REFUSED) for text in TIMEOUTS_REFUSED}
+TIMEOUTS = {
+    text: Case(request(1, ECHO, [("grpc-timeout", text)]) + BODY, "13", REFUSED) for text in TIMEOUTS_REFUSED
+}
 TIMEOUTS |= {
     "0S": Case(request(1, ECHO, [("grpc-timeout", "0S")]) + BODY, "4"),
     "0n": Case(request(1, ECHO, [("grpc-timeout", "0n")]) + BODY, "4"),
     # The specification allows eight digits.
     "100000000u": Case(request(1, ECHO, [("grpc-timeout", "100000000u")]) + BODY, "OK", {"OK", *REFUSED}),
-    "18446744073709551617S": Case(request(1, ECHO, [("grpc-timeout", "18446744073709551617S")]) + BODY, "OK", {"OK", *REFUSED}),
+    "18446744073709551617S": Case(
+        request(1, ECHO, [("grpc-timeout", "18446744073709551617S")]) + BODY, "OK", {"OK", *REFUSED}
+    ),
 }
 
 
@@ -248,4 +267,8 @@ async def test_response_of_an_immediate_failure_is_one_header_block(server_wire:
         answer = await peer.call(1, path("Nothing"))
         fields = dict(answer.blocks[0])
         assert len(answer.blocks) == 1
-        assert (fields[":status"], fields["grpc-status"], fields["content-type"]) == ("200", "12", "application/grpc")
+        assert (fields[":status"], fields["grpc-status"], fields["content-type"]) == (
+            "200",
+            "12",
+            "application/grpc",
+        )

@@ -11,7 +11,17 @@ import pytest
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.frames import INITIAL_WINDOW_SIZE, WINDOW, data, message, request, settings, window_update
-from tests.wire.pairs import FOREVER_S, Context, Wire, path, service, soon, stream_stream, unary_stream, unary_unary
+from tests.wire.pairs import (
+    FOREVER_S,
+    Context,
+    Wire,
+    path,
+    service,
+    soon,
+    stream_stream,
+    unary_stream,
+    unary_unary,
+)
 from tests.wire.serving import served
 from tests.wire.windows import room
 
@@ -189,7 +199,9 @@ async def test_request_nobody_reads_is_held_back_by_its_window(server_wire: Wire
         await peer.send(data(1, bytes(16_384)))
         try:
             answer = await peer.answer(1)
-            assert answer.reset == (h2.PROTOCOL_ERROR if server_wire.name == "grpcio" else h2.FLOW_CONTROL_ERROR)
+            assert answer.reset == (
+                h2.PROTOCOL_ERROR if server_wire.name == "grpcio" else h2.FLOW_CONTROL_ERROR
+            )
         except raw.Ended:
             last = await peer.end()
             assert last is not None
@@ -235,7 +247,9 @@ async def test_client_whose_server_never_opens_the_window_meets_its_deadline(cli
     async with raw.listen({INITIAL_WINDOW_SIZE: 0}) as listener:
         channel = client_wire.insecure_channel(listener.address)
         try:
-            waiting = asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q" * 100_000, timeout=0.5).code())
+            waiting = asyncio.ensure_future(
+                channel.unary_unary(path("Method"))(b"q" * 100_000, timeout=0.5).code()
+            )
             peer = await listener.accept()
             peer.refills = False
             stream = (await listener.request(peer)).stream

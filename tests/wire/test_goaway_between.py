@@ -16,7 +16,8 @@ from tests.wire.pairs import FOREVER_S, HOST, Context, Rig, Wire, path, service,
 from tests.wire.test_goaway_clients import Calls, reply
 
 READY = grpc.ChannelConnectivity.READY
-OK, UNAVAILABLE = grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE
+OK = grpc.StatusCode.OK
+UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
 
 @pytest.mark.usefixtures("virtual_clock")

@@ -15,18 +15,22 @@ from tests.wire import raw
 from tests.wire.frames import data, goaway, message, response, settings, trailers
 from tests.wire.pairs import FOREVER_S, Wire, path, soon
 
-OK, UNAVAILABLE = grpc.StatusCode.OK, grpc.StatusCode.UNAVAILABLE
+OK = grpc.StatusCode.OK
+UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 
 
 class Calls:
     """A raw server and a client's channel to it."""
 
     def __init__(self, listener: raw.Listener, channel: grpc.aio.Channel) -> None:
-        self.listener, self.channel = listener, channel
+        self.listener = listener
+        self.channel = channel
 
     def begin(self, body: bytes = b"q", **options: Any) -> asyncio.Future[grpc.StatusCode]:
         """A unary call's code, once it has one."""
-        return asyncio.ensure_future(self.channel.unary_unary(path("Method"))(body, timeout=FOREVER_S, **options).code())
+        return asyncio.ensure_future(
+            self.channel.unary_unary(path("Method"))(body, timeout=FOREVER_S, **options).code()
+        )
 
     async def arrived(self, peer: raw.Peer) -> int:
         """The stream of the next call that has arrived whole."""
@@ -70,7 +74,9 @@ async def test_goaway_below_a_call_has_it_made_again_elsewhere(client_wire: Wire
         await first.send(goaway(0))
         second = await calls.listener.accept()
         stream = await calls.arrived(second)
-        body = b"".join(frame.payload for frame in second.seen if frame.type == h2.DATA and frame.stream == stream)
+        body = b"".join(
+            frame.payload for frame in second.seen if frame.type == h2.DATA and frame.stream == stream
+        )
         assert body == message(b"one") + (message(b"two") if kind.startswith("stream") else b"")
         await reply(second, stream)
         if kind.endswith("stream"):
@@ -121,7 +127,8 @@ async def test_goaway_between_two_calls_moves_the_later_one(client_wire: Wire) -
     async with calling(client_wire) as calls:
         codes = [calls.begin(), calls.begin()]
         old = await calls.listener.accept()
-        first, second = await calls.arrived(old), await calls.arrived(old)
+        first = await calls.arrived(old)
+        second = await calls.arrived(old)
         assert first < second
         await old.send(goaway(first))
         new = await calls.listener.accept()
@@ -238,7 +245,8 @@ async def test_call_that_waits_for_its_turn_meets_its_deadline(client_wire: Wire
         peer = await calls.listener.accept()
         stream = await calls.arrived(peer)
         method = calls.channel.unary_unary(path("Method"))
-        late, cancelled = method(b"q", timeout=0.3), method(b"q", timeout=FOREVER_S)
+        late = method(b"q", timeout=0.3)
+        cancelled = method(b"q", timeout=FOREVER_S)
         assert await soon(late.code()) is grpc.StatusCode.DEADLINE_EXCEEDED
         cancelled.cancel()
         assert await soon(cancelled.code()) is grpc.StatusCode.CANCELLED

@@ -176,7 +176,9 @@ async def test_stop_says_goaway_and_closes_when_calls_are_done(server_wire: Wire
         assert last is not None
         assert (last.number, last.last_stream) == (h2.NO_ERROR, 1)
         # grpcio warns first, and names the last stream after a round trip.
-        assert len([frame for frame in busy.seen if frame.type == h2.GOAWAY]) == (2 if server_wire.name == "grpcio" else 1)
+        assert len([frame for frame in busy.seen if frame.type == h2.GOAWAY]) == (
+            2 if server_wire.name == "grpcio" else 1
+        )
         await soon(stopping)
 
 
@@ -196,7 +198,9 @@ async def test_stop_answers_or_disowns_a_request_that_crosses_its_goaway(server_
         assert (await peer.answer(1)).status == 0
         last = await peer.end()
         assert last is not None
-        answered = [frame for frame in peer.seen if frame.stream == 3 and frame.type in (h2.HEADERS, h2.RST_STREAM)]
+        answered = [
+            frame for frame in peer.seen if frame.stream == 3 and frame.type in (h2.HEADERS, h2.RST_STREAM)
+        ]
         assert (answered, last.last_stream) == ([], 1)
         await soon(stopping)
 
@@ -211,7 +215,11 @@ async def test_request_after_the_last_goaway_harms_no_other_call(server_wire: Wi
         stopping = asyncio.ensure_future(served.server.stop(FOREVER_S))
         await peer.take(lambda frame: frame.type == h2.GOAWAY and frame.last_stream == 1)
         await peer.send(
-            request(3, path("Echo")), data(3, message(b"late")), window_update(3, 100), data(3, end=True), h2.rst(3)
+            request(3, path("Echo")),
+            data(3, message(b"late")),
+            window_update(3, 100),
+            data(3, end=True),
+            h2.rst(3),
         )
         await peer.send(request(5, path("Echo")), data(5, message(b"late"), end=True))
         await peer.settled()
@@ -235,7 +243,9 @@ async def test_stop_sends_a_slow_reader_all_of_its_answer(server_wire: Wire) -> 
         while got < SIZE + 5:
             await peer.send(window_update(0, 40_000), window_update(1, 40_000))
             more = min(got + 40_000, SIZE + 5)
-            await peer.until(lambda more=more: sum(len(f.payload) for f in peer.seen if f.type == h2.DATA) >= more or None)
+            await peer.until(
+                lambda more=more: sum(len(f.payload) for f in peer.seen if f.type == h2.DATA) >= more or None
+            )
             got = more
         answer = await peer.answer(1)
         assert answer.status == 0

@@ -14,7 +14,17 @@ import pytest
 
 from tests.wire.certificates import authority
 from tests.wire.clock import GUARD_S_REAL, guard_s
-from tests.wire.pairs import Context, Wire, path, service, soon, stream_stream, stream_unary, unary_stream, unary_unary
+from tests.wire.pairs import (
+    Context,
+    Wire,
+    path,
+    service,
+    soon,
+    stream_stream,
+    stream_unary,
+    unary_stream,
+    unary_unary,
+)
 from tests.wire.serving import served
 
 pytestmark = pytest.mark.usefixtures("real_clock")
@@ -24,7 +34,9 @@ Channel = grpc.Channel
 
 async def echo(request: bytes, context: Context) -> bytes:
     """Echoes a message and its metadata."""
-    metadata = tuple((key, value) for key, value in context.invocation_metadata() or () if key.startswith("x-"))
+    metadata = tuple(
+        (key, value) for key, value in context.invocation_metadata() or () if key.startswith("x-")
+    )
     await context.send_initial_metadata(metadata)
     context.set_trailing_metadata(metadata)
     return request
@@ -88,7 +100,9 @@ async def test_blocking_client_makes_calls_of_all_kinds(server_wire: Wire, secur
     """Messages, metadata in both directions, streams."""
 
     def use(channel: Channel) -> None:
-        answer, call = channel.unary_unary(path("Echo")).with_call(b"x", metadata=(("x-a", "1"), ("x-b-bin", b"\0\xff")))
+        answer, call = channel.unary_unary(path("Echo")).with_call(
+            b"x", metadata=(("x-a", "1"), ("x-b-bin", b"\0\xff"))
+        )
         assert answer == b"x"
         for metadata in (call.initial_metadata(), call.trailing_metadata()):
             assert {("x-a", "1"), ("x-b-bin", b"\0\xff")} <= {(key, value) for key, value in metadata}
@@ -149,7 +163,8 @@ class Waits:
     """What the handler that waits has seen."""
 
     def __init__(self) -> None:
-        self.begun, self.cancelled = threading.Event(), threading.Event()
+        self.begun = threading.Event()
+        self.cancelled = threading.Event()
 
 
 def blocking_methods(waits: Waits) -> grpc.GenericRpcHandler:
@@ -233,7 +248,9 @@ async def test_blocking_server_answers_calls_of_all_kinds(client_wire: Wire, sec
         big = bytes(2_000_000)
         assert await soon(channel.unary_unary(path("Echo"))(big)) == big
         echoing = channel.unary_unary(path("Echo"))
-        assert await soon(asyncio.gather(*(echoing(b"%d" % n) for n in range(100)))) == [b"%d" % n for n in range(100)]
+        assert await soon(asyncio.gather(*(echoing(b"%d" % n) for n in range(100)))) == [
+            b"%d" % n for n in range(100)
+        ]
 
 
 async def test_blocking_server_fails_calls_as_it_says(client_wire: Wire) -> None:

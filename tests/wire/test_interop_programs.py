@@ -99,7 +99,12 @@ async def test_grpcurl_with_health_checks_and_watches(server_wire: Wire) -> None
         check = ("grpcurl", "-plaintext", "-d", '{"service": "store"}')
         assert json.loads((await run(*check, at, f"{HEALTH}/Check")).out) == {"status": "SERVING"}
         watching = await asyncio.create_subprocess_exec(
-            program("grpcurl"), *check[1:], at, f"{HEALTH}/Watch", stdout=asyncio.subprocess.PIPE, process_group=0
+            program("grpcurl"),
+            *check[1:],
+            at,
+            f"{HEALTH}/Watch",
+            stdout=asyncio.subprocess.PIPE,
+            process_group=0,
         )
         try:
             await soon(watching.stdout.readuntil(b'"SERVING"'))
@@ -128,7 +133,9 @@ async def test_grpcurl_on_a_unix_socket_is_served(server_wire: Wire, tmp_path: P
         assert json.loads(done.out) == {"status": "SERVING"}, done
 
 
-async def test_curl_by_prior_knowledge_reads_message_and_trailers(server_wire: Wire, body: Path, tmp_path: Path) -> None:
+async def test_curl_by_prior_knowledge_reads_message_and_trailers(
+    server_wire: Wire, body: Path, tmp_path: Path
+) -> None:
     """A framed message posted; the answer, and grpc-status in the trailers."""
     fields = [part for field in REQUEST_FIELDS for part in ("-H", field)]
     answer = tmp_path / "answer"
@@ -143,14 +150,30 @@ async def test_curl_by_prior_knowledge_reads_message_and_trailers(server_wire: W
         assert "grpc-message: nothing there" in done.out
 
 
-async def test_curl_over_mutual_tls_agrees_on_http2(server_wire: Wire, body: Path, tmp_path: Path, pems: list[str]) -> None:
+async def test_curl_over_mutual_tls_agrees_on_http2(
+    server_wire: Wire, body: Path, tmp_path: Path, pems: list[str]
+) -> None:
     """By ALPN, with a client's certificate."""
     root, chain, key = pems
     fields = [part for field in REQUEST_FIELDS for part in ("-H", field)]
     answer = tmp_path / "answer"
-    options = ("-sS", "--http2", "--cacert", root, "--cert", chain, "--key", key, *fields, "--data-binary", f"@{body}")
+    options = (
+        "-sS",
+        "--http2",
+        "--cacert",
+        root,
+        "--cert",
+        chain,
+        "--key",
+        key,
+        *fields,
+        "--data-binary",
+        f"@{body}",
+    )
     async with serving(server_wire, secure=True) as server:
-        done = await run("curl", *options, "-D", "-", "-o", answer, f"https://localhost:{server.port}{path('Echo')}")
+        done = await run(
+            "curl", *options, "-D", "-", "-o", answer, f"https://localhost:{server.port}{path('Echo')}"
+        )
         assert answer.read_bytes() == message(b"hello"), done
         assert done.out.startswith("HTTP/2 200")
 
@@ -167,14 +190,18 @@ async def test_nghttp_with_priorities_and_padding_is_answered(server_wire: Wire,
     fields = [part for field in (*REQUEST_FIELDS, ":method: POST") for part in ("-H", field)]
     padding = [] if server_wire.name == "grpcio" else ["-b", "17"]
     async with serving(server_wire) as server:
-        done = await run("nghttp", "-v", *padding, "-d", body, *fields, f"http://127.0.0.1:{server.port}{path('Echo')}")
+        done = await run(
+            "nghttp", "-v", *padding, "-d", body, *fields, f"http://127.0.0.1:{server.port}{path('Echo')}"
+        )
         assert "grpc-status: 0" in done.out, done
         assert server.echoed == [b"hello"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [(), ("-w", "10", "-W", "10"), ("--encoder-header-table-size=0",)])
-async def test_h2load_with_many_requests_sees_none_fail(server_wire: Wire, body: Path, options: tuple[str, ...]) -> None:
+async def test_h2load_with_many_requests_sees_none_fail(
+    server_wire: Wire, body: Path, options: tuple[str, ...]
+) -> None:
     """Thousands of calls on a few connections, also in windows of 1,023 octets."""
     fields = [part for field in REQUEST_FIELDS for part in ("-H", field)]
     async with serving(server_wire) as server:

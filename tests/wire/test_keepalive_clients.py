@@ -21,7 +21,8 @@ from tests.wire.pairs import FOREVER_S, Wire, path, soon
 pytestmark = pytest.mark.usefixtures("virtual_clock")
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
-INTERVAL_S, TIMEOUT_S = 0.1, 0.25
+INTERVAL_S = 0.1
+TIMEOUT_S = 0.25
 DETECTION_S = INTERVAL_S + TIMEOUT_S + LAST_LOOK_SECONDS
 OPTIONS = {
     "grpc.keepalive_time_ms": 100,
@@ -50,7 +51,9 @@ async def calling(wire: Wire, *options: tuple[str, Any]) -> AsyncIterator[tuple[
 
 def begin(channel: Any, **options: Any) -> asyncio.Future[grpc.StatusCode]:
     """A call's code, once it has one."""
-    return asyncio.ensure_future(channel.unary_unary(path("Method"))(b"q", timeout=FOREVER_S, **options).code())
+    return asyncio.ensure_future(
+        channel.unary_unary(path("Method"))(b"q", timeout=FOREVER_S, **options).code()
+    )
 
 
 async def reply(peer: raw.Peer, stream: int) -> None:
@@ -71,7 +74,8 @@ async def be_called(listener: raw.Listener, channel: Any) -> raw.Peer:
 async def test_server_that_answers_no_ping_fails_calls_in_time(client_wire: Wire, way: str) -> None:
     """UNAVAILABLE after the interval and the time-out, whether or not bytes still leave; the next call goes elsewhere."""
     async with calling(client_wire) as (listener, channel):
-        unary, watch = begin(channel), channel.unary_stream(path("Method"))(b"q", timeout=FOREVER_S)
+        unary = begin(channel)
+        watch = channel.unary_stream(path("Method"))(b"q", timeout=FOREVER_S)
         talk = channel.stream_stream(path("Method"))(timeout=FOREVER_S)
         codes = [unary, asyncio.ensure_future(watch.code()), asyncio.ensure_future(talk.code())]
         peer = await listener.accept()
@@ -168,7 +172,9 @@ async def test_server_that_calls_the_pings_too_many_gets_half_of_them(client_wir
             await peer.end()
 
 
-async def test_client_whose_event_loop_stalls_reads_before_it_gives_up(client_wire: Wire, virtual_clock: VirtualClock) -> None:
+async def test_client_whose_event_loop_stalls_reads_before_it_gives_up(
+    client_wire: Wire, virtual_clock: VirtualClock
+) -> None:
     """The keepalive timeout expires during the stall. The answer that is read just afterwards still counts."""
     async with calling(client_wire) as (listener, channel):
         code = begin(channel)

@@ -33,7 +33,9 @@ class Nat:
             task = asyncio.create_task(self._relay(source, sink, forgotten))
             self._relays.add(task)
 
-    async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, forgotten: asyncio.Event) -> None:
+    async def _relay(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, forgotten: asyncio.Event
+    ) -> None:
         with contextlib.suppress(OSError):
             while data := await reader.read(65_536):
                 if not forgotten.is_set():
@@ -77,7 +79,9 @@ def call_of(kind: str, uri: str) -> tuple[Callable[..., Awaitable[Any]], Callabl
 
 
 @pytest.mark.parametrize("kind", ["kvwire", "grpcio", "threads"])
-async def test_connection_forgotten_while_idle_is_replaced(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connection_forgotten_while_idle_is_replaced(
+    kind: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The write that finds out is sent again over a new connection, and succeeds: nobody hears of an unknown outcome."""
     async with behind_a_nat(monkeypatch) as (nat, uri):
         put, close = call_of(kind, uri)

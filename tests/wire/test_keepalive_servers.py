@@ -18,7 +18,8 @@ from tests.wire.serving import served
 
 pytestmark = pytest.mark.usefixtures("virtual_clock")
 
-INTERVAL_S, TIMEOUT_S = 0.1, 0.25
+INTERVAL_S = 0.1
+TIMEOUT_S = 0.25
 OPTIONS: list[tuple[str, Any]] = [
     ("grpc.keepalive_time_ms", 100),
     ("grpc.keepalive_timeout_ms", 250),
@@ -34,7 +35,9 @@ class Methods:
         self.cancelled = asyncio.Event()
 
     def handler(self) -> Any:
-        return service(Echo=unary_unary(self.echo), Watch=unary_stream(self.watch), Pour=unary_stream(self.pour))
+        return service(
+            Echo=unary_unary(self.echo), Watch=unary_stream(self.watch), Pour=unary_stream(self.pour)
+        )
 
     async def echo(self, request: bytes, context: Context) -> bytes:
         return request
@@ -71,7 +74,10 @@ async def watch(peer: raw.Peer, stream: int = 1) -> None:
 async def test_client_that_answers_no_ping_has_its_calls_cancelled(server_wire: Wire, way: str) -> None:
     """After the interval and the time-out the connection is closed, its handlers are cancelled, and others are served."""
     methods = Methods()
-    async with served(server_wire, methods.handler(), options=OPTIONS) as address, raw.connect(address) as peer:
+    async with (
+        served(server_wire, methods.handler(), options=OPTIONS) as address,
+        raw.connect(address) as peer,
+    ):
         await watch(peer)
         peer.answers_pings = False
         if way == "frozen":
@@ -97,7 +103,9 @@ async def test_client_that_is_frozen_while_much_is_sent_has_its_calls_cancelled(
         await soon(methods.cancelled.wait())
 
 
-async def test_client_that_dies_while_idle_is_closed_if_pings_without_calls_are_permitted(server_wire: Wire) -> None:
+async def test_client_that_dies_while_idle_is_closed_if_pings_without_calls_are_permitted(
+    server_wire: Wire,
+) -> None:
     """Half-open connections do not pile up."""
     async with (
         served(server_wire, Methods().handler(), options=[*OPTIONS, WITHOUT_CALLS]) as address,
@@ -111,7 +119,10 @@ async def test_client_that_dies_while_idle_is_closed_if_pings_without_calls_are_
 async def test_client_that_lives_keeps_its_connection(server_wire: Wire) -> None:
     """Ping after ping is answered; a stream without messages goes on."""
     methods = Methods()
-    async with served(server_wire, methods.handler(), options=OPTIONS) as address, raw.connect(address) as peer:
+    async with (
+        served(server_wire, methods.handler(), options=OPTIONS) as address,
+        raw.connect(address) as peer,
+    ):
         await watch(peer)
         for _ in range(2):
             await peer.take(is_question)
@@ -121,10 +132,15 @@ async def test_client_that_lives_keeps_its_connection(server_wire: Wire) -> None
 
 async def test_idle_client_is_not_pinged_unless_that_is_permitted(server_wire: Wire) -> None:
     """Without calls no pings: the connection is nobody's concern."""
-    async with served(server_wire, Methods().handler(), options=OPTIONS) as address, raw.connect(address) as peer:
+    async with (
+        served(server_wire, Methods().handler(), options=OPTIONS) as address,
+        raw.connect(address) as peer,
+    ):
         peer.answers_pings = False
         await peer.settled()
-        await asyncio.sleep(0.5)  # longer than the interval and the time-out: that nothing comes takes time to see
+        await asyncio.sleep(
+            0.5
+        )  # longer than the interval and the time-out: that nothing comes takes time to see
         assert not any(is_question(frame) for frame in peer.seen)
         assert not peer.ended
 
@@ -137,7 +153,9 @@ OFTEN = 12
 async def ping(peer: raw.Peer, number: int) -> None:
     """Ask whether the server lives, and be told."""
     await peer.send(h2.ping(b"%08d" % number))
-    await peer.take(lambda frame: frame.type == h2.PING and frame.flags == h2.ACK and frame.payload == b"%08d" % number)
+    await peer.take(
+        lambda frame: frame.type == h2.PING and frame.flags == h2.ACK and frame.payload == b"%08d" % number
+    )
 
 
 async def pinged(peer: raw.Peer, gap: float = 0.0) -> int:
@@ -156,7 +174,11 @@ async def pinged(peer: raw.Peer, gap: float = 0.0) -> int:
 @pytest.mark.parametrize("state", ["idle", "a watch", "window updates between"])
 async def test_pings_of_a_client_that_gets_nothing_are_soon_too_many(server_wire: Wire, state: str) -> None:
     """gRFC A8: the third that comes too early gets GOAWAY with ENHANCE_YOUR_CALM and "too_many_pings"; others are served on."""
-    async with served(server_wire, Methods().handler()) as address, raw.connect(address) as peer, raw.connect(address) as other:
+    async with (
+        served(server_wire, Methods().handler()) as address,
+        raw.connect(address) as peer,
+        raw.connect(address) as other,
+    ):
         if state == "a watch":
             await watch(peer)
         if state == "window updates between":
@@ -186,7 +208,10 @@ async def test_pings_of_a_client_that_is_sent_data_are_never_too_many(server_wir
 async def test_pings_at_the_permitted_interval_are_never_too_many(server_wire: Wire, state: str) -> None:
     """Whoever keeps to what the server says is answered for ever."""
     options = [("grpc.http2.min_ping_interval_without_data_ms", 20), WITHOUT_CALLS]
-    async with served(server_wire, Methods().handler(), options=options) as address, raw.connect(address) as peer:
+    async with (
+        served(server_wire, Methods().handler(), options=options) as address,
+        raw.connect(address) as peer,
+    ):
         if state == "a watch":
             await watch(peer)
         assert await pinged(peer, 0.03) == OFTEN

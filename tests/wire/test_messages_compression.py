@@ -27,7 +27,9 @@ from tests.wire.pairs import (
 from tests.wire.tcp_proxy import Tap, tapped
 
 StatusCode = grpc.StatusCode
-NONE, DEFLATE, GZIP = grpc.Compression.NoCompression, grpc.Compression.Deflate, grpc.Compression.Gzip
+NONE = grpc.Compression.NoCompression
+DEFLATE = grpc.Compression.Deflate
+GZIP = grpc.Compression.Gzip
 PACKED = [GZIP, DEFLATE]
 MIB = 1024 * 1024
 LARGE = b"0123456789" * 10_000
@@ -95,7 +97,10 @@ async def test_requests_compressed_by_call_arrive_unpacked(rig: Rig, how: grpc.C
         before = tap.to_server
         call = channel.unary_stream(path("Twice"))(LARGE, compression=how)
         assert await soon(collect(call)) == [LARGE, LARGE]
-        assert await soon(channel.stream_unary(path("AcceptAll"))([LARGE, b"", LARGE], compression=how)) == b"200000"
+        assert (
+            await soon(channel.stream_unary(path("AcceptAll"))([LARGE, b"", LARGE], compression=how))
+            == b"200000"
+        )
         both = channel.stream_stream(path("Copy"))([LARGE, b"", LARGE], compression=how)
         assert await soon(collect(both)) == [LARGE, b"", LARGE]
         assert tap.to_server - before < SMALL
@@ -126,13 +131,19 @@ async def test_responses_compressed_by_server_arrive_unpacked(rig: Rig, how: grp
         assert await soon(channel.unary_unary(path("Echo"))(b"")) == b""
         before = tap.to_client
         assert await soon(collect(channel.unary_stream(path("Twice"))(LARGE))) == [LARGE, LARGE]
-        assert await soon(collect(channel.stream_stream(path("Copy"))([LARGE, b"", LARGE]))) == [LARGE, b"", LARGE]
+        assert await soon(collect(channel.stream_stream(path("Copy"))([LARGE, b"", LARGE]))) == [
+            LARGE,
+            b"",
+            LARGE,
+        ]
         assert tap.to_client - before < SMALL
         await channel.close()
 
 
 @pytest.mark.parametrize("default", [None, GZIP, DEFLATE])
-async def test_responses_compressed_by_context_arrive_unpacked(rig: Rig, default: grpc.Compression | None) -> None:
+async def test_responses_compressed_by_context_arrive_unpacked(
+    rig: Rig, default: grpc.Compression | None
+) -> None:
     """A handler decides for its own call, whatever the server's default is (on grpcio's server if its response is a stream)."""
 
     async def unary(request: bytes, context: Context) -> bytes:
@@ -144,7 +155,9 @@ async def test_responses_compressed_by_context_arrive_unpacked(rig: Rig, default
         yield LARGE
         yield LARGE
 
-    async with tapped(await rig.serve(service(U=unary_unary(unary), G=unary_stream(stream)), compression=default)) as tap:
+    async with tapped(
+        await rig.serve(service(U=unary_unary(unary), G=unary_stream(stream)), compression=default)
+    ) as tap:
         channel = rig.connect(tap.target)
         for how in (GZIP, DEFLATE, NONE):
             wish = b"%d" % how.value
@@ -207,7 +220,9 @@ async def test_compression_both_ways_at_once_changes_no_answer(rig: Rig, how: gr
     channel = await rig.open(**METHODS, server={"compression": how}, channel={"compression": how})
     messages = [random.Random(size).randbytes(size) + b"\0" * size for size in (0, 1, 100, 20_000, 300_000)]
     method = channel.unary_unary(path("Echo"))
-    calls = [method(message, compression=wish) for message in messages for wish in (None, NONE, GZIP, DEFLATE)]
+    calls = [
+        method(message, compression=wish) for message in messages for wish in (None, NONE, GZIP, DEFLATE)
+    ]
     assert await soon(asyncio.gather(*calls)) == [message for message in messages for _ in range(4)]
 
 
@@ -221,7 +236,8 @@ async def test_compressed_messages_above_a_limit_are_refused(rig: Rig, how: grpc
         return b"\0" * int(request)
 
     channel = await rig.open(Bomb=unary_unary(bomb), **METHODS)
-    at_server, at_client = channel.unary_unary(path("Accept")), channel.unary_unary(path("Bomb"))
+    at_server = channel.unary_unary(path("Accept"))
+    at_client = channel.unary_unary(path("Bomb"))
     for size in (4 * MIB + 1, 16 * MIB) if how is GZIP else (4 * MIB + 1,):
         error = await refusal(at_server(b"\0" * size, compression=how))
         assert error.code() is StatusCode.RESOURCE_EXHAUSTED

@@ -29,10 +29,25 @@ from tests.wire.pairs import (
 )
 
 StatusCode = grpc.StatusCode
-KIB, MIB = 1024, 1024 * 1024
-SIZES = [0, 1, 2, 16 * KIB - 6, 16 * KIB - 5, 16 * KIB - 1, 16 * KIB, 64 * KIB - 1, 64 * KIB, 64 * KIB + 1, MIB, 4 * MIB]
+KIB = 1024
+MIB = 1024 * 1024
+SIZES = [
+    0,
+    1,
+    2,
+    16 * KIB - 6,
+    16 * KIB - 5,
+    16 * KIB - 1,
+    16 * KIB,
+    64 * KIB - 1,
+    64 * KIB,
+    64 * KIB + 1,
+    MIB,
+    4 * MIB,
+]
 """Around the least frame of HTTP/2 and its first window; the last is the default limit."""
-RECEIVE, SEND = "grpc.max_receive_message_length", "grpc.max_send_message_length"
+RECEIVE = "grpc.max_receive_message_length"
+SEND = "grpc.max_send_message_length"
 
 
 def noise(size: int) -> bytes:
@@ -90,9 +105,11 @@ async def test_messages_of_every_size_pass_unchanged(rig: Rig) -> None:
         message = noise(size)
         assert await soon(channel.unary_unary(path("Echo"))(message)) == message, size
         assert await soon(collect(channel.unary_stream(path("Twice"))(message))) == [message, message], size
-        assert await soon(collect(channel.stream_stream(path("Copy"))([message, b"", message]))) == [message, b"", message], (
-            size
-        )
+        assert await soon(collect(channel.stream_stream(path("Copy"))([message, b"", message]))) == [
+            message,
+            b"",
+            message,
+        ], size
     parts = [noise(size) for size in SIZES[:-1]]
     assert await soon(channel.stream_unary(path("Join"))(parts)) == b"".join(parts)
 
@@ -117,7 +134,8 @@ async def assert_exhausted(call: Any, words: str, wire: Wire | None = None) -> N
 async def test_messages_above_the_default_limit_are_exhausting(rig: Rig) -> None:
     """4 MiB pass (see above), one byte more is refused by who receives it; nobody has to say so."""
     channel = await open_all(rig)
-    echo_, make_ = channel.unary_unary(path("Echo")), channel.unary_unary(path("Make"))
+    echo_ = channel.unary_unary(path("Echo"))
+    make_ = channel.unary_unary(path("Make"))
     await assert_exhausted(echo_(b"x" * (4 * MIB + 1)), "(4194305 vs. 4194304)")
     await assert_exhausted(make_(b"%d" % (4 * MIB + 1)), "(4194305 vs. 4194304)")
     assert await soon(echo_(b"on")) == b"on"
@@ -129,8 +147,10 @@ async def test_messages_above_what_a_server_receives_are_refused(rig: Rig, size:
 
     (grpcio's server takes a tenth of a second and more for each: it is asked less.)
     """
-    channel, client = await open_all(rig, server=[(RECEIVE, 100)]), rig.pair.client
-    fits, large = noise(100), noise(size)
+    channel = await open_all(rig, server=[(RECEIVE, 100)])
+    client = rig.pair.client
+    fits = noise(100)
+    large = noise(size)
     told = f"SERVER: Received message larger than max ({size} vs. 100)"
     assert await soon(channel.unary_unary(path("Echo"))(fits)) == fits
     assert await soon(collect(channel.stream_stream(path("Copy"))([fits, fits]))) == [fits, fits]
@@ -159,7 +179,8 @@ async def test_messages_above_what_a_server_sends_are_refused(rig: Rig) -> None:
 async def test_messages_above_what_a_client_receives_are_refused(rig: Rig, size: int) -> None:
     """The call ends here, after what came before, and is cancelled at the server; the connection serves the next."""
     channel = await open_all(rig, channel=[(RECEIVE, 100)])
-    told, wish = f"CLIENT: Received message larger than max ({size} vs. 100)", b"%d" % size
+    told = f"CLIENT: Received message larger than max ({size} vs. 100)"
+    wish = b"%d" % size
     assert await soon(channel.unary_unary(path("Make"))(b"100")) == b"x" * 100
     await assert_exhausted(channel.unary_unary(path("Make"))(wish), told)
     call = channel.unary_stream(path("MakeStream"))(wish)
@@ -179,10 +200,14 @@ async def test_messages_above_what_a_client_sends_are_refused(rig: Rig) -> None:
         return b""
 
     channel = await rig.open(
-        H=unary_unary(handler), Join=stream_unary(join), Copy=stream_stream(copy), channel={"options": [(SEND, 100)]}
+        H=unary_unary(handler),
+        Join=stream_unary(join),
+        Copy=stream_stream(copy),
+        channel={"options": [(SEND, 100)]},
     )
     told = "CLIENT: Sent message larger than max (101 vs. 100)"
-    fits, large = noise(100), noise(101)
+    fits = noise(100)
+    large = noise(101)
     await soon(channel.unary_unary(path("H"))(fits))
     await assert_exhausted(channel.unary_unary(path("H"))(large), told)
     await assert_exhausted(channel.stream_unary(path("Join"))([fits, large]), told, rig.pair.client)
@@ -196,7 +221,9 @@ async def test_write_of_a_message_above_the_limit_ends_the_call(rig: Rig) -> Non
     channel = await open_all(rig, channel=[(SEND, 100)])
     call = channel.stream_unary(path("Join"))()
     await soon(call.write(noise(100)))
-    await assert_exhausted(call.write(noise(101)), "CLIENT: Sent message larger than max (101 vs. 100)", rig.pair.client)
+    await assert_exhausted(
+        call.write(noise(101)), "CLIENT: Sent message larger than max (101 vs. 100)", rig.pair.client
+    )
     await assert_exhausted(call, "CLIENT: Sent message larger than max (101 vs. 100)", rig.pair.client)
     with pytest.raises(asyncio.InvalidStateError):
         await call.write(b"more")

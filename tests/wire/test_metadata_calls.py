@@ -10,7 +10,17 @@ from typing import Any
 import grpc
 import pytest
 
-from tests.wire.pairs import FOREVER_S, Context, Rig, path, refusal, soon, stream_unary, unary_stream, unary_unary
+from tests.wire.pairs import (
+    FOREVER_S,
+    Context,
+    Rig,
+    path,
+    refusal,
+    soon,
+    stream_unary,
+    unary_stream,
+    unary_unary,
+)
 
 StatusCode = grpc.StatusCode
 LEGAL: dict[str, tuple[tuple[str, str | bytes], ...]] = {
@@ -53,7 +63,8 @@ def of(metadata: Any) -> list[tuple[str, str | bytes]]:
 def text(metadata: Any) -> list[tuple[str, str | bytes]]:
     """As it is received: text is text, also when sent as bytes."""
     return [
-        (key, value.decode() if isinstance(value, bytes) and not key.endswith("-bin") else value) for key, value in metadata
+        (key, value.decode() if isinstance(value, bytes) and not key.endswith("-bin") else value)
+        for key, value in metadata
     ]
 
 
@@ -78,7 +89,9 @@ async def test_metadata_of_every_sort_arrives_as_sent_three_times(rig: Rig) -> N
         assert of(await call.trailing_metadata()) == wanted, name
 
 
-@pytest.mark.parametrize("sent", [None, (), [], grpc.aio.Metadata()], ids=["none", "tuple", "list", "metadata"])
+@pytest.mark.parametrize(
+    "sent", [None, (), [], grpc.aio.Metadata()], ids=["none", "tuple", "list", "metadata"]
+)
 async def test_no_metadata_in_any_form_is_fine(rig: Rig, sent: Any) -> None:
     """Nothing given, nothing arrives."""
 
@@ -138,8 +151,12 @@ async def test_illegal_metadata_of_caller_is_refused_unsent(rig: Rig, sent: Any)
     assert called == [b"on"]
 
 
-@pytest.mark.parametrize("sent", [ILLEGAL[name] for name in ("upper case", "empty key", "line break", "unicode", "number")])
-async def test_illegal_metadata_of_handler_ends_the_call(rig: Rig, sent: Any, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    "sent", [ILLEGAL[name] for name in ("upper case", "empty key", "line break", "unicode", "number")]
+)
+async def test_illegal_metadata_of_handler_ends_the_call(
+    rig: Rig, sent: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     """It is the handler's mistake: the caller gets INTERNAL or UNKNOWN, and no broken header."""
     caplog.set_level(logging.CRITICAL)
 
@@ -157,7 +174,9 @@ async def test_illegal_metadata_of_handler_ends_the_call(rig: Rig, sent: Any, ca
     async def echo(request: bytes, context: Context) -> bytes:
         return request
 
-    channel = await rig.open(I=unary_unary(initial), T=unary_unary(trailing), A=unary_unary(aborting), Echo=unary_unary(echo))
+    channel = await rig.open(
+        I=unary_unary(initial), T=unary_unary(trailing), A=unary_unary(aborting), Echo=unary_unary(echo)
+    )
     for method in "ITA":
         error = await refusal(channel.unary_unary(path(method))(b""))
         assert error.code() in (StatusCode.INTERNAL, StatusCode.UNKNOWN), method
@@ -211,7 +230,9 @@ async def test_default_authority_of_channel_changes_no_call(rig: Rig) -> None:
     async def handler(request: bytes, context: Context) -> bytes:
         return request
 
-    method = await rig.unary_unary(handler, channel={"options": [("grpc.default_authority", "kv.example.com")]})
+    method = await rig.unary_unary(
+        handler, channel={"options": [("grpc.default_authority", "kv.example.com")]}
+    )
     assert await soon(method(b"x")) == b"x"
 
 
@@ -264,7 +285,8 @@ async def test_initial_metadata_of_streams_arrives_with_first_message(rig: Rig) 
         context.set_trailing_metadata((("late", "2"),))
 
     channel = await rig.open(S=unary_stream(silent), E=unary_stream(early))
-    first, second = channel.unary_stream(path("S"))(b""), channel.unary_stream(path("E"))(b"")
+    first = channel.unary_stream(path("S"))(b"")
+    second = channel.unary_stream(path("E"))(b"")
     assert await soon(first.initial_metadata()) == grpc.aio.Metadata()
     assert await soon(second.initial_metadata()) == (("early", "1"),)
     go.set()

@@ -48,7 +48,9 @@ async def test_metadata_of_requests_has_the_limit_of_the_server(
         await soon(method(b"", metadata=many))
     is_slow = rig.pair.server.name == GRPCIO
     for size in refused[:1] if is_slow else refused:
-        assert (await refusal(method(b"", metadata=(("large", "x" * size),)))).code() is StatusCode.RESOURCE_EXHAUSTED
+        assert (
+            await refusal(method(b"", metadata=(("large", "x" * size),)))
+        ).code() is StatusCode.RESOURCE_EXHAUSTED
         if not is_slow:
             many = tuple((f"key-{number}", "y" * 200) for number in range(size // 200))
             assert (await refusal(method(b"", metadata=many))).code() is StatusCode.RESOURCE_EXHAUSTED

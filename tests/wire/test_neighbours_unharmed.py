@@ -14,7 +14,18 @@ import kvwire
 from tests.wire import frames as h2
 from tests.wire import raw
 from tests.wire.certificates import Authority
-from tests.wire.pairs import FOREVER_S, GRPCIO, Context, Rig, path, refusal, soon, stream_unary, unary_stream, unary_unary
+from tests.wire.pairs import (
+    FOREVER_S,
+    GRPCIO,
+    Context,
+    Rig,
+    path,
+    refusal,
+    soon,
+    stream_unary,
+    unary_stream,
+    unary_unary,
+)
 
 StatusCode = grpc.StatusCode
 
@@ -23,7 +34,8 @@ class Waiting:
     """A handler that answers when it is told to."""
 
     def __init__(self) -> None:
-        self.begun, self.go_on = asyncio.Semaphore(0), asyncio.Event()
+        self.begun = asyncio.Semaphore(0)
+        self.go_on = asyncio.Event()
 
     async def handler(self, request: bytes, context: Context) -> bytes:
         """Waits, and echoes."""
@@ -46,7 +58,9 @@ async def _await(call: Any) -> bytes:
     return answer
 
 
-async def test_error_of_seventy_kilobytes_fails_its_own_call_alone(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_error_of_seventy_kilobytes_fails_its_own_call_alone(
+    rig: Rig, caplog: pytest.LogCaptureFixture
+) -> None:
     """An exception's text may be long; kvwire's server cuts it, so that the status arrives."""
     caplog.set_level(logging.CRITICAL)
 
@@ -106,7 +120,9 @@ async def test_write_that_loses_against_the_end_harms_nobody(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("details", [ValueError("boom"), 5, b"bytes"], ids=["error", "number", "bytes"])
-async def test_details_that_are_no_text_raise_in_the_handler(rig: Rig, details: Any, caplog: pytest.LogCaptureFixture) -> None:
+async def test_details_that_are_no_text_raise_in_the_handler(
+    rig: Rig, details: Any, caplog: pytest.LogCaptureFixture
+) -> None:
     """The caller gets an answer, and nothing of the call is left."""
     caplog.set_level(logging.CRITICAL)
 
@@ -131,7 +147,8 @@ async def test_name_that_is_none_fails_calls_at_once(host: str) -> None:
 @pytest.mark.parametrize("is_secure", [False, True], ids=["tcp", "tls"])
 async def test_answers_by_hundreds_arrive_before_a_server_is_gone(is_secure: bool) -> None:
     """What came in one read is looked at in turns: also when the connection ends behind it."""
-    waiting, authority = Waiting(), Authority()
+    waiting = Waiting()
+    authority = Authority()
     server = kvwire.server()
     server.add_registered_method_handlers("wire.test.Service", {"Wait": unary_unary(waiting.handler)})
     if is_secure:

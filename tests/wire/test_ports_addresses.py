@@ -10,7 +10,19 @@ from urllib.parse import quote
 import grpc
 import pytest
 
-from tests.wire.pairs import FOREVER_S, GRPCIO, HOST, Context, Rig, Wire, path, refusal, service, soon, unary_unary
+from tests.wire.pairs import (
+    FOREVER_S,
+    GRPCIO,
+    HOST,
+    Context,
+    Rig,
+    Wire,
+    path,
+    refusal,
+    service,
+    soon,
+    unary_unary,
+)
 
 ALONE = [("grpc.so_reuseport", 0)]
 
@@ -87,7 +99,9 @@ async def test_unix_socket_is_there_until_the_server_stops(rig: Rig, tmp_path: P
     finally:
         await soon(server.stop(None))
     assert not where.exists()
-    assert (await refusal(rig.connect(f"unix:{where}").unary_unary(path("Peer"))(b""))).code() is grpc.StatusCode.UNAVAILABLE
+    assert (
+        await refusal(rig.connect(f"unix:{where}").unary_unary(path("Peer"))(b""))
+    ).code() is grpc.StatusCode.UNAVAILABLE
 
 
 async def test_unix_socket_that_was_left_behind_is_replaced(rig: Rig, tmp_path: Path) -> None:
@@ -125,7 +139,8 @@ async def test_port_that_is_taken_is_an_error(server_wire: Wire) -> None:
 
 async def test_port_that_is_shared_is_none(server_wire: Wire) -> None:
     """With so_reuseport, the default, several servers may have one port: processes may share the load of it."""
-    first, second = server_wire.server(handlers=[METHODS]), server_wire.server(handlers=[METHODS])
+    first = server_wire.server(handlers=[METHODS])
+    second = server_wire.server(handlers=[METHODS])
     port = first.add_insecure_port(f"{HOST}:0")
     assert second.add_insecure_port(f"{HOST}:{port}") == port
     for server in (first, second):

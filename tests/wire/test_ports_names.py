@@ -21,7 +21,8 @@ from kvwire.core.addresses import Address, resolve
 from tests.wire.clock import takes
 from tests.wire.pairs import FOREVER_S, Context, path, refusal, service, soon, unary_unary
 
-DEAD, ALIVE = "127.0.0.9", "127.0.0.1"
+DEAD = "127.0.0.9"
+ALIVE = "127.0.0.1"
 """(Linux answers for all of 127.0.0.0/8.)"""
 NEXT_ADDRESS_S_MAX = 0.25
 OPTIONS = {"clients": channels.OPTIONS, "nodes": grpc_transport.CHANNEL_OPTIONS}
@@ -98,7 +99,9 @@ async def test_address_that_was_slower_is_hung_up_on(port: int, monkeypatch: pyt
                         pass
 
 
-async def test_name_of_addresses_that_all_refuse_is_unavailable(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_name_of_addresses_that_all_refuse_is_unavailable(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """At once: nobody waits for an attempt that has failed."""
     name = named(monkeypatch, "127.0.0.7", "127.0.0.8", DEAD)
     options = [("grpc.happy_eyeballs_connection_attempt_delay_ms", 60_000)]
@@ -108,9 +111,12 @@ async def test_name_of_addresses_that_all_refuse_is_unavailable(port: int, monke
     assert "Connection refused" in (error.details() or "")
 
 
-async def test_name_that_resolves_slowly_is_reached_all_the_same(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_name_that_resolves_slowly_is_reached_all_the_same(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """What an attempt to connect may take is the server's: the first of two name servers may be gone, for seconds each time."""
-    loop, name = asyncio.get_running_loop(), named(monkeypatch, ALIVE)
+    loop = asyncio.get_running_loop()
+    name = named(monkeypatch, ALIVE)
     quick = loop.getaddrinfo
 
     async def slow(*arguments: Any, **more: Any) -> Any:
@@ -150,7 +156,8 @@ async def test_first_success_cancels_and_awaits_all_others() -> None:
             events.append(f"{name} is cancelled")
             raise
 
-    now, never = asyncio.Event(), asyncio.Event()
+    now = asyncio.Event()
+    never = asyncio.Event()
     now.set()
     await soon(first_success([lambda: attempt("a", now, fails=True), lambda: attempt("b", now)], 60))
     await soon(first_success([lambda: attempt("c", never), lambda: attempt("d", now)], 0))

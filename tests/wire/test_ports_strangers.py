@@ -48,7 +48,15 @@ async def said_to(address: str, sent: bytes) -> bytes:
 
 
 @pytest.mark.parametrize(
-    "sent", [b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n", b"P", b"POST / HTTP/1.0\r\n\r\n", TLS_HELLO, b"\0" * 99, b""]
+    "sent",
+    [
+        b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n",
+        b"P",
+        b"POST / HTTP/1.0\r\n\r\n",
+        TLS_HELLO,
+        b"\0" * 99,
+        b"",
+    ],
 )
 async def test_stranger_is_answered_in_http1_and_leaves_no_line_in_the_log(
     sent: bytes, caplog: pytest.LogCaptureFixture
@@ -67,7 +75,9 @@ async def test_stranger_is_answered_in_http1_and_leaves_no_line_in_the_log(
     assert not logged(caplog)
 
 
-@pytest.mark.parametrize("answer", [b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n", b"\x15\x03\x01\x00\x02\x02\x46"])
+@pytest.mark.parametrize(
+    "answer", [b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n", b"\x15\x03\x01\x00\x02\x02\x46"]
+)
 async def test_client_of_a_server_that_speaks_something_else_is_told_so(answer: bytes) -> None:
     """The port of some web page, or of a server that wants TLS: "connection reset" would send people to look at the network."""
 
@@ -83,7 +93,9 @@ async def test_client_of_a_server_that_speaks_something_else_is_told_so(answer: 
     assert "this is not a gRPC server, or it expects TLS" in (error.details() or "")
 
 
-async def test_peers_that_break_the_protocol_make_one_warning_a_minute(caplog: pytest.LogCaptureFixture) -> None:
+async def test_peers_that_break_the_protocol_make_one_warning_a_minute(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """Whoever can connect cannot fill the disk; the others are there for whoever asks for debug lines."""
     caplog.set_level(logging.INFO)
     async with served(KVWIRE, METHODS) as address:
@@ -93,7 +105,9 @@ async def test_peers_that_break_the_protocol_make_one_warning_a_minute(caplog: p
     assert "closed the connection of ipv4:127.0.0.1:" in record.getMessage()
 
 
-def test_throttled_log_after_a_quiet_minute_counts_what_was_not_said(caplog: pytest.LogCaptureFixture) -> None:
+def test_throttled_log_after_a_quiet_minute_counts_what_was_not_said(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """A line a minute, and none is lost without a word."""
     caplog.set_level(logging.INFO)
     log = throttled_log.ThrottledLog()
@@ -142,11 +156,14 @@ async def heard(sock: socket.socket) -> bytes:
     return b""
 
 
-async def test_server_without_descriptors_hangs_up_on_newcomers_and_serves_on(caplog: pytest.LogCaptureFixture) -> None:
+async def test_server_without_descriptors_hangs_up_on_newcomers_and_serves_on(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """They may go to another server at once; connections that exist notice nothing; one line says what is missing."""
     loop = asyncio.get_running_loop()
     async with served(KVWIRE, METHODS) as address, kvwire.insecure_channel(address) as channel:
-        call, place = channel.unary_unary(path("Echo")), address.split(":")
+        call = channel.unary_unary(path("Echo"))
+        place = address.split(":")
         assert await soon(call(b"before")) == b"before"
         with clients(5) as newcomers, descriptors(), contextlib.ExitStack() as held:
             for newcomer in newcomers:
@@ -160,7 +177,9 @@ async def test_server_without_descriptors_hangs_up_on_newcomers_and_serves_on(ca
     assert record.getMessage().startswith("new connections are refused: Too many open files")
 
 
-async def test_server_that_cannot_even_hang_up_pauses_and_accepts_later(caplog: pytest.LogCaptureFixture) -> None:
+async def test_server_that_cannot_even_hang_up_pauses_and_accepts_later(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """Without spinning: each attempt is a debug line, and there are as many as pauses."""
     caplog.set_level(logging.DEBUG, "kvwire.server.throttled_log")
     loop = asyncio.get_running_loop()

@@ -28,7 +28,9 @@ async def authority_of(wire: Wire, target: str, options: list[tuple[str, Any]] |
             peer = await listener.accept()
             request = await listener.request(peer)
             await peer.take(lambda frame: frame.ends_stream)
-            await peer.send(response(request.stream), data(request.stream, message()), trailers(request.stream))
+            await peer.send(
+                response(request.stream), data(request.stream, message()), trailers(request.stream)
+            )
             assert await soon(call) is grpc.StatusCode.OK
         finally:
             await channel.close()
@@ -54,11 +56,16 @@ async def test_target_in_any_form_reaches_its_server(client_wire: Wire, target: 
 
 async def test_target_may_be_called_by_another_name(client_wire: Wire) -> None:
     """grpc.default_authority: what the server is told, wherever it is."""
-    assert await authority_of(client_wire, "127.0.0.1:PORT", [("grpc.default_authority", "store.test:1")]) == "store.test:1"
+    assert (
+        await authority_of(client_wire, "127.0.0.1:PORT", [("grpc.default_authority", "store.test:1")])
+        == "store.test:1"
+    )
 
 
 @pytest.mark.parametrize("form", ["unix:{}", "unix://{}"])
-async def test_target_of_a_unix_socket_is_called_localhost(client_wire: Wire, tmp_path: Path, form: str) -> None:
+async def test_target_of_a_unix_socket_is_called_localhost(
+    client_wire: Wire, tmp_path: Path, form: str
+) -> None:
     """A path is not a name that a server could be told. (grpcio tells it.)"""
     arrived: asyncio.Future[raw.Peer] = asyncio.get_running_loop().create_future()
 
@@ -79,7 +86,9 @@ async def test_target_of_a_unix_socket_is_called_localhost(client_wire: Wire, tm
             told = dict(request.fields or ())[":authority"]
             assert told == (quote(str(where)[1:], "") if client_wire.name == GRPCIO else "localhost")
             await peer.take(lambda frame: frame.ends_stream)
-            await peer.send(response(request.stream), data(request.stream, message()), trailers(request.stream))
+            await peer.send(
+                response(request.stream), data(request.stream, message()), trailers(request.stream)
+            )
             assert await soon(call) is grpc.StatusCode.OK
             await peer.close()
         finally:
@@ -91,7 +100,9 @@ LOCALHOST = {str(found[4][0]) for found in socket.getaddrinfo("localhost", None)
 
 @pytest.mark.parametrize("target", ["localhost:PORT", "dns:///localhost:PORT"])
 @pytest.mark.parametrize("host", sorted(LOCALHOST))
-async def test_target_with_several_addresses_finds_the_one_that_is_served(client_wire: Wire, target: str, host: str) -> None:
+async def test_target_with_several_addresses_finds_the_one_that_is_served(
+    client_wire: Wire, target: str, host: str
+) -> None:
     """localhost may be ::1 and 127.0.0.1: the one that is not served costs nothing but the attempt."""
     server = client_wire.server()
     port = server.add_insecure_port(f"[{host}]:0" if ":" in host else f"{host}:0")
@@ -106,7 +117,8 @@ async def test_target_with_several_addresses_finds_the_one_that_is_served(client
 
 
 @pytest.mark.parametrize(
-    "target", ["no-such-host.invalid:1", "dns:///no-such-host.invalid:1", "unix:/no/such/socket", "127.0.0.1:1"]
+    "target",
+    ["no-such-host.invalid:1", "dns:///no-such-host.invalid:1", "unix:/no/such/socket", "127.0.0.1:1"],
 )
 async def test_target_that_is_nowhere_is_unavailable(client_wire: Wire, target: str) -> None:
     """At once; a call that waits meets its deadline."""

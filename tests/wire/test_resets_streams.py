@@ -111,7 +111,9 @@ async def test_reset_before_the_message_begins_no_handler(server_wire: Wire) -> 
             await peer.send(request(stream, ECHO), data(stream, sent) if sent else b"", rst(stream))
         await goes_on(peer, 9)
         assert methods.begun.qsize() == 1
-        assert not [frame for frame in peer.seen if frame.stream in (1, 3, 5, 7) and frame.type != h2.WINDOW_UPDATE]
+        assert not [
+            frame for frame in peer.seen if frame.stream in (1, 3, 5, 7) and frame.type != h2.WINDOW_UPDATE
+        ]
 
 
 @pytest.mark.parametrize("code", CODES)
@@ -129,7 +131,9 @@ async def test_reset_while_the_handler_waits_cancels_it(server_wire: Wire, code:
 
 @pytest.mark.parametrize("method", ["Count", "Talk"])
 @pytest.mark.parametrize("sent", [0, 1, 3])
-async def test_reset_while_the_request_is_read_ends_its_handler(server_wire: Wire, method: str, sent: int) -> None:
+async def test_reset_while_the_request_is_read_ends_its_handler(
+    server_wire: Wire, method: str, sent: int
+) -> None:
     """Between two messages of a request, and before the first one."""
     methods = Methods()
     async with served(server_wire, methods.handler()) as address, raw.connect(address) as peer:
@@ -185,12 +189,15 @@ class Window:
     """What a raw peer may send on its connection."""
 
     def __init__(self, peer: raw.Peer) -> None:
-        self.peer, self.sent = peer, 0
+        self.peer = peer
+        self.sent = 0
 
     @property
     def left(self) -> int:
         """Octets."""
-        given = sum(frame.number for frame in self.peer.seen if frame.type == h2.WINDOW_UPDATE and frame.stream == 0)
+        given = sum(
+            frame.number for frame in self.peer.seen if frame.type == h2.WINDOW_UPDATE and frame.stream == 0
+        )
         return h2.WINDOW + given - self.sent
 
     async def send(self, stream: int, size: int) -> None:

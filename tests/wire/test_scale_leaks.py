@@ -43,7 +43,8 @@ class Fates:
     """One handler for each way in which a call may end, and the calls."""
 
     def __init__(self) -> None:
-        self.waiting, self.begun = 0, dict[bytes, asyncio.Event]()
+        self.waiting = 0
+        self.begun = dict[bytes, asyncio.Event]()
 
     async def echo(self, request: bytes, context: Context) -> bytes:
         return request
@@ -85,8 +86,11 @@ class Fates:
             Count=stream_unary(self.count),
             Talk=stream_stream(self.talk),
         )
-        echo, fail, wait, hang = (channel.unary_unary(path(name)) for name in ("Echo", "Fail", "Wait", "Hang"))
-        numbers, count = channel.unary_stream(path("Numbers")), channel.stream_unary(path("Count"))
+        echo, fail, wait, hang = (
+            channel.unary_unary(path(name)) for name in ("Echo", "Fail", "Wait", "Hang")
+        )
+        numbers = channel.unary_stream(path("Numbers"))
+        count = channel.stream_unary(path("Count"))
         talk = channel.stream_stream(path("Talk"))
 
         numbered = itertools.count()
@@ -199,7 +203,8 @@ async def test_closed_connection_frees_its_tls_state_without_the_garbage_collect
     port = server.add_secure_port("127.0.0.1:0", credentials)
     await server.start()
     try:
-        trust, options = kvwire.ssl_channel_credentials(authority().root), [("grpc.ssl_target_name_override", "localhost")]
+        trust = kvwire.ssl_channel_credentials(authority().root)
+        options = [("grpc.ssl_target_name_override", "localhost")]
         async with kvwire.secure_channel(f"127.0.0.1:{port}", trust, options) as channel:
             await soon(channel.channel_ready())
         await eventually(lambda: states[0]() is None)

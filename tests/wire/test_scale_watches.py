@@ -31,7 +31,8 @@ async def test_watches_by_the_hundreds_get_every_notice_in_order(rig: Rig) -> No
     """500 streams of one channel; unary calls go on beside them; when the streams end nothing of them is left."""
     board = Board()
     channel = rig.connect(await rig.serve(board.handler()))
-    echo, publish = channel.unary_unary(path("Echo")), channel.unary_unary(path("Publish"))
+    echo = channel.unary_unary(path("Echo"))
+    publish = channel.unary_unary(path("Publish"))
     watches = [aiter(channel.unary_stream(path("Watch"))(b"")) for _ in range(WATCHES)]
     firsts = await soon(asyncio.gather(*map(anext, watches)))
     assert (firsts, board.watching) == ([b""] * WATCHES, WATCHES)
@@ -81,7 +82,12 @@ async def test_watch_whose_reader_stalls_slows_nobody(server_wire: Wire, way: st
                 # The stalled stream's own connection serves calls, too.
                 assert (await peer.call(3, path("Echo"), b"beside")).messages == [b"beside"]
                 assert (
-                    sum(len(frame.payload) for frame in peer.seen if frame.type == h2.DATA and frame.stream == 1) <= h2.WINDOW
+                    sum(
+                        len(frame.payload)
+                        for frame in peer.seen
+                        if frame.type == h2.DATA and frame.stream == 1
+                    )
+                    <= h2.WINDOW
                 )
             watch.cancel()
         finally:
@@ -96,7 +102,9 @@ async def test_watch_whose_reader_stalls_slows_nobody(server_wire: Wire, way: st
 def files(count: int) -> Iterator[None]:
     """So many open files are permitted to us and those we start."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    assert hard == resource.RLIM_INFINITY or hard >= count, f"the test needs {count} open files; raise `ulimit -Hn` from {hard}"
+    assert hard == resource.RLIM_INFINITY or hard >= count, (
+        f"the test needs {count} open files; raise `ulimit -Hn` from {hard}"
+    )
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, count), hard))
     try:
         yield
@@ -116,7 +124,9 @@ async def test_connections_by_the_thousands_are_served(server_wire: Wire) -> Non
             before = server.rss_kib
             peers: list[raw.Peer] = []
             for _ in range(connections // 100):
-                peers += await asyncio.gather(*(stack.enter_async_context(raw.connect(server.target)) for _ in range(100)))
+                peers += await asyncio.gather(
+                    *(stack.enter_async_context(raw.connect(server.target)) for _ in range(100))
+                )
             # grpcio's server cancels calls that come by the thousands in an instant.
             at_once = 100 if server_wire.name == GRPCIO else connections
             for stream, at in itertools.product((1, 3), range(0, connections, at_once)):

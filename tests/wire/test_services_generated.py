@@ -21,7 +21,8 @@ from tests.wire.pairs import FOREVER_S, Context, Rig, collect, refusal, soon
 
 StatusCode = grpc.StatusCode
 Check = health_pb2.HealthCheckRequest
-SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
+SERVING = health_pb2.HealthCheckResponse.SERVING
+NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
 UNKNOWN = health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
 NAMES = ["kvapi.v1.Replication", "grpc.health.v1.Health", reflection.SERVICE_NAME]
 
@@ -29,7 +30,9 @@ NAMES = ["kvapi.v1.Replication", "grpc.health.v1.Health", reflection.SERVICE_NAM
 async def open_health(rig: Rig) -> tuple[health.HealthServicer, health_pb2_grpc.HealthStub]:
     """grpcio's own servicer and stub."""
     servicer = health.HealthServicer()
-    served = await rig.serve(register=lambda server: health_pb2_grpc.add_HealthServicer_to_server(servicer, server))
+    served = await rig.serve(
+        register=lambda server: health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
+    )
     return servicer, health_pb2_grpc.HealthStub(rig.connect(served))
 
 
@@ -161,7 +164,9 @@ async def test_generated_code_serves_and_calls_all_kinds(rig: Rig) -> None:
     assert "Method not implemented!" in error.details()
 
 
-async def test_generated_code_with_garbage_on_the_wire_refuses(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
+async def test_generated_code_with_garbage_on_the_wire_refuses(
+    rig: Rig, caplog: pytest.LogCaptureFixture
+) -> None:
     """Bytes that are not a message of protobuf fail the call at the one who reads them; the next call is served."""
     caplog.set_level(logging.CRITICAL)
 

@@ -126,7 +126,11 @@ async def test_read_after_an_error_raises_it_again(rig: Rig) -> None:
     assert await soon(call.read()) == b"1"
     for _ in range(3):
         error = await refusal(call.read())
-        assert (error.code(), error.details(), error.trailing_metadata()) == (StatusCode.ABORTED, "enough", (("late", "1"),))
+        assert (error.code(), error.details(), error.trailing_metadata()) == (
+            StatusCode.ABORTED,
+            "enough",
+            (("late", "1"),),
+        )
     call = method(b"")
     error = await refusal(collect(call))
     assert (error.code(), error.details()) == (StatusCode.ABORTED, "enough")
@@ -300,7 +304,9 @@ def test_stream_forgotten_after_its_loop_raises_nothing(monkeypatch: pytest.Monk
             channel = await rig.open(B=stream_stream(copy), C=stream_unary(count))
             call = channel.stream_stream(path("B"))([b"1", b"2"])
             assert await soon(call.read()) == b"1"
-            assert await soon(channel.stream_unary(path("C"))([])) == b"0"  # Whose answer comes behind the stream's end.
+            assert (
+                await soon(channel.stream_unary(path("C"))([])) == b"0"
+            )  # Whose answer comes behind the stream's end.
             return [call]
 
     left = asyncio.run(unread())

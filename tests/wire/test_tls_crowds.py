@@ -23,9 +23,12 @@ from tests.wire.pairs import path, service, soon, unary_unary
 
 async def test_handshakes_go_host_by_host_and_the_newest_first() -> None:
     """The first one need not wait; one whose client has gone gets no turn."""
-    names, begun = {}, asyncio.Queue[socket.socket]()
+    names = {}
+    begun = asyncio.Queue[socket.socket]()
     credentials = kvwire.ssl_server_credentials([authority().server])
-    handshakes = Handshakes(asyncio.get_running_loop(), credentials, lambda one, is_secure: begun.put_nowait(one))
+    handshakes = Handshakes(
+        asyncio.get_running_loop(), credentials, lambda one, is_secure: begun.put_nowait(one)
+    )
     with ExitStack() as stack, closing(handshakes):
         for name in ("first", "old", "gone", "silent", "new", "other host"):
             client, accepted = map(stack.enter_context, socket.socketpair())
@@ -42,7 +45,8 @@ async def test_handshakes_go_host_by_host_and_the_newest_first() -> None:
 async def test_connections_that_wait_for_a_handshake_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each has a file descriptor. A host that brings many loses its own."""
     monkeypatch.setattr(limits, "HANDSHAKES_WAITING_MAX", 3)
-    names, credentials = {}, kvwire.ssl_server_credentials([authority().server])
+    names = {}
+    credentials = kvwire.ssl_server_credentials([authority().server])
     handshakes = Handshakes(asyncio.get_running_loop(), credentials, lambda one, is_secure: None)
     with ExitStack() as stack, closing(handshakes):
         for name in ("first", "other host", "old", "silent", "silent too", "last"):
@@ -58,7 +62,9 @@ async def test_connections_that_wait_for_a_handshake_are_bounded(monkeypatch: py
 async def test_busy_process_pauses_longer_between_dear_handshakes(computed_s: float, pause_s: float) -> None:
     """They get a share of its time, whichever curve the host prefers; but some begin in any case."""
     loop = Mock(time=float)
-    handshakes = Handshakes(loop, kvwire.ssl_server_credentials([authority().server]), lambda one, is_secure: None)
+    handshakes = Handshakes(
+        loop, kvwire.ssl_server_credentials([authority().server]), lambda one, is_secure: None
+    )
     handshakes.on_computed(computed_s)
     with ExitStack() as stack, patch("time.process_time", count().__next__):
         client, accepted = map(stack.enter_context, socket.socketpair())
@@ -67,9 +73,13 @@ async def test_busy_process_pauses_longer_between_dear_handshakes(computed_s: fl
     assert loop.call_later.call_args.args[0] == pytest.approx(pause_s)
 
 
-async def test_handshake_that_takes_long_holds_up_nobody_and_is_waited_for_the_second_time(virtual_clock: VirtualClock) -> None:
+async def test_handshake_that_takes_long_holds_up_nobody_and_is_waited_for_the_second_time(
+    virtual_clock: VirtualClock,
+) -> None:
     """The event loop runs while it is computed. The client's first attempt ends in time; the next one stays in the queue."""
-    credentials, may_go_on, begun = kvwire.ssl_server_credentials([authority().server]), threading.Event(), []
+    credentials = kvwire.ssl_server_credentials([authority().server])
+    may_go_on = threading.Event()
+    begun = []
     assert credentials.context is not None
     loop = asyncio.get_running_loop()
 
@@ -142,7 +152,9 @@ async def test_handshake_that_began_under_earlier_certificates_ends_its_connecti
 
     async def is_answered() -> bool:
         with suppress(ConnectionError):
-            reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=client, server_hostname="localhost")
+            reader, writer = await asyncio.open_connection(
+                "127.0.0.1", port, ssl=client, server_hostname="localhost"
+            )
             with closing(writer):
                 writer.write(PREFACE + settings())
                 return bool(await soon(reader.read(1)))

@@ -53,7 +53,9 @@ async def test_secure_channel_with_a_trusted_server_carries_calls(rig: Rig) -> N
     echoing = channel.unary_unary(path("Echo"))
     assert await soon(echoing(b"x")) == b"x"
     assert await soon(echoing(bytes(1_000_000))) == bytes(1_000_000)
-    assert await soon(asyncio.gather(*(echoing(b"%d" % number) for number in range(50)))) == [b"%d" % n for n in range(50)]
+    assert await soon(asyncio.gather(*(echoing(b"%d" % number) for number in range(50)))) == [
+        b"%d" % n for n in range(50)
+    ]
 
 
 async def test_server_of_an_unknown_authority_is_unavailable(rig: Rig) -> None:
@@ -77,7 +79,11 @@ async def test_server_of_another_name_is_taken_when_it_was_asked_for(rig: Rig, o
 
 @pytest.mark.parametrize(
     ("names", "host", "taken"),
-    [(("127.0.0.1",), "127.0.0.1", True), (("localhost",), "127.0.0.1", False), (("127.0.0.1",), "localhost", False)],
+    [
+        (("127.0.0.1",), "127.0.0.1", True),
+        (("localhost",), "127.0.0.1", False),
+        (("127.0.0.1",), "localhost", False),
+    ],
 )
 async def test_server_reached_by_its_address_needs_it_in_its_certificate(
     rig: Rig, names: tuple[str, ...], host: str, taken: bool
@@ -116,7 +122,9 @@ async def test_credentials_that_are_none_are_refused_at_once(server_wire: Wire) 
     await server.stop(None)
 
 
-def context(protocols: list[str], newest: ssl.TLSVersion = ssl.TLSVersion.MAXIMUM_SUPPORTED) -> ssl.SSLContext:
+def context(
+    protocols: list[str], newest: ssl.TLSVersion = ssl.TLSVersion.MAXIMUM_SUPPORTED
+) -> ssl.SSLContext:
     """A client's context that trusts the authority."""
     made = ssl.create_default_context(cadata=authority().root.decode())
     made.maximum_version = newest
@@ -127,7 +135,9 @@ def context(protocols: list[str], newest: ssl.TLSVersion = ssl.TLSVersion.MAXIMU
 
 @pytest.mark.parametrize("newest", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 @pytest.mark.parametrize("protocols", [["h2"], ["http/1.1", "h2"]])
-async def test_client_that_offers_h2_is_served(server_wire: Wire, protocols: list[str], newest: ssl.TLSVersion) -> None:
+async def test_client_that_offers_h2_is_served(
+    server_wire: Wire, protocols: list[str], newest: ssl.TLSVersion
+) -> None:
     """Over both versions of TLS; the answer to the offer is h2."""
     credentials = server_wire.ssl_server_credentials([authority().server])
     async with (

@@ -32,7 +32,9 @@ async def ask(rig: Rig, server: Any, client: Any) -> dict[str, Any]:
     """What a handler knows of its caller."""
     at = await rig.serve(METHODS, credentials=server)
     channel = rig.connect(f"localhost:{at.port}", credentials=client)
-    answer: dict[str, Any] = ast.literal_eval((await soon(channel.unary_unary(path("Who"))(b"", timeout=FOREVER_S))).decode())
+    answer: dict[str, Any] = ast.literal_eval(
+        (await soon(channel.unary_unary(path("Who"))(b"", timeout=FOREVER_S))).decode()
+    )
     return answer
 
 
@@ -84,7 +86,9 @@ async def test_client_with_a_strangers_certificate_is_refused(rig: Rig) -> None:
 @pytest.mark.parametrize("roots", [True, False])
 async def test_client_is_not_asked_who_it_is_unless_that_is_required(rig: Rig, roots: bool) -> None:
     """With or without authorities: the certificate that a client could show is not asked for."""
-    server = rig.pair.server.ssl_server_credentials([authority().server], authority().root if roots else None, False)
+    server = rig.pair.server.ssl_server_credentials(
+        [authority().server], authority().root if roots else None, False
+    )
     known = await ask(rig, server, shown(rig, authority().client))
     assert known["identities"] is None
     assert known["key"] is None
@@ -102,7 +106,9 @@ async def test_refused_clients_leave_the_server_to_others(rig: Rig) -> None:
     """One connection after the other is refused; the good one is served."""
     at = await rig.serve(METHODS, credentials=demanding(rig))
     for _ in range(5):
-        channel = rig.connect(f"localhost:{at.port}", credentials=rig.pair.client.ssl_channel_credentials(authority().root))
+        channel = rig.connect(
+            f"localhost:{at.port}", credentials=rig.pair.client.ssl_channel_credentials(authority().root)
+        )
         assert (await refusal(channel.unary_unary(path("Who"))(b"", timeout=FOREVER_S))).code() is UNAVAILABLE
     good = rig.connect(f"localhost:{at.port}", credentials=shown(rig, authority().client))
     assert b"the client" in await soon(good.unary_unary(path("Who"))(b""))

@@ -57,13 +57,19 @@ class Party:
             passed, gate_revision = await self._read_gate(ticket)
             if passed >= ticket.number:
                 return True
-            waiting = sorted(number for number in (ticket.number, *(one.revision for one in ticket.ahead)) if number > passed)
+            waiting = sorted(
+                number
+                for number in (ticket.number, *(one.revision for one in ticket.ahead))
+                if number > passed
+            )
             if len(waiting) < self._parties:
                 self._must_wait = True
                 return False
             last = waiting[len(waiting) // self._parties * self._parties - 1]
             opening = self._client.txn().if_(Key(self._gate).revision == gate_revision)
-            if await opening.then(Put(self._gate, str(last), ttl=GATE_TTL_S)).run(timeout=ticket.call_timeout):
+            if await opening.then(Put(self._gate, str(last), ttl=GATE_TTL_S)).run(
+                timeout=ticket.call_timeout
+            ):
                 if last == ticket.number:
                     return True
 

@@ -64,10 +64,14 @@ class AsyncBatch:
         acks: int | None = None,
     ) -> AsyncBatch:
         """Add a write; as the client's `put`, `lease` by its id."""
-        call = requests.put_call(key, requests.content(value, json), consistency_of(consistency), if_revision, acks)
+        call = requests.put_call(
+            key, requests.content(value, json), consistency_of(consistency), if_revision, acks
+        )
         return self._add(expiring(call, ttl, lease, keep_ttl), types.put_result_from)
 
-    def get(self, key: Bytes, *, consistency: ConsistencyLike | None = None, max_staleness: float | None = None) -> AsyncBatch:
+    def get(
+        self, key: Bytes, *, consistency: ConsistencyLike | None = None, max_staleness: float | None = None
+    ) -> AsyncBatch:
         """Add a read; as the client's `get`."""
         level = requests.read_level(consistency, max_staleness, self._default_read)
         call = requests.get_call(key, level, max_staleness)
@@ -112,7 +116,9 @@ class AsyncBatch:
         needed, a node's together.
         """
         if self._ran:
-            raise requests.invalid("batch", "was run already; a second run would repeat its writes: build a new one")
+            raise requests.invalid(
+                "batch", "was run already; a second run would repeat its writes: build a new one"
+            )
         self._ran = True
         now = time.monotonic()
         for call in self._calls:
@@ -167,6 +173,8 @@ def _has_timed_out(answer: Any | KvError) -> bool:
 
 
 def _not_sent(call: Call, cause: KvError | None) -> NotSentInTime:
-    error = NotSentInTime("not sent, because time ran out for the earlier operations of the batch; send it again", key=call.key)
+    error = NotSentInTime(
+        "not sent, because time ran out for the earlier operations of the batch; send it again", key=call.key
+    )
     error.__cause__ = cause
     return error

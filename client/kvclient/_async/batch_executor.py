@@ -35,7 +35,9 @@ class Group:
 
     async def run(self, until: float) -> list[Any | KvError]:
         """Each operation's response message or error, in their order; `until` as `AsyncClient.until` says."""
-        client, calls, recording = self._client, self._calls, self._recording
+        client = self._client
+        calls = self._calls
+        recording = self._recording
         for call in calls:
             call.recording = recording
         admission = Permit(calls, until)
@@ -66,7 +68,8 @@ class Group:
         return [self._results[index] for index in range(len(calls))]
 
     async def _attempts(self, admission: Permit) -> None:
-        client, recording = self._client, self._recording
+        client = self._client
+        recording = self._recording
         pending = list(range(len(self._calls)))
         nodes: dict[int, str] = {}
         attempt = 1
@@ -85,10 +88,12 @@ class Group:
             answers = await self._attempt(by_node)
             if recording is not None:
                 recording.settle()
-            pause, paused_by = 0.0, None
+            pause = 0.0
+            paused_by = None
             retried = []
             for index in pending:
-                call, answer = self._calls[index], answers[index]
+                call = self._calls[index]
+                answer = answers[index]
                 if not isinstance(answer, KvError):
                     client._on_answer(call, answer, now)
                     client._counters.count(call, None)
@@ -103,7 +108,8 @@ class Group:
                 if answer.reason in _retry.SAME_NODE:
                     del nodes[index]
                 if wanted > pause:
-                    pause, paused_by = wanted, answer
+                    pause = wanted
+                    paused_by = answer
                 retried.append(index)
             pending = retried
             attempt += 1
@@ -125,7 +131,9 @@ class Group:
                         answers[index] = closed
                     continue
                 tickets = connection.start([self._calls[index] for index in indexes])
-                started += [(index, connection, ticket) for index, ticket in zip(indexes, tickets, strict=True)]
+                started += [
+                    (index, connection, ticket) for index, ticket in zip(indexes, tickets, strict=True)
+                ]
             for index, connection, ticket in started:
                 try:
                     answers[index] = await connection.wait(ticket)

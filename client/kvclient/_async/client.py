@@ -113,7 +113,9 @@ class AsyncClient(AsyncOperations, Coordination):
         if self._home.is_inherited():
             _inherited.append(dict(vars(self)))
         elif self._pool.connections and not self._home.is_gone():
-            message = f"a client of {', '.join(self._uri.endpoints)} was not closed: use `with`, or call close()"
+            message = (
+                f"a client of {', '.join(self._uri.endpoints)} was not closed: use `with`, or call close()"
+            )
             warnings.warn(message, ResourceWarning, source=self, stacklevel=1)
             connections = [*self._pool.connections.values(), *self._renewals.pool.connections.values()]
             _backend.abandon(self._home, [connection.channel for connection in connections])
@@ -234,7 +236,8 @@ class AsyncClient(AsyncOperations, Coordination):
         recording = call.recording
         if self._router.map is None:
             await self._open(call.deadline, recording)
-        attempt, not_this = 1, None
+        attempt = 1
+        not_this = None
         last: KvError | None = None
         try:
             if call.executes_once:
@@ -264,7 +267,8 @@ class AsyncClient(AsyncOperations, Coordination):
                             recording.pause(error)
                         await _backend.sleep(pause)
                     last = error
-                    attempt, not_this = attempt + 1, None if error.reason in _retry.SAME_NODE else node
+                    attempt = attempt + 1
+                    not_this = None if error.reason in _retry.SAME_NODE else node
                 else:
                     self._on_answer(call, response, now)
                     return response
@@ -272,7 +276,8 @@ class AsyncClient(AsyncOperations, Coordination):
             self._request_ids.end(call)
 
     async def _execute_many(self, calls: list[Call], timeout: float | None) -> list[Any | KvError]:
-        until, answers = self.until(timeout), list[Any | KvError]()
+        until = self.until(timeout)
+        answers = list[Any | KvError]()
         while len(answers) < len(calls):
             following = calls[len(answers) : len(answers) + self._admissions.size_max]
             answers += await self._execute_many_by(following, until)
@@ -302,7 +307,13 @@ class AsyncClient(AsyncOperations, Coordination):
             self._refresh_soon()
 
     def _on_failure(
-        self, call: Call, node: str, error: KvError, attempt: int, started: float, admission: Permit | None = None
+        self,
+        call: Call,
+        node: str,
+        error: KvError,
+        attempt: int,
+        started: float,
+        admission: Permit | None = None,
     ) -> float | None:
         """Seconds to wait before the next attempt; None: there is none, the error is final. `admission`: the call's own."""
         now = time.monotonic()
@@ -331,11 +342,14 @@ class AsyncClient(AsyncOperations, Coordination):
 
     # The map of the cluster.
 
-    async def _open(self, deadline: float, recording: OperationSpan | None = None, *, is_patient: bool = True) -> None:
+    async def _open(
+        self, deadline: float, recording: OperationSpan | None = None, *, is_patient: bool = True
+    ) -> None:
         """Wait for the first map, until `deadline`, or, without patience, until every address has failed once."""
         if recording is not None:
             recording.open()
-        search, rounds = self._search, self._search.rounds
+        search = self._search
+        rounds = self._search.rounds
         while self._router.map is None:
             now = time.monotonic()
             if search.refusal is not None or now >= deadline or (not is_patient and search.rounds > rounds):
@@ -357,7 +371,9 @@ class AsyncClient(AsyncOperations, Coordination):
         """For what only works where this client knows the shard of a key. Raises `Unsupported` where it does not."""
         await self._open(deadline)
         if self._router.map is None or not self._router.map.shards:
-            raise Unsupported("the cluster spreads its keys by a rule that this client does not know; upgrade the client")
+            raise Unsupported(
+                "the cluster spreads its keys by a rule that this client does not know; upgrade the client"
+            )
         return self._router.map.shards
 
     def _on_searched(self, node: str, error: KvError | None) -> None:
@@ -365,7 +381,8 @@ class AsyncClient(AsyncOperations, Coordination):
         with self._mutex:
             if error is not None:
                 self._search.on_failure(node, error, time.monotonic())
-            seekers, self._seekers = self._seekers, {}
+            seekers = self._seekers
+            self._seekers = {}
         for news in seekers:
             news.set()
 

@@ -33,7 +33,9 @@ from kvcommon.lease_ids import boot_time
 class Connection:
     """Carries operations to one node."""
 
-    def __init__(self, address: str, settings: ClusterUri, health: NodeHealth, background: _backend.Background) -> None:
+    def __init__(
+        self, address: str, settings: ClusterUri, health: NodeHealth, background: _backend.Background
+    ) -> None:
         self.address = address
         self._place = ServerAttributes(address)
         self._health = health
@@ -99,7 +101,9 @@ class Connection:
             self._reclaim()
             call = ticket.call
             if withdrawn:
-                raise NotSentInTime("time ran out before the operation was sent", key=call.key, node=self.address)
+                raise NotSentInTime(
+                    "time ran out before the operation was sent", key=call.key, node=self.address
+                )
             late = DeadlineExceeded("no answer in time", key=call.key, node=self.address)
             raise unknown(late) if call.method.is_write else late
         if ticket.error is not None:
@@ -200,7 +204,9 @@ class Connection:
         metadata = departure.metadata if departure is not None else None
         self._background.call(method, request, timeout, metadata, on_done)
 
-    def _on_done(self, batch: list[QueuedCall], response: Any, error: Exception | None, departure: RpcSpans | None) -> None:
+    def _on_done(
+        self, batch: list[QueuedCall], response: Any, error: Exception | None, departure: RpcSpans | None
+    ) -> None:
         """A call for queued operations ended: free its slot first, so that the next leaves, then hand out the results."""
         answered = time.monotonic()
         self._release(batch[0])
@@ -211,7 +217,9 @@ class Connection:
             self._health.on_answer()
             self._read(batch, response)
         if departure is not None:
-            departure.end(answered, batch[0].error if error is not None else None, [ticket.error for ticket in batch])
+            departure.end(
+                answered, batch[0].error if error is not None else None, [ticket.error for ticket in batch]
+            )
         for ticket in batch:
             self._wake(ticket)
 
@@ -232,8 +240,12 @@ class Connection:
             if kind == call.method.batched:
                 self._take(ticket, getattr(result, kind))
             else:
-                failure = failure_of_operation(result.error)  # An answer of another kind reads as an error without a reason.
-                ticket.error = error_from(failure, is_write=call.method.is_write, key=call.key, node=self.address)
+                failure = failure_of_operation(
+                    result.error
+                )  # An answer of another kind reads as an error without a reason.
+                ticket.error = error_from(
+                    failure, is_write=call.method.is_write, key=call.key, node=self.address
+                )
 
     def _take(self, ticket: QueuedCall, response: Any) -> None:
         ticket.response = response

@@ -26,7 +26,14 @@ from kvclient._async.pool import ConnectionPool
 from kvclient._backend import async_ as _backend
 from kvclient._lease_requests import RENEW_LEASES_MAX, renew_call, revoke_call
 from kvclient._requests import Call
-from kvclient.errors import ClientClosed, InvalidArgument, KvError, PermissionDenied, Unauthenticated, Unsupported
+from kvclient.errors import (
+    ClientClosed,
+    InvalidArgument,
+    KvError,
+    PermissionDenied,
+    Unauthenticated,
+    Unsupported,
+)
 from kvclient.uri import ClusterUri
 from kvcommon.lease_ids import boot_time, holds_until, shard_of_lease
 
@@ -72,7 +79,9 @@ class LeaseState:
         is_provisional: The lease only keeps a waiter's queue entry. It is renewed until the cluster reports that it has ended.
     """
 
-    def __init__(self, renewals: Renewals, ttl: float, delay: float = 0.0, *, is_provisional: bool = False) -> None:
+    def __init__(
+        self, renewals: Renewals, ttl: float, delay: float = 0.0, *, is_provisional: bool = False
+    ) -> None:
         self.renewals = renewals
         self.ttl = ttl
         self.delay = delay
@@ -89,7 +98,9 @@ class LeaseState:
     def loss_reason(self) -> str:
         """Return why the holder cannot rely on the lease any more, or "" if it can. Takes the mutex."""
         if self.renewals.home.is_gone():
-            return "it belongs to the process that this one was forked from, or to an event loop that has ended"
+            return (
+                "it belongs to the process that this one was forked from, or to an event loop that has ended"
+            )
         with self.renewals.mutex:
             return self.end_reason or (self.late_reason if self.is_late else "")
 
@@ -111,7 +122,9 @@ class LeaseState:
     @property
     def late_reason(self) -> str:
         """The explanation for a missed deadline."""
-        return f"it was not renewed within {self.ttl:g} s" + (f": {self.renewal_error}" if self.renewal_error else "")
+        return f"it was not renewed within {self.ttl:g} s" + (
+            f": {self.renewal_error}" if self.renewal_error else ""
+        )
 
 
 class Renewals:
@@ -228,7 +241,9 @@ class Renewals:
             self._lose(min(lease.parts.values(), key=lambda part: part.deadline), lease.late_reason)
 
     def _is_revoking(self, parts: Iterable[Part]) -> bool:
-        return any(part in self._revoking and shard_of_lease(part.id) not in self._failing_shards for part in parts)
+        return any(
+            part in self._revoking and shard_of_lease(part.id) not in self._failing_shards for part in parts
+        )
 
     def _revoke_all(self, parts: Iterable[Part]) -> None:
         for part in parts:
@@ -258,7 +273,9 @@ class Renewals:
 
     def _is_permanent(self, error: KvError) -> bool:
         if isinstance(error, Unauthenticated):
-            return self._uri.credentials.directory is None  # A token or certificate in a directory may be replaced.
+            return (
+                self._uri.credentials.directory is None
+            )  # A token or certificate in a directory may be replaced.
         return isinstance(error, PermissionDenied | InvalidArgument | Unsupported)
 
     def _note_outcome(self, part: Part, error: KvError | None) -> None:
@@ -288,7 +305,9 @@ class Renewals:
                     break  # Greenlets survive a fork, and the child must not renew its parent's leases.
                 while self._orphans:
                     lease, description = self._orphans.popleft()
-                    logger.warning("%s was garbage-collected before it was released; releasing it now", description)
+                    logger.warning(
+                        "%s was garbage-collected before it was released; releasing it now", description
+                    )
                     lease.on_lost = None
                     self._abandon(lease, "it was garbage-collected")
                 if (now := boot_time()) >= self._next_at:
@@ -300,7 +319,9 @@ class Renewals:
             self._expire_if_late(part.lease, now)
         if any(now >= hung_at for hung_at in self._in_flight.values()):
             self._replace_connections(now)
-        due: dict[int, list[Part]] = {shard_of_lease(part.id): [] for part in self._parts if part.renew_at <= now}
+        due: dict[int, list[Part]] = {
+            shard_of_lease(part.id): [] for part in self._parts if part.renew_at <= now
+        }
         for part in self._parts:
             # Parts that are halfway to their renewal join the call, so that a shard's leases fall into step.
             if part.renew_at <= now + part.lease.ttl / 6 and shard_of_lease(part.id) in due:
@@ -324,7 +345,9 @@ class Renewals:
         self._in_flight.clear()
 
     def _start_renewal(self, parts: tuple[Part, ...], now: float) -> None:
-        timeout = min(max(RENEW_TIMEOUT_S_MIN, (min(part.deadline for part in parts) - now) / 3), RENEW_TIMEOUT_S_MAX)
+        timeout = min(
+            max(RENEW_TIMEOUT_S_MIN, (min(part.deadline for part in parts) - now) / 3), RENEW_TIMEOUT_S_MAX
+        )
         self._in_flight[parts] = now + timeout + HUNG_AFTER_S
         self._jobs.start(partial(self._renew, parts, timeout, self.pool))
 
@@ -364,7 +387,9 @@ class Renewals:
             if part.id in ended:
                 self._lose(part, "its lease was revoked")
             elif part.id in denied:
-                self._lose(part, "its lease may not be renewed: its user has lost a permission since it was granted")
+                self._lose(
+                    part, "its lease may not be renewed: its user has lost a permission since it was granted"
+                )
             else:
                 part.lease.renewal_error = ""
                 self._on_renewed(part, sent)

@@ -52,7 +52,9 @@ class AsyncLease:
     entered and never left is revoked when this object is garbage-collected.
     """
 
-    def __init__(self, client: AsyncClient, ttl: float, delay: float = 0.0, *, is_provisional: bool = False) -> None:
+    def __init__(
+        self, client: AsyncClient, ttl: float, delay: float = 0.0, *, is_provisional: bool = False
+    ) -> None:
         client._enter_process()
         self.ttl = ttl
         self._client = client

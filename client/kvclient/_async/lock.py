@@ -195,7 +195,9 @@ class AsyncLock:
 
     async def _acquire(self, use: _Use, timeout: float | None) -> None:
         late = f"{self._name} was not free within {timeout:g} s" if timeout else f"{self._name} is held"
-        self._client.until(None)  # This reports a wrong event loop, and replaces the state of a forked client.
+        self._client.until(
+            None
+        )  # This reports a wrong event loop, and replaces the state of a forked client.
         until = math.inf if timeout is None else time.monotonic() + timeout
         try:
             if not await self._wait_for_earlier_uses(use, until):
@@ -239,7 +241,9 @@ class AsyncLock:
         try:
             return self._to_release.pop()
         except IndexError:
-            raise invalid("lock", f"{self._name} cannot be released, because this object does not hold it") from None
+            raise invalid(
+                "lock", f"{self._name} cannot be released, because this object does not hold it"
+            ) from None
 
     async def _release(self, use: _Use, raises_if_lost: bool) -> None:
         try:

@@ -40,7 +40,9 @@ def line_prefix(kind: str, name: Bytes) -> bytes:
     """Return the prefix of a queue's tickets, which has its name as the hash tag. Raises `InvalidArgument`."""
     raw = key_bytes(name)
     if b"{" in raw or b"}" in raw:
-        raise invalid("name", f"{quoted(name)} has a brace; the name becomes a {{tag}}, so it has none of its own")
+        raise invalid(
+            "name", f"{quoted(name)} has a brace; the name becomes a {{tag}}, so it has none of its own"
+        )
     return b"%s/{%s}/" % (kind.encode(), raw)
 
 
@@ -70,7 +72,14 @@ async def read_queue(
     revision = 0
     while len(found) < count and (page_token or not revision):
         call = range_call(
-            prefix, start, None, consistency, None, limit=count - len(found), page_token=page_token, keys_only=True
+            prefix,
+            start,
+            None,
+            consistency,
+            None,
+            limit=count - len(found),
+            page_token=page_token,
+            keys_only=True,
         )
         call.request.session = since or b""
         # The leader has a change first, so the read goes there at either level.
@@ -153,11 +162,14 @@ class Ticket:
         lease = await self.lease.id_for(self._prefix, timeout=self.call_timeout)
         session = self._client.session()
         txn = session.txn().then(
-            Range(prefix=self._prefix, limit=count, keys_only=True), Put(self._prefix, value, lease=lease, sequential=True)
+            Range(prefix=self._prefix, limit=count, keys_only=True),
+            Put(self._prefix, value, lease=lease, sequential=True),
         )
         if guard_revision is not None:
             guard = self._prefix[:-1]
-            txn.if_(Key(guard).revision == guard_revision).then(Put(guard, value, lease=lease)).else_(Get(guard))
+            txn.if_(Key(guard).revision == guard_revision).then(Put(guard, value, lease=lease)).else_(
+                Get(guard)
+            )
         result: Any = await txn.run(timeout=self.call_timeout)
         if not result.succeeded:
             return int(result.results[0].revision) if result.results[0] is not None else 0
@@ -167,7 +179,10 @@ class Ticket:
         ahead = list(page.items)
         if len(ahead) < count and page.next_page_token:  # The page has ended among deleted tickets.
             ahead, seen = await self._read_ahead(written.key, count, seen)
-        self.key, self.number, self.ahead, self.seen = written.key, written.revision, ahead, seen
+        self.key = written.key
+        self.number = written.revision
+        self.ahead = ahead
+        self.seen = seen
         return None
 
     async def refresh(self, count: int, since: bytes) -> None:
@@ -175,7 +190,9 @@ class Ticket:
         self.ahead, self.seen = await self._read_ahead(self.key, count, since)
 
     async def _read_ahead(self, key: bytes, count: int, since: bytes) -> tuple[list[KeyValue], bytes]:
-        found, revision = await read_queue(self._client, self._prefix, key, count + 1, since, self.call_timeout)
+        found, revision = await read_queue(
+            self._client, self._prefix, key, count + 1, since, self.call_timeout
+        )
         if not found or found[0].key != key:
             raise self._lost("its entry in the queue was deleted, or its lease revoked")
         return found[1:], token_at(since, revision)
@@ -187,7 +204,12 @@ class Ticket:
             LockLost: The ticket's lease has ended.
         """
         async with self._client.watch(
-            prefix=self._prefix[:-1], start=start, end=end, resume=self.seen, keys_only=True, timeout=self.call_timeout
+            prefix=self._prefix[:-1],
+            start=start,
+            end=end,
+            resume=self.seen,
+            keys_only=True,
+            timeout=self.call_timeout,
         ) as watch:
             while (left := self.until - time.monotonic()) > 0 and await watch.next(min(left, POLL_S)) is None:
                 self.check()
@@ -206,7 +228,9 @@ class Ticket:
         state = self.state
         with state.renewals.mutex:
             while (
-                not (is_confirmed := state.renewals.promote(state)) and not state.end_reason and time.monotonic() < self.until
+                not (is_confirmed := state.renewals.promote(state))
+                and not state.end_reason
+                and time.monotonic() < self.until
             ):
                 await state.changed.wait(self.until)
         self.check()
@@ -224,7 +248,10 @@ class Ticket:
 
 
 async def wait_in_queue(
-    new_ticket: Callable[[float], Ticket], step: Callable[[Ticket], Awaitable[bool]], timeout: float | None, late: str
+    new_ticket: Callable[[float], Ticket],
+    step: Callable[[Ticket], Awaitable[bool]],
+    timeout: float | None,
+    late: str,
 ) -> Ticket:
     """Repeat `step` until it returns True, through any outage of the cluster. A ticket that is lost is replaced.
 

@@ -22,7 +22,15 @@ from kvclient._backend import async_ as _backend
 from kvclient._lease_requests import Duration, expiring
 from kvclient._requests import Call, invalid, quoted, read_level
 from kvclient.errors import Conflict, DeadlineExceeded, KvError, Unsupported
-from kvclient.types import Bytes, Consistency, ConsistencyLike, KeyValue, RangePage, WriteConsistency, consistency_of
+from kvclient.types import (
+    Bytes,
+    Consistency,
+    ConsistencyLike,
+    KeyValue,
+    RangePage,
+    WriteConsistency,
+    consistency_of,
+)
 
 T = TypeVar("T")
 
@@ -87,7 +95,9 @@ class AsyncOperations:
 
         `max_staleness`, in seconds, asks for a bounded read. `get_result` also tells what was served where there is no value.
         """
-        call = requests.get_call(key, read_level(consistency, max_staleness, self._default_read), max_staleness)
+        call = requests.get_call(
+            key, read_level(consistency, max_staleness, self._default_read), max_staleness
+        )
         value = types.value_from(await self._execute(call, timeout), call.request.key)
         return default if value is None else value
 
@@ -100,7 +110,9 @@ class AsyncOperations:
         timeout: float | None = None,
     ) -> types.GetResult:
         """As `get`, with what was served in any case: `result.value`, `result.served`."""
-        call = requests.get_call(key, read_level(consistency, max_staleness, self._default_read), max_staleness)
+        call = requests.get_call(
+            key, read_level(consistency, max_staleness, self._default_read), max_staleness
+        )
         return types.get_result_from(await self._execute(call, timeout), call.request.key)
 
     async def get_many(
@@ -136,7 +148,10 @@ class AsyncOperations:
         timeout: float | None = None,
     ) -> bool:
         """Whether `key` exists; it costs as much as `get`."""
-        return await self.get(key, consistency=consistency, max_staleness=max_staleness, timeout=timeout) is not None
+        return (
+            await self.get(key, consistency=consistency, max_staleness=max_staleness, timeout=timeout)
+            is not None
+        )
 
     async def put(
         self,
@@ -164,7 +179,9 @@ class AsyncOperations:
 
         `sequential` appends 16 digits to a key with a `{tag}`, never the same, the newest first in order: see `result.key`.
         """
-        call = requests.put_call(key, requests.content(value, json), consistency_of(consistency), if_revision, acks)
+        call = requests.put_call(
+            key, requests.content(value, json), consistency_of(consistency), if_revision, acks
+        )
         if sequential:
             call.request.sequential = True
         if isinstance(lease, AsyncLease):
@@ -227,7 +244,9 @@ class AsyncOperations:
         options and the result are those of `put`.
         """
         expected = requests.revision_of("revision", revision)
-        return await self.put(key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout)
+        return await self.put(
+            key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout
+        )
 
     @overload
     async def delete(
@@ -270,8 +289,16 @@ class AsyncOperations:
         if prefix is requests.MISSING and not all_keys:
             call = requests.delete_call(key, level, if_revision, acks)
             return types.delete_result_from(await self._execute(call, timeout))
-        if key is not requests.MISSING or prefix is requests.MISSING or if_revision is not None or acks is not None:
-            raise invalid("prefix", "goes with consistency, timeout and all_keys only; neither with a key nor its options")
+        if (
+            key is not requests.MISSING
+            or prefix is requests.MISSING
+            or if_revision is not None
+            or acks is not None
+        ):
+            raise invalid(
+                "prefix",
+                "goes with consistency, timeout and all_keys only; neither with a key nor its options",
+            )
         if bool(prefix) == all_keys:
             hint = (
                 "is not empty, and all_keys is given"
@@ -413,7 +440,9 @@ class AsyncOperations:
         """
         return AsyncTransaction(self._execute)
 
-    async def run_in_transaction(self, body: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: float | None = None) -> T:
+    async def run_in_transaction(
+        self, body: Callable[[AsyncTransaction], Awaitable[T]], *, timeout: float | None = None
+    ) -> T:
         """What `await body(t)` returns, run in a transaction that committed.
 
         After a `Conflict` it is run again, with a new `t`, so it should have no effects but those on `t`; with growing pauses
@@ -421,7 +450,8 @@ class AsyncOperations:
         """
         deadline = self.deadline_of(timeout)
         lost: Conflict | None = None
-        line, attempt = Line(self._rng.randbytes(16)), 1
+        line = Line(self._rng.randbytes(16))
+        attempt = 1
         while True:
             try:
                 async with AsyncTransaction(self._execute, deadline, line) as transaction:
@@ -444,4 +474,6 @@ class AsyncOperations:
 
     async def operation(self, operation_id: str, *, timeout: float | None = None) -> types.OperationResult:
         """What became of the eventual write whose result had this `operation_id`."""
-        return types.operation_result_from(await self._execute(requests.operation_call(operation_id), timeout))
+        return types.operation_result_from(
+            await self._execute(requests.operation_call(operation_id), timeout)
+        )

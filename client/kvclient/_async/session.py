@@ -75,7 +75,9 @@ class AsyncSession(AsyncOperations, Watching):
         until = self._client.until(timeout)
         gate = self._process_locks().gate
         if not await gate.enter(until):
-            raise DeadlineExceeded(f"{OVERLAPPING_MAX} operations of this session are in progress already", key=call.key)
+            raise DeadlineExceeded(
+                f"{OVERLAPPING_MAX} operations of this session are in progress already", key=call.key
+            )
         try:
             sent = self._attach(call)
             response = await self._client._execute_by(call, until)

@@ -22,7 +22,8 @@ class AsyncTxn:
     """
 
     def __init__(self, execute: Callable[[Call, float | None], Awaitable[Any]], turn: bytes = b"") -> None:
-        self._execute, self._turn = execute, turn
+        self._execute = execute
+        self._turn = turn
         self._compares: list[Compare] = []
         self._then: list[Operation] = []
         self._otherwise: list[Operation] = []

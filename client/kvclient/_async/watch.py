@@ -18,7 +18,9 @@ from kvclient.errors import ClientClosed
 if TYPE_CHECKING:
     from kvclient._async.client import AsyncClient
 
-MARK, RESET, SYNCED = kv_pb2.WATCH_STATE_MARK, kv_pb2.WATCH_STATE_RESET, kv_pb2.WATCH_STATE_SYNCED
+MARK = kv_pb2.WATCH_STATE_MARK
+RESET = kv_pb2.WATCH_STATE_RESET
+SYNCED = kv_pb2.WATCH_STATE_SYNCED
 
 
 class AsyncWatch(Follower):
@@ -82,7 +84,8 @@ class AsyncWatch(Follower):
 
     def on_response(self, response: kv_pb2.WatchResponse) -> None:
         """See `Sink`."""
-        served, is_mark = response.served, response.state == MARK
+        served = response.served
+        is_mark = response.state == MARK
         is_first = served.shard in self._starting
         if is_first or (is_mark and not self._backlog[served.shard]):
             self._starting.discard(served.shard)
@@ -96,8 +99,10 @@ class AsyncWatch(Follower):
     def _take(self) -> Change | Resync | None:
         """The next event, or response without any; None: it is nothing to tell."""
         response, arrived = self._unread[0]
-        served, events = response.served, response.events
-        shard, token = served.shard, served.session
+        served = response.served
+        events = response.events
+        shard = served.shard
+        token = served.session
         told: Change | Resync | None = None
         if events:
             event = events[self._taken]

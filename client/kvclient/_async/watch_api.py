@@ -58,8 +58,16 @@ class Watching(ABC):
         """
         level = read_level(consistency, max_staleness, self._default_read)
         request = watch_request(key, prefix, start, end, level, max_staleness)
-        request.snapshot, request.resume, request.resync = bool(snapshot), token_bytes("resume", resume or b""), bool(resync)
-        request.previous, request.keys_only, request.superseded = bool(previous), bool(keys_only), bool(superseded)
+        request.snapshot, request.resume, request.resync = (
+            bool(snapshot),
+            token_bytes("resume", resume or b""),
+            bool(resync),
+        )
+        request.previous, request.keys_only, request.superseded = (
+            bool(previous),
+            bool(keys_only),
+            bool(superseded),
+        )
         if only is not None:
             if only not in list(ChangeKind):
                 raise invalid("only", f"{quoted(only)} is none of {', '.join(ChangeKind)}")

@@ -174,7 +174,11 @@ class Condition:
         """Until then, or about the monotonic time `deadline`."""
         loop = asyncio.get_running_loop()
         waiter = loop.create_future()
-        timer = None if deadline == math.inf else loop.call_later(max(0.001, deadline - time.monotonic()), _wake, waiter)
+        timer = (
+            None
+            if deadline == math.inf
+            else loop.call_later(max(0.001, deadline - time.monotonic()), _wake, waiter)
+        )
         self._waiters.append(waiter)
         try:
             await waiter
@@ -290,14 +294,19 @@ class Background:
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def call(self, method: Any, request: Any, timeout: float | None, metadata: Metadata | None, on_done: OnDone) -> None:
+    def call(
+        self, method: Any, request: Any, timeout: float | None, metadata: Metadata | None, on_done: OnDone
+    ) -> None:
         """Make a call; `on_done(response, error)` follows, exactly once."""
         task = asyncio.get_running_loop().create_task(self._call(method, request, timeout, metadata, on_done))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _call(self, method: Any, request: Any, timeout: float | None, metadata: Metadata | None, on_done: OnDone) -> None:
-        response, error = None, None
+    async def _call(
+        self, method: Any, request: Any, timeout: float | None, metadata: Metadata | None, on_done: OnDone
+    ) -> None:
+        response = None
+        error = None
         try:
             response = await invoke(method, request, timeout, metadata)
         except Exception as caught:
@@ -314,7 +323,9 @@ class Background:
 
 def open_channel(target: str, transport: str, credentials: Credentials) -> Channel:
     """A channel to "host:port", carried by `transport`; it connects with its first call."""
-    channel: Channel = authenticated(partial(async_channel, usable_transport(transport), target, OPTIONS), target, credentials)
+    channel: Channel = authenticated(
+        partial(async_channel, usable_transport(transport), target, OPTIONS), target, credentials
+    )
     return channel
 
 

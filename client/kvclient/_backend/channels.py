@@ -62,5 +62,7 @@ def usable_transport(transport: str) -> str:
 
 def not_iterable(items: object) -> InvalidArgument:
     """The error of many items that are none."""
-    message = f"items: is {type(items).__name__}; give a mapping, or pairs of key and value, one after the other"
+    message = (
+        f"items: is {type(items).__name__}; give a mapping, or pairs of key and value, one after the other"
+    )
     return InvalidArgument(message, metadata={"field": "items"})

@@ -118,7 +118,9 @@ class Job:
     @staticmethod
     def _run(run: Callable[[], None], pid: int) -> None:
         run()
-        while pid != os.getpid():  # A greenlet survives a fork, and `threading` logs an error if it ends in the child.
+        while (
+            pid != os.getpid()
+        ):  # A greenlet survives a fork, and `threading` logs an error if it ends in the child.
             threading.Event().wait()
 
     def is_running(self) -> bool:
@@ -200,7 +202,9 @@ class Gate:
 class Background:
     """Calls that nobody waits for."""
 
-    def call(self, method: Any, request: Any, timeout: float | None, metadata: Metadata | None, on_done: OnDone) -> None:
+    def call(
+        self, method: Any, request: Any, timeout: float | None, metadata: Metadata | None, on_done: OnDone
+    ) -> None:
         """Make a call; `on_done(response, error)` follows, exactly once, as a rule on a thread of gRPC's."""
         try:
             future = method.future(request, timeout=timeout, metadata=metadata)
@@ -235,7 +239,9 @@ class _GrpcioChannel:
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
 
-    def unary_unary(self, path: str, request_serializer: Any, response_deserializer: Any, **options: Any) -> Any:
+    def unary_unary(
+        self, path: str, request_serializer: Any, response_deserializer: Any, **options: Any
+    ) -> Any:
         raw = self._inner.unary_unary(path, **options)
         decoding = self._inner.unary_unary(path, response_deserializer=response_deserializer, **options)
 
@@ -261,7 +267,9 @@ def run_body(body: Callable[[Any], Any], transaction: Any) -> Any:
     if not callable(body) or inspect.isawaitable(outcome):
         if inspect.iscoroutine(outcome):
             outcome.close()
-        message = "body: is not a plain function; give one that takes the transaction, as `def transfer(t): ...`"
+        message = (
+            "body: is not a plain function; give one that takes the transaction, as `def transfer(t): ...`"
+        )
         raise InvalidArgument(message, metadata={"field": "body"})
     return outcome
 

@@ -58,7 +58,11 @@ class Party:
             passed, gate_revision = self._read_gate(ticket)
             if passed >= ticket.number:
                 return True
-            waiting = sorted(number for number in (ticket.number, *(one.revision for one in ticket.ahead)) if number > passed)
+            waiting = sorted(
+                number
+                for number in (ticket.number, *(one.revision for one in ticket.ahead))
+                if number > passed
+            )
             if len(waiting) < self._parties:
                 self._must_wait = True
                 return False

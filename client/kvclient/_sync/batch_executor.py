@@ -36,7 +36,9 @@ class Group:
 
     def run(self, until: float) -> list[Any | KvError]:
         """Each operation's response message or error, in their order; `until` as `Client.until` says."""
-        client, calls, recording = self._client, self._calls, self._recording
+        client = self._client
+        calls = self._calls
+        recording = self._recording
         for call in calls:
             call.recording = recording
         admission = Permit(calls, until)
@@ -67,7 +69,8 @@ class Group:
         return [self._results[index] for index in range(len(calls))]
 
     def _attempts(self, admission: Permit) -> None:
-        client, recording = self._client, self._recording
+        client = self._client
+        recording = self._recording
         pending = list(range(len(self._calls)))
         nodes: dict[int, str] = {}
         attempt = 1
@@ -86,10 +89,12 @@ class Group:
             answers = self._attempt(by_node)
             if recording is not None:
                 recording.settle()
-            pause, paused_by = 0.0, None
+            pause = 0.0
+            paused_by = None
             retried = []
             for index in pending:
-                call, answer = self._calls[index], answers[index]
+                call = self._calls[index]
+                answer = answers[index]
                 if not isinstance(answer, KvError):
                     client._on_answer(call, answer, now)
                     client._counters.count(call, None)
@@ -104,7 +109,8 @@ class Group:
                 if answer.reason in _retry.SAME_NODE:
                     del nodes[index]
                 if wanted > pause:
-                    pause, paused_by = wanted, answer
+                    pause = wanted
+                    paused_by = answer
                 retried.append(index)
             pending = retried
             attempt += 1
@@ -126,7 +132,9 @@ class Group:
                         answers[index] = closed
                     continue
                 tickets = connection.start([self._calls[index] for index in indexes])
-                started += [(index, connection, ticket) for index, ticket in zip(indexes, tickets, strict=True)]
+                started += [
+                    (index, connection, ticket) for index, ticket in zip(indexes, tickets, strict=True)
+                ]
             for index, connection, ticket in started:
                 try:
                     answers[index] = connection.wait(ticket)

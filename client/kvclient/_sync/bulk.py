@@ -23,7 +23,9 @@ BATCH_SIZE_BYTES_MAX = 8 * 1024 * 1024
 """Of keys and values; one item more may be in it."""
 
 
-def put_many(kv: Operations, items: _backend.Pairs, encode: Callable[..., Call], timeout: float | None) -> int:
+def put_many(
+    kv: Operations, items: _backend.Pairs, encode: Callable[..., Call], timeout: float | None
+) -> int:
     """Write `items`, batch by batch; returns how many. Raises the first error in their order, with its `position`."""
     written = 0
     recent = RecentWrites()
@@ -48,7 +50,9 @@ def put_many(kv: Operations, items: _backend.Pairs, encode: Callable[..., Call],
     return written
 
 
-def _batches(items: _backend.Pairs, encode: Callable[..., Call]) -> Iterator[tuple[list[Call], Exception | None]]:
+def _batches(
+    items: _backend.Pairs, encode: Callable[..., Call]
+) -> Iterator[tuple[list[Call], Exception | None]]:
     """The writes, and with the last of them what ended `items` too early: a wrong item, or an error of their source."""
     calls: list[Call] = []
     size_bytes = 0
@@ -58,7 +62,8 @@ def _batches(items: _backend.Pairs, encode: Callable[..., Call]) -> Iterator[tup
             size_bytes += calls[-1].size_bytes
             if len(calls) == BATCH_OPERATIONS_MAX or size_bytes >= BATCH_SIZE_BYTES_MAX:
                 yield calls, None
-                calls, size_bytes = [], 0
+                calls = []
+                size_bytes = 0
     except Exception as failure:
         yield calls, failure
     else:
@@ -89,10 +94,16 @@ def delete_prefix(kv: Operations, prefix: Bytes, level: Consistency, timeout: fl
     """Delete all keys with `prefix`, page by page; returns how many. Raises the first error."""
     is_session = kv._default_read is Consistency.SESSION
     read = Consistency.SESSION if is_session and level is Consistency.EVENTUAL else level
-    deleted, token = 0, b""
+    deleted = 0
+    token = b""
     while True:
         page = kv.range_page(
-            prefix=prefix, limit=RANGE_LIMIT_MAX, page_token=token, keys_only=True, consistency=read, timeout=timeout
+            prefix=prefix,
+            limit=RANGE_LIMIT_MAX,
+            page_token=token,
+            keys_only=True,
+            consistency=read,
+            timeout=timeout,
         )
         calls = [delete_call(item.key, level, None, None) for item in page.items]
         for answer in kv._execute_many(calls, timeout):

@@ -114,7 +114,9 @@ class Client(Operations, Coordination):
         if self._home.is_inherited():
             _inherited.append(dict(vars(self)))
         elif self._pool.connections and not self._home.is_gone():
-            message = f"a client of {', '.join(self._uri.endpoints)} was not closed: use `with`, or call close()"
+            message = (
+                f"a client of {', '.join(self._uri.endpoints)} was not closed: use `with`, or call close()"
+            )
             warnings.warn(message, ResourceWarning, source=self, stacklevel=1)
             connections = [*self._pool.connections.values(), *self._renewals.pool.connections.values()]
             _backend.abandon(self._home, [connection.channel for connection in connections])
@@ -127,7 +129,9 @@ class Client(Operations, Coordination):
             raise
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         self.close()
 
     def open(self, *, timeout: float | None = None) -> None:
@@ -233,7 +237,8 @@ class Client(Operations, Coordination):
         recording = call.recording
         if self._router.map is None:
             self._open(call.deadline, recording)
-        attempt, not_this = 1, None
+        attempt = 1
+        not_this = None
         last: KvError | None = None
         try:
             if call.executes_once:
@@ -263,7 +268,8 @@ class Client(Operations, Coordination):
                             recording.pause(error)
                         _backend.sleep(pause)
                     last = error
-                    attempt, not_this = attempt + 1, None if error.reason in _retry.SAME_NODE else node
+                    attempt = attempt + 1
+                    not_this = None if error.reason in _retry.SAME_NODE else node
                 else:
                     self._on_answer(call, response, now)
                     return response
@@ -271,7 +277,8 @@ class Client(Operations, Coordination):
             self._request_ids.end(call)
 
     def _execute_many(self, calls: list[Call], timeout: float | None) -> list[Any | KvError]:
-        until, answers = self.until(timeout), list[Any | KvError]()
+        until = self.until(timeout)
+        answers = list[Any | KvError]()
         while len(answers) < len(calls):
             following = calls[len(answers) : len(answers) + self._admissions.size_max]
             answers += self._execute_many_by(following, until)
@@ -301,7 +308,13 @@ class Client(Operations, Coordination):
             self._refresh_soon()
 
     def _on_failure(
-        self, call: Call, node: str, error: KvError, attempt: int, started: float, admission: Permit | None = None
+        self,
+        call: Call,
+        node: str,
+        error: KvError,
+        attempt: int,
+        started: float,
+        admission: Permit | None = None,
     ) -> float | None:
         """Seconds to wait before the next attempt; None: there is none, the error is final. `admission`: the call's own."""
         now = time.monotonic()
@@ -330,11 +343,14 @@ class Client(Operations, Coordination):
 
     # The map of the cluster.
 
-    def _open(self, deadline: float, recording: OperationSpan | None = None, *, is_patient: bool = True) -> None:
+    def _open(
+        self, deadline: float, recording: OperationSpan | None = None, *, is_patient: bool = True
+    ) -> None:
         """Wait for the first map, until `deadline`, or, without patience, until every address has failed once."""
         if recording is not None:
             recording.open()
-        search, rounds = self._search, self._search.rounds
+        search = self._search
+        rounds = self._search.rounds
         while self._router.map is None:
             now = time.monotonic()
             if search.refusal is not None or now >= deadline or (not is_patient and search.rounds > rounds):
@@ -356,7 +372,9 @@ class Client(Operations, Coordination):
         """For what only works where this client knows the shard of a key. Raises `Unsupported` where it does not."""
         self._open(deadline)
         if self._router.map is None or not self._router.map.shards:
-            raise Unsupported("the cluster spreads its keys by a rule that this client does not know; upgrade the client")
+            raise Unsupported(
+                "the cluster spreads its keys by a rule that this client does not know; upgrade the client"
+            )
         return self._router.map.shards
 
     def _on_searched(self, node: str, error: KvError | None) -> None:
@@ -364,7 +382,8 @@ class Client(Operations, Coordination):
         with self._mutex:
             if error is not None:
                 self._search.on_failure(node, error, time.monotonic())
-            seekers, self._seekers = self._seekers, {}
+            seekers = self._seekers
+            self._seekers = {}
         for news in seekers:
             news.set()
 

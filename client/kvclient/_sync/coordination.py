@@ -31,7 +31,8 @@ class Coordination(Watching):
 
     def leases(self, *, timeout: float | None = None) -> Iterator[LeaseStatus]:
         """All that live in the cluster; a lease of the SDK is one for each shard where it has keys."""
-        client, after = self._carrier(), 0
+        client = self._carrier()
+        after = 0
         while page := (client._execute(leases_call(after), timeout)).leases:
             for one in page:
                 yield LeaseStatus(one.lease, one.ttl_ms / 1e3, one.left_ms / 1e3, tuple(one.keys))
@@ -86,7 +87,9 @@ class Coordination(Watching):
 
     def holders(self, name: Bytes, *, limit: int = 1, timeout: float | None = None) -> list[KeyValue]:
         """The first `limit` in a lock's line, the oldest first, each with its `value`, and its token as `revision`."""
-        line = self._carrier().range(prefix=line_prefix("lock", name), limit=limit, reverse=True, timeout=timeout)
+        line = self._carrier().range(
+            prefix=line_prefix("lock", name), limit=limit, reverse=True, timeout=timeout
+        )
         found = []
         for ticket in line:
             found.append(ticket)
@@ -107,7 +110,9 @@ class Coordination(Watching):
                 yield (leader := first())
                 line.wait_for(has_changed)
 
-    def barrier(self, name: Bytes, parties: int, *, ttl: Duration = TTL_S, timeout: Duration | None = None) -> None:
+    def barrier(
+        self, name: Bytes, parties: int, *, ttl: Duration = TTL_S, timeout: Duration | None = None
+    ) -> None:
         """Wait until `parties` callers wait at this barrier. Then all of them continue, and the barrier can be used again.
 
         Args:

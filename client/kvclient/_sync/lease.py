@@ -53,7 +53,9 @@ class Lease:
     entered and never left is revoked when this object is garbage-collected.
     """
 
-    def __init__(self, client: Client, ttl: float, delay: float = 0.0, *, is_provisional: bool = False) -> None:
+    def __init__(
+        self, client: Client, ttl: float, delay: float = 0.0, *, is_provisional: bool = False
+    ) -> None:
         client._enter_process()
         self.ttl = ttl
         self._client = client
@@ -63,7 +65,9 @@ class Lease:
         self._state.renewals.bind(self._state, self, "a lease")
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         self.revoke()
 
     @property

@@ -177,7 +177,9 @@ class Lock:
             self._latest().state.on_lost = use.body.interrupt
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         if self._released_blocks and (caller := _backend.current_caller()) in self._released_blocks:
             self._released_blocks.remove(caller)
             if all(use.caller != caller for use in self._to_release):
@@ -194,7 +196,9 @@ class Lock:
 
     def _acquire(self, use: _Use, timeout: float | None) -> None:
         late = f"{self._name} was not free within {timeout:g} s" if timeout else f"{self._name} is held"
-        self._client.until(None)  # This reports a wrong event loop, and replaces the state of a forked client.
+        self._client.until(
+            None
+        )  # This reports a wrong event loop, and replaces the state of a forked client.
         until = math.inf if timeout is None else time.monotonic() + timeout
         try:
             if not self._wait_for_earlier_uses(use, until):
@@ -238,7 +242,9 @@ class Lock:
         try:
             return self._to_release.pop()
         except IndexError:
-            raise invalid("lock", f"{self._name} cannot be released, because this object does not hold it") from None
+            raise invalid(
+                "lock", f"{self._name} cannot be released, because this object does not hold it"
+            ) from None
 
     def _release(self, use: _Use, raises_if_lost: bool) -> None:
         try:

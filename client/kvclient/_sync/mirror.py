@@ -82,15 +82,21 @@ class Mirror(Follower, Mapping[Bytes, KeyValue]):
     def _check_opened(self) -> None:
         """Raise `KvError` unless the mirror follows the store."""
         if self._is_closed:
-            raise ClientClosed("the mirror was closed; keep mirror.copy() to use its contents afterwards", definite=True)
+            raise ClientClosed(
+                "the mirror was closed; keep mirror.copy() to use its contents afterwards", definite=True
+            )
         if not self._pid:
             raise invalid("watch", "has not begun: enter it with `with`, or call open()")
         if self._pid != os.getpid():
             message = "this mirror was opened before the process forked; call `mirror.open()` in the child"
             _backend.run_from_accessor(self._resubscribe, ClientClosed(message, definite=True))
         if self._streams.home.is_stopped():
-            raise ClientClosed("the mirror does not follow the store, because its event loop is not running", definite=True)
-        error = self._error or next((feed.denial for feed in self._feeds.values() if feed.denial is not None), None)
+            raise ClientClosed(
+                "the mirror does not follow the store, because its event loop is not running", definite=True
+            )
+        error = self._error or next(
+            (feed.denial for feed in self._feeds.values() if feed.denial is not None), None
+        )
         if error is not None:
             raise copy(error)
 
@@ -98,7 +104,9 @@ class Mirror(Follower, Mapping[Bytes, KeyValue]):
         self._check_opened()
         raw = key.encode() if isinstance(key, str) else key
         with self._mutex:
-            found = self._rows.get(shard_of(raw, self._shards), {}).get(raw) if isinstance(raw, bytes) else None
+            found = (
+                self._rows.get(shard_of(raw, self._shards), {}).get(raw) if isinstance(raw, bytes) else None
+            )
         if found is None:
             raise KeyError(key)
         return found
@@ -147,16 +155,20 @@ class Mirror(Follower, Mapping[Bytes, KeyValue]):
             evaluated = version
             with self._mutex:
                 if time.monotonic() >= until:
-                    raise DeadlineExceeded(f"the mirror has not become what was waited for within {timeout} s")
+                    raise DeadlineExceeded(
+                        f"the mirror has not become what was waited for within {timeout} s"
+                    )
                 if version == self._version and self._error is None and not self._is_closed:
                     self._changed.wait(min(until, time.monotonic() + DENIAL_POLL_S))
 
     def on_response(self, response: kv_pb2.WatchResponse) -> None:
         """See `Sink`."""
-        shard, state = response.served.shard, response.state
+        shard = response.served.shard
+        state = response.state
         if state == kv_pb2.WATCH_STATE_MARK:
             return
-        rows, staged = self._rows.setdefault(shard, {}), self._staged.setdefault(shard, {})
+        rows = self._rows.setdefault(shard, {})
+        staged = self._staged.setdefault(shard, {})
         for event in response.events:
             item = event.item
             if event.kind == kv_pb2.EVENT_KIND_UNCHANGED:

@@ -23,7 +23,15 @@ from kvclient._sync.lease import Lease
 from kvclient._sync.transaction import Line, Transaction
 from kvclient._sync.txn import Txn
 from kvclient.errors import Conflict, DeadlineExceeded, KvError, Unsupported
-from kvclient.types import Bytes, Consistency, ConsistencyLike, KeyValue, RangePage, WriteConsistency, consistency_of
+from kvclient.types import (
+    Bytes,
+    Consistency,
+    ConsistencyLike,
+    KeyValue,
+    RangePage,
+    WriteConsistency,
+    consistency_of,
+)
 
 T = TypeVar("T")
 
@@ -88,7 +96,9 @@ class Operations:
 
         `max_staleness`, in seconds, asks for a bounded read. `get_result` also tells what was served where there is no value.
         """
-        call = requests.get_call(key, read_level(consistency, max_staleness, self._default_read), max_staleness)
+        call = requests.get_call(
+            key, read_level(consistency, max_staleness, self._default_read), max_staleness
+        )
         value = types.value_from(self._execute(call, timeout), call.request.key)
         return default if value is None else value
 
@@ -101,7 +111,9 @@ class Operations:
         timeout: float | None = None,
     ) -> types.GetResult:
         """As `get`, with what was served in any case: `result.value`, `result.served`."""
-        call = requests.get_call(key, read_level(consistency, max_staleness, self._default_read), max_staleness)
+        call = requests.get_call(
+            key, read_level(consistency, max_staleness, self._default_read), max_staleness
+        )
         return types.get_result_from(self._execute(call, timeout), call.request.key)
 
     def get_many(
@@ -137,7 +149,9 @@ class Operations:
         timeout: float | None = None,
     ) -> bool:
         """Whether `key` exists; it costs as much as `get`."""
-        return self.get(key, consistency=consistency, max_staleness=max_staleness, timeout=timeout) is not None
+        return (
+            self.get(key, consistency=consistency, max_staleness=max_staleness, timeout=timeout) is not None
+        )
 
     def put(
         self,
@@ -165,7 +179,9 @@ class Operations:
 
         `sequential` appends 16 digits to a key with a `{tag}`, never the same, the newest first in order: see `result.key`.
         """
-        call = requests.put_call(key, requests.content(value, json), consistency_of(consistency), if_revision, acks)
+        call = requests.put_call(
+            key, requests.content(value, json), consistency_of(consistency), if_revision, acks
+        )
         if sequential:
             call.request.sequential = True
         if isinstance(lease, Lease):
@@ -228,7 +244,9 @@ class Operations:
         options and the result are those of `put`.
         """
         expected = requests.revision_of("revision", revision)
-        return self.put(key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout)
+        return self.put(
+            key, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl, if_revision=expected, timeout=timeout
+        )
 
     @overload
     def delete(
@@ -271,8 +289,16 @@ class Operations:
         if prefix is requests.MISSING and not all_keys:
             call = requests.delete_call(key, level, if_revision, acks)
             return types.delete_result_from(self._execute(call, timeout))
-        if key is not requests.MISSING or prefix is requests.MISSING or if_revision is not None or acks is not None:
-            raise invalid("prefix", "goes with consistency, timeout and all_keys only; neither with a key nor its options")
+        if (
+            key is not requests.MISSING
+            or prefix is requests.MISSING
+            or if_revision is not None
+            or acks is not None
+        ):
+            raise invalid(
+                "prefix",
+                "goes with consistency, timeout and all_keys only; neither with a key nor its options",
+            )
         if bool(prefix) == all_keys:
             hint = (
                 "is not empty, and all_keys is given"
@@ -422,7 +448,8 @@ class Operations:
         """
         deadline = self.deadline_of(timeout)
         lost: Conflict | None = None
-        line, attempt = Line(self._rng.randbytes(16)), 1
+        line = Line(self._rng.randbytes(16))
+        attempt = 1
         while True:
             try:
                 with Transaction(self._execute, deadline, line) as transaction:

@@ -76,7 +76,9 @@ class Session(Operations, Watching):
         until = self._client.until(timeout)
         gate = self._process_locks().gate
         if not gate.enter(until):
-            raise DeadlineExceeded(f"{OVERLAPPING_MAX} operations of this session are in progress already", key=call.key)
+            raise DeadlineExceeded(
+                f"{OVERLAPPING_MAX} operations of this session are in progress already", key=call.key
+            )
         try:
             sent = self._attach(call)
             response = self._client._execute_by(call, until)

@@ -37,7 +37,9 @@ class Streams:
 
     def __init__(self, client: Client, home: _backend.Home) -> None:
         self.home = home
-        self._client = weakref.proxy(client)  # (A client that nobody has any more says that it was not closed.)
+        self._client = weakref.proxy(
+            client
+        )  # (A client that nobody has any more says that it was not closed.)
         self._router: Router = client._router
         self._uri = client._uri
         self.mutex = _backend.Mutex()
@@ -77,7 +79,8 @@ class Streams:
             self._is_closed = True
             self.feeds.close()
             self._closing.notify_all()
-            streams, stepping = list(self._open), self._stepping
+            streams = list(self._open)
+            stepping = self._stepping
         for stream in streams:
             stream.ended()
         if stepping is not None:
@@ -119,7 +122,8 @@ class Streams:
     def _nodes_of(self, shard: int) -> dict[str, bool]:
         """The leader, who knows of a change first; the other replicas; the addresses that the user gave, which may be the only
         ways in. Those that are known to answer come before all others."""
-        router, now = self._router, time.monotonic()
+        router = self._router
+        now = time.monotonic()
         nodes: dict[str, bool] = {}
         if router.map is not None and shard < router.map.shards:
             leader = router.map.leaders[shard]
@@ -139,7 +143,9 @@ class _WeakSink:
     def __init__(self, follower: Follower, streams: Streams) -> None:
         feeds = follower._feeds
         # The garbage collector runs on any thread, so the feeds are removed by the next step, with the mutex held.
-        self._follower = weakref.ref(follower, lambda _: streams._put_off.append(partial(streams.remove, feeds.values())))
+        self._follower = weakref.ref(
+            follower, lambda _: streams._put_off.append(partial(streams.remove, feeds.values()))
+        )
         self._changed = follower._changed  # A task that waits for a change may have no other reference.
 
     def on_response(self, response: kv_pb2.WatchResponse) -> None:
@@ -155,7 +161,9 @@ class Follower(ABC):
     """A `Sink` with a feed in each shard of its keys."""
 
     def __init__(self, client: Client, request: kv_pb2.WatchRequest, timeout: float | None) -> None:
-        self._client, self._request, self._timeout = client, request, timeout
+        self._client = client
+        self._request = request
+        self._timeout = timeout
         self._is_closed = False
         self._reset()
 
@@ -176,7 +184,9 @@ class Follower(ABC):
     def __enter__(self) -> Self:
         return self.open()
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         self.close()
 
     def open(self) -> Self:
@@ -191,11 +201,16 @@ class Follower(ABC):
         return self
 
     def _subscribe(self) -> None:
-        client, request = self._client, self._request
+        client = self._client
+        request = self._request
         deadline = client.deadline_of(self._timeout)
         self._reset()
         self._shards = request.shards = client._count_shards(deadline)
-        shards = [shard_of(request.key, self._shards)] if request.key else shards_of_prefix(request.prefix, self._shards)
+        shards = (
+            [shard_of(request.key, self._shards)]
+            if request.key
+            else shards_of_prefix(request.prefix, self._shards)
+        )
         if self._feeds:
             raise invalid("watch", "is being opened by another task or thread; make another one")
         try:

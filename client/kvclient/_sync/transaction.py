@@ -95,14 +95,21 @@ class Transaction:
                 self._foreseen[key] = self._fetch_in_turn(self._line, key)
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         self._state = _State.CLOSED
         if self._line is not None:
             self._line.keys = list(self._read)
         if error is None:
             self._commit()
         # (After a conflict the next attempt goes on with the same turns.)
-        if self._line is not None and self._turns and isinstance(error, Exception | None) and not isinstance(error, Conflict):
+        if (
+            self._line is not None
+            and self._turns
+            and isinstance(error, Exception | None)
+            and not isinstance(error, Conflict)
+        ):
             self._leave(self._line)
 
     def get(self, key: Bytes) -> bytes | None:
@@ -116,7 +123,9 @@ class Transaction:
         self._asked.add(raw)
         written = self._writes.get(raw)
         if isinstance(written, Increment):
-            raise requests.invalid("key", f"{requests.quoted(raw)} is added to at commit; read it before that")
+            raise requests.invalid(
+                "key", f"{requests.quoted(raw)} is added to at commit; read it before that"
+            )
         if written is not None:
             return written.value if isinstance(written, Put) else None
         if raw not in self._read:
@@ -161,7 +170,13 @@ class Transaction:
                 self._execute(call, LEAVE_S if left is None else min(left, LEAVE_S))
 
     def put(
-        self, key: Bytes, value: Bytes, *, ttl: Duration | None = None, lease: int | None = None, keep_ttl: bool | None = None
+        self,
+        key: Bytes,
+        value: Bytes,
+        *,
+        ttl: Duration | None = None,
+        lease: int | None = None,
+        keep_ttl: bool | None = None,
     ) -> None:
         """Write `key` at commit. The last write of a key wins.
 
@@ -179,7 +194,9 @@ class Transaction:
         self._check_open()
         raw = requests.key_bytes(key)
         keep_ttl = keep_ttl_of(keep_ttl, raw in self._asked and ttl is None and lease is None)
-        self._writes[raw] = replacing(self._writes.get(raw), Put(raw, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl))
+        self._writes[raw] = replacing(
+            self._writes.get(raw), Put(raw, value, ttl=ttl, lease=lease, keep_ttl=keep_ttl)
+        )
 
     def delete(self, key: Bytes) -> None:
         """Delete `key` at commit."""
@@ -187,7 +204,9 @@ class Transaction:
         delete = Delete(key)
         self._writes[delete.key] = delete
 
-    def increment(self, key: Bytes, by: int = 1, *, ttl: Duration | None = None, keep_ttl: bool | None = None) -> None:
+    def increment(
+        self, key: Bytes, by: int = 1, *, ttl: Duration | None = None, keep_ttl: bool | None = None
+    ) -> None:
         """Add `by` to the number that `key` holds, at commit. The key need not be read, so others may add to it meanwhile.
 
         `ttl` (seconds) and `keep_ttl` are those of the client's `increment`.
@@ -196,7 +215,9 @@ class Transaction:
         increment = Increment(key, by)
         before = self._writes.get(increment.key)
         if before is not None and not isinstance(before, Increment):
-            raise requests.invalid("key", f"{requests.quoted(increment.key)} is written in this transaction: write the sum")
+            raise requests.invalid(
+                "key", f"{requests.quoted(increment.key)} is written in this transaction: write the sum"
+            )
         total = by + (before.by if before is not None else 0)
         self._writes[increment.key] = replacing(before, Increment(key, total, ttl=ttl, keep_ttl=keep_ttl))
 
@@ -211,7 +232,9 @@ class Transaction:
         if self._writes:
             self._turns = {key: None for key in self._turns if key not in self._read}
         if not self.result.succeeded:
-            raise Conflict("another client has changed a key that the transaction had read; nothing was written")
+            raise Conflict(
+                "another client has changed a key that the transaction had read; nothing was written"
+            )
 
     def _time_left(self) -> float | None:
         """For the next operation; None: as long as the client allows. Raises `NotSentInTime`."""

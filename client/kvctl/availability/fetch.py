@@ -30,7 +30,8 @@ def collect(admin: Admin) -> Collected:
     """Asks every member at once. Raises the first Failure when not one answers."""
     request = cluster_pb2.AvailabilityRequest()
     answers = admin.every(lambda stub, timeout_s: stub.Availability.future(request, timeout=timeout_s))
-    collected, failures = Collected(), []
+    collected = Collected()
+    failures = []
     for member, answer in answers.items():
         if isinstance(answer, CliError):
             collected.missing[member.name] = answer.message

@@ -64,9 +64,12 @@ def without(spans: Iterable[Interval], removed: Iterable[Interval]) -> Spans:
 
 def shared_by(sets: Iterable[Iterable[Interval]], least: int) -> Spans:
     """The moments that are in at least so many of the sets."""
-    changes = sorted((at, step) for spans in sets for span in spans for at, step in ((span.from_ms, 1), (span.to_ms, -1)))
+    changes = sorted(
+        (at, step) for spans in sets for span in spans for at, step in ((span.from_ms, 1), (span.to_ms, -1))
+    )
     result: list[Interval] = []
-    depth, began = 0, 0
+    depth = 0
+    began = 0
     for at, step in changes:
         if step > 0 and depth + 1 == least:
             began = at

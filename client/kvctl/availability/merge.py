@@ -50,7 +50,9 @@ def availability(
         raise ValueError("no node's record: nothing is known")
     missing = dict(missing or {})
     records = [observers.read(answer) for answer in sorted(answers, key=lambda answer: answer.node)]
-    names = sorted({*missing, *(answer.node for answer in answers), *_mentioned(answers), *_placed(replicas or {})})
+    names = sorted(
+        {*missing, *(answer.node for answer in answers), *_mentioned(answers), *_placed(replicas or {})}
+    )
     end_ms = max(record.lives[-1].to_ms for record in records)
     node_histories = nodes.histories(records, names, end_ms)
     shard_histories = shards.histories(answers, node_histories, replicas or {}, end_ms)
@@ -113,9 +115,15 @@ def _within(outages: Iterable[Outage], window: Interval, end_ms: int) -> tuple[O
 
 
 def _node(history: nodes.NodeHistory, window: Interval, end_ms: int, answers: bool) -> NodeAvailability:
-    known = clipped(history.times(*(word for word in ReportedState if word is not ReportedState.NONE)), window)
+    known = clipped(
+        history.times(*(word for word in ReportedState if word is not ReportedState.NONE)), window
+    )
     outages = _within(_node_outages(history), window, end_ms)
-    at_end = [stretch.word for stretch in history.stretches if stretch.span.from_ms < window.to_ms <= stretch.span.to_ms]
+    at_end = [
+        stretch.word
+        for stretch in history.stretches
+        if stretch.span.from_ms < window.to_ms <= stretch.span.to_ms
+    ]
     last = at_end[0] if at_end else history.last if window.to_ms == end_ms else ReportedState.NONE
     return NodeAvailability(
         name=history.name,
@@ -131,7 +139,9 @@ def _node(history: nodes.NodeHistory, window: Interval, end_ms: int, answers: bo
 
 def _node_outages(history: nodes.NodeHistory) -> list[Outage]:
     """Each run of stretches in which it was down, and each start that only its incarnation tells of."""
-    found = [Outage(Interval(at_ms, at_ms), why=f"{observers.RESTARTED}, unnoticed") for at_ms in history.restarts]
+    found = [
+        Outage(Interval(at_ms, at_ms), why=f"{observers.RESTARTED}, unnoticed") for at_ms in history.restarts
+    ]
     running: Outage | None = None
     for stretch in history.stretches:
         if not stretch.word.down:
@@ -151,8 +161,12 @@ def _shard(history: shards.ShardHistory, window: Interval, end_ms: int) -> Shard
     outages = _within(history.outages, window, end_ms)
     led = tuple((name, span) for name, whole in history.led for span in clipped([whole], window))
     leads = led[-1][0] if led and led[-1][1].to_ms == window.to_ms else ""
-    elections = tuple(election for election in history.elections if window.from_ms <= election.at_ms <= window.to_ms)
-    return ShardAvailability(history.shard, leads, figures(observed, outages), outages, observed, elections, led)
+    elections = tuple(
+        election for election in history.elections if window.from_ms <= election.at_ms <= window.to_ms
+    )
+    return ShardAvailability(
+        history.shard, leads, figures(observed, outages), outages, observed, elections, led
+    )
 
 
 def _system(found: Sequence[ShardAvailability]) -> SystemAvailability:

@@ -53,7 +53,9 @@ class NodeHistory:
 
     def word_at(self, at_ms: int) -> ReportedState:
         """How it was at a moment."""
-        held = (stretch.word for stretch in self.stretches if stretch.span.from_ms <= at_ms < stretch.span.to_ms)
+        held = (
+            stretch.word for stretch in self.stretches if stretch.span.from_ms <= at_ms < stretch.span.to_ms
+        )
         return next(held, ReportedState.NONE)
 
     @property
@@ -94,7 +96,10 @@ def _judged(
     panel = ObserverVotes(len(names), [numbers.get(observer.name, -1) for observer in observers])
     moments = [end_ms]
     verdicts = [[NOTHING] * len(names)]
-    changes = sorted([*_statements(observers, numbers), *_distrusts(observers, dead, end_ms)], key=lambda change: change.at_ms)
+    changes = sorted(
+        [*_statements(observers, numbers), *_distrusts(observers, dead, end_ms)],
+        key=lambda change: change.at_ms,
+    )
     for at_ms, together in groupby(changes, key=lambda change: change.at_ms):
         for change in together:
             if change.distrust:
@@ -105,7 +110,8 @@ def _judged(
         verdicts.append(panel.verdicts())
     return {
         name: _joined(
-            StateInterval(Interval(*span), *found[number]) for span, found in zip(pairwise(moments), verdicts[1:], strict=True)
+            StateInterval(Interval(*span), *found[number])
+            for span, found in zip(pairwise(moments), verdicts[1:], strict=True)
         )
         for name, number in numbers.items()
     }
@@ -119,11 +125,16 @@ def _statements(observers: Sequence[Observer], numbers: Mapping[str, int]) -> It
                     yield _Change(said.at_ms, observer, numbers[node], Verdict(said.word, said.why))
 
 
-def _distrusts(observers: Sequence[Observer], dead: Mapping[str, Sequence[Interval]], end_ms: int) -> Iterable[_Change]:
+def _distrusts(
+    observers: Sequence[Observer], dead: Mapping[str, Sequence[Interval]], end_ms: int
+) -> Iterable[_Change]:
     """Around the time in which an observer was dead itself. Within it, whether it is believed is decided anew."""
     for observer, record in enumerate(observers):
         for span in dead.get(record.name, ()):
-            for from_ms, to_ms in ((span.from_ms - MARGIN_MS, span.from_ms), (span.to_ms, span.to_ms + MARGIN_MS)):
+            for from_ms, to_ms in (
+                (span.from_ms - MARGIN_MS, span.from_ms),
+                (span.to_ms, span.to_ms + MARGIN_MS),
+            ):
                 yield _Change(from_ms, observer, -1, distrust=1)
                 yield _Change(min(to_ms, end_ms), observer, -1, distrust=-1)
 
@@ -144,14 +155,21 @@ def _joined(stretches: Iterable[StateInterval]) -> list[StateInterval]:
 # ---- what it knows itself --------------------------------------------------------------------------------------------
 
 
-def _history(name: str, judged: list[StateInterval], observers: Sequence[Observer], end_ms: int) -> NodeHistory:
+def _history(
+    name: str, judged: list[StateInterval], observers: Sequence[Observer], end_ms: int
+) -> NodeHistory:
     own = next((observer for observer in observers if observer.name == name), None)
     stretches = judged
     if own is not None:
         stretches = _overlaid(judged, _own_stretches(own, judged, end_ms))
     last = stretches[-1].word if stretches else ReportedState.NONE
     served = next(
-        (number for number, stretch in enumerate(stretches) if stretch.word in (ReportedState.UP, ReportedState.DEGRADED)), None
+        (
+            number
+            for number, stretch in enumerate(stretches)
+            if stretch.word in (ReportedState.UP, ReportedState.DEGRADED)
+        ),
+        None,
     )
     known = _joined(_filled(stretches[served:])) if served is not None else []
     if own is not None:
@@ -166,9 +184,16 @@ def _own_stretches(own: Observer, judged: Sequence[StateInterval], end_ms: int) 
     for number, (statement, following) in enumerate(pairwise(said)):
         if statement.word is ReportedState.FAILED:
             # It died some time after its last sign of life. If others missed it, that was when they last heard it.
-            missed = (span.from_ms for span in dead if statement.at_ms < span.to_ms and span.from_ms < following.at_ms)
+            missed = (
+                span.from_ms
+                for span in dead
+                if statement.at_ms < span.to_ms and span.from_ms < following.at_ms
+            )
             said[number] = replace(statement, at_ms=max(statement.at_ms, next(missed, 0)))
-    return [StateInterval(Interval(one.at_ms, following.at_ms), one.word, one.why) for one, following in pairwise(said)]
+    return [
+        StateInterval(Interval(one.at_ms, following.at_ms), one.word, one.why)
+        for one, following in pairwise(said)
+    ]
 
 
 def _overlaid(one: Sequence[StateInterval], other: Sequence[StateInterval]) -> list[StateInterval]:
@@ -194,7 +219,9 @@ def _filled(stretches: Sequence[StateInterval]) -> list[StateInterval]:
     for number in range(1, len(result) - 1):
         before, here, after = result[number - 1 : number + 2]
         if here.word is ReportedState.NONE and before.word.down and after.word.down:
-            result[number] = here._replace(word=before.word if before.word.dead else ReportedState.FAILED, why=before.why)
+            result[number] = here._replace(
+                word=before.word if before.word.dead else ReportedState.FAILED, why=before.why
+            )
     return result
 
 
@@ -212,7 +239,11 @@ def _starts_seen(name: str, observers: Sequence[Observer]) -> list[int]:
 
 def _unseen(starts: Sequence[int], known: Sequence[StateInterval]) -> list[int]:
     """Starts that no outage explains: it was known to be up just before, and none is under way or ended a moment ago."""
-    up = united(stretch.span for stretch in known if stretch.word in (ReportedState.UP, ReportedState.DEGRADED))
+    up = united(
+        stretch.span for stretch in known if stretch.word in (ReportedState.UP, ReportedState.DEGRADED)
+    )
     # (A silence that begins at that moment is another matter; a repair that does is that start's own.)
-    down = united(Interval(s.span.from_ms + s.word.dead, s.span.to_ms + MARGIN_MS) for s in known if s.word.down)
+    down = united(
+        Interval(s.span.from_ms + s.word.dead, s.span.to_ms + MARGIN_MS) for s in known if s.word.down
+    )
     return [at_ms for at_ms in starts if contains(up, at_ms - 1) and not contains(down, at_ms)]

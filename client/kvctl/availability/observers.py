@@ -12,7 +12,12 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 
 from kvapi.v1 import cluster_pb2
-from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING
+from kvapi.v1.message_pb2 import (
+    NODE_STATE_ACTIVE,
+    NODE_STATE_FAILED,
+    NODE_STATE_INACTIVE,
+    NODE_STATE_RECOVERING,
+)
 
 STOPPED = "it said that it stops"
 DIED = "its process ended without a word"
@@ -106,7 +111,8 @@ class _Reader:
 
     def on_own_event(self, event: cluster_pb2.NodeEvent, at_ms: int) -> None:
         """It is born, or changes its own state."""
-        lives, said = self._found.lives, self._found.of_itself
+        lives = self._found.lives
+        said = self._found.of_itself
         if not lives or event.incarnation > lives[-1].incarnation:
             at_ms = self._begin_life(event, at_ms)
         life = lives[-1]
@@ -117,7 +123,10 @@ class _Reader:
             was = said[-1].word if said else ReportedState.NONE
             said.append(
                 StateChange(
-                    at_ms, ReportedState.DEGRADED if was in (ReportedState.UP, ReportedState.DEGRADED) else _repaired(was)
+                    at_ms,
+                    ReportedState.DEGRADED
+                    if was in (ReportedState.UP, ReportedState.DEGRADED)
+                    else _repaired(was),
                 )
             )
         elif event.to == NODE_STATE_INACTIVE:
@@ -133,7 +142,9 @@ class _Reader:
         said = self._found.of_others.setdefault(event.node, [])
         was = said[-1].word if said else ReportedState.NONE
         never_heard = (
-            event.to == NODE_STATE_FAILED and getattr(event, "from") == NODE_STATE_INACTIVE and was is ReportedState.NONE
+            event.to == NODE_STATE_FAILED
+            and getattr(event, "from") == NODE_STATE_INACTIVE
+            and was is ReportedState.NONE
         )
         if not never_heard:  # else the incarnation says nothing
             self._note_incarnation(event, at_ms - event.silent_ms)
@@ -149,9 +160,11 @@ class _Reader:
             )
             why = RESTARTED
         elif event.to == NODE_STATE_INACTIVE:
-            word, why = ReportedState.STOPPED, STOPPED
+            word = ReportedState.STOPPED
+            why = STOPPED
         elif event.to == NODE_STATE_FAILED:
-            word, why = ReportedState.FAILED, event.why
+            word = ReportedState.FAILED
+            why = event.why
             at_ms = max(at_ms - event.silent_ms, said[-1].at_ms if said else 0, self._found.lives[-1].from_ms)
         else:
             return

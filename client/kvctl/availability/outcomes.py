@@ -61,7 +61,11 @@ def lost_text(found: Availability) -> str:
     if not lost:
         return ""
     latest = time_text(max(found.counted[name].from_ms for name in lost))
-    again = "its counts when it started again" if len(lost) == 1 else "their counts when they started again, the last"
+    again = (
+        "its counts when it started again"
+        if len(lost) == 1
+        else "their counts when they started again, the last"
+    )
     return f"{listed(lost)} lost {again} at {latest}: how requests ended there before is not known."
 
 

@@ -38,7 +38,9 @@ def histories(
     end_ms: int,
 ) -> tuple[ShardHistory, ...]:
     """Of every shard that somebody knows of; `replicas` of those whose placement is known."""
-    by_shard: dict[int, dict[int, list[tuple[bool, bool, int, Election]]]] = {shard: {} for shard in sorted(replicas)}
+    by_shard: dict[int, dict[int, list[tuple[bool, bool, int, Election]]]] = {
+        shard: {} for shard in sorted(replicas)
+    }
     for answer in answers:
         for event in answer.leaderships:
             election = _election(event)
@@ -60,7 +62,9 @@ def histories(
 
 def _election(event: cluster_pb2.LeadershipEvent) -> Election:
     cause = cluster_pb2.LeadershipCause.Name(event.cause).removeprefix(PREFIX)
-    return Election(event.shard, event.term, event.leader, event.previous, event.at_ms, event.leaderless_ms, cause)
+    return Election(
+        event.shard, event.term, event.leader, event.previous, event.at_ms, event.leaderless_ms, cause
+    )
 
 
 def _no_majority(replicas: Sequence[str], nodes: Mapping[str, NodeHistory]) -> Spans:
@@ -74,7 +78,12 @@ def _leaderless_since(
 ) -> int | None:
     """Since when there is no leader now: if not one of the replicas that answered knows of any."""
     asked = [answer for answer in answers if not replicas or answer.node in replicas]
-    waiting = {answer.node: waits.since_ms for answer in asked for waits in answer.without_leader if waits.shard == shard}
+    waiting = {
+        answer.node: waits.since_ms
+        for answer in asked
+        for waits in answer.without_leader
+        if waits.shard == shard
+    }
     if not waiting or (replicas and len(waiting) < len(asked)):
         return None
     return end_ms - min(waiting.values())
@@ -115,15 +124,26 @@ def _end_of_process(leader: NodeHistory | None, from_ms: int, to_ms: int) -> int
     start = next((at_ms for at_ms in leader.starts if from_ms < at_ms <= to_ms), None)
     if start is None:
         return to_ms
-    ended = [s.span.from_ms for s in leader.stretches if s.word.dead and from_ms < s.span.to_ms <= start + MARGIN_MS]
+    ended = [
+        s.span.from_ms
+        for s in leader.stretches
+        if s.word.dead and from_ms < s.span.to_ms <= start + MARGIN_MS
+    ]
     return max(from_ms, min([*ended, start]))
 
 
-def _outage(gap: Interval, elections: Sequence[Election], replicas: Sequence[str], nodes: Mapping[str, NodeHistory]) -> Outage:
+def _outage(
+    gap: Interval, elections: Sequence[Election], replicas: Sequence[str], nodes: Mapping[str, NodeHistory]
+) -> Outage:
     """Why it was without a leader: what the next leader says; where the old one came back, how that was."""
-    before = max((election for election in elections if election.at_ms <= gap.from_ms), key=lambda election: election.term)
+    before = max(
+        (election for election in elections if election.at_ms <= gap.from_ms),
+        key=lambda election: election.term,
+    )
     after = next((election for election in elections if gap.from_ms < election.at_ms <= gap.to_ms), None)
-    missed = [nodes[name].word_at(gap.from_ms) for name in sorted({before.leader, *replicas}) if name in nodes]
+    missed = [
+        nodes[name].word_at(gap.from_ms) for name in sorted({before.leader, *replicas}) if name in nodes
+    ]
     stopped = any(word.dead for word in missed) and ReportedState.FAILED not in missed
     if after is None:
         return Outage(gap, stopped, f"{before.leader} was not there")

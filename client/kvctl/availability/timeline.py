@@ -62,12 +62,15 @@ def lines(found: Availability, width: int) -> list[Line]:
 
 def axis(window: Interval, width: int) -> str:
     """Begin and end of the window, at both ends of a line."""
-    begin, end = time_text(window.from_ms), time_text(window.to_ms)
+    begin = time_text(window.from_ms)
+    end = time_text(window.to_ms)
     return begin + end.rjust(max(width - len(begin), len(end) + 1))
 
 
 def _of_node(window: Interval, width: int, node: NodeAvailability) -> tuple[Cell, ...]:
-    return _drawn(window, width, node.observed, node.outages, [(Cell.RECOVERING, span) for span in node.recovering])
+    return _drawn(
+        window, width, node.observed, node.outages, [(Cell.RECOVERING, span) for span in node.recovering]
+    )
 
 
 def _of_shard(window: Interval, width: int, shard: ShardAvailability) -> tuple[Cell, ...]:
@@ -76,13 +79,19 @@ def _of_shard(window: Interval, width: int, shard: ShardAvailability) -> tuple[C
 
 
 def _drawn(
-    window: Interval, width: int, observed: Spans, outages: Iterable[Outage], more: Iterable[tuple[Cell, Interval]] = ()
+    window: Interval,
+    width: int,
+    observed: Spans,
+    outages: Iterable[Outage],
+    more: Iterable[tuple[Cell, Interval]] = (),
 ) -> tuple[Cell, ...]:
     cells = [Cell.UNKNOWN] * width
     marks = [(Cell.UP, span) for span in observed]
     marks += [(Cell.PLANNED if outage.planned else Cell.FAILED, outage.span) for outage in outages]
     for cell, span in (*marks, *more):
-        for place in range(_place(span.from_ms, window, width), _place(max(span.to_ms - 1, span.from_ms), window, width) + 1):
+        for place in range(
+            _place(span.from_ms, window, width), _place(max(span.to_ms - 1, span.from_ms), window, width) + 1
+        ):
             cells[place] = max(cells[place], cell)
     return tuple(cells)
 

@@ -20,9 +20,17 @@ def as_json(found: Availability) -> dict[str, Any]:
         "nodes": [
             {"name": node.name, "state": node.state, "answers": node.answers}
             | _figures(node.figures)
-            | {"outages": _outages(node.outages), "observed": _spans(node.observed), "recovering": _spans(node.recovering)}
+            | {
+                "outages": _outages(node.outages),
+                "observed": _spans(node.observed),
+                "recovering": _spans(node.recovering),
+            }
             | {"starts": [_moment(at_ms) for at_ms in node.starts]}
-            | {"requests_since": _moment(found.counted[node.name].from_ms) if node.name in found.counted else None}
+            | {
+                "requests_since": _moment(found.counted[node.name].from_ms)
+                if node.name in found.counted
+                else None
+            }
             for node in found.nodes
         ],
         "shards": [

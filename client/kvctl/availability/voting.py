@@ -44,16 +44,25 @@ class ObserverVotes:
         """Of every node, worst first: who is dead says nothing any more of those who are judged after it."""
         trusted = {number: node for number, node in enumerate(self._observers) if not self._distrust[number]}
         verdicts = [NOTHING] * len(self._said)
-        suspects = [node for node, said in enumerate(self._said) if any(verdict.word.dead for verdict in said.values())]
+        suspects = [
+            node
+            for node, said in enumerate(self._said)
+            if any(verdict.word.dead for verdict in said.values())
+        ]
         while suspects:
-            worst = {node: (_share_dead(self._of(node, trusted)), self._accuses(node, suspects, trusted)) for node in suspects}
+            worst = {
+                node: (_share_dead(self._of(node, trusted)), self._accuses(node, suspects, trusted))
+                for node in suspects
+            }
             share, accuses = max(worst.values())
             if share < 0.5:
                 break
             for node in [node for node in suspects if worst[node] == (share, accuses)]:
                 verdicts[node] = max(self._of(node, trusted))
                 suspects.remove(node)
-            trusted = {number: node for number, node in trusted.items() if node < 0 or not verdicts[node].word.dead}
+            trusted = {
+                number: node for number, node in trusted.items() if node < 0 or not verdicts[node].word.dead
+            }
         for node, verdict in enumerate(verdicts):
             if verdict is NOTHING:
                 verdicts[node] = _of_living(self._of(node, trusted))

@@ -37,14 +37,17 @@ class Display:
                 transient=True,
             )
         self._task: TaskID | None = None
-        self._total, self._began = 1.0, 0.0
+        self._total = 1.0
+        self._began = 0.0
 
     def __enter__(self) -> Display:
         if self._progress is not None:
             self._progress.start()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         if self._progress is not None:
             self._progress.stop()
 
@@ -65,6 +68,10 @@ class Display:
     def show_live(self, plan: Plan, live: Live) -> None:
         """The load's figures."""
         errors = f"  [red]{count_text(live.errors, 'error')}[/]" if live.errors else ""
-        latencies = "no answers" if math.isnan(live.p50_ms) else f"p50 {span_text(live.p50_ms)}  p99 {span_text(live.p99_ms)}"
+        latencies = (
+            "no answers"
+            if math.isnan(live.p50_ms)
+            else f"p50 {span_text(live.p50_ms)}  p99 {span_text(live.p99_ms)}"
+        )
         text = f"[bold]{rate_text(live.per_second)}[/]/s  {latencies}{errors}"
         self.show(None if plan.operations is None else live.ended, text)

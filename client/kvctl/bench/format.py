@@ -49,7 +49,9 @@ def percent_text(share: float) -> str:
 
 def plan_text(plan: Plan) -> str:
     """What a run does, in one line."""
-    length = f"{plan.operations:,} operations" if plan.operations is not None else seconds_text(plan.duration_s)
+    length = (
+        f"{plan.operations:,} operations" if plan.operations is not None else seconds_text(plan.duration_s)
+    )
     mix = ", ".join(f"{percent_text(share)} {kind}" for kind, share in plan.mix.items())
     if plan.rate is None:
         load = f"a closed loop of {count_text(plan.concurrency, 'caller')}"
@@ -61,7 +63,8 @@ def plan_text(plan: Plan) -> str:
 
 def data_text(plan: Plan) -> str:
     """What it touches, in one line."""
-    least, most = plan.value_size_bytes_min, plan.value_size_bytes_max
+    least = plan.value_size_bytes_min
+    most = plan.value_size_bytes_max
     sizes = size_text(least) if least == most else f"{size_text(least)} to {size_text(most)}"
     theta = f" {plan.zipf_theta:g}" if plan.distribution == "zipf" else ""
     levels = []

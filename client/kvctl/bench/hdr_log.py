@@ -28,13 +28,17 @@ class HdrLog:
         date = datetime.fromtimestamp(at_unix_s, UTC).strftime("%a %b %d %H:%M:%S UTC %Y")
         self._file.write(f"#[StartTime: {at_unix_s:.3f} (seconds since epoch), {date}]\n")
         self._file.write(f"#[BaseTime: {at_unix_s:.3f} (seconds since epoch)]\n")
-        self._file.write('"StartTimestamp","Interval_Length","Interval_Max","Interval_Compressed_Histogram"\n')
+        self._file.write(
+            '"StartTimestamp","Interval_Length","Interval_Max","Interval_Compressed_Histogram"\n'
+        )
 
     def write(self, start_s: float, length_s: float, by_tag: Mapping[str, Latency]) -> None:
         """An interval, by its distance from the beginning."""
         for tag, latency in by_tag.items():
             max_ms = latency.histogram.get_max_value() / 1e6
-            self._file.write(f"Tag={tag},{start_s:.3f},{length_s:.3f},{max_ms:.3f},{latency.histogram.encode().decode()}\n")
+            self._file.write(
+                f"Tag={tag},{start_s:.3f},{length_s:.3f},{max_ms:.3f},{latency.histogram.encode().decode()}\n"
+            )
 
     def close(self) -> None:
         """No more intervals."""

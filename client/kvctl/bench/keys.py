@@ -33,7 +33,8 @@ class Uniform(Keys):
     """Every key alike."""
 
     def __init__(self, keys: int, rng: random.Random) -> None:
-        self._keys, self._random = keys, rng.random
+        self._keys = keys
+        self._random = rng.random
 
     def read(self) -> int:
         """See `Keys`."""
@@ -50,11 +51,14 @@ class Zipf(Keys):
 
     def __init__(self, keys: int, theta: float, rng: random.Random) -> None:
         """`theta` is above 0 and below 1; 0.99 is YCSB's."""
-        self._keys, self._random = keys, rng.random
+        self._keys = keys
+        self._random = rng.random
         self._zeta = zeta(keys, theta)
         self._second = 1.0 + 0.5**theta
         self._alpha = 1.0 / (1.0 - theta)
-        self._eta = (1.0 - (2.0 / keys) ** (1.0 - theta)) / (1.0 - self._second / self._zeta) if keys > 2 else 0.0
+        self._eta = (
+            (1.0 - (2.0 / keys) ** (1.0 - theta)) / (1.0 - self._second / self._zeta) if keys > 2 else 0.0
+        )
 
     def read(self) -> int:
         """See `Keys`."""
@@ -80,7 +84,9 @@ class Latest(Keys):
 
     def read(self) -> int:
         """See `Keys`."""
-        return self._keys[self._last - self._ages.read()]  # a negative position counts from the end: the round before
+        return self._keys[
+            self._last - self._ages.read()
+        ]  # a negative position counts from the end: the round before
 
     def write(self) -> int:
         """See `Keys`."""
@@ -93,7 +99,8 @@ class Hotspot(Keys):
 
     def __init__(self, keys: int, rng: random.Random) -> None:
         self._hot = max(1, int(keys * HOT_KEYS))
-        self._cold, self._random = keys - self._hot, rng.random
+        self._cold = keys - self._hot
+        self._random = rng.random
 
     def read(self) -> int:
         """See `Keys`."""

@@ -36,7 +36,9 @@ class Latency:
     def __init__(self) -> None:
         self.histogram = Histogram(NS_MIN, NS_MAX, SIGNIFICANT_DIGITS)
         self.count = 0
-        self._sum_us, self._min_us, self._max_us = 0, math.inf, 0
+        self._sum_us = 0
+        self._min_us = math.inf
+        self._max_us = 0
 
     def record(self, microseconds: array[int]) -> None:
         """Add some."""
@@ -55,7 +57,8 @@ class Latency:
             self.histogram.add(other.histogram)
             self.count += other.count
             self._sum_us += other._sum_us
-            self._min_us, self._max_us = min(self._min_us, other._min_us), max(self._max_us, other._max_us)
+            self._min_us = min(self._min_us, other._min_us)
+            self._max_us = max(self._max_us, other._max_us)
 
     def summary(self) -> Summary | None:
         """The figures; None if there was no operation. Percentiles are right to three digits, the others exact."""

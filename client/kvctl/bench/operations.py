@@ -23,12 +23,16 @@ class Operations:
     """The operations of one process."""
 
     def __init__(self, plan: Plan, workload: Workload) -> None:
-        self._workload, self._prefix = workload, plan.prefix
+        self._workload = workload
+        self._prefix = plan.prefix
         self._reading: dict[str, Any] = {
             "consistency": Consistency[plan.read_consistency.upper()],
             "max_staleness": plan.max_staleness_s,
         }
-        self._writing: dict[str, Any] = {"consistency": Consistency[plan.write_consistency.upper()], "acks": plan.acks}
+        self._writing: dict[str, Any] = {
+            "consistency": Consistency[plan.write_consistency.upper()],
+            "acks": plan.acks,
+        }
 
     @property
     def by_kind(self) -> dict[str, Perform]:

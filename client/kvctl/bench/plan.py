@@ -113,7 +113,10 @@ def parse_mix(text: str) -> dict[str, float]:
         name, equals, number = part.strip().partition("=")
         kind = ALIASES.get(name.strip(), name.strip())
         if kind not in KINDS:
-            raise usage(f"--mix: {name.strip()!r} is not one of {', '.join(KINDS)}", "for example --mix read=90,write=10")
+            raise usage(
+                f"--mix: {name.strip()!r} is not one of {', '.join(KINDS)}",
+                "for example --mix read=90,write=10",
+            )
         if kind in weights:
             raise usage(f"--mix names {kind} twice")
         try:
@@ -121,7 +124,9 @@ def parse_mix(text: str) -> dict[str, float]:
         except ValueError:
             weight = math.nan
         if not 0 <= weight < math.inf:
-            raise usage(f"--mix: {part.strip()!r} has no share that is a number", "for example --mix read=90,write=10")
+            raise usage(
+                f"--mix: {part.strip()!r} has no share that is a number", "for example --mix read=90,write=10"
+            )
         weights[kind] = weight
     total = sum(weights.values())
     if not total:
@@ -134,7 +139,10 @@ def parse_sizes(text: str) -> tuple[int, int]:
     low, dash, high = text.replace(" ", "").partition("-")
     ends = (low, high if dash else low)
     if not all(end.isascii() and end.isdigit() and len(end) < 9 for end in ends):
-        raise usage(f"--value-size: {text!r} is neither a number of bytes nor two", "for example --value-size 100 or 64-4096")
+        raise usage(
+            f"--value-size: {text!r} is neither a number of bytes nor two",
+            "for example --value-size 100 or 64-4096",
+        )
     least, most = (int(end) for end in ends)
     if least > most:
         raise usage(f"--value-size: {least} is more than {most}", f"--value-size {most}-{least}")
@@ -146,7 +154,9 @@ def parse_sizes(text: str) -> tuple[int, int]:
 def check(plan: Plan) -> None:
     """Whether the parts go together. Raises a usage failure."""
     if not plan.prefix or len(plan.prefix) + NUMBER_DIGITS > KEY_SIZE_BYTES_MAX:
-        raise usage(f"--prefix has {len(plan.prefix)} bytes; it needs 1 to {KEY_SIZE_BYTES_MAX - NUMBER_DIGITS}")
+        raise usage(
+            f"--prefix has {len(plan.prefix)} bytes; it needs 1 to {KEY_SIZE_BYTES_MAX - NUMBER_DIGITS}"
+        )
     if plan.duration_s <= 0 or plan.interval_s < INTERVAL_S_MIN:
         raise usage(f"--duration must be more than 0, --interval at least {INTERVAL_S_MIN:g} s")
     for name, total in (("--concurrency", plan.concurrency), ("--keys", plan.keys)):

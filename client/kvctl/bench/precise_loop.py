@@ -21,7 +21,9 @@ def precise_loop() -> asyncio.AbstractEventLoop:
     """A loop for this thread, whose timers are punctual to about 50 µs on Linux; elsewhere what asyncio has."""
     if sys.platform != "linux":
         return asyncio.new_event_loop()
-    ctypes.CDLL(None).prctl(PR_SET_TIMERSLACK, TIMER_SLACK_NS, 0, 0, 0)  # where it is refused, the slack stays
+    ctypes.CDLL(None).prctl(
+        PR_SET_TIMERSLACK, TIMER_SLACK_NS, 0, 0, 0
+    )  # where it is refused, the slack stays
     return asyncio.SelectorEventLoop(_PunctualSelector())
 
 

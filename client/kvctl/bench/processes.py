@@ -34,10 +34,14 @@ class Processes:
         self._ends: dict[Connection[Any, Any], int] = {}
         self._processes = []
         self.is_interrupted = self._stop_sent = False
-        with _interrupts(signal.SIG_IGN):  # Ctrl-C goes to all processes of a terminal; this one tells the others
+        with _interrupts(
+            signal.SIG_IGN
+        ):  # Ctrl-C goes to all processes of a terminal; this one tells the others
             for index in range(plan.processes):
                 mine, theirs = context.Pipe()
-                process = context.Process(target=work, args=(plan, index, theirs), daemon=True, name=f"kvctl bench {index}")
+                process = context.Process(
+                    target=work, args=(plan, index, theirs), daemon=True, name=f"kvctl bench {index}"
+                )
                 process.start()
                 theirs.close()
                 self._ends[mine] = index
@@ -46,7 +50,9 @@ class Processes:
     def __enter__(self) -> Processes:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         for end in self._ends:
             end.close()  # which tells them to go
         for process in self._processes:
@@ -60,7 +66,11 @@ class Processes:
         self._wait_ready(lambda index, message: None, lambda: None)
 
     def run(
-        self, on_message: Callable[[int, Message], None], on_tick: Callable[[], None], *, may_end_early: bool = False
+        self,
+        on_message: Callable[[int, Message], None],
+        on_tick: Callable[[], None],
+        *,
+        may_end_early: bool = False,
     ) -> None:
         """Begin a phase, and take what the processes say until all are ready for the next one. `on_tick` is called regularly.
 
@@ -75,7 +85,8 @@ class Processes:
             self._wait_ready(on_message, on_tick)
 
     def _wait_ready(self, on_message: Callable[[int, Message], None], on_tick: Callable[[], None]) -> None:
-        busy, next_tick = set(self._ends), 0.0
+        busy = set(self._ends)
+        next_tick = 0.0
         while busy:
             for end in wait(list(busy), TICK_S):
                 assert isinstance(end, Connection)

@@ -50,15 +50,25 @@ MEANINGS = {
     CUT_SHORT: "under way at Ctrl-C",
 }
 FIGURES = ("average", "min", "p50", "p95", "p99", "p99_9", "max")
-HEADERS = ("operation", "count", "ops/s", *(figure.replace("_", ".") for figure in FIGURES), "errors", "unknown")
+HEADERS = (
+    "operation",
+    "count",
+    "ops/s",
+    *(figure.replace("_", ".") for figure in FIGURES),
+    "errors",
+    "unknown",
+)
 
 
 class Report:
     """A run's results."""
 
     def __init__(self, plan: Plan, recorder: Recorder, *, interrupted: bool) -> None:
-        self.plan, self.recorder, self.interrupted = plan, recorder, interrupted
-        self.total, self.seconds = recorder.total(), recorder.measured_s
+        self.plan = plan
+        self.recorder = recorder
+        self.interrupted = interrupted
+        self.total = recorder.total()
+        self.seconds = recorder.measured_s
 
     @property
     def exit_code(self) -> ExitCode:
@@ -92,7 +102,9 @@ class Report:
 
     def _row(self, name: str, result: KindResult) -> list[str]:
         found = result.latency.summary()
-        figures = ["–"] * len(FIGURES) if found is None else [ms_text(getattr(found, figure)) for figure in FIGURES]
+        figures = (
+            ["–"] * len(FIGURES) if found is None else [ms_text(getattr(found, figure)) for figure in FIGURES]
+        )
         return [
             name,
             f"{result.ended:,}",
@@ -106,13 +118,16 @@ class Report:
         """What one should know about the figures."""
         said = []
         if self.interrupted:
-            when = f"after {seconds_text(self.seconds)}" if self.total.ended else "before anything was measured"
+            when = (
+                f"after {seconds_text(self.seconds)}" if self.total.ended else "before anything was measured"
+            )
             said.append(f"Ctrl-C ended it {when}.")
         said += [*self._pace(), *self._unevenness(), *self._errors(), *self._generator()]
         return said
 
     def _pace(self) -> list[str]:
-        plan, total = self.plan, self.total
+        plan = self.plan
+        total = self.total
         taken = total.succeeded_in_time / self.seconds if self.seconds else 0.0
         if plan.rate is not None:
             return self._open_pace(plan.rate, taken)
@@ -124,8 +139,11 @@ class Report:
         ]
 
     def _open_pace(self, rate: float, taken: float) -> list[str]:
-        total, said = self.total, []
-        keeps_up = not total.left_over and (taken >= KEPT_UP_SHARE * rate or total.ended_in_time >= KEPT_UP_SHARE * total.ended)
+        total = self.total
+        said = []
+        keeps_up = not total.left_over and (
+            taken >= KEPT_UP_SHARE * rate or total.ended_in_time >= KEPT_UP_SHARE * total.ended
+        )
         if not keeps_up:
             said.append(
                 f"The cluster took {rate_text(taken)} of {given_text(rate)} operations/s; latencies include the time that "
@@ -136,8 +154,13 @@ class Report:
                 f"{count_text(total.left_over, 'operation')} could not be started before the end: they are in the percentiles "
                 "with what they had waited by then, and not in the counts."
             )
-        waited, served = total.latency.summary(), total.service.summary()
-        if waited is not None and served is not None and (total.left_over or waited.p99 > WAITED_SHARE * served.p99):
+        waited = total.latency.summary()
+        served = total.service.summary()
+        if (
+            waited is not None
+            and served is not None
+            and (total.left_over or waited.p99 > WAITED_SHARE * served.p99)
+        ):
             said.append(
                 f"Once begun, operations took {span_text(served.p50)} (p50) and {span_text(served.p99)} (p99); the rest is "
                 f"waiting for a turn, as at most {self.plan.concurrency:,} may be under way (--concurrency)."
@@ -155,7 +178,8 @@ class Report:
         return [f"p99 over the run {sparkline(p99s)} : {span_text(max(p99s))} at worst, {when}."]
 
     def _errors(self) -> list[str]:
-        total, said = self.total, []
+        total = self.total
+        said = []
         reasons = [
             f"{count:,} {reason}" + (f" ({MEANINGS[reason]})" if reason in MEANINGS else "")
             for reason, count in total.errors.most_common()
@@ -164,7 +188,9 @@ class Report:
         if reasons:
             said.append(f"Errors: {', '.join(reasons)}.")
         if total.unknown:
-            said.append(f"{count_text(total.unknown, 'write')} may or may not have taken effect (OUTCOME_UNKNOWN).")
+            said.append(
+                f"{count_text(total.unknown, 'write')} may or may not have taken effect (OUTCOME_UNKNOWN)."
+            )
         if total.absent:
             said.append(f"{count_text(total.absent, 'read')} found no key; {self._why_absent()}.")
         return said
@@ -199,7 +225,9 @@ class Report:
 
     def json(self, *, timeline: bool = False) -> dict[str, Any]:
         """Everything; milliseconds and seconds."""
-        plan, total, recorder = self.plan, self.total, self.recorder
+        plan = self.plan
+        total = self.total
+        recorder = self.recorder
         found = {
             "workload": workload_json(plan),
             "began": time_text(round(recorder.began_unix_s * 1e3)),

@@ -97,7 +97,8 @@ class Recorder:
     """Takes samples."""
 
     def __init__(self, plan: Plan, hdr_log: HdrLog | None = None) -> None:
-        self.plan, self._hdr_log = plan, hdr_log
+        self.plan = plan
+        self._hdr_log = hdr_log
         self.kinds = {kind: KindResult() for kind in KINDS if kind in plan.mix}
         """Latencies are complete when all processes have finished."""
         self.finished: list[Finished] = []
@@ -110,7 +111,8 @@ class Recorder:
 
     def begin(self, at_unix_s: float) -> None:
         """The measured time begins."""
-        self.began_unix_s, self._began = at_unix_s, time.monotonic()
+        self.began_unix_s = at_unix_s
+        self._began = time.monotonic()
         if self._hdr_log is not None:
             self._hdr_log.begin(at_unix_s)
 
@@ -125,7 +127,9 @@ class Recorder:
         number = self._interval(sample.interval)
         interval = self._intervals.setdefault(number, _Interval())
         for kind, noted in sample.kinds.items():
-            result, latencies, errors = self.kinds[kind], microseconds(noted.latencies_us), sum(noted.errors.values())
+            result = self.kinds[kind]
+            latencies = microseconds(noted.latencies_us)
+            errors = sum(noted.errors.values())
             succeeded_in_time = (len(latencies) - errors) * sample.in_time
             result.ended += len(latencies)
             result.ended_in_time += len(latencies) * sample.in_time
@@ -152,8 +156,13 @@ class Recorder:
 
     def _interval(self, number: int) -> int:
         """What ended after the measured time belongs to its last interval."""
-        duration_s, interval_s = self.plan.duration_s, self.plan.interval_s
-        return number if math.isinf(duration_s) else min(number, max(0, math.ceil(duration_s / interval_s - 1e-9) - 1))
+        duration_s = self.plan.duration_s
+        interval_s = self.plan.interval_s
+        return (
+            number
+            if math.isinf(duration_s)
+            else min(number, max(0, math.ceil(duration_s / interval_s - 1e-9) - 1))
+        )
 
     def _close_before(self, number: int) -> None:
         """No process will add to earlier intervals."""
@@ -179,10 +188,18 @@ class Recorder:
         while self._recent and self._recent[0][0] < now - LIVE_S:
             self._recent.popleft()
         latest = sorted(value for _, latencies in self._recent for value in latencies)
-        p50, p99 = (latest[rank(len(latest), percent) - 1] / 1e3 if latest else math.nan for percent in (50, 99))
+        p50, p99 = (
+            latest[rank(len(latest), percent) - 1] / 1e3 if latest else math.nan for percent in (50, 99)
+        )
         per_second = len(latest) / max(1e-3, min(LIVE_S, now - self._began))
         kinds = self.kinds.values()
-        return Live(sum(kind.ended for kind in kinds), per_second, p50, p99, sum(kind.errors.total() for kind in kinds))
+        return Live(
+            sum(kind.ended for kind in kinds),
+            per_second,
+            p50,
+            p99,
+            sum(kind.errors.total() for kind in kinds),
+        )
 
     @property
     def measured_s(self) -> float:

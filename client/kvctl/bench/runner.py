@@ -20,8 +20,12 @@ DRAIN_S_MAX = 1.0
 class Runner:
     """Some callers, each with a client, or a session, of its own."""
 
-    def __init__(self, targets: Sequence[Target], next_kind: Callable[[], str], perform: Mapping[str, Perform]) -> None:
-        self._targets, self._next_kind, self._perform = targets, next_kind, perform
+    def __init__(
+        self, targets: Sequence[Target], next_kind: Callable[[], str], perform: Mapping[str, Perform]
+    ) -> None:
+        self._targets = targets
+        self._next_kind = next_kind
+        self._perform = perform
         self._turns: ArrivalSchedule | None = None
         self._callers: list[asyncio.Task[None]] = []
 
@@ -48,8 +52,13 @@ class Runner:
             caller.cancel()
 
     async def _call(self, target: Target, turns: ArrivalSchedule, notes: Notes) -> None:
-        now, take, next_kind, perform = asyncio.get_running_loop().time, turns.take, self._next_kind, self._perform
-        latencies, services, is_open = notes.latencies, notes.services, turns.is_open
+        now = asyncio.get_running_loop().time
+        take = turns.take
+        next_kind = self._next_kind
+        perform = self._perform
+        latencies = notes.latencies
+        services = notes.services
+        is_open = turns.is_open
         while (due := await take()) is not None:
             kind = next_kind()
             began = now()

@@ -61,8 +61,11 @@ class Notes:
         taken = {}
         for kind, latencies in self.latencies.items():
             if latencies:
-                services, errors = self.services[kind], self.errors[kind]
-                taken[kind] = KindSample(latencies.tobytes(), services.tobytes(), dict(errors), self.absent.pop(kind, 0))
+                services = self.services[kind]
+                errors = self.errors[kind]
+                taken[kind] = KindSample(
+                    latencies.tobytes(), services.tobytes(), dict(errors), self.absent.pop(kind, 0)
+                )
                 del latencies[:], services[:]
                 errors.clear()
         return taken

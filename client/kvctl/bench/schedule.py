@@ -41,7 +41,8 @@ class ClosedLoop(ArrivalSchedule):
     is_open = False
 
     def __init__(self, loop: asyncio.AbstractEventLoop, until: float, operations: int | None = None) -> None:
-        self._now, self._until = loop.time, until
+        self._now = loop.time
+        self._until = until
         self._left = math.inf if operations is None else operations
 
     async def take(self) -> float | None:
@@ -66,9 +67,13 @@ class OpenLoop(ArrivalSchedule):
 
     is_open = True
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, arrivals: Iterator[float], until: float = math.inf) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, arrivals: Iterator[float], until: float = math.inf
+    ) -> None:
         """Arrivals from `until` on do not count; neither begins anything after it."""
-        self._loop, self._arrivals, self._until = loop, arrivals, until
+        self._loop = loop
+        self._arrivals = arrivals
+        self._until = until
         self._due = next(arrivals, math.inf)
         self._idle: deque[asyncio.Future[float | None]] = deque()
         self._timer: asyncio.TimerHandle | None = None
@@ -77,7 +82,8 @@ class OpenLoop(ArrivalSchedule):
 
     async def take(self) -> float | None:
         """See `ArrivalSchedule`."""
-        now, due = self._loop.time(), self._due
+        now = self._loop.time()
+        due = self._due
         if due >= self._until or now >= self._until:
             return None
         if due <= now:  # all were busy when it came
@@ -91,7 +97,8 @@ class OpenLoop(ArrivalSchedule):
 
     def _wake(self) -> None:
         """Give what is due to those who wait."""
-        now, idle = self._loop.time(), self._idle
+        now = self._loop.time()
+        idle = self._idle
         if self._due <= now:  # else a caller that was just done has taken it
             self.wakes_late_s.append(now - self._due)
         while idle and self._due <= now and self._due < self._until:
@@ -134,7 +141,8 @@ def even(begin: float, rate: float, index: int = 0, processes: int = 1) -> Itera
 
 def poisson(begin: float, rate: float, rng: random.Random) -> Iterator[float]:
     """Arrivals of many who know nothing of each other: exponential gaps. Those of several processes add up to the same."""
-    at, gap = begin, rng.expovariate
+    at = begin
+    gap = rng.expovariate
     while True:
         at += gap(rate)
         yield at

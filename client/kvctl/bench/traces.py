@@ -21,7 +21,8 @@ from kvcommon.otlp_json import JsonLinesExporter
 from kvctl.bench.plan import Plan
 
 SPANS_WAITING_MAX = 8_192
-_DROPPED, _SAMPLED = SamplingResult(Decision.DROP), SamplingResult(Decision.RECORD_AND_SAMPLE)
+_DROPPED = SamplingResult(Decision.DROP)
+_SAMPLED = SamplingResult(Decision.RECORD_AND_SAMPLE)
 
 
 class _Share(Sampler):
@@ -29,9 +30,12 @@ class _Share(Sampler):
 
     def __init__(self, ratio: float, rng: random.Random) -> None:
         self.is_on = False
-        self._ratio, self._random = ratio, rng.random
+        self._ratio = ratio
+        self._random = rng.random
 
-    def should_sample(self, parent_context: Context | None, trace_id: int, name: str, *_: Any, **__: Any) -> SamplingResult:
+    def should_sample(
+        self, parent_context: Context | None, trace_id: int, name: str, *_: Any, **__: Any
+    ) -> SamplingResult:
         """See `Sampler`."""
         parent = get_current_span(parent_context).get_span_context()
         if parent.is_valid:

@@ -57,7 +57,9 @@ class Worker:
     """The process, told what to do by `Go` and `Stop`."""
 
     def __init__(self, plan: Plan, index: int, send: Callable[[Message], None]) -> None:
-        self.plan, self.index, self._send = plan, index, send
+        self.plan = plan
+        self.index = index
+        self._send = send
         self._orders: asyncio.Queue[Go] = asyncio.Queue()
         self._stopped = False
         self._runner: Runner | None = None
@@ -112,40 +114,50 @@ class Worker:
     async def _connected(self) -> AsyncIterator[list[AsyncClient]]:
         async with AsyncExitStack() as stack:
             provider = self._traces.provider if self._traces is not None else None
-            clients = [kvclient.connect(self.plan.uri, tracer_provider=provider) for _ in range(self.plan.clients)]
+            clients = [
+                kvclient.connect(self.plan.uri, tracer_provider=provider) for _ in range(self.plan.clients)
+            ]
             yield [await stack.enter_async_context(client) for client in clients]
 
     def _targets(self, clients: Sequence[AsyncClient]) -> list[Target]:
         """A client for each caller, or a session: what it reads is what it has seen, not what others have."""
         mine = [clients[number % len(clients)] for number in range(self.plan.callers_of(self.index))]
-        return [client.session() for client in mine] if self.plan.read_consistency == "session" else list(mine)
+        return (
+            [client.session() for client in mine] if self.plan.read_consistency == "session" else list(mine)
+        )
 
     # The load.
 
     def _turns(self, begin: float, until: float, operations: int | None) -> ArrivalSchedule:
-        plan, loop = self.plan, asyncio.get_running_loop()
+        plan = self.plan
+        loop = asyncio.get_running_loop()
         if plan.rate is None:
             return ClosedLoop(loop, until, operations)
         arrivals: Iterator[float]
         if plan.arrivals == "even":
             arrivals = even(begin, plan.rate, self.index, plan.processes)
         else:
-            arrivals = poisson(begin, plan.rate / plan.processes, random.Random(f"{plan.seed}/{self.index}/arrivals"))
+            arrivals = poisson(
+                begin, plan.rate / plan.processes, random.Random(f"{plan.seed}/{self.index}/arrivals")
+            )
         return OpenLoop(loop, itertools.islice(arrivals, operations), until)
 
     async def _warm_up(self, begin: float, runner: Runner) -> None:
         await runner.run(self._turns(begin, begin + self.plan.warmup_s, None), Notes(self.plan.mix))
 
     async def _measure(self, begin: float, runner: Runner, workload: Workload) -> None:
-        plan, loop = self.plan, asyncio.get_running_loop()
-        until, notes = begin + plan.duration_s, Notes(plan.mix)
+        plan = self.plan
+        loop = asyncio.get_running_loop()
+        until = begin + plan.duration_s
+        notes = Notes(plan.mix)
         turns = self._turns(begin, until, plan.operations_of(self.index))
         flushes = _Flushes(begin, plan.interval_s, until, notes, self._send)
         cpu_began = time.process_time()
         if self._traces is not None:
             self._traces.begin()
         await runner.run(turns, notes)
-        cpu_s, ended_s = time.process_time() - cpu_began, loop.time() - begin
+        cpu_s = time.process_time() - cpu_began
+        ended_s = loop.time() - begin
         flushes.end()
         if self._traces is not None:
             self._traces.end()
@@ -157,7 +169,9 @@ class Worker:
             late.extend(int(seconds * 1e6) for seconds in turns.wakes_late_s)
         waited = {kind: values.tobytes() for kind, values in left_over.items()}
         was_cut = self._stopped or plan.operations is not None
-        measured_s = ended_s if was_cut else max(ended_s, plan.duration_s)  # the last operation may have been due long before
+        measured_s = (
+            ended_s if was_cut else max(ended_s, plan.duration_s)
+        )  # the last operation may have been due long before
         self._send(Finished(measured_s, waited, cpu_s / max(ended_s, 1e-9), late.tobytes()))
 
     # Loading and deleting.
@@ -178,10 +192,14 @@ class Worker:
         await asyncio.gather(*(lane(clients[number % len(clients)]) for number in range(BATCHES_UNDER_WAY)))
 
     async def _load(self, client: AsyncClient, numbers: Sequence[int]) -> None:
-        plan, batch = self.plan, client.batch()
+        plan = self.plan
+        batch = client.batch()
         rng = random.Random(f"{plan.seed}/load/{numbers[0]}")
         for number in numbers:
-            batch.put(plan.key(number), rng.randbytes(rng.randint(plan.value_size_bytes_min, plan.value_size_bytes_max)))
+            batch.put(
+                plan.key(number),
+                rng.randbytes(rng.randint(plan.value_size_bytes_min, plan.value_size_bytes_max)),
+            )
         _raise_first(await batch.run(timeout=BATCH_TIMEOUT_S))
 
     async def _delete(self, client: AsyncClient, numbers: Sequence[int]) -> None:
@@ -194,8 +212,13 @@ class Worker:
 class _Flushes:
     """Sends what was noted: several times in each interval, and when the measured time is over."""
 
-    def __init__(self, begin: float, interval_s: float, until: float, notes: Notes, send: Callable[[Message], None]) -> None:
-        self._loop, self._until, self._notes, self._send = asyncio.get_running_loop(), until, notes, send
+    def __init__(
+        self, begin: float, interval_s: float, until: float, notes: Notes, send: Callable[[Message], None]
+    ) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._until = until
+        self._notes = notes
+        self._send = send
         self._moments = flush_moments(begin, interval_s, until)
         self._wait()
 
@@ -218,7 +241,8 @@ def flush_moments(begin: float, interval_s: float, until: float) -> Iterator[tup
     parts = max(1, math.ceil(interval_s * FLUSHES_A_SECOND))
     before = begin
     for number in itertools.count():
-        at, interval = begin + (number + 1) * interval_s / parts, number // parts
+        at = begin + (number + 1) * interval_s / parts
+        interval = number // parts
         if before < until < at:
             yield until, interval
         yield at, interval
@@ -249,7 +273,8 @@ def work(plan: Plan, index: int, starter: Connection) -> None:
 
 async def _live(worker: Worker, starter: Connection[Any, Any]) -> None:
     """Run, and listen to the starter; cancelled when it is gone."""
-    loop, life = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    life = asyncio.current_task()
     assert life is not None
 
     def listen() -> None:

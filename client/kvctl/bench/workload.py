@@ -24,15 +24,21 @@ class Workload:
 
     def __init__(self, plan: Plan, index: int) -> None:
         rng = random.Random(f"{plan.seed}/{index}")
-        self._plan, self._keys, self._random = plan, make_keys(plan, index, rng), rng.random
-        self._least, self._sizes = plan.value_size_bytes_min, plan.value_size_bytes_max - plan.value_size_bytes_min + 1
+        self._plan = plan
+        self._keys = make_keys(plan, index, rng)
+        self._random = rng.random
+        self._least = plan.value_size_bytes_min
+        self._sizes = plan.value_size_bytes_max - plan.value_size_bytes_min + 1
         self._pool = rng.randbytes(VALUES_POOL_BYTES + plan.value_size_bytes_max)
         self.kind = self._kinds(random.Random(f"{plan.seed}/{index}/kinds")).__next__
 
     def _kinds(self, rng: random.Random) -> Iterator[str]:
-        kinds, shares = list(self._plan.mix), list(self._plan.mix.values())
+        kinds = list(self._plan.mix)
+        shares = list(self._plan.mix.values())
         while True:
-            yield from rng.choices(kinds, shares, k=KINDS_AT_ONCE)  # one at a time they would cost five times as much
+            yield from rng.choices(
+                kinds, shares, k=KINDS_AT_ONCE
+            )  # one at a time they would cost five times as much
 
     def read_key(self) -> bytes:
         """A key to read."""

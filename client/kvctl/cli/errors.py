@@ -242,7 +242,8 @@ def from_rpc_error(error: grpc.RpcError, address: str, channel: object = None) -
 
     call: Any = error  # grpcio raises objects that are both the error and its call
     reason = REASONS_BY_STATUS.get(call.code().name, "INTERNAL")
-    message, metadata = call.details() or reason, {"node": address}
+    message = call.details() or reason
+    metadata = {"node": address}
     for name, value in call.trailing_metadata() or ():
         if name == "grpc-status-details-bin":
             for detail in status_pb2.Status.FromString(value).details:

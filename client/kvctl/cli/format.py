@@ -23,14 +23,18 @@ def as_plain(message: Any, *, wire_names: bool = False) -> dict[str, Any]:
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
             plain[field.name] = dict(value)
         elif field.is_repeated:
-            plain[field.name] = [as_plain(item, wire_names=wire_names) if field.message_type else item for item in value]
+            plain[field.name] = [
+                as_plain(item, wire_names=wire_names) if field.message_type else item for item in value
+            ]
         elif field.message_type is not None:
             plain[field.name] = as_plain(value, wire_names=wire_names)
         elif field.has_presence and not message.HasField(field.name):
             plain[field.name] = None
         elif field.enum_type is not None:
             known = field.enum_type.values_by_number.get(value)
-            plain[field.name] = known.name if wire_names and known is not None else enum_name(field.enum_type, value)
+            plain[field.name] = (
+                known.name if wire_names and known is not None else enum_name(field.enum_type, value)
+            )
         elif field.type == field.TYPE_BYTES:
             continue  # shown by the command, in the encoding asked for
         else:
@@ -57,7 +61,9 @@ def hlc_time(hlc: int) -> str:
 
 def time_text(unix_ms: int) -> str:
     """Unix milliseconds as UTC, ISO 8601."""
-    return datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return (
+        datetime.fromtimestamp(unix_ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    )
 
 
 def size_text(size_bytes: float) -> str:

@@ -47,7 +47,11 @@ def _disk(disk: fault_pb2.DiskFault) -> list[str]:
 
 
 def _clock(clock: fault_pb2.ClockFault) -> list[str]:
-    words = [f"{abs(clock.offset_ms)} ms {'ahead' if clock.offset_ms > 0 else 'behind'}"] if clock.offset_ms else []
+    words = (
+        [f"{abs(clock.offset_ms)} ms {'ahead' if clock.offset_ms > 0 else 'behind'}"]
+        if clock.offset_ms
+        else []
+    )
     return words + ([f"runs at {clock.rate:.6g}"] if clock.rate not in (0.0, 1.0) else [])
 
 

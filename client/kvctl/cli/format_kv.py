@@ -51,4 +51,7 @@ def item_json(call: Context, key: bytes, item: Any) -> dict[str, Any]:
 def items_json(call: Context, items: Iterable[KeyValue], *, keys_only: bool) -> list[dict[str, Any]]:
     """What a range found, for programs."""
     plain = [item_json(call, item.key, item) for item in items]
-    return [{name: value for name, value in item.items() if not (keys_only and name.startswith("value"))} for item in plain]
+    return [
+        {name: value for name, value in item.items() if not (keys_only and name.startswith("value"))}
+        for item in plain
+    ]

@@ -61,7 +61,9 @@ def interruptible() -> Iterator[None]:
 def _watch(wakeup: int, received: list[int]) -> None:
     """Wait for a termination signal, and make sure that the process ends after it."""
     with open(wakeup, "rb", buffering=0) as pipe:
-        number = next((byte[0] for byte in iter(lambda: pipe.read(1), b"") if byte[0] in TERMINATION_SIGNALS), None)
+        number = next(
+            (byte[0] for byte in iter(lambda: pipe.read(1), b"") if byte[0] in TERMINATION_SIGNALS), None
+        )
         if number is None:
             return
         deadline = time.monotonic() + CLEANUP_S_MAX

@@ -32,7 +32,10 @@ if TYPE_CHECKING:
 DEFAULT_ENDPOINT = "127.0.0.1:7401"
 TIMEOUT_S = 5.0
 OPTIONS = "Common options"
-KEYS, CLUSTER, SECURITY, PLAYGROUND = "Keys", "Cluster", "Security", "Playground"
+KEYS = "Keys"
+CLUSTER = "Cluster"
+SECURITY = "Security"
+PLAYGROUND = "Playground"
 """Where a command stands in `kvctl --help`."""
 EPILOG = (
     "Exit codes: 0 ok, 1 not found, 2 usage, 3 compare failed, 4 unavailable or no leader, 5 outcome unknown, "
@@ -78,27 +81,47 @@ CredentialsOption = Annotated[
     ),
 ]
 DirOption = Annotated[
-    Path | None, typer.Option("--dir", "-d", metavar="DIR", help="The playground's directory.", rich_help_panel=OPTIONS)
+    Path | None,
+    typer.Option("--dir", "-d", metavar="DIR", help="The playground's directory.", rich_help_panel=OPTIONS),
 ]
 OutputOption = Annotated[
     Output | None,
-    typer.Option("--output", "-o", help="table (default), wide: all columns, nothing cut; or json.", rich_help_panel=OPTIONS),
+    typer.Option(
+        "--output",
+        "-o",
+        help="table (default), wide: all columns, nothing cut; or json.",
+        rich_help_panel=OPTIONS,
+    ),
 ]
 TimeoutOption = Annotated[
     float | None,
     typer.Option(
-        "--timeout", "-t", min=0.001, metavar="SECONDS", help="For the whole command (default: 5).", rich_help_panel=OPTIONS
+        "--timeout",
+        "-t",
+        min=0.001,
+        metavar="SECONDS",
+        help="For the whole command (default: 5).",
+        rich_help_panel=OPTIONS,
     ),
 ]
 OperationTimeout = Annotated[
     float | None,
     typer.Option(
-        "--timeout", "-t", min=0.001, metavar="SECONDS", help="For each operation (default: 5).", rich_help_panel=OPTIONS
+        "--timeout",
+        "-t",
+        min=0.001,
+        metavar="SECONDS",
+        help="For each operation (default: 5).",
+        rich_help_panel=OPTIONS,
     ),
 ]
 """Of commands that take as long as there is to do."""
-HexOption = Annotated[bool, typer.Option("--hex", help="Keys and values are hexadecimal.", rich_help_panel=OPTIONS)]
-Base64Option = Annotated[bool, typer.Option("--base64", help="Keys and values are base64.", rich_help_panel=OPTIONS)]
+HexOption = Annotated[
+    bool, typer.Option("--hex", help="Keys and values are hexadecimal.", rich_help_panel=OPTIONS)
+]
+Base64Option = Annotated[
+    bool, typer.Option("--base64", help="Keys and values are base64.", rich_help_panel=OPTIONS)
+]
 
 
 Answers = Generator[Result, None, None]
@@ -177,7 +200,9 @@ def merge(before: Context | None, options: dict[str, Any]) -> Context:
     if options.get("hex_") and options.get("base64_"):
         raise usage("--hex and --base64 cannot be combined")
     call = before or Context()
-    encoding = Encoding.HEX if options.get("hex_") else Encoding.BASE64 if options.get("base64_") else call.encoding
+    encoding = (
+        Encoding.HEX if options.get("hex_") else Encoding.BASE64 if options.get("base64_") else call.encoding
+    )
     return Context(
         endpoints_given=options["endpoints"] or call.endpoints_given,
         directory=options["directory"] or call.directory,
@@ -215,10 +240,17 @@ def command(
         hints = get_type_hints(function, include_extras=True)
         own = list(inspect.signature(function).parameters.values())[1:]
         possible = _COMMON | {"timeout": timeout} | (_BYTES if takes_bytes else {})
-        common = {option: possible[option] for option in possible if option not in {parameter.name for parameter in own}}
+        common = {
+            option: possible[option]
+            for option in possible
+            if option not in {parameter.name for parameter in own}
+        }
         added = [
             inspect.Parameter(
-                option, inspect.Parameter.KEYWORD_ONLY, default=False if option in _BYTES else None, annotation=annotation
+                option,
+                inspect.Parameter.KEYWORD_ONLY,
+                default=False if option in _BYTES else None,
+                annotation=annotation,
             )
             for option, annotation in common.items()
         ]
@@ -239,13 +271,18 @@ def command(
                 raise SystemExit(int(code))
 
         parameters = [
-            parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY, annotation=hints[parameter.name]) for parameter in own
+            parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY, annotation=hints[parameter.name])
+            for parameter in own
         ]
         run.__signature__ = inspect.Signature([*parameters, *added, context])  # type: ignore[attr-defined]
-        run.__annotations__ = {parameter.name: parameter.annotation for parameter in [*parameters, *added, context]}
+        run.__annotations__ = {
+            parameter.name: parameter.annotation for parameter in [*parameters, *added, context]
+        }
         del run.__wrapped__
         paragraphs = inspect.cleandoc(function.__doc__ or "").split("\n\n")
-        told = "\n\n".join(" ".join(paragraph.split()) for paragraph in paragraphs)  # the terminal has lines of its own
+        told = "\n\n".join(
+            " ".join(paragraph.split()) for paragraph in paragraphs
+        )  # the terminal has lines of its own
         app.command(name, cls=Command, help=told, rich_help_panel=panel)(run)
         for synonym in synonyms:
             app.command(synonym, cls=Command, help=told, hidden=True)(run)
@@ -291,7 +328,9 @@ def report(error: BaseException, as_json: bool) -> ExitCode:
         error = not_installed(error) or error
     if not isinstance(error, CliError):
         trace = "".join(traceback.format_exception(error))
-        error = CliError(ExitCode.INTERNAL, "DEFECT", f"kvctl failed: {error!r}", "please report this", log_tail=trace)
+        error = CliError(
+            ExitCode.INTERNAL, "DEFECT", f"kvctl failed: {error!r}", "please report this", log_tail=trace
+        )
     error.print(as_json)
     return error.code
 
@@ -312,4 +351,6 @@ class ReadConsistency(StrEnum):
     BOUNDED = "bounded"
 
 
-LimitOption = Annotated[int, typer.Option("--limit", "-n", min=1, max=10_000, help="Show at most this many, the latest first.")]
+LimitOption = Annotated[
+    int, typer.Option("--limit", "-n", min=1, max=10_000, help="Show at most this many, the latest first.")
+]

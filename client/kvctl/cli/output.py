@@ -54,7 +54,11 @@ class Encoding(Enum):
             if self is Encoding.BASE64:
                 return base64.b64decode(text, validate=True)
         except (ValueError, binascii.Error):
-            form = "pairs of 0-9 and a-f" if self is Encoding.HEX else "groups of four of A-Z, a-z, 0-9, + and /, padded with ="
+            form = (
+                "pairs of 0-9 and a-f"
+                if self is Encoding.HEX
+                else "groups of four of A-Z, a-z, 0-9, + and /, padded with ="
+            )
             raise usage(f"{what} is not {self.value}: {text!r}; expected {form}") from None
         return text.encode("utf-8", "surrogateescape")  # arguments that are not UTF-8 arrive that way
 
@@ -190,7 +194,10 @@ def _print_table(table: Table) -> None:
     lines, was_cut = layout(table, width, everything=everything.get(), paint=paint, clean=_as_seen)
     print("\n".join(lines))
     if was_cut:
-        print(painted(f"{ELLIPSIS} is where something was cut to fit; whole: -o wide", "dim", sys.stderr), file=sys.stderr)
+        print(
+            painted(f"{ELLIPSIS} is where something was cut to fit; whole: -o wide", "dim", sys.stderr),
+            file=sys.stderr,
+        )
 
 
 def _as_seen(text: str) -> str:
@@ -206,7 +213,8 @@ _STYLES = {
     **dict.fromkeys(("ACTIVE", "running", "leader", "APPLIED", "COMMITTED"), "green"),
     **dict.fromkeys(("FAILED", "died", "no answer", "access denied", "TLS failed", "none"), "red"),
     **dict.fromkeys(
-        ("INACTIVE", "RECOVERING", "paused", "PENDING", "SUPERSEDED", "PREPARED", "COMMITTING", "candidate"), "yellow"
+        ("INACTIVE", "RECOVERING", "paused", "PENDING", "SUPERSEDED", "PREPARED", "COMMITTING", "candidate"),
+        "yellow",
     ),
     "stopped": "dim",
 }

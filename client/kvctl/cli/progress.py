@@ -20,12 +20,16 @@ class Progress:
         """How many are done."""
         self.seconds = 0.0
         """Until then."""
-        self._doing, self._noun, self._show = doing, noun, show
-        self._began, self._shown_at = time.monotonic(), 0.0
+        self._doing = doing
+        self._noun = noun
+        self._show = show
+        self._began = time.monotonic()
+        self._shown_at = 0.0
 
     def reach(self, number: int, total: int = 0) -> None:
         """So many are done, of `total` where that is known."""
-        self.number, self.seconds = number, time.monotonic() - self._began
+        self.number = number
+        self.seconds = time.monotonic() - self._began
         if self.seconds >= self._shown_at + SHOWN_EVERY_S:
             self._shown_at = self.seconds
             self._show(f"{self._doing} … {self}" + (f"; {total - number:,} to go" if total > number else ""))

@@ -16,7 +16,8 @@ from kvctl.cli.output import Result
 INTERVAL_S = 2.0
 
 EveryOption = Annotated[
-    float | None, typer.Option("--every", min=0.1, metavar="SECONDS", help="The interval of --watch (default: 2).")
+    float | None,
+    typer.Option("--every", min=0.1, metavar="SECONDS", help="The interval of --watch (default: 2)."),
 ]
 
 

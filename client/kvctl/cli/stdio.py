@@ -16,13 +16,24 @@ import textwrap
 from collections.abc import Mapping
 from typing import Any, BinaryIO, TextIO
 
-STANDARD_INPUT, STANDARD_OUTPUT = "standard input", "standard output"
+STANDARD_INPUT = "standard input"
+STANDARD_OUTPUT = "standard output"
 """File names in errors of reading and writing there."""
 WIDTH_MIN = 40
 """Of a terminal, in characters: on a narrower one, lines are broken by the terminal."""
-INPUT_FD, OUTPUT_FD, ERROR_FD = 0, 1, 2
+INPUT_FD = 0
+OUTPUT_FD = 1
+ERROR_FD = 2
 
-_STYLES: Mapping[str, str] = {"bold": "1", "dim": "2", "green": "32", "yellow": "33", "blue": "34", "cyan": "36", "red": "1;31"}
+_STYLES: Mapping[str, str] = {
+    "bold": "1",
+    "dim": "2",
+    "green": "32",
+    "yellow": "33",
+    "blue": "34",
+    "cyan": "36",
+    "red": "1;31",
+}
 _LIKE = {
     **dict(zip("…→–±µ·Δ∥", "~>-~u.d|", strict=True)),
     **dict(zip("━┿░▒", "-+.:", strict=True)),
@@ -128,7 +139,11 @@ def as_shown(text: str, stream: TextIO) -> str:
 
 def has_colours(stream: TextIO) -> bool:
     """Whether a person sees it, on a terminal that has colours, and wants them (no-color.org)."""
-    return stream.isatty() and not os.environ.get("NO_COLOR") and os.environ.get("TERM") not in ("dumb", "unknown")
+    return (
+        stream.isatty()
+        and not os.environ.get("NO_COLOR")
+        and os.environ.get("TERM") not in ("dumb", "unknown")
+    )
 
 
 def wrapped(text: str, stream: TextIO) -> str:

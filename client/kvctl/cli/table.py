@@ -66,7 +66,10 @@ class Column:
     """One column, as wide as its widest cell until somebody says otherwise."""
 
     def __init__(self, head: str, cells: list[str], *, is_right: bool, is_data: bool) -> None:
-        self.head, self.cells, self.is_right, self.is_data = head, cells, is_right, is_data
+        self.head = head
+        self.cells = cells
+        self.is_right = is_right
+        self.is_data = is_data
         self.width = max(map(cell_len, (head, *cells)))
         self.was_cut = False
 
@@ -83,7 +86,11 @@ class Column:
         """A cell in the column's width: prose on several lines, data cut."""
         if cell_len(cell) <= self.width:
             return [cell]
-        lines = [cell] if self.is_data else textwrap.wrap(cell, self.width, break_long_words=False, break_on_hyphens=False)
+        lines = (
+            [cell]
+            if self.is_data
+            else textwrap.wrap(cell, self.width, break_long_words=False, break_on_hyphens=False)
+        )
         return [line if cell_len(line) <= self.width else self._cut(line) for line in lines]
 
     def _cut(self, line: str) -> str:
@@ -152,7 +159,11 @@ def layout(
         lines = _lines(columns, paint, is_whole=True)
     else:
         width = max(width, WIDTH_MIN)
-        title = [line for text in title for line in textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)]
+        title = [
+            line
+            for text in title
+            for line in textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
+        ]
         fit(columns, width)
         below_each_other = [_lines(block, paint, is_whole=False) for block in blocks(columns, width)]
         lines = [line for block in below_each_other for line in ("", *block)][1:]
@@ -166,7 +177,9 @@ def _lines(columns: Sequence[Column], paint: Paint, *, is_whole: bool) -> list[s
 
     lines = [line([column.head for column in columns], [HEADER] * len(columns))]
     for row in zip(*(column.cells for column in columns), strict=True):
-        pieces = [[cell] if is_whole else column.lines_of(cell) for column, cell in zip(columns, row, strict=True)]
+        pieces = [
+            [cell] if is_whole else column.lines_of(cell) for column, cell in zip(columns, row, strict=True)
+        ]
         lines += [line(texts, row) for texts in itertools.zip_longest(*pieces, fillvalue="")]
     return lines
 

@@ -20,7 +20,9 @@ Name = Annotated[str, typer.Argument(metavar="NAME", help="Its name.")]
 
 roles = typer.Typer(no_args_is_help=True, help="Say which keys a role may read and write.")
 users = typer.Typer(no_args_is_help=True, help="Say who is let in, and with which roles.")
-tokens = typer.Typer(no_args_is_help=True, help="Make and revoke tokens, by which users call without a certificate.")
+tokens = typer.Typer(
+    no_args_is_help=True, help="Make and revoke tokens, by which users call without a certificate."
+)
 for title, group in (("role", roles), ("user", users), ("token", tokens)):
     app.add_typer(group, name=title, rich_help_panel=SECURITY)
 
@@ -30,7 +32,9 @@ def _ask(call: Context, method: str, **fields: Any) -> Any:
 
     request = getattr(access_pb2, f"{method}Request")(**fields)
     with call.admin() as admin:
-        return admin.any(lambda stub, wait_s: getattr(stub, method)(request, timeout=wait_s), access_pb2_grpc.AccessStub)[1]
+        return admin.any(
+            lambda stub, wait_s: getattr(stub, method)(request, timeout=wait_s), access_pb2_grpc.AccessStub
+        )[1]
 
 
 def _change(call: Context, said: str, missing: str = "", **change: Any) -> Result:
@@ -42,7 +46,9 @@ def _change(call: Context, said: str, missing: str = "", **change: Any) -> Resul
         consequence = "the old rules apply there until any node with the new ones is in reach"
         parts.append(Notice(f"{', '.join(done.untold)} did not confirm the change: {consequence}"))
     return Result(
-        {"changed": done.changed, "untold": list(done.untold)}, parts, ExitCode.NOT_FOUND if is_missing else ExitCode.OK
+        {"changed": done.changed, "untold": list(done.untold)},
+        parts,
+        ExitCode.NOT_FOUND if is_missing else ExitCode.OK,
     )
 
 
@@ -68,7 +74,12 @@ def whoami(call: Context) -> Result:
     """Show whom the cluster takes you for, and what you may do."""
     found = _ask(call, "WhoAmI")
     until = f", until {time_text(found.expires_ms)}" if found.expires_ms else ""
-    data = {"caller": found.caller, "credential": found.credential, "expires_ms": found.expires_ms, **_plain(call, found.may)}
+    data = {
+        "caller": found.caller,
+        "credential": found.credential,
+        "expires_ms": found.expires_ms,
+        **_plain(call, found.may),
+    }
     table = Table(["reads", "writes", "besides"], [_row(call, found.may)])
     return Result(data, [f"{found.caller}, by {found.credential}{until}", table])
 
@@ -77,15 +88,32 @@ def whoami(call: Context) -> Result:
 def set_role(
     call: Context,
     name: Name,
-    read: Annotated[list[str] | None, typer.Option("--read", metavar="PREFIX", help="Keys that it reads; '' for all.")] = None,
-    write: Annotated[list[str] | None, typer.Option("--write", metavar="PREFIX", help="Keys that it writes and reads.")] = None,
-    lock: Annotated[list[str] | None, typer.Option("--lock", metavar="PREFIX", help="Names of its locks and barriers.")] = None,
-    operate: Annotated[bool, typer.Option("--operate", help="It may look at nodes and move leaderships.")] = False,
+    read: Annotated[
+        list[str] | None, typer.Option("--read", metavar="PREFIX", help="Keys that it reads; '' for all.")
+    ] = None,
+    write: Annotated[
+        list[str] | None, typer.Option("--write", metavar="PREFIX", help="Keys that it writes and reads.")
+    ] = None,
+    lock: Annotated[
+        list[str] | None, typer.Option("--lock", metavar="PREFIX", help="Names of its locks and barriers.")
+    ] = None,
+    operate: Annotated[
+        bool, typer.Option("--operate", help="It may look at nodes and move leaderships.")
+    ] = False,
 ) -> Result:
     """Make a role, or replace all that it may do. The role admin exists, and may do everything."""
-    reads, writes = ([call.encoding.decode(prefix, "PREFIX") for prefix in given or ()] for given in (read, write))
-    writes += [kind + call.encoding.decode(prefix, "PREFIX") for prefix in lock or () for kind in (b"lock/{", b"barrier/{")]
-    said = f"role {name} reads {_prefixes(call, reads)}, reads and writes {_prefixes(call, writes)}" + ", operates" * operate
+    reads, writes = (
+        [call.encoding.decode(prefix, "PREFIX") for prefix in given or ()] for given in (read, write)
+    )
+    writes += [
+        kind + call.encoding.decode(prefix, "PREFIX")
+        for prefix in lock or ()
+        for kind in (b"lock/{", b"barrier/{")
+    ]
+    said = (
+        f"role {name} reads {_prefixes(call, reads)}, reads and writes {_prefixes(call, writes)}"
+        + ", operates" * operate
+    )
     return _change(call, said, set_role={"name": name, "read": reads, "write": writes, "operate": operate})
 
 
@@ -121,12 +149,20 @@ def delete_user(call: Context, name: Name) -> Result:
 
 @command(users, "resume")
 def resume_users(
-    call: Context, names: Annotated[list[str], typer.Argument(metavar="NAME...", help="Users whose roles you have checked.")]
+    call: Context,
+    names: Annotated[
+        list[str], typer.Argument(metavar="NAME...", help="Users whose roles you have checked.")
+    ],
 ) -> Result:
     """Accept the certificates of users again that a restore has suspended. Exit code 1 if one of them does not exist."""
     known = {user.name for user in _ask(call, "ListAccess").rules.users}
     if unknown := [name for name in names if name not in known]:
-        raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"there is no user {unknown[0]}", "kvctl user list shows the users")
+        raise CliError(
+            ExitCode.NOT_FOUND,
+            "NOT_FOUND",
+            f"there is no user {unknown[0]}",
+            "kvctl user list shows the users",
+        )
     return _change(call, f"resumed {', '.join(names)}", resume_users={"names": names})
 
 
@@ -137,7 +173,14 @@ def list_users(call: Context) -> Result:
     parts: list[Part] = [Table(["user", "roles"], [[user.name, " ".join(user.roles)] for user in found])]
     if suspended := " ".join(user.name for user in found if user.suspended):
         parts.append(f"suspended since a restore; check their roles, then: kvctl user resume {suspended}")
-    return Result({"users": [{"name": one.name, "roles": list(one.roles), "suspended": one.suspended} for one in found]}, parts)
+    return Result(
+        {
+            "users": [
+                {"name": one.name, "roles": list(one.roles), "suspended": one.suspended} for one in found
+            ]
+        },
+        parts,
+    )
 
 
 @command(tokens, "new")
@@ -168,6 +211,8 @@ def revoke_token(
 def list_tokens(call: Context) -> Result:
     """Show the tokens, without their secrets."""
     found = _ask(call, "ListAccess").rules.tokens
-    table = Table(["token", "user", "until"], [[one.id, one.user, time_text(one.expires_ms)] for one in found])
+    table = Table(
+        ["token", "user", "until"], [[one.id, one.user, time_text(one.expires_ms)] for one in found]
+    )
     data = [{"id": one.id, "user": one.user, "expires_ms": one.expires_ms} for one in found]
     return Result({"tokens": data}, [table if found else "no tokens"])

@@ -43,12 +43,19 @@ _COLOURS = {
 }
 
 FromOption = Annotated[
-    str, typer.Option("--since", "--from", metavar="TIME", help="15m, 2h, 7d ago, or ISO 8601. Default: the first record.")
+    str,
+    typer.Option(
+        "--since", "--from", metavar="TIME", help="15m, 2h, 7d ago, or ISO 8601. Default: the first record."
+    ),
 ]
 ToOption = Annotated[str, typer.Option("--to", metavar="TIME", help="End of the period. Default: now.")]
 TracesOption = Annotated[
     list[Path] | None,
-    typer.Option("--traces", metavar="FILE", help="Clients' traces, files or directories: what clients saw. Repeatable."),
+    typer.Option(
+        "--traces",
+        metavar="FILE",
+        help="Clients' traces, files or directories: what clients saw. Repeatable.",
+    ),
 ]
 OutagesOption = Annotated[bool, typer.Option("--outages", help="List each outage, with its reason.")]
 
@@ -74,7 +81,8 @@ def show(
     found = availability(collected.answers, collected.missing, collected.replicas, window, clients)
     if found.window.ms <= 0:
         raise usage(
-            f"nothing is recorded of a time before {time_text(found.window.to_ms)}", "leave --to away, or make it later"
+            f"nothing is recorded of a time before {time_text(found.window.to_ms)}",
+            "leave --to away, or make it later",
         )
     return Result(as_json(found), [*map(Notice, notes(found)), *parts_of(found, outages)])
 
@@ -119,7 +127,10 @@ def parts_of(found: Availability, outages: bool) -> list[Part]:
     window = found.window
     observers = ", ".join(found.observers)
     times = f"{time_text(window.from_ms)} to {time_text(window.to_ms)}, {duration_text(window.ms / 1000)}"
-    figures = [("system", "", found.system.figures), *((node.name, node.state, node.figures) for node in found.nodes)]
+    figures = [
+        ("system", "", found.system.figures),
+        *((node.name, node.state, node.figures) for node in found.nodes),
+    ]
     rows = [[name, state, *_cells(figure)] for name, state, figure in figures]
     shard_rows = [_shard_row(shard) for shard in found.shards]
     numbers = f"shard {RIGHT} leaderless elections"
@@ -130,9 +141,15 @@ def parts_of(found: Availability, outages: bool) -> list[Part]:
         "",
         Table(["shard", "leader", *SHARD_HEADERS], shard_rows, right=numbers, wide="leaderless"),
     ]
-    counted = ", ".join(f"{name} {duration_text(span.ms / 1000)}" for name, span in sorted(found.counted.items()))
+    counted = ", ".join(
+        f"{name} {duration_text(span.ms / 1000)}" for name, span in sorted(found.counted.items())
+    )
     for title, rates, remark in (
-        (f"Requests as the nodes answered them, since each node's start: {counted}", found.outcomes, lost_text(found)),
+        (
+            f"Requests as the nodes answered them, since each node's start: {counted}",
+            found.outcomes,
+            lost_text(found),
+        ),
         ("Operations as clients saw them, with all their attempts", found.clients, ""),
     ):
         if rates:
@@ -157,7 +174,11 @@ def percent_text(share: float | None) -> str:
 def _cells(figures: Figures) -> list[object]:
     if figures.uptime_share is None:
         return [""] * len(HEADERS)
-    mttf = duration_text(figures.mttf_ms / 1000) if figures.mttf_ms is not None else f"> {duration_text(figures.up_ms / 1000)}"
+    mttf = (
+        duration_text(figures.mttf_ms / 1000)
+        if figures.mttf_ms is not None
+        else f"> {duration_text(figures.up_ms / 1000)}"
+    )
     return [
         percent_text(figures.uptime_share),
         figures.failures,
@@ -233,12 +254,19 @@ def drawn(found: Availability, width: int) -> str:
     label_width = min(max(len(line.label) for line in lines(found, 1)), LABEL_WIDTH_MAX)
     cells_width = max(20, min(width, TIMELINE_WIDTH_MAX) - label_width - 2)
     every = lines(found, cells_width)
-    shown = [line for line in every if not line.label.startswith("shard ") or len(found.shards) <= LINES_OF_SHARDS_MAX]
+    shown = [
+        line
+        for line in every
+        if not line.label.startswith("shard ") or len(found.shards) <= LINES_OF_SHARDS_MAX
+    ]
     if len(shown) < len(every):
         quiet = (Cell.UNKNOWN, Cell.UP)
         shown = [line for line in every if line in shown or any(cell not in quiet for cell in line.cells)]
     rows = [
-        (printable(line.label)[:label_width], "".join(_painted(cell, len(list(run))) for cell, run in groupby(line.cells)))
+        (
+            printable(line.label)[:label_width],
+            "".join(_painted(cell, len(list(run))) for cell, run in groupby(line.cells)),
+        )
         for line in shown
     ]
     used = sorted({cell for line in shown for cell in line.cells})

@@ -24,18 +24,32 @@ SYNCED_BYTES = 512 * 1024
 CLOCK_TOLERANCE_S = 60
 StepTimeout = Annotated[
     float | None,
-    typer.Option("--timeout", "-t", min=0.001, metavar="SECONDS", help="For each step (default: 30).", rich_help_panel=OPTIONS),
+    typer.Option(
+        "--timeout",
+        "-t",
+        min=0.001,
+        metavar="SECONDS",
+        help="For each step (default: 30).",
+        rich_help_panel=OPTIONS,
+    ),
 ]
 
 
 @command(app, "backup", panel=CLUSTER, timeout=StepTimeout)
 def backup(
     call: Context,
-    words: Annotated[list[str], typer.Argument(metavar="[verify] FILE", help="- is standard output, or input.")],
-    rate: Annotated[float, typer.Option("--rate", min=0.01, metavar="MIB", help="At most so many MiB a second.")] = 16,
-    hold_ms: Annotated[int, typer.Option("--hold-ms", min=1, max=300, help="How long writes may wait for the cut.")] = 50,
+    words: Annotated[
+        list[str], typer.Argument(metavar="[verify] FILE", help="- is standard output, or input.")
+    ],
+    rate: Annotated[
+        float, typer.Option("--rate", min=0.01, metavar="MIB", help="At most so many MiB a second.")
+    ] = 16,
+    hold_ms: Annotated[
+        int, typer.Option("--hold-ms", min=1, max=300, help="How long writes may wait for the cut.")
+    ] = 50,
     max_age: Annotated[
-        float | None, typer.Option("--max-age", min=0, metavar="HOURS", help="With verify: exit code 1 if it is older.")
+        float | None,
+        typer.Option("--max-age", min=0, metavar="HOURS", help="With verify: exit code 1 if it is older."),
     ] = None,
 ) -> Result:
     """Write all keys, users and roles of one moment into a file, while the cluster runs. kvnode restore brings it back.
@@ -68,7 +82,8 @@ def _save(call: Context, file: str, rate: float, hold_ms: int) -> Result:
             size += len(part)
             if size % SYNCED_BYTES < len(part):
                 sync(target)
-    header, held_ms = cut.begun.header, cut.begun.held_us / 1000
+    header = cut.begun.header
+    held_ms = cut.begun.held_us / 1000
     lines = [f"saved  {done}; {size_text(size)}; writes waited {held_ms:.1f} ms", *_described(header)]
     if file == "-":
         return Result(parts=[Notice(line) for line in lines])
@@ -84,19 +99,32 @@ def _verify(call: Context, file: str, max_age: float | None) -> Result:
             expiring = sum(sum(map(bool, chunk.ttls_ms)) for chunk in _counted(found, done))
     except InvalidBackup as bad:
         name = "the input" if file == "-" else file
-        raise CliError(ExitCode.INTERNAL, "CORRUPT", f"{name} {bad}", "it cannot be restored; take another one") from None
+        raise CliError(
+            ExitCode.INTERNAL, "CORRUPT", f"{name} {bad}", "it cannot be restored; take another one"
+        ) from None
     age_s = time.time() - found.header.taken_ms / 1000
     if max_age is not None and age_s < -CLOCK_TOLERANCE_S:
         ahead = f"{file} is whole, but its age is unknown: its date is {duration_text(-age_s)} ahead of this host's clock"
-        raise CliError(ExitCode.NOT_FOUND, "AGE_UNKNOWN", ahead, "check the clocks of this host and of the one that took it")
+        raise CliError(
+            ExitCode.NOT_FOUND,
+            "AGE_UNKNOWN",
+            ahead,
+            "check the clocks of this host and of the one that took it",
+        )
     age_s = max(0.0, age_s)
     if max_age is not None and age_s > max_age * 3600:
         raise CliError(
-            ExitCode.NOT_FOUND, "TOO_OLD", f"{file} is whole, and {duration_text(age_s)} old", "do backups still run?"
+            ExitCode.NOT_FOUND,
+            "TOO_OLD",
+            f"{file} is whole, and {duration_text(age_s)} old",
+            "do backups still run?",
         )
     keys = f"{count_text(found.keys, 'key')}, {expiring:,} with a ttl"
     said = f"whole  {keys}; {size_text(found.size_bytes)}; {duration_text(age_s)} old"
-    facts = _facts(file, found.header, found.keys, found.size_bytes) | {"expiring_keys": expiring, "age_s": round(age_s, 3)}
+    facts = _facts(file, found.header, found.keys, found.size_bytes) | {
+        "expiring_keys": expiring,
+        "age_s": round(age_s, 3),
+    }
     return Result(facts, [said, *_described(found.header)])
 
 
@@ -107,7 +135,11 @@ def _counted(chunks: Iterable[BackupChunk], done: Progress) -> Iterator[BackupCh
 
 
 def _described(header: BackupHeader) -> Iterator[str]:
-    counts = (len(header.cut), "shard"), (len(header.access.users), "user"), (len(header.access.roles), "role")
+    counts = (
+        (len(header.cut), "shard"),
+        (len(header.access.users), "user"),
+        (len(header.access.roles), "role"),
+    )
     yield f"{header.cluster_id} as of {time_text(header.taken_ms)}: {', '.join(count_text(*count) for count in counts)}"
     if header.pending_eventual:
         yield f"not in it: {count_text(header.pending_eventual, 'eventual write')} without effect by then"

@@ -32,7 +32,8 @@ CALLERS = 64
 """Of a closed loop, where nothing is said."""
 UNDER_WAY_MAX = 1_024
 """Of an open loop, where nothing is said."""
-KEYS, PREFIX = 10_000, "bench/"
+KEYS = 10_000
+PREFIX = "bench/"
 SAMPLE_RATIO = 0.01
 KEYS_MAX = 100_000_000
 
@@ -53,7 +54,11 @@ class Distribution(StrEnum):
     HOTSPOT = "hotspot"
 
 
-LOAD, WORK, LEVELS, GENERATOR, RESULTS = "The load", "Keys and values", "Consistency", "The load generator", "Results"
+LOAD = "The load"
+WORK = "Keys and values"
+LEVELS = "Consistency"
+GENERATOR = "The load generator"
+RESULTS = "Results"
 
 
 @command(app, "bench", panel=CLUSTER, timeout=OperationTimeout)
@@ -82,65 +87,110 @@ def bench(
         ),
     ] = None,
     arrivals: Annotated[
-        Arrivals, typer.Option("--arrivals", help="The gaps between operations, with --rate.", rich_help_panel=LOAD)
+        Arrivals,
+        typer.Option("--arrivals", help="The gaps between operations, with --rate.", rich_help_panel=LOAD),
     ] = Arrivals.POISSON,
     duration: Annotated[
-        str | None, typer.Option("--duration", metavar="TIME", help="10s (default), 500ms, 2min.", rich_help_panel=LOAD)
+        str | None,
+        typer.Option("--duration", metavar="TIME", help="10s (default), 500ms, 2min.", rich_help_panel=LOAD),
     ] = None,
     operations: Annotated[
         int | None,
-        typer.Option("--operations", min=0, metavar="N", help="Instead of --duration; 0: no load.", rich_help_panel=LOAD),
+        typer.Option(
+            "--operations",
+            min=0,
+            metavar="N",
+            help="Instead of --duration; 0: no load.",
+            rich_help_panel=LOAD,
+        ),
     ] = None,
     warmup: Annotated[
-        str, typer.Option("--warmup", metavar="TIME", help="The same load before, not measured.", rich_help_panel=LOAD)
+        str,
+        typer.Option(
+            "--warmup", metavar="TIME", help="The same load before, not measured.", rich_help_panel=LOAD
+        ),
     ] = "1s",
     mix: Annotated[
         str,
         typer.Option(
-            "--mix", metavar="KIND=SHARE,...", help="Kinds: read, write, delete, cas, txn, range.", rich_help_panel=LOAD
+            "--mix",
+            metavar="KIND=SHARE,...",
+            help="Kinds: read, write, delete, cas, txn, range.",
+            rich_help_panel=LOAD,
         ),
     ] = "read=90,write=10",
-    keys: Annotated[int, typer.Option("--keys", min=1, max=KEYS_MAX, help="Their number.", rich_help_panel=WORK)] = KEYS,
+    keys: Annotated[
+        int, typer.Option("--keys", min=1, max=KEYS_MAX, help="Their number.", rich_help_panel=WORK)
+    ] = KEYS,
     distribution: Annotated[
-        Distribution, typer.Option("--distribution", help="Which key an operation takes.", rich_help_panel=WORK)
+        Distribution,
+        typer.Option("--distribution", help="Which key an operation takes.", rich_help_panel=WORK),
     ] = Distribution.UNIFORM,
     zipf_theta: Annotated[
         float,
         typer.Option(
-            "--zipf-theta", help="Of zipf and latest: near 0 all keys alike, near 1 few get most.", rich_help_panel=WORK
+            "--zipf-theta",
+            help="Of zipf and latest: near 0 all keys alike, near 1 few get most.",
+            rich_help_panel=WORK,
         ),
     ] = 0.99,
     value_size: Annotated[
-        str, typer.Option("--value-size", metavar="BYTES", help="100, or 64-4096: evenly in between.", rich_help_panel=WORK)
+        str,
+        typer.Option(
+            "--value-size", metavar="BYTES", help="100, or 64-4096: evenly in between.", rich_help_panel=WORK
+        ),
     ] = "100",
-    prefix: Annotated[str, typer.Option("--prefix", help="Of all keys; no others are touched.", rich_help_panel=WORK)] = PREFIX,
-    load: Annotated[bool, typer.Option("--load/--no-load", help="Write all keys first.", rich_help_panel=WORK)] = True,
-    clean: Annotated[bool, typer.Option("--clean", help="Delete all keys afterwards.", rich_help_panel=WORK)] = False,
+    prefix: Annotated[
+        str, typer.Option("--prefix", help="Of all keys; no others are touched.", rich_help_panel=WORK)
+    ] = PREFIX,
+    load: Annotated[
+        bool, typer.Option("--load/--no-load", help="Write all keys first.", rich_help_panel=WORK)
+    ] = True,
+    clean: Annotated[
+        bool, typer.Option("--clean", help="Delete all keys afterwards.", rich_help_panel=WORK)
+    ] = False,
     seed: Annotated[
-        int, typer.Option("--seed", help="The same seed: the same operations, keys and values.", rich_help_panel=WORK)
+        int,
+        typer.Option(
+            "--seed", help="The same seed: the same operations, keys and values.", rich_help_panel=WORK
+        ),
     ] = 1,
     read_consistency: Annotated[
-        ReadConsistency, typer.Option("--read-consistency", help="What reads and ranges demand.", rich_help_panel=LEVELS)
+        ReadConsistency,
+        typer.Option("--read-consistency", help="What reads and ranges demand.", rich_help_panel=LEVELS),
     ] = ReadConsistency.STRONG,
     max_staleness: Annotated[
         float | None,
         typer.Option(
-            "--max-staleness", min=0.001, metavar="SECONDS", help="Of bounded reads (default: 1).", rich_help_panel=LEVELS
+            "--max-staleness",
+            min=0.001,
+            metavar="SECONDS",
+            help="Of bounded reads (default: 1).",
+            rich_help_panel=LEVELS,
         ),
     ] = None,
     write_consistency: Annotated[
-        WriteConsistency, typer.Option("--write-consistency", help="What writes and deletes demand.", rich_help_panel=LEVELS)
+        WriteConsistency,
+        typer.Option("--write-consistency", help="What writes and deletes demand.", rich_help_panel=LEVELS),
     ] = WriteConsistency.STRONG,
     acks: Annotated[
-        int | None, typer.Option("--acks", min=1, help="Of eventual writes (default: 1).", rich_help_panel=LEVELS)
+        int | None,
+        typer.Option("--acks", min=1, help="Of eventual writes (default: 1).", rich_help_panel=LEVELS),
     ] = None,
     processes: Annotated[
-        int, typer.Option("--processes", min=1, max=256, help="One of them fills one core.", rich_help_panel=GENERATOR)
+        int,
+        typer.Option(
+            "--processes", min=1, max=256, help="One of them fills one core.", rich_help_panel=GENERATOR
+        ),
     ] = 1,
     clients: Annotated[
         int,
         typer.Option(
-            "--clients", min=1, max=256, help="SDK clients a process, each with connections.", rich_help_panel=GENERATOR
+            "--clients",
+            min=1,
+            max=256,
+            help="SDK clients a process, each with connections.",
+            rich_help_panel=GENERATOR,
         ),
     ] = 1,
     transport: Annotated[
@@ -148,14 +198,25 @@ def bench(
     ] = Transport.KVWIRE,
     hdr: Annotated[
         Path | None,
-        typer.Option("--hdr", metavar="FILE", help="Write an HdrHistogram log, a tag for each kind.", rich_help_panel=RESULTS),
+        typer.Option(
+            "--hdr",
+            metavar="FILE",
+            help="Write an HdrHistogram log, a tag for each kind.",
+            rich_help_panel=RESULTS,
+        ),
     ] = None,
     interval: Annotated[
-        str, typer.Option("--interval", metavar="TIME", help="Of --hdr and --timeline.", rich_help_panel=RESULTS)
+        str,
+        typer.Option("--interval", metavar="TIME", help="Of --hdr and --timeline.", rich_help_panel=RESULTS),
     ] = "1s",
     traces: Annotated[
         Path | None,
-        typer.Option("--traces", metavar="FILE", help="Write client spans, as OTLP JSON lines.", rich_help_panel=RESULTS),
+        typer.Option(
+            "--traces",
+            metavar="FILE",
+            help="Write client spans, as OTLP JSON lines.",
+            rich_help_panel=RESULTS,
+        ),
     ] = None,
     sample_ratio: Annotated[
         float | None,
@@ -169,7 +230,10 @@ def bench(
         ),
     ] = None,
     timeline: Annotated[
-        bool, typer.Option("--timeline", help="With -o json: the figures of each interval, too.", rich_help_panel=RESULTS)
+        bool,
+        typer.Option(
+            "--timeline", help="With -o json: the figures of each interval, too.", rich_help_panel=RESULTS
+        ),
     ] = False,
 ) -> Answers:
     """Put a load on a cluster and measure it: how much it takes, and how long operations take.

@@ -23,10 +23,17 @@ from kvctl.node_config import config_of
 if TYPE_CHECKING:
     from kvctl.ca import CertificateAuthority
 
-Place = Annotated[Path, typer.Argument(metavar="CLUSTER", help="The directory of its certificates, named as the cluster.")]
+Place = Annotated[
+    Path, typer.Argument(metavar="CLUSTER", help="The directory of its certificates, named as the cluster.")
+]
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Who it is for.")]
-Hosts = Annotated[list[str] | None, typer.Option("--host", help="Another name or address of a node, for tools as grpcurl.")]
-Days = Annotated[int, typer.Option("--days", min=0, max=3650, show_default=False, help="How long it lasts (default: a year).")]
+Hosts = Annotated[
+    list[str] | None, typer.Option("--host", help="Another name or address of a node, for tools as grpcurl.")
+]
+Days = Annotated[
+    int,
+    typer.Option("--days", min=0, max=3650, show_default=False, help="How long it lasts (default: a year)."),
+]
 IssuerFile = Annotated[
     Path | None,
     typer.Option(
@@ -39,9 +46,13 @@ IssuerFile = Annotated[
 ]
 TrustDomain = Annotated[
     str,
-    typer.Option("--trust-domain", metavar="NAME", help="Name this trust domain in these and all later certificates."),
+    typer.Option(
+        "--trust-domain", metavar="NAME", help="Name this trust domain in these and all later certificates."
+    ),
 ]
-HAND_OUT = "bring each directory to its holder; nodes and clients that run take new files within a second or two"
+HAND_OUT = (
+    "bring each directory to its holder; nodes and clients that run take new files within a second or two"
+)
 
 group = typer.Typer(no_args_is_help=True, help="Make and renew the certificates of nodes and users.")
 app.add_typer(group, name="cert", rich_help_panel=SECURITY)
@@ -79,7 +90,10 @@ def _listed(authority: CertificateAuthority, names: list[str] | None, *notes: st
         data.append({"name": name, "kind": kind, **left, "state": state, "directory": directory})
     if authority.shortened:
         cure = f"replace it in time: kvctl cert rotate {authority.directory} trust"
-        notes = (f"shortened to the end of the authority's chain: {', '.join(authority.shortened)}; {cure}", *notes)
+        notes = (
+            f"shortened to the end of the authority's chain: {', '.join(authority.shortened)}; {cure}",
+            *notes,
+        )
     table = Table(["name", "kind", "validity", "state", "directory"], rows)
     return Result({"certificates": data, "shortened": authority.shortened}, [table, *map(Notice, notes)])
 
@@ -88,9 +102,13 @@ def _listed(authority: CertificateAuthority, names: list[str] | None, *notes: st
 def new(
     call: Context,
     place: Place,
-    nodes: Annotated[list[str], typer.Argument(metavar="NODE=HOST:PORT...", help="Each node, and where it listens.")],
+    nodes: Annotated[
+        list[str], typer.Argument(metavar="NODE=HOST:PORT...", help="Each node, and where it listens.")
+    ],
     hosts: Hosts = None,
-    shards: Annotated[int, typer.Option("--shards", min=1, max=1024, help="For the nodes' configurations.")] = 8,
+    shards: Annotated[
+        int, typer.Option("--shards", min=1, max=1024, help="For the nodes' configurations.")
+    ] = 8,
     issuer: IssuerFile = None,
     trust_domain: TrustDomain = "",
 ) -> Result:
@@ -98,12 +116,18 @@ def new(
     from kvcommon.addresses import is_loopback
     from kvctl.ca import CertificateAuthority, alternative_names
 
-    cluster_id, members = place.resolve().name, dict[str, str]()
+    cluster_id = place.resolve().name
+    members = dict[str, str]()
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}", cluster_id):
-        raise usage(f"{cluster_id!r} is no name for a cluster", "for example: kvctl cert new orders n1=10.0.0.1:7401")
+        raise usage(
+            f"{cluster_id!r} is no name for a cluster", "for example: kvctl cert new orders n1=10.0.0.1:7401"
+        )
     for name, _, address in sorted(node.partition("=") for node in nodes):
         if not address or name in members or address in members.values():
-            raise usage(f"{name} needs a name and an address of its own", "for example: n1=10.0.0.1:7401 n2=10.0.0.2:7401")
+            raise usage(
+                f"{name} needs a name and an address of its own",
+                "for example: n1=10.0.0.1:7401 n2=10.0.0.2:7401",
+            )
         members[name] = parse_endpoints(address, name)[0]
         alternative_names("node", name, hosts or ())
     # A cluster on loopback addresses runs on this machine only, so its files are used where they are written.
@@ -112,7 +136,9 @@ def new(
         authority = CertificateAuthority.create(place, issuer, trust_domain)
         for name, address in members.items():
             authority.issue("node", name, [address.rpartition(":")[0], *(hosts or ())])
-            config = config_of(name, cluster_id, shards, members, has_tls=True, home=home, trust_domain=trust_domain)
+            config = config_of(
+                name, cluster_id, shards, members, has_tls=True, home=home, trust_domain=trust_domain
+            )
             (place / f"{name}.toml").write_text(config, "utf-8")
     first = next(iter(members))
     if home:
@@ -132,21 +158,27 @@ def new(
 def node(call: Context, place: Place, name: Name, hosts: Hosts = None, days: Days = 0) -> Result:
     """Write the certificate of one more node."""
     (authority := _open(place)).issue("node", name, hosts or (), days)
-    return _listed(authority, [name], f"to take it in: kvctl node add {name}=HOST:PORT --config {place / name}.toml")
+    return _listed(
+        authority, [name], f"to take it in: kvctl node add {name}=HOST:PORT --config {place / name}.toml"
+    )
 
 
 @command(group, "user")
 def user(call: Context, place: Place, name: Name, days: Days = 0) -> Result:
     """Write a user's certificate."""
     (authority := _open(place)).issue("user", name, days=days)
-    return _listed(authority, [name], f"it counts while the cluster knows the user: kvctl user set {name} ROLE")
+    return _listed(
+        authority, [name], f"it counts while the cluster knows the user: kvctl user set {name} ROLE"
+    )
 
 
 @command(group, "renew")
 def renew(
     call: Context,
     place: Place,
-    names: Annotated[list[str] | None, typer.Argument(metavar="[NAME]...", help="Whose; by default everybody's.")] = None,
+    names: Annotated[
+        list[str] | None, typer.Argument(metavar="[NAME]...", help="Whose; by default everybody's.")
+    ] = None,
     days: Days = 0,
     trust_domain: TrustDomain = "",
 ) -> Result:
@@ -163,11 +195,17 @@ def renew(
 
 @command(group, "rotate")
 def rotate(
-    call: Context, place: Place, step: Annotated[Step, typer.Argument(help="In this order.")], issuer: IssuerFile = None
+    call: Context,
+    place: Place,
+    step: Annotated[Step, typer.Argument(help="In this order.")],
+    issuer: IssuerFile = None,
 ) -> Result:
     """Replace the authority, in three steps. Everybody must have the files of one before the next."""
     if issuer and step is not Step.TRUST:
-        raise usage(f"--issuer does not apply to the step {step}", f"kvctl cert rotate {place} trust --issuer {issuer}")
+        raise usage(
+            f"--issuer does not apply to the step {step}",
+            f"kvctl cert rotate {place} trust --issuer {issuer}",
+        )
     authority = _open(place)
     with uninterrupted():
         if step is Step.TRUST:
@@ -175,7 +213,11 @@ def rotate(
         else:
             getattr(authority, step)()
     following = {Step.TRUST: Step.SIGN, Step.SIGN: Step.RETIRE}.get(step)
-    then = f"when all have them: kvctl cert rotate {place} {following}" if following else "then no older certificate counts"
+    then = (
+        f"when all have them: kvctl cert rotate {place} {following}"
+        if following
+        else "then no older certificate counts"
+    )
     return _listed(authority, None, HAND_OUT, then)
 
 

@@ -42,10 +42,17 @@ class Way(StrEnum):
 
 
 NodeArgument = Annotated[
-    str, typer.Argument(metavar="NODE", help="The node's name, as in kvctl members.", autocompletion=complete_node)
+    str,
+    typer.Argument(
+        metavar="NODE", help="The node's name, as in kvctl members.", autocompletion=complete_node
+    ),
 ]
-ForOption = Annotated[float, typer.Option("--for", min=0.001, max=FOR_S_MAX, metavar="SECONDS", help="How long it lasts.")]
-DelayOption = Annotated[int, typer.Option("--delay", min=0, max=60_000, metavar="MS", help="Delay of each message or write.")]
+ForOption = Annotated[
+    float, typer.Option("--for", min=0.001, max=FOR_S_MAX, metavar="SECONDS", help="How long it lasts.")
+]
+DelayOption = Annotated[
+    int, typer.Option("--delay", min=0, max=60_000, metavar="MS", help="Delay of each message or write.")
+]
 
 
 @dataclass
@@ -59,7 +66,9 @@ class Nodes:
     def address(self, name: str) -> str:
         """Raises a usage failure for an unknown name."""
         if name not in self.addresses:
-            raise usage(f"{name!r} is not a node of this cluster", f"its nodes are {', '.join(self.addresses)}")
+            raise usage(
+                f"{name!r} is not a node of this cluster", f"its nodes are {', '.join(self.addresses)}"
+            )
         return self.addresses[name]
 
     def ask(self, name: str, call: Callable[[str], Any]) -> Any:
@@ -126,15 +135,23 @@ def link(
     call: Context,
     node: NodeArgument,
     peer: Annotated[
-        str, typer.Argument(metavar="[PEER]", help="The other end; default: all other nodes.", autocompletion=complete_node)
+        str,
+        typer.Argument(
+            metavar="[PEER]", help="The other end; default: all other nodes.", autocompletion=complete_node
+        ),
     ] = "",
     cut: Annotated[bool, typer.Option("--cut", help="Nothing passes.")] = False,
-    loss: Annotated[float, typer.Option("--loss", min=0, max=1, help="Probability that a message is lost.")] = 0.0,
+    loss: Annotated[
+        float, typer.Option("--loss", min=0, max=1, help="Probability that a message is lost.")
+    ] = 0.0,
     delay: DelayOption = 0,
     jitter: Annotated[
-        int, typer.Option("--jitter", min=0, max=60_000, metavar="MS", help="Random delay on top, up to this.")
+        int,
+        typer.Option("--jitter", min=0, max=60_000, metavar="MS", help="Random delay on top, up to this."),
     ] = 0,
-    direction: Annotated[Way, typer.Option("--direction", help="Only what NODE sends, or only what it gets.")] = Way.BOTH,
+    direction: Annotated[
+        Way, typer.Option("--direction", help="Only what NODE sends, or only what it gets.")
+    ] = Way.BOTH,
     for_: ForOption = FOR_S_DEFAULT,
 ) -> Result:
     """Hurt the link between two nodes: requests get lost, or come late. Clients' own connections are left alone.
@@ -155,7 +172,9 @@ def link(
         raise usage(f"{node} has no link to itself")
 
     def make(to: str, direction: Any) -> fault_pb2.InjectedFault:
-        return link_fault(to, loss=1.0 if cut else loss, delay_ms=delay, jitter_ms=jitter, direction=direction)
+        return link_fault(
+            to, loss=1.0 if cut else loss, delay_ms=delay, jitter_ms=jitter, direction=direction
+        )
 
     with nodes_of(call) as nodes:
         for name in (node, peer or node):
@@ -173,7 +192,9 @@ def link(
 def partition(
     call: Context,
     one: Annotated[str, typer.Argument(metavar="NODE,...", help="One side.")],
-    other: Annotated[str, typer.Argument(metavar="[NODE,...]", help="The other side; default: all others.")] = "",
+    other: Annotated[
+        str, typer.Argument(metavar="[NODE,...]", help="The other side; default: all others.")
+    ] = "",
     for_: ForOption = FOR_S_DEFAULT,
 ) -> Result:
     """Cut every link between two groups of nodes, at both ends. A node in neither group still reaches both.
@@ -229,8 +250,12 @@ def disk(
 def clock(
     call: Context,
     node: NodeArgument,
-    offset: Annotated[int, typer.Option("--offset", metavar="MS", help="How far the clock is ahead; negative: behind.")] = 0,
-    rate: Annotated[float, typer.Option("--rate", min=0.5, max=2, help="Speed of the clock: 1.01 gains 10 ms a second.")] = 1.0,
+    offset: Annotated[
+        int, typer.Option("--offset", metavar="MS", help="How far the clock is ahead; negative: behind.")
+    ] = 0,
+    rate: Annotated[
+        float, typer.Option("--rate", min=0.5, max=2, help="Speed of the clock: 1.01 gains 10 ms a second.")
+    ] = 1.0,
     for_: ForOption = FOR_S_DEFAULT,
 ) -> Result:
     """Make a node's wall clock wrong. What it stamped with a clock ahead stays ahead when the fault ends.
@@ -264,7 +289,10 @@ def list_(call: Context) -> Result:
 def heal(
     call: Context,
     node: Annotated[
-        str, typer.Argument(metavar="[NODE]", help="Only there; default: at every node.", autocompletion=complete_node)
+        str,
+        typer.Argument(
+            metavar="[NODE]", help="Only there; default: at every node.", autocompletion=complete_node
+        ),
     ] = "",
     fault_id: Annotated[str, typer.Option("--id", help="Only this fault of NODE, as list shows it.")] = "",
 ) -> Result:
@@ -289,11 +317,14 @@ def heal(
     return Result(data, [*(healed or [nothing]), *notes])
 
 
-def _each(nodes: Nodes, names: list[str], call: Callable[[str], Any]) -> tuple[list[tuple[str, Any]], list[str]]:
+def _each(
+    nodes: Nodes, names: list[str], call: Callable[[str], Any]
+) -> tuple[list[tuple[str, Any]], list[str]]:
     """The faults that the nodes tell of, as rows, and the nodes that serve none. Raises if not one of them does."""
     from kvctl.remote.faults import DISABLED
 
-    rows, without = [], []
+    rows = []
+    without = []
     last: CliError | None = None
     for name in names:
         try:

@@ -45,7 +45,9 @@ class Health(NamedTuple):
 @command(app, "health", panel=CLUSTER)
 def health(
     call: Context,
-    wait: Annotated[float, typer.Option("--wait", min=0, metavar="SECONDS", help="Wait for it, up to this long.")] = 0.0,
+    wait: Annotated[
+        float, typer.Option("--wait", min=0, metavar="SECONDS", help="Wait for it, up to this long.")
+    ] = 0.0,
 ) -> Result:
     """Say whether all nodes are ACTIVE, all shards led, and all replicas caught up. Exit code 4 if not.
 
@@ -58,7 +60,12 @@ def health(
             while found.problems and time.monotonic() < until:
                 time.sleep(POLL_INTERVAL_S)
                 found = ask(call)
-    data = {"healthy": not found.problems, "problems": found.problems, "warnings": list(found.warnings), "nodes": found.nodes}
+    data = {
+        "healthy": not found.problems,
+        "problems": found.problems,
+        "warnings": list(found.warnings),
+        "nodes": found.nodes,
+    }
     return Result(data, parts_of(found), ExitCode.UNAVAILABLE if found.problems else ExitCode.OK)
 
 
@@ -74,7 +81,9 @@ def ask(call: Context) -> Health:
                 raise
             return Health([], [failure.message])
         request = cluster_pb2.StatusRequest()
-        answers = admin.every(lambda stub, timeout_s: stub.Status.future(request, timeout=timeout_s), shape.members)
+        answers = admin.every(
+            lambda stub, timeout_s: stub.Status.future(request, timeout=timeout_s), shape.members
+        )
     return judge(shape, {member.name: answer for member, answer in answers.items()})
 
 
@@ -111,7 +120,9 @@ def _address_problems(
     return problems
 
 
-def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2.StatusResponse | CliError]) -> Health:
+def judge(
+    shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2.StatusResponse | CliError]
+) -> Health:
     """What is wrong, by the word of each node about itself and of each leader about its followers."""
     from kvapi.v1 import kv_pb2, message_pb2
 
@@ -138,12 +149,16 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
         leads = sum(shard.role == kv_pb2.ROLE_LEADER for shard in answer.shards)
         nodes[-1].update(state=state, leads=leads, shards=len(answer.shards))
         # (Where nothing is written nobody falls behind, also who is cut off.)
-        astray = [one.shard for one in answer.shards if one.shard in leaders and one.leader != leaders[one.shard][1]]
+        astray = [
+            one.shard for one in answer.shards if one.shard in leaders and one.leader != leaders[one.shard][1]
+        ]
         if warning := _certificate_warning(answer):
             is_critical = answer.certificate_critical or answer.certificate_expires_s <= 0
             (problems if is_critical else warnings).append(f"{name}: {warning}")
         if answer.damaged_shards:
-            problems.append(f"{name} has damaged rows in shard {numbers_text(answer.damaged_shards)}: see its log")
+            problems.append(
+                f"{name} has damaged rows in shard {numbers_text(answer.damaged_shards)}: see its log"
+            )
         elif answer.out_of_space:
             problems.append(f"{name} has no space: it refuses writes")
         elif answer.store_full and state == "RECOVERING":
@@ -152,22 +167,32 @@ def judge(shape: cluster_pb2.TopologyResponse, answers: Mapping[str, cluster_pb2
                 "replace it with an empty node that has room for the data and one more copy of a shard (kvctl node replace)"
             )
         elif answer.store_full:
-            problems.append(f"{name} is full ({used_text(answer)} in use) and rejects new data: delete keys, or add space")
+            problems.append(
+                f"{name} is full ({used_text(answer)} in use) and rejects new data: delete keys, or add space"
+            )
         elif state != "ACTIVE":
             problems.append(f"{name} is {state}, not ACTIVE")
         elif astray:
-            problems.append(f"{name} does not follow the leader of shard{'s' * (len(astray) > 1)} {numbers_text(astray)}")
+            problems.append(
+                f"{name} does not follow the leader of shard{'s' * (len(astray) > 1)} {numbers_text(astray)}"
+            )
         for number, lag in lags.items():
             if lag > LAG_ENTRIES_MAX:
                 problems.append(f"{name} is {lag:,} entries behind the leader of shard {number}")
     statuses = [answer for answer in answers.values() if not isinstance(answer, CliError)]
     if split := next((status.split_restore for status in statuses if status.split_restore), ""):
-        problems = [split]  # The nodes' answers are about different clusters, so the other findings would mislead.
+        problems = [
+            split
+        ]  # The nodes' answers are about different clusters, so the other findings would mislead.
     elif any(status.restoring for status in statuses):
         problems.append("it was restored, and takes writes when all copies are there: kvctl node list")
     if alone := [place.shard for place in shape.shards if place.shard not in leaders]:
-        problems.append(f"shard{'s' * (len(alone) > 1)} {numbers_text(alone)} {'have' if len(alone) > 1 else 'has'} no leader")
-    return Health(nodes, problems, all(len(place.replicas) >= SPARING_MIN for place in shape.shards), warnings)
+        problems.append(
+            f"shard{'s' * (len(alone) > 1)} {numbers_text(alone)} {'have' if len(alone) > 1 else 'has'} no leader"
+        )
+    return Health(
+        nodes, problems, all(len(place.replicas) >= SPARING_MIN for place in shape.shards), warnings
+    )
 
 
 def _certificate_warning(answer: cluster_pb2.StatusResponse) -> str:
@@ -187,7 +212,15 @@ def parts_of(found: Health) -> list[Part]:
         rows: list[list[object]] = []
         for node in found.nodes:
             leads = f"{node['leads']}/{node['shards']}" if node["state"] else ""
-            rows.append([node["name"], node["address"], node["state"] or node["failure"], leads, f"{node['behind']:,}"])
+            rows.append(
+                [
+                    node["name"],
+                    node["address"],
+                    node["state"] or node["failure"],
+                    leads,
+                    f"{node['behind']:,}",
+                ]
+            )
         parts.append(Table(["node", "address", "state", "leads", "behind"], rows, right="leads behind"))
     parts += [f"warning: {warning}" for warning in found.warnings]
     if not found.problems:

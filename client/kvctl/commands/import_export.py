@@ -27,16 +27,21 @@ WITHOUT_CUT = {"PERMISSION_DENIED": "a role that reads all keys"} | dict.fromkey
     ("UNSUPPORTED", "UNIMPLEMENTED"), "an upgrade"
 )
 TTL_S_MIN = 0.1
-PART_KEYS, PART_SIZE_BYTES = 1_000, 8 * 1024 * 1024
+PART_KEYS = 1_000
+PART_SIZE_BYTES = 8 * 1024 * 1024
 """After each of these it is certain that they are written, also if somebody interrupts the next ones."""
 
 
 @command(app, "export", panel=KEYS, timeout=OperationTimeout)
 def export(
     call: Context,
-    prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin with it; '' for all.")] = "",
+    prefix: Annotated[
+        str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin with it; '' for all.")
+    ] = "",
     file: Annotated[str, typer.Argument(metavar="[FILE]", help="Where to; - is standard output.")] = "-",
-    hold_ms: Annotated[int, typer.Option("--hold-ms", min=1, max=300, help="How long writes may wait for the cut.")] = 50,
+    hold_ms: Annotated[
+        int, typer.Option("--hold-ms", min=1, max=300, help="How long writes may wait for the cut.")
+    ] = 50,
 ) -> Result:
     """Write keys and their values as lines of JSON, one a key, in byte order.
 
@@ -57,7 +62,9 @@ def export(
     if file != "-":
         return Result({"keys": done.number, "left_out": left_out, "file": file}, [*said, f"exported  {done}"])
     if prefix and not done.number and not left_out:
-        return Result(parts=[Notice(f"no key begins with '{prefix}'; all keys into a file: kvctl export '' FILE")])
+        return Result(
+            parts=[Notice(f"no key begins with '{prefix}'; all keys into a file: kvctl export '' FILE")]
+        )
     return Result(parts=[*map(Notice, said), Notice(f"exported  {done}", aside=True)])
 
 
@@ -71,7 +78,9 @@ def _items(call: Context, prefix: bytes, hold_ms: int) -> Generator[tuple[Item, 
         if failure.reason not in WITHOUT_CUT:
             raise
         with open_client(call) as client:
-            yield from ((Item(one.key, one.value, one.ttl), one.lease or 0) for one in client.range(prefix=prefix))
+            yield from (
+                (Item(one.key, one.value, one.ttl), one.lease or 0) for one in client.range(prefix=prefix)
+            )
         note(f"read page by page, and so not of one moment: that takes {WITHOUT_CUT[failure.reason]}")
         return
 
@@ -87,10 +96,18 @@ def _items(call: Context, prefix: bytes, hold_ms: int) -> Generator[tuple[Item, 
 @command(app, "import", panel=KEYS, timeout=OperationTimeout)
 def import_(
     call: Context,
-    file: Annotated[str, typer.Argument(metavar="FILE", help="Lines as kvctl export writes them; - reads standard input.")],
-    from_line: Annotated[int, typer.Option("--from-line", min=1, metavar="N", help="Go on there; the first line is 1.")] = 1,
-    etcd: Annotated[bool, typer.Option("--etcd", help="FILE is from etcdctl get -w json; each key counts as a line.")] = False,
-    keep_ttl: Annotated[bool, typer.Option("--keep-ttl", help="Keys that exist keep their TTL or lease.")] = False,
+    file: Annotated[
+        str, typer.Argument(metavar="FILE", help="Lines as kvctl export writes them; - reads standard input.")
+    ],
+    from_line: Annotated[
+        int, typer.Option("--from-line", min=1, metavar="N", help="Go on there; the first line is 1.")
+    ] = 1,
+    etcd: Annotated[
+        bool, typer.Option("--etcd", help="FILE is from etcdctl get -w json; each key counts as a line.")
+    ] = False,
+    keep_ttl: Annotated[
+        bool, typer.Option("--keep-ttl", help="Keys that exist keep their TTL or lease.")
+    ] = False,
 ) -> Result:
     """Write the keys of a file, a line of JSON for each. Keys that exist are written over; the last line of a key wins.
 

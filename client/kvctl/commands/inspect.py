@@ -56,7 +56,12 @@ def members(call: Context) -> Result:
         address, answer = admin.members()
     rows = [
         [
-            *(member.name, member.address, enum_name(message_pb2.NodeState, member.state), member.incarnation),
+            *(
+                member.name,
+                member.address,
+                enum_name(message_pb2.NodeState, member.state),
+                member.incarnation,
+            ),
             *(f"{member.phi:.2f}", duration_text(member.last_heard_ms / 1000), member.uid),
         ]
         for member in answer.members
@@ -77,17 +82,23 @@ def topology(call: Context) -> Result:
         for shard in sorted(answer.shards, key=lambda shard: shard.shard)
     ]
     title = f"Cluster {answer.cluster_id}, epoch {answer.epoch}, hash {answer.key_hash}"
-    return Result(as_plain(answer), [Table(["shard", "leader", "term", "replicas"], rows, title, right="shard term")])
+    return Result(
+        as_plain(answer), [Table(["shard", "leader", "term", "replicas"], rows, title, right="shard term")]
+    )
 
 
 @command(app, "transfer", panel=CLUSTER)
 def transfer(
     call: Context,
-    shard: Annotated[int, typer.Argument(min=0, metavar="SHARD", help="The shard.", autocompletion=complete_shard)],
+    shard: Annotated[
+        int, typer.Argument(min=0, metavar="SHARD", help="The shard.", autocompletion=complete_shard)
+    ],
     to: Annotated[
         str,
         typer.Argument(
-            metavar="[NODE]", help="The new leader; default: the most advanced follower.", autocompletion=complete_node
+            metavar="[NODE]",
+            help="The new leader; default: the most advanced follower.",
+            autocompletion=complete_node,
         ),
     ] = "",
 ) -> Result:
@@ -111,13 +122,16 @@ def transfer(
 @command(app, "superseded", takes_bytes=True, panel=CLUSTER)
 def superseded(
     call: Context,
-    shard: Annotated[int | None, typer.Option("--shard", min=0, help="Only this shard.", autocompletion=complete_shard)] = None,
+    shard: Annotated[
+        int | None, typer.Option("--shard", min=0, help="Only this shard.", autocompletion=complete_shard)
+    ] = None,
     limit: LimitOption = 100,
 ) -> Result:
     """List eventual writes that took no effect: which, why, and what won."""
     from kvapi.v1 import cluster_pb2, kv_pb2
 
-    total, writes = 0, []
+    total = 0
+    writes = []
     with call.admin() as admin:
         shape = admin.topology()
         if shard is not None and shard >= len(shape.shards):
@@ -125,7 +139,9 @@ def superseded(
         for place in shape.shards:
             if shard is not None and place.shard != shard:
                 continue
-            _lead_first(admin, shape, place.shard)  # each shard at its leader: nothing counts twice, the latest is there
+            _lead_first(
+                admin, shape, place.shard
+            )  # each shard at its leader: nothing counts twice, the latest is there
             request = cluster_pb2.SupersededRequest(shard=place.shard, limit=limit)
             _, answer = admin.any(
                 lambda stub, timeout_s, request=request: stub.Superseded(request, timeout=timeout_s)  # type: ignore[misc]
@@ -133,24 +149,38 @@ def superseded(
             total += answer.total
             writes += answer.writes
     writes = sorted(writes, key=lambda write: -write.hlc)[:limit]
-    plain = [call.encoding.json_field("key", write.key) | as_plain(write) | {"time": hlc_time(write.hlc)} for write in writes]
+    plain = [
+        call.encoding.json_field("key", write.key) | as_plain(write) | {"time": hlc_time(write.hlc)}
+        for write in writes
+    ]
     rows = [
         [
-            *(hlc_time(write.hlc), write.shard, call.encoding.encode(write.key), write.operation_id, write.revision),
+            *(
+                hlc_time(write.hlc),
+                write.shard,
+                call.encoding.encode(write.key),
+                write.operation_id,
+                write.revision,
+            ),
             *(enum_name(kv_pb2.SupersededReason, write.reason), write.superseded_by or "unknown"),
         ]
         for write in writes
     ]
     headers = ["written", "shard", "key", "operation", "revision", "reason", "superseded by"]
     title = f"{total} superseded since the shards were created"
-    right, wide = "shard revision superseded by", "shard operation revision"
-    return Result({"total": total, "writes": plain}, [Table(headers, rows, title, right=right, wide=wide, data="key")])
+    right = "shard revision superseded by"
+    wide = "shard operation revision"
+    return Result(
+        {"total": total, "writes": plain}, [Table(headers, rows, title, right=right, wide=wide, data="key")]
+    )
 
 
 @command(app, "events", panel=CLUSTER)
 def events(
     call: Context,
-    node: Annotated[str, typer.Option("--node", help="Only of this node.", autocompletion=complete_node)] = "",
+    node: Annotated[
+        str, typer.Option("--node", help="Only of this node.", autocompletion=complete_node)
+    ] = "",
     limit: LimitOption = 100,
 ) -> Result:
     """Show who changed state, when and why: the failure detectors' durable records."""
@@ -170,7 +200,9 @@ def events(
         for event in answer.events
     ]
     seen = sorted(seen, key=lambda row: -row[0].at_ms)[:limit]
-    plain = [{"observer": observer, "time": time_text(event.at_ms), **as_plain(event)} for event, observer in seen]
+    plain = [
+        {"observer": observer, "time": time_text(event.at_ms), **as_plain(event)} for event, observer in seen
+    ]
     state = message_pb2.NodeState
     rows = [
         [

@@ -34,21 +34,35 @@ PAGE_LIMIT_MAX = 1_000
 SETTLE_POLL_S = 0.05
 
 
-KeyArgument = Annotated[str, typer.Argument(metavar="KEY", help="1 to 400 bytes; a {tag} inside decides the shard.")]
-ValueArgument = Annotated[str, typer.Argument(metavar="VALUE", help="At most 1 MiB; - reads standard input, as it is.")]
+KeyArgument = Annotated[
+    str, typer.Argument(metavar="KEY", help="1 to 400 bytes; a {tag} inside decides the shard.")
+]
+ValueArgument = Annotated[
+    str, typer.Argument(metavar="VALUE", help="At most 1 MiB; - reads standard input, as it is.")
+]
 WriteLevel = Annotated[WriteConsistency, typer.Option("--consistency", "-c", help="What the write demands.")]
 ReadLevel = Annotated[ReadConsistency, typer.Option("--consistency", "-c", help="What the read demands.")]
 AcksOption = Annotated[
     int | None,
-    typer.Option("--acks", min=1, help="Eventual only: replicas that hold the write before the answer (default: 1)."),
+    typer.Option(
+        "--acks", min=1, help="Eventual only: replicas that hold the write before the answer (default: 1)."
+    ),
 ]
 RevisionOption = Annotated[
-    int | None, typer.Option("--if-revision", min=0, help="Only if the key has this revision; 0: only if it does not exist.")
+    int | None,
+    typer.Option(
+        "--if-revision", min=0, help="Only if the key has this revision; 0: only if it does not exist."
+    ),
 ]
 StalenessOption = Annotated[
-    float | None, typer.Option("--max-staleness", min=0.001, metavar="SECONDS", help="Bounded only: the greatest staleness.")
+    float | None,
+    typer.Option(
+        "--max-staleness", min=0.001, metavar="SECONDS", help="Bounded only: the greatest staleness."
+    ),
 ]
-TtlOption = Annotated[float | None, typer.Option("--ttl", min=0.1, metavar="SECONDS", help="The key is deleted after so long.")]
+TtlOption = Annotated[
+    float | None, typer.Option("--ttl", min=0.1, metavar="SECONDS", help="The key is deleted after so long.")
+]
 KeepTtlOption = Annotated[
     bool | None,
     typer.Option(
@@ -59,7 +73,11 @@ KeepTtlOption = Annotated[
 ]
 SessionOption = Annotated[
     Path | None,
-    typer.Option("--session", metavar="FILE", help="Carry a session from call to call: its token is read from here and kept."),
+    typer.Option(
+        "--session",
+        metavar="FILE",
+        help="Carry a session from call to call: its token is read from here and kept.",
+    ),
 ]
 
 
@@ -113,10 +131,17 @@ def put(
     session: SessionOption = None,
 ) -> Result:
     """Write a key."""
-    name, data = call.encoding.decode(key, "KEY"), _value(call, value)
+    name = call.encoding.decode(key, "KEY")
+    data = _value(call, value)
     with open_client(call) as client, _session(client, session) as target:
         result = target.put(
-            name, data, ttl=ttl, keep_ttl=keep_ttl, consistency=consistency.value, acks=acks, if_revision=if_revision
+            name,
+            data,
+            ttl=ttl,
+            keep_ttl=keep_ttl,
+            consistency=consistency.value,
+            acks=acks,
+            if_revision=if_revision,
         )
     return _written(call, name, result)
 
@@ -128,20 +153,30 @@ def get(
     consistency: ReadLevel = ReadConsistency.STRONG,
     max_staleness: StalenessOption = None,
     session: SessionOption = None,
-    raw: Annotated[bool, typer.Option("--raw", "-r", help="The value's bytes and nothing else, no newline either.")] = False,
+    raw: Annotated[
+        bool, typer.Option("--raw", "-r", help="The value's bytes and nothing else, no newline either.")
+    ] = False,
 ) -> Result:
     """Read a key: its value on standard output. Exit code 1 if it does not exist."""
     name = call.encoding.decode(key, "KEY")
     with open_client(call) as client, _session(client, session) as target:
         answer = target.get_result(name, consistency=consistency.value, max_staleness=max_staleness)
-    found, served = answer.value, served_text(answer.served)
-    key_json, served_data = call.encoding.json_field("key", name), served_json(answer.served)
+    found = answer.value
+    served = served_text(answer.served)
+    key_json = call.encoding.json_field("key", name)
+    served_data = served_json(answer.served)
     if found is None:
         if call.as_json:
             return Result({**key_json, "found": False, "served": served_data}, exit_code=ExitCode.NOT_FOUND)
-        raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"key '{call.encoding.encode(name)}' does not exist ({served})")
+        raise CliError(
+            ExitCode.NOT_FOUND, "NOT_FOUND", f"key '{call.encoding.encode(name)}' does not exist ({served})"
+        )
     tentative = "TENTATIVE: may still be superseded; " if found.tentative else ""
-    left = "" if found.ttl is None else f", {duration_text(found.ttl)} left" + f" of lease {found.lease}" * bool(found.lease)
+    left = (
+        ""
+        if found.ttl is None
+        else f", {duration_text(found.ttl)} left" + f" of lease {found.lease}" * bool(found.lease)
+    )
     remark = f"{tentative}revision {found.revision}, version {found.version}{left}; {served}"
     return Result(
         {**key_json, "found": True, **item_json(call, name, found), "served": served_data},
@@ -152,9 +187,15 @@ def get(
 @command(app, "del", "delete", "rm", takes_bytes=True, panel=KEYS)
 def delete(
     call: Context,
-    key: Annotated[str, typer.Argument(metavar="[KEY]", help="The key; or give --prefix.", show_default=False)] = "",
-    prefix: Annotated[str | None, typer.Option("--prefix", help="Delete all keys that begin with it.")] = None,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="With --prefix: do not ask. Scripts need it.")] = False,
+    key: Annotated[
+        str, typer.Argument(metavar="[KEY]", help="The key; or give --prefix.", show_default=False)
+    ] = "",
+    prefix: Annotated[
+        str | None, typer.Option("--prefix", help="Delete all keys that begin with it.")
+    ] = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="With --prefix: do not ask. Scripts need it.")
+    ] = False,
     consistency: WriteLevel = WriteConsistency.STRONG,
     acks: AcksOption = None,
     if_revision: RevisionOption = None,
@@ -179,8 +220,12 @@ def delete(
 def _delete_all(call: Context, prefix: bytes, yes: bool) -> Result:
     """Delete all keys with a prefix, if that is what the caller means."""
     if yes and not prefix:
-        raise usage("--prefix is empty, which means every key, and --yes would not ask", "say it at a terminal, without --yes")
-    plain, shown = call.encoding.json_field("prefix", prefix), call.encoding.encode(prefix)
+        raise usage(
+            "--prefix is empty, which means every key, and --yes would not ask",
+            "say it at a terminal, without --yes",
+        )
+    plain = call.encoding.json_field("prefix", prefix)
+    shown = call.encoding.encode(prefix)
     with open_client(call) as client:
         count = client.count(prefix=prefix)
         if count and not yes:
@@ -193,7 +238,9 @@ def _delete_all(call: Context, prefix: bytes, yes: bool) -> Result:
         with pace("Deleting", "key", call.as_json) as done:
             for deleted in delete_all(client, prefix):
                 done.reach(deleted, count)
-    return Result({**plain, "deleted": done.number}, [f"deleted  {done}" if done.number else "there were none"])
+    return Result(
+        {**plain, "deleted": done.number}, [f"deleted  {done}" if done.number else "there were none"]
+    )
 
 
 @command(app, "cas", takes_bytes=True, panel=KEYS)
@@ -208,11 +255,16 @@ def cas(
 ) -> Result:
     """Compare and set: write a key only if its revision is the expected one. Exit code 3 if it is not."""
     if absent is (if_revision is not None):
-        raise usage("give exactly one of --if-revision and --absent", "kvctl get KEY -o json shows the revision")
-    name, data = call.encoding.decode(key, "KEY"), _value(call, value)
+        raise usage(
+            "give exactly one of --if-revision and --absent", "kvctl get KEY -o json shows the revision"
+        )
+    name = call.encoding.decode(key, "KEY")
+    data = _value(call, value)
     try:
         with open_client(call) as client:
-            result = client.put(name, data, ttl=ttl, keep_ttl=keep_ttl, if_revision=0 if absent else if_revision)
+            result = client.put(
+                name, data, ttl=ttl, keep_ttl=keep_ttl, if_revision=0 if absent else if_revision
+            )
     except CliError as failure:
         if absent and failure.reason == "COMPARE_FAILED":
             revision = failure.metadata.get("revision", "unknown")
@@ -226,7 +278,9 @@ def cas(
 def incr(
     call: Context,
     key: KeyArgument,
-    by: Annotated[int, typer.Argument(metavar="[BY]", help="What to add; -1 takes one away.", show_default=False)] = 1,
+    by: Annotated[
+        int, typer.Argument(metavar="[BY]", help="What to add; -1 takes one away.", show_default=False)
+    ] = 1,
     low: Annotated[int | None, typer.Option("--min", help="Add only if the sum is not below this.")] = None,
     high: Annotated[int | None, typer.Option("--max", help="Add only if the sum is not above this.")] = None,
     ttl: TtlOption = None,
@@ -250,11 +304,14 @@ def incr(
 
 def _out_of_bounds(key: str, number: int, by: int, low: int | None, high: int | None) -> CliError:
     """Nothing was added; which bound was in the way."""
-    limit, hint = "beyond the numbers that a key can hold", "they go from -2^63 to 2^63 - 1"
+    limit = "beyond the numbers that a key can hold"
+    hint = "they go from -2^63 to 2^63 - 1"
     if low is not None and number + by < low:
-        limit, hint = f"below {low}", "take less away, or give another --min"
+        limit = f"below {low}"
+        hint = "take less away, or give another --min"
     elif high is not None and number + by > high:
-        limit, hint = f"above {high}", "add less, or give another --max"
+        limit = f"above {high}"
+        hint = "add less, or give another --max"
     message = f"{key} holds {number}; with {by:+} it would be {limit}, so nothing was added"
     return CliError(ExitCode.COMPARE_FAILED, "COMPARE_FAILED", message, hint, {"number": str(number)})
 
@@ -267,12 +324,16 @@ def range_(
     end: Annotated[str, typer.Option("--end", help="Last key, exclusive.")] = "",
     consistency: ReadLevel = ReadConsistency.STRONG,
     max_staleness: StalenessOption = None,
-    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Show at most this many keys.")] = PAGE_LIMIT,
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=1, help="Show at most this many keys.")
+    ] = PAGE_LIMIT,
     everything: Annotated[bool, typer.Option("--all", "-a", help="All keys, however many.")] = False,
     reverse: Annotated[bool, typer.Option("--reverse", "-r", help="From the last key to the first.")] = False,
     keys_only: Annotated[bool, typer.Option("--keys-only", "-k", help="Without the values.")] = False,
     count: Annotated[bool, typer.Option("--count", help="Only their number.")] = False,
-    page: Annotated[str, typer.Option("--page", metavar="TOKEN", help="Continue after the previous page.")] = "",
+    page: Annotated[
+        str, typer.Option("--page", metavar="TOKEN", help="Continue after the previous page.")
+    ] = "",
 ) -> Result:
     """Read keys in byte order: those with a prefix, or between two keys."""
     decode = call.encoding.decode
@@ -291,7 +352,9 @@ def range_(
         items: list[KeyValue] = []
         while True:
             size = PAGE_LIMIT_MAX if everything else min(PAGE_LIMIT_MAX, limit - len(items))
-            answer = client.range_page(**where, limit=size, page_token=token, reverse=reverse, keys_only=keys_only)
+            answer = client.range_page(
+                **where, limit=size, page_token=token, reverse=reverse, keys_only=keys_only
+            )
             items += answer.items
             token = answer.next_page_token
             if not token or (not everything and len(items) >= limit):
@@ -303,7 +366,9 @@ def _page_token(text: str) -> bytes:
     try:
         return bytes.fromhex(text)
     except ValueError:
-        raise usage(f"--page {text!r} is not a page token", "copy it from the previous page unchanged") from None
+        raise usage(
+            f"--page {text!r} is not a page token", "copy it from the previous page unchanged"
+        ) from None
 
 
 def _range_answer(call: Context, items: list[KeyValue], token: bytes, keys_only: bool) -> Result:
@@ -314,7 +379,13 @@ def _range_answer(call: Context, items: list[KeyValue], token: bytes, keys_only:
     else:
         rows = [
             [
-                *(encode(item.key), encode(item.value), item.revision, item.version, "tentative" if item.tentative else ""),
+                *(
+                    encode(item.key),
+                    encode(item.value),
+                    item.revision,
+                    item.version,
+                    "tentative" if item.tentative else "",
+                ),
                 *(size_text(len(item.value)), hlc_time(item.hlc)),
             ]
             for item in items
@@ -329,8 +400,12 @@ def _range_answer(call: Context, items: list[KeyValue], token: bytes, keys_only:
 @command(app, "operation", takes_bytes=True, panel=KEYS)
 def operation(
     call: Context,
-    operation_id: Annotated[str, typer.Argument(metavar="ID", help="The operation id that an eventual put or del returned.")],
-    wait: Annotated[bool, typer.Option("--wait", "-w", help="Wait until the write is in the log, or the time is up.")] = False,
+    operation_id: Annotated[
+        str, typer.Argument(metavar="ID", help="The operation id that an eventual put or del returned.")
+    ],
+    wait: Annotated[
+        bool, typer.Option("--wait", "-w", help="Wait until the write is in the log, or the time is up.")
+    ] = False,
 ) -> Answers:
     """Ask what became of an eventual write. Exit code 1 if nobody knows it, 4 if --wait runs out of time."""
     from kvclient import OperationState
@@ -338,7 +413,11 @@ def operation(
     deadline = time.monotonic() + call.timeout_s
     with open_client(call) as client:
         result = client.operation(operation_id)
-        while wait and result.state in (OperationState.PENDING, OperationState.UNKNOWN) and time.monotonic() < deadline:
+        while (
+            wait
+            and result.state in (OperationState.PENDING, OperationState.UNKNOWN)
+            and time.monotonic() < deadline
+        ):
             time.sleep(SETTLE_POLL_S)
             result = client.operation(operation_id)
     is_known = result.state is not OperationState.UNKNOWN
@@ -358,7 +437,10 @@ def operation(
         **call.encoding.json_field("key", result.key),
         "served": served_json(result.served),
     }
-    parts: list[Part] = [f"{result.state.name.lower()}{place}{why}", Notice(served_text(result.served), aside=True)]
+    parts: list[Part] = [
+        f"{result.state.name.lower()}{place}{why}",
+        Notice(served_text(result.served), aside=True),
+    ]
     yield Result(data, parts, ExitCode.OK if is_known else ExitCode.NOT_FOUND)
     if wait and result.state is OperationState.PENDING:
         raise CliError(

@@ -32,10 +32,18 @@ ABOUT_THE_SAME = 0.9
 def latency(
     call: Context,
     files: FilesArgument = None,
-    operation: Annotated[str, typer.Option("--operation", metavar="NAME", help="put, get, txn, cluster, ...")] = "",
-    stages: Annotated[bool, typer.Option("--stages/--no-stages", help="Also each stage, not only the whole.")] = True,
-    kept: Annotated[Kept | None, typer.Option("--kept", help="Of files: requests that left spans because of that.")] = None,
-    watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh, with the figures of each interval.")] = False,
+    operation: Annotated[
+        str, typer.Option("--operation", metavar="NAME", help="put, get, txn, cluster, ...")
+    ] = "",
+    stages: Annotated[
+        bool, typer.Option("--stages/--no-stages", help="Also each stage, not only the whole.")
+    ] = True,
+    kept: Annotated[
+        Kept | None, typer.Option("--kept", help="Of files: requests that left spans because of that.")
+    ] = None,
+    watch: Annotated[
+        bool, typer.Option("--watch", "-w", help="Refresh, with the figures of each interval.")
+    ] = False,
     every: EveryOption = None,
 ) -> Result | Answers:
     """Show how long requests take, by operation, consistency and stage: count, average, least, most, percentiles.
@@ -73,7 +81,9 @@ def _is_of(name: str, operation: str) -> bool:
     """
     if not operation:
         return not name.startswith("cluster.")
-    return name.lower() == operation.lower() or name.lower().startswith((f"{operation.lower()}.", f"{operation.lower()}/"))
+    return name.lower() == operation.lower() or name.lower().startswith(
+        (f"{operation.lower()}.", f"{operation.lower()}/")
+    )
 
 
 def _of_files(call: Context, paths: list[Path], kept: str, wanted: Any) -> Result:
@@ -87,7 +97,9 @@ def _of_files(call: Context, paths: list[Path], kept: str, wanted: Any) -> Resul
     if unsampled and not kept:
         why = "were kept because they were slow, failed or superseded: percentiles lean to them"
         parts.append(Notice(f"{unsampled:,} of {total:,} {why}; without them: --kept sampled"))
-    return Result({"requests": total, "unsampled": unsampled, "series": [_row_json(row) for row in rows]}, parts)
+    return Result(
+        {"requests": total, "unsampled": unsampled, "series": [_row_json(row) for row in rows]}, parts
+    )
 
 
 def _ask(call: Context) -> Snapshot:
@@ -126,7 +138,9 @@ def _title(snapshot: Snapshot) -> str:
     if min(seconds.values(), default=0.0) >= ABOUT_THE_SAME * longest:
         told = f"{', '.join(seconds) or 'nobody'}, the last {duration_text(longest)}"
     else:
-        told = "since each node's start: " + ", ".join(f"{name} {duration_text(one)}" for name, one in seconds.items())
+        told = "since each node's start: " + ", ".join(
+            f"{name} {duration_text(one)}" for name, one in seconds.items()
+        )
     return told + (f"; no answer: {', '.join(sorted(snapshot.silent))}" if snapshot.silent else "")
 
 
@@ -137,18 +151,45 @@ def _parts(title: str, rows: Sequence[Row]) -> list[Part]:
         return [title, "no requests"]
     table = [
         [
-            *(row.operation, row.consistency, {"": "whole", "client": "whole, client"}.get(row.stage, f"  {row.stage}")),
-            *(f"{row.summary.count:,}", *(duration_words(getattr(row.summary, figure) * 1000) for figure in FIGURES)),
+            *(
+                row.operation,
+                row.consistency,
+                {"": "whole", "client": "whole, client"}.get(row.stage, f"  {row.stage}"),
+            ),
+            *(
+                f"{row.summary.count:,}",
+                *(duration_words(getattr(row.summary, figure) * 1000) for figure in FIGURES),
+            ),
         ]
         for row in rows
     ]
-    headers = ["operation", "consistency", "stage", "count", "average", "min", "max", "p50", "p95", "p99", "p99.9"]
-    return [title, Table(headers, table, right="count average min max p50 p95 p99 p99.9", wide="average min p95 p99.9")]
+    headers = [
+        "operation",
+        "consistency",
+        "stage",
+        "count",
+        "average",
+        "min",
+        "max",
+        "p50",
+        "p95",
+        "p99",
+        "p99.9",
+    ]
+    return [
+        title,
+        Table(headers, table, right="count average min max p50 p95 p99 p99.9", wide="average min p95 p99.9"),
+    ]
 
 
 def _row_json(row: Row) -> dict[str, Any]:
     figures = {f"{figure}_ms": round(getattr(row.summary, figure) / 1000, 3) for figure in FIGURES}
-    named = {"operation": row.operation, "consistency": row.consistency, "stage": row.stage, "count": row.summary.count}
+    named = {
+        "operation": row.operation,
+        "consistency": row.consistency,
+        "stage": row.stage,
+        "count": row.summary.count,
+    }
     return named | figures
 
 

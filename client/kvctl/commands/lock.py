@@ -23,10 +23,17 @@ GRACE_S = 2.0
 def lock(
     call: Context,
     name: Annotated[str, typer.Argument(metavar="NAME", help="The lock.")],
-    words: Annotated[list[str], typer.Argument(metavar="-- COMMAND...", help="What is run, with its arguments.")],
-    ttl: Annotated[float, typer.Option("--ttl", min=5, metavar="SECONDS", help="Lost when not renewed for so long.")] = 15,
+    words: Annotated[
+        list[str], typer.Argument(metavar="-- COMMAND...", help="What is run, with its arguments.")
+    ],
+    ttl: Annotated[
+        float, typer.Option("--ttl", min=5, metavar="SECONDS", help="Lost when not renewed for so long.")
+    ] = 15,
     wait: Annotated[
-        float | None, typer.Option("--wait", "-w", min=0, metavar="SECONDS", help="Give up then; 0: at once (default: never).")
+        float | None,
+        typer.Option(
+            "--wait", "-w", min=0, metavar="SECONDS", help="Give up then; 0: at once (default: never)."
+        ),
     ] = None,
     limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="So many may hold it at once.")] = 1,
 ) -> Result:
@@ -39,21 +46,34 @@ def lock(
 
     path = shutil.which(words[0])
     if path is None and os.sep in words[0] and os.path.exists(words[0]):
-        raise CliError(ExitCode.NOT_EXECUTABLE, "NOT_EXECUTABLE", f"{words[0]!r} is not an executable file", "check its mode")
+        raise CliError(
+            ExitCode.NOT_EXECUTABLE,
+            "NOT_EXECUTABLE",
+            f"{words[0]!r} is not an executable file",
+            "check its mode",
+        )
     if path is None:
         hint = "for a line of the shell: kvctl lock NAME -- sh -c '...'"
-        raise CliError(ExitCode.COMMAND_NOT_FOUND, "COMMAND_NOT_FOUND", f"the program {words[0]!r} was not found", hint)
+        raise CliError(
+            ExitCode.COMMAND_NOT_FOUND, "COMMAND_NOT_FOUND", f"the program {words[0]!r} was not found", hint
+        )
     program = inherited(path, words)
     if credentials := os.environb.get(b"KVCLIENT_CREDENTIALS"):  # --credentials also applies to the command.
         program.environment[b"KVCLIENT_CREDENTIALS"] = credentials
     with open_client(call, waits_for_cluster=wait != 0) as client:
-        with suppress(KvError):  # This is only a courtesy. Waiting for the lock reports any error that matters.
+        with suppress(
+            KvError
+        ):  # This is only a courtesy. Waiting for the lock reports any error that matters.
             if sys.stderr.isatty() and len(holders := client.holders(name, limit=limit, timeout=1)) >= limit:
-                note(f"{name} is held by {', '.join(call.encoding.shorten(holder.value) for holder in holders)}")
+                note(
+                    f"{name} is held by {', '.join(call.encoding.shorten(holder.value) for holder in holders)}"
+                )
         with client.lock(name, ttl=ttl, timeout=wait, limit=limit, delay=GRACE_S + 1) as held:
             program.environment[b"KVCTL_LOCK_TOKEN"] = b"%d" % held.token
             outcome = guarded(program, lambda: held.remaining, GRACE_S)
             if outcome.expired:
                 held.check()
-                raise by_reason("LOCK_LOST", f"lock {name} was not renewed within {ttl:g} s, so the command was ended")
+                raise by_reason(
+                    "LOCK_LOST", f"lock {name} was not renewed within {ttl:g} s, so the command was ended"
+                )
     exit_like(outcome.returncode)

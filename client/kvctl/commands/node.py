@@ -28,9 +28,15 @@ PROGRESS_INTERVAL_S = 2.0
 PLANS = ("", "drained", "removed")
 """What a member's plan makes of it in the end."""
 
-NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="The node's name.", autocompletion=complete_node)]
-WaitOption = Annotated[bool, typer.Option("--wait", "-w", help="Wait until everything has moved, and show how far it is.")]
-CopiesOption = Annotated[int, typer.Option("--copies", min=0, max=7, help="Copies of each shard from now on.")]
+NodeArgument = Annotated[
+    str, typer.Argument(metavar="NODE", help="The node's name.", autocompletion=complete_node)
+]
+WaitOption = Annotated[
+    bool, typer.Option("--wait", "-w", help="Wait until everything has moved, and show how far it is.")
+]
+CopiesOption = Annotated[
+    int, typer.Option("--copies", min=0, max=7, help="Copies of each shard from now on.")
+]
 
 group = typer.Typer(no_args_is_help=True, help="Take nodes in, replace them, and let them go.")
 app.add_typer(group, name="node", rich_help_panel=CLUSTER)
@@ -63,7 +69,13 @@ def _table(answer: cluster_pb2.NodesResponse) -> Result:
         state = enum_name(message_pb2.NodeState, node.member.state)
         rows.append(
             [
-                *(node.member.name, node.member.address, state, node.zone or "-", _numbers(list(node.shards))),
+                *(
+                    node.member.name,
+                    node.member.address,
+                    state,
+                    node.zone or "-",
+                    _numbers(list(node.shards)),
+                ),
                 *(_numbers(list(node.leads)), " ".join(moving) or "-", node.waits_for or plan or "-"),
             ]
         )
@@ -74,7 +86,9 @@ def _table(answer: cluster_pb2.NodesResponse) -> Result:
     notes = [Notice(answer.waits_for)] if answer.waits_for else []
     if answer.level < answer.level_max:
         notes.append(
-            Notice("an upgrade is not finished: once all nodes run the new release for good, kvctl node finish-upgrade")
+            Notice(
+                "an upgrade is not finished: once all nodes run the new release for good, kvctl node finish-upgrade"
+            )
         )
     wide = "" if any(node.zone for node in answer.nodes) else "zone"
     return Result(as_plain(answer), [Table(headers, rows, title, wide=wide), *notes])
@@ -95,7 +109,9 @@ def _fill_leads(call: Context, answer: cluster_pb2.NodesResponse) -> None:
     request = cluster_pb2.StatusRequest()
     with call.admin() as admin:
         members = [node.member for node in answer.nodes if node.member.address]
-        statuses = admin.every(lambda stub, timeout_s: stub.Status.future(request, timeout=timeout_s), members)
+        statuses = admin.every(
+            lambda stub, timeout_s: stub.Status.future(request, timeout=timeout_s), members
+        )
     leads = {
         status.node.name: [shard.shard for shard in status.shards if shard.role == kv_pb2.ROLE_LEADER]
         for status in statuses.values()
@@ -105,22 +121,33 @@ def _fill_leads(call: Context, answer: cluster_pb2.NodesResponse) -> None:
         node.leads[:] = leads.get(node.member.name, [])
 
 
-def _change(call: Context, request: cluster_pb2.ChangeMembersRequest, wait: bool, is_done: Callable[..., bool]) -> Answers:
+def _change(
+    call: Context, request: cluster_pb2.ChangeMembersRequest, wait: bool, is_done: Callable[..., bool]
+) -> Answers:
     """Have it decided, then show how far it is."""
     with call.admin() as admin:
         _, answer = admin.any(lambda stub, timeout_s: stub.ChangeMembers(request, timeout=timeout_s))
     yield Result(as_plain(answer), [answer.decided, *map(Notice, answer.warnings)])
     if not wait:
         return
-    began, told = time.monotonic(), ""
+    began = time.monotonic()
+    told = ""
     with spinner("Shards are moving …", call.as_json):
         while not is_done(now := _nodes(call)) or now.moving:
-            on_its_way = [f"{node.member.name} +{_numbers(list(node.arriving))}" for node in now.nodes if node.arriving]
-            leaving = [f"{node.member.name} -{_numbers(list(node.leaving))}" for node in now.nodes if node.leaving]
+            on_its_way = [
+                f"{node.member.name} +{_numbers(list(node.arriving))}" for node in now.nodes if node.arriving
+            ]
+            leaving = [
+                f"{node.member.name} -{_numbers(list(node.leaving))}" for node in now.nodes if node.leaving
+            ]
             progress = "; ".join([*on_its_way, *leaving]) or now.waits_for
             if progress != told and not call.as_json:
                 told = progress
-                yield Result(parts=[Notice(f"{time.monotonic() - began:5.1f} s  {progress}")]) if progress else Result(parts=[])
+                yield (
+                    Result(parts=[Notice(f"{time.monotonic() - began:5.1f} s  {progress}")])
+                    if progress
+                    else Result(parts=[])
+                )
             if call.timeout_given_s and time.monotonic() - began > call.timeout_given_s:
                 raise CliError(
                     ExitCode.UNAVAILABLE, "DEADLINE_EXCEEDED", f"not done after {call.timeout_given_s:g} s: {progress}",
@@ -154,8 +181,12 @@ def _is_replaced(name: str, by: str) -> Callable[[cluster_pb2.NodesResponse], bo
 @command(group, "add")
 def add(
     call: Context,
-    node: Annotated[str, typer.Argument(metavar="NODE=HOST:PORT", help="Its name, and where the others reach it.")],
-    config: Annotated[Path | None, typer.Option("--config", help="Write the new node's configuration to this file.")] = None,
+    node: Annotated[
+        str, typer.Argument(metavar="NODE=HOST:PORT", help="Its name, and where the others reach it.")
+    ],
+    config: Annotated[
+        Path | None, typer.Option("--config", help="Write the new node's configuration to this file.")
+    ] = None,
     wait: WaitOption = False,
 ) -> Answers:
     """Take a node in: it joins when it starts, gets its part of the shards, and serves once it has them.
@@ -174,13 +205,25 @@ def add(
         parse_endpoints(address, name)
     if config is not None:
         if not address:
-            raise usage("the configuration needs the node's address", f"for example: kvctl node add {name}=10.0.0.4:7401")
+            raise usage(
+                "the configuration needs the node's address",
+                f"for example: kvctl node add {name}=10.0.0.4:7401",
+            )
         with call.admin() as admin:
             shape = admin.topology()
-        members = {member.name.partition("~")[0]: member.address for member in shape.members} | {name: address}
+        members = {member.name.partition("~")[0]: member.address for member in shape.members} | {
+            name: address
+        }
         own = Credentials.of_environment()
         has_tls = bool(own.authorities)
-        text = config_of(name, shape.cluster_id, len(shape.shards), members, has_tls, trust_domain=own.required_trust_domain)
+        text = config_of(
+            name,
+            shape.cluster_id,
+            len(shape.shards),
+            members,
+            has_tls,
+            trust_domain=own.required_trust_domain,
+        )
         config.write_text(text)
     request = cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name=name, address=address))
     return _change(call, request, wait, _is_settled(name))
@@ -190,7 +233,9 @@ def add(
 def replace(
     call: Context,
     node: NodeArgument,
-    by: Annotated[str, typer.Option("--by", metavar="NODE", help="Another node, instead of one with the same name.")] = "",
+    by: Annotated[
+        str, typer.Option("--by", metavar="NODE", help="Another node, instead of one with the same name.")
+    ] = "",
     wait: WaitOption = False,
 ) -> Answers:
     """Give a lost node's shards to the node that waits with an empty data directory.
@@ -209,7 +254,9 @@ def drain(call: Context, node: NodeArgument, copies: CopiesOption = 0, wait: Wai
     from kvapi.v1 import cluster_pb2
 
     request = cluster_pb2.ChangeMembersRequest(drain=cluster_pb2.DrainNode(name=node, copies=copies))
-    return _change(call, request, wait, lambda now: not any(one.shards for one in now.nodes if _is(one, node)))
+    return _change(
+        call, request, wait, lambda now: not any(one.shards for one in now.nodes if _is(one, node))
+    )
 
 
 @command(group, "remove")
@@ -225,7 +272,10 @@ def remove(call: Context, node: NodeArgument, copies: CopiesOption = 0, wait: Wa
 def compact(
     call: Context,
     node: Annotated[
-        str, typer.Argument(metavar="[NODE]", help="The node's name. Default: all nodes.", autocompletion=complete_node)
+        str,
+        typer.Argument(
+            metavar="[NODE]", help="The node's name. Default: all nodes.", autocompletion=complete_node
+        ),
     ] = "",
 ) -> Answers:
     """Return the free pages of the store's file to the file system, one node at a time. The nodes keep serving.
@@ -275,4 +325,6 @@ def copies(
     """Say how many copies each shard shall have; as many as the nodes can give are made at once."""
     from kvapi.v1 import cluster_pb2
 
-    return _change(call, cluster_pb2.ChangeMembersRequest(copies=count), wait, lambda now: now.copies == count)
+    return _change(
+        call, cluster_pb2.ChangeMembersRequest(copies=count), wait, lambda now: now.copies == count
+    )

@@ -28,10 +28,12 @@ if TYPE_CHECKING:
 
 
 NamesArgument = Annotated[
-    list[str], typer.Argument(metavar="NAME...", help="The nodes: n1, n2, ...", autocompletion=complete_daemon)
+    list[str],
+    typer.Argument(metavar="NAME...", help="The nodes: n1, n2, ...", autocompletion=complete_daemon),
 ]
 OptionalNamesArgument = Annotated[
-    list[str] | None, typer.Argument(metavar="[NAME...]", help="The nodes; default: all.", autocompletion=complete_daemon)
+    list[str] | None,
+    typer.Argument(metavar="[NAME...]", help="The nodes; default: all.", autocompletion=complete_daemon),
 ]
 SERVE_TIMEOUT_S = 30.0
 REMOVE_TIMEOUT_S = 300.0
@@ -74,18 +76,28 @@ app.add_typer(group, name="cluster", rich_help_panel=PLAYGROUND)
 @command(group, "up")
 def up(
     call: Context,
-    nodes: Annotated[int | None, typer.Option("--nodes", min=1, max=9, help="Number of nodes (default: 3).")] = None,
-    base_port: Annotated[
-        int | None, typer.Option("--base-port", min=1, max=65535, help="Node i listens on this + i - 1 (default: 7401).")
+    nodes: Annotated[
+        int | None, typer.Option("--nodes", min=1, max=9, help="Number of nodes (default: 3).")
     ] = None,
-    shards: Annotated[int | None, typer.Option("--shards", min=1, max=1024, help="Number of shards (default: 8).")] = None,
+    base_port: Annotated[
+        int | None,
+        typer.Option("--base-port", min=1, max=65535, help="Node i listens on this + i - 1 (default: 7401)."),
+    ] = None,
+    shards: Annotated[
+        int | None, typer.Option("--shards", min=1, max=1024, help="Number of shards (default: 8).")
+    ] = None,
     zones: Annotated[
-        int | None, typer.Option("--zones", min=1, max=9, help="Lay the nodes out over so many zones, in turn (default: none).")
+        int | None,
+        typer.Option(
+            "--zones", min=1, max=9, help="Lay the nodes out over so many zones, in turn (default: none)."
+        ),
     ] = None,
     transport: Annotated[Transport | None, typer.Option("--transport", help="What carries gRPC.")] = None,
     settings: Annotated[
         list[str] | None,
-        typer.Option("--set", metavar="SECTION.FIELD=VALUE", help="Configuration of all nodes; no VALUE takes it back."),
+        typer.Option(
+            "--set", metavar="SECTION.FIELD=VALUE", help="Configuration of all nodes; no VALUE takes it back."
+        ),
     ] = None,
 ) -> Result:
     """Start a cluster of daemons on this machine, and wait until it serves.
@@ -99,17 +111,25 @@ def up(
     added = dict(parse_setting(text) for text in settings or ())
     directory = directory_of(call.directory)
     is_new = not (directory / "cluster.json").exists()
-    playground = Playground.create(directory, nodes, base_port, shards=shards, zones=zones, transport=transport, settings=added)
+    playground = Playground.create(
+        directory, nodes, base_port, shards=shards, zones=zones, transport=transport, settings=added
+    )
     try:
         with spinner(f"Starting {len(playground.names)} nodes …", call.as_json):
             started = playground.up(call.timeout_given_s or SERVE_TIMEOUT_S)
     except PlaygroundError as error:
-        if is_new and not error.goes_on:  # a cluster that never was must not decide what the next try may ask for
+        if (
+            is_new and not error.goes_on
+        ):  # a cluster that never was must not decide what the next try may ask for
             playground.down(purge=True)
-            error.hint = "" if error.log_tail else error.hint  # its log is gone; what matters of it is in the error
+            error.hint = (
+                "" if error.log_tail else error.hint
+            )  # its log is gone; what matters of it is in the error
         raise
     if not remember_playground(playground.directory):
-        note(f"later commands do not find it by themselves: export KVCTL_ENDPOINTS={','.join(playground.endpoints)}")
+        note(
+            f"later commands do not find it by themselves: export KVCTL_ENDPOINTS={','.join(playground.endpoints)}"
+        )
     seconds = time.monotonic() - began
     data = {
         "endpoints": playground.endpoints,
@@ -121,10 +141,14 @@ def up(
         "nodes": [node_json(node) for node in playground.nodes],
     }
     done = f"{len(started)} of {len(playground.names)} nodes started" if started else "all nodes ran already"
-    told = [f"{done}; {playground.shards} shards serve after {duration_text(seconds)}; data in {playground.directory}"]
+    told = [
+        f"{done}; {playground.shards} shards serve after {duration_text(seconds)}; data in {playground.directory}"
+    ]
     if (added or transport) and len(started) < len(playground.names):
         told.append("nodes that ran already take new settings at their next start: kvctl cluster restart")
-    told.append(f"try: kvctl put greeting hello    stop it: kvctl cluster down --dir {shown(playground.directory)}")
+    told.append(
+        f"try: kvctl put greeting hello    stop it: kvctl cluster down --dir {shown(playground.directory)}"
+    )
     return Result(data, [",".join(playground.endpoints), *map(Notice, told)])
 
 
@@ -134,7 +158,9 @@ def shown(directory: Path) -> str:
     return relative if len(relative) < len(str(directory)) else str(directory)
 
 
-def _each(call: Context, playground: Playground, names: Iterable[str], act: Callable[[str], tuple[str, float]]) -> Answers:
+def _each(
+    call: Context, playground: Playground, names: Iterable[str], act: Callable[[str], tuple[str, float]]
+) -> Answers:
     """Do something to one node after another; each answers what it was, and the seconds. People are told as it happens."""
     names = list(dict.fromkeys(names))
     for name in names:
@@ -157,7 +183,10 @@ def _living(playground: Playground, names: list[str]) -> dict[str, bool]:
 def add(
     call: Context,
     zone: Annotated[
-        str | None, typer.Option("--zone", metavar="NAME", help="Where it stands (default: the zone with the fewest nodes).")
+        str | None,
+        typer.Option(
+            "--zone", metavar="NAME", help="Where it stands (default: the zone with the fewest nodes)."
+        ),
     ] = None,
 ) -> Result:
     """Start one more node, and take it in; shards move to it by themselves."""
@@ -170,7 +199,11 @@ def add(
         added = cluster_pb2.AddNode(name=name, address=playground.node(name).address)
         with call.admin() as admin:
             admin.endpoints = [endpoint for endpoint in playground.endpoints if endpoint != added.address]
-            admin.any(lambda stub, wait_s: stub.ChangeMembers(cluster_pb2.ChangeMembersRequest(add=added), timeout=wait_s))
+            admin.any(
+                lambda stub, wait_s: stub.ChangeMembers(
+                    cluster_pb2.ChangeMembersRequest(add=added), timeout=wait_s
+                )
+            )
         playground.start(name, call.timeout_given_s or SERVE_TIMEOUT_S, is_invited=True)
     seconds = time.monotonic() - began
     told = f"{name} joined after {duration_text(seconds)}; watch its shards arrive: kvctl node list"
@@ -179,7 +212,8 @@ def add(
 
 @command(group, "remove")
 def remove(
-    call: Context, name: Annotated[str, typer.Argument(metavar="NAME", help="The node.", autocompletion=complete_daemon)]
+    call: Context,
+    name: Annotated[str, typer.Argument(metavar="NAME", help="The node.", autocompletion=complete_daemon)],
 ) -> Result:
     """Move everything off a node, let the cluster forget it, and end it."""
     from kvapi.v1 import cluster_pb2
@@ -193,7 +227,9 @@ def remove(
         playground.wait_removed(name, call.timeout_given_s or REMOVE_TIMEOUT_S)
         playground.forget(name)
     seconds = time.monotonic() - began
-    return Result({"name": name, "seconds": round(seconds, 3)}, [f"{name} is gone after {duration_text(seconds)}"])
+    return Result(
+        {"name": name, "seconds": round(seconds, 3)}, [f"{name} is gone after {duration_text(seconds)}"]
+    )
 
 
 @command(group, "start")
@@ -224,7 +260,9 @@ def stop(call: Context, names: NamesArgument) -> Answers:
         seconds = playground.stop_all(living, call.timeout_given_s or STOP_TIMEOUT_S)
 
     def act(name: str) -> tuple[str, float]:
-        said = f"{name} stopped in {duration_text(seconds[name])}" if living[name] else f"{name} was not running"
+        said = (
+            f"{name} stopped in {duration_text(seconds[name])}" if living[name] else f"{name} was not running"
+        )
         return said, seconds[name]
 
     return _each(call, playground, names, act)
@@ -302,7 +340,9 @@ def status(call: Context) -> Result:
     }
     notes = failure_notes({one.node.name: one.failure for one in statuses})
     is_denied = any(one.failure and one.failure.is_denial for one in statuses)
-    return Result(data, [processes_table(playground, statuses), *notes], ExitCode.REFUSED if is_denied else ExitCode.OK)
+    return Result(
+        data, [processes_table(playground, statuses), *notes], ExitCode.REFUSED if is_denied else ExitCode.OK
+    )
 
 
 def _status_json(one: NodeStatus) -> dict[str, Any]:
@@ -322,11 +362,14 @@ def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table
 
     rows: list[list[object]] = []
     for one in statuses:
-        node, answer = one.node, one.answer
+        node = one.node
+        answer = one.answer
         uptime = "" if node.uptime_s is None else duration_text(node.uptime_s)
         silent = one.failure.label if one.failure else ""
         serves, leads = (silent, "") if answer is None else (state_text(answer), leads_text(answer))
-        rows.append([node.name, node.address, node.state, node.pid or "", uptime, serves, leads, shown(node.log_path)])
+        rows.append(
+            [node.name, node.address, node.state, node.pid or "", uptime, serves, leads, shown(node.log_path)]
+        )
     title = f"{shown(playground.directory)}: cluster {playground.cluster_id}, {playground.shards} shards"
     headers = ["node", "address", "process", "pid", "up", "serves", "leads", "log"]
     return Table(headers, rows, title, right="pid up leads", wide="log")
@@ -334,7 +377,8 @@ def processes_table(playground: Playground, statuses: list[NodeStatus]) -> Table
 
 @command(group, "down")
 def down(
-    call: Context, purge: Annotated[bool, typer.Option("--purge", help="Also remove the data, for good.")] = False
+    call: Context,
+    purge: Annotated[bool, typer.Option("--purge", help="Also remove the data, for good.")] = False,
 ) -> Result:
     """Stop all nodes. The data stay: `up` starts the same cluster again."""
     from kvctl.playground.daemons import STOP_TIMEOUT_S
@@ -346,7 +390,11 @@ def down(
         forget_playground(playground.directory)
     longest = max(seconds.values(), default=0.0)
     rest = "removed" if purge else f"kept in {shown(playground.directory)}"
-    data = {"directory": str(playground.directory), "purged": purge, "seconds": {k: round(v, 3) for k, v in seconds.items()}}
+    data = {
+        "directory": str(playground.directory),
+        "purged": purge,
+        "seconds": {k: round(v, 3) for k, v in seconds.items()},
+    }
     return Result(data, [f"all nodes are down after {duration_text(longest)}; the data are {rest}"])
 
 
@@ -354,8 +402,12 @@ def down(
 def logs(
     call: Context,
     names: OptionalNamesArgument = None,
-    follow: Annotated[bool, typer.Option("--follow", "-f", help="Keep printing new lines, until Ctrl-C.")] = False,
-    lines: Annotated[int, typer.Option("--lines", "-n", min=0, help="Show this many lines of each node first.")] = LOG_LINES,
+    follow: Annotated[
+        bool, typer.Option("--follow", "-f", help="Keep printing new lines, until Ctrl-C.")
+    ] = False,
+    lines: Annotated[
+        int, typer.Option("--lines", "-n", min=0, help="Show this many lines of each node first.")
+    ] = LOG_LINES,
 ) -> Answers:
     """Show the nodes' logs: of all, or of those named. In a pipe, the lines are as they were written: JSON."""
     playground = open_playground(call)

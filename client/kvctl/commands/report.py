@@ -31,7 +31,9 @@ def report(
     call: Context,
     files: Annotated[
         list[Path] | None,
-        typer.Argument(metavar="[FILE]...", help="Files of traces, or directories with such. Default: ask the cluster."),
+        typer.Argument(
+            metavar="[FILE]...", help="Files of traces, or directories with such. Default: ask the cluster."
+        ),
     ] = None,
     output: Annotated[
         str, typer.Option("--output", "-o", metavar="FILE", help="Where the page goes; - is standard output.")
@@ -39,7 +41,12 @@ def report(
     slowest: Annotated[
         int,
         typer.Option(
-            "--slowest", "-n", min=1, max=500, metavar="N", help="Draw the slowest N requests, and some of each kind."
+            "--slowest",
+            "-n",
+            min=1,
+            max=500,
+            metavar="N",
+            help="Draw the slowest N requests, and some of each kind.",
         ),
     ] = 20,
 ) -> Result:
@@ -87,7 +94,9 @@ def _collect(call: Context, files: list[Path], limit: int) -> Report:
                     raise
                 (sources.denied if failure.is_denial else sources.silent)["the cluster"] = failure.message
         sources.damaged_lines = reading.damaged_lines
-        missing = (f"without {node}: {why}" for node, why in sorted((sources.silent | sources.denied).items()))
+        missing = (
+            f"without {node}: {why}" for node, why in sorted((sources.silent | sources.denied).items())
+        )
         for text in (*notes(reading), *missing):
             note(text)
         return make(store, live, sources, limit)

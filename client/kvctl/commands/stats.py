@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from kvctl.remote.admin import Member
     from kvctl.remote.node_stats import NodeStats
 
-WRITES, READS = frozenset(("put", "delete", "txn")), frozenset(("get", "range"))
+WRITES = frozenset(("put", "delete", "txn"))
+READS = frozenset(("get", "range"))
 REQUESTS = WRITES | READS
 """What clients ask for; a batch is what is in it."""
 OVER_MAX_S = 3600.0
@@ -59,9 +60,12 @@ Nodes = Mapping["Member", NodeSample | CliError]
 @command(app, "stats", panel=CLUSTER)
 def stats(
     call: Context,
-    node: Annotated[str, typer.Option("--node", metavar="NAME", help="Only this node.", autocompletion=complete_node)] = "",
+    node: Annotated[
+        str, typer.Option("--node", metavar="NAME", help="Only this node.", autocompletion=complete_node)
+    ] = "",
     over: Annotated[
-        float, typer.Option("--over", min=0, max=OVER_MAX_S, metavar="SECONDS", help="Only of the next SECONDS.")
+        float,
+        typer.Option("--over", min=0, max=OVER_MAX_S, metavar="SECONDS", help="Only of the next SECONDS."),
     ] = 0.0,
     raw: Annotated[bool, typer.Option("--raw", help="One node's metrics as Prometheus gets them.")] = False,
 ) -> Result:
@@ -113,7 +117,10 @@ def _parsed(answer: NodeSample | CliError, before: NodeSample | CliError | None)
         return answer.read().since(before.read() if isinstance(before, NodeSample) else None)
     except ValueError as error:
         return CliError(
-            ExitCode.INTERNAL, "INTERNAL", f"its metrics cannot be read: {error}", "are kvctl and the node of one release?"
+            ExitCode.INTERNAL,
+            "INTERNAL",
+            f"its metrics cannot be read: {error}",
+            "are kvctl and the node of one release?",
         )
 
 
@@ -146,11 +153,15 @@ def _cell(show: Show, answer: NodeStats | CliError, over: float, *, first: bool)
 
 def _state(node: NodeStats, over: float) -> str:
     state = next((labels["state"] for labels, value in node.values("kvnode_node_state") if value), NOTHING)
-    return "no space" if node.sum("kvnode_out_of_space") else "full" if node.sum("kvnode_store_full") else state
+    return (
+        "no space" if node.sum("kvnode_out_of_space") else "full" if node.sum("kvnode_store_full") else state
+    )
 
 
 def _rate(name: str, **wanted: str | frozenset[str]) -> Show:
-    return lambda node, over: f"{node.sum(name, **wanted) / over:,.1f}/s" if over else f"{node.sum(name, **wanted):,.0f}"
+    return lambda node, over: (
+        f"{node.sum(name, **wanted) / over:,.1f}/s" if over else f"{node.sum(name, **wanted):,.0f}"
+    )
 
 
 def _number(name: str) -> Show:
@@ -188,7 +199,10 @@ def _unanswered(node: NodeStats, over: float) -> str:
     """As `kvctl availability` counts them."""
     from kvctl.availability.outcomes import NOT_COUNTED, is_owed
 
-    ended = [(labels["outcome"], count) for labels, count in node.values("kvnode_requests_total", operation=REQUESTS)]
+    ended = [
+        (labels["outcome"], count)
+        for labels, count in node.values("kvnode_requests_total", operation=REQUESTS)
+    ]
     asked = sum(count for outcome, count in ended if outcome not in NOT_COUNTED)
     owed = sum(count for outcome, count in ended if is_owed(outcome))
     return f"{owed / asked * 100:.2f} %" if asked else NOTHING
@@ -210,7 +224,9 @@ def _leads(node: NodeStats, over: float) -> str:
 
 
 def _suspects(node: NodeStats, over: float) -> str:
-    return ", ".join(labels["peer"] for labels, value in node.values("kvnode_peer_suspected") if value) or "none"
+    return (
+        ", ".join(labels["peer"] for labels, value in node.values("kvnode_peer_suspected") if value) or "none"
+    )
 
 
 def _processor(node: NodeStats, over: float) -> str:

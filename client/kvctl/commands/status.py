@@ -29,7 +29,9 @@ if TYPE_CHECKING:
 @command(app, "status", panel=CLUSTER)
 def status(
     call: Context,
-    shards: Annotated[bool, typer.Option("--shards", "-s", help="Also each node's part in each shard.")] = False,
+    shards: Annotated[
+        bool, typer.Option("--shards", "-s", help="Also each node's part in each shard.")
+    ] = False,
     watch: Annotated[bool, typer.Option("--watch", "-w", help="Refresh, until Ctrl-C.")] = False,
     every: EveryOption = None,
 ) -> Result | Answers:
@@ -38,7 +40,10 @@ def status(
     def look() -> Result:
         nodes = ask(call)
         data = {"nodes": [status_json(*where, answer) for where, answer in nodes.items()]}
-        parts: list[Part] = [nodes_table(nodes), *failure_notes({member.name: answer for member, answer in nodes.items()})]
+        parts: list[Part] = [
+            nodes_table(nodes),
+            *failure_notes({member.name: answer for member, answer in nodes.items()}),
+        ]
         return Result(data, [*parts, "", shards_table(nodes)] if shards else parts)
 
     return watched(look, every) if watch or every else look()
@@ -49,7 +54,9 @@ def ask(call: Context) -> Nodes:
     from kvapi.v1 import cluster_pb2
 
     with call.admin() as admin:
-        return admin.every(lambda stub, timeout_s: stub.Status.future(cluster_pb2.StatusRequest(), timeout=timeout_s))
+        return admin.every(
+            lambda stub, timeout_s: stub.Status.future(cluster_pb2.StatusRequest(), timeout=timeout_s)
+        )
 
 
 def nodes_table(nodes: Nodes) -> Table:
@@ -60,18 +67,28 @@ def nodes_table(nodes: Nodes) -> Table:
             rows.append([name, address, answer.label, *[""] * 11])
             continue
         sizes = (answer.free_bytes, answer.log_size_bytes, answer.store_size_bytes)
-        used = f"{answer.store_used_bytes / answer.store_limit_bytes:.0%}" if answer.store_limit_bytes else "-"
+        used = (
+            f"{answer.store_used_bytes / answer.store_limit_bytes:.0%}" if answer.store_limit_bytes else "-"
+        )
         pending = sum(shard.pending_eventual for shard in answer.shards)
         rows.append(
             [
-                *(name, address, state_text(answer), duration_text(answer.uptime_ms / 1000), leads_text(answer)),
+                *(
+                    name,
+                    address,
+                    state_text(answer),
+                    duration_text(answer.uptime_ms / 1000),
+                    leads_text(answer),
+                ),
                 *(size_text(answer.memory_bytes), used, *map(size_text, sizes), used_text(answer)),
                 *(pending, answer.transport, answer.version),
             ]
         )
     wide = ["free", "log", "store", "in use", "pending", "transport", "version"]
     headers = ["node", "address", "state", "up", "leads", "memory", "used", *wide]
-    return Table(headers, rows, right="up leads memory used free log store in use pending", wide=" ".join(wide))
+    return Table(
+        headers, rows, right="up leads memory used free log store in use pending", wide=" ".join(wide)
+    )
 
 
 def shards_table(nodes: Nodes) -> Table:
@@ -81,14 +98,33 @@ def shards_table(nodes: Nodes) -> Table:
     rows: list[list[object]] = []
     answers = [answer for answer in nodes.values() if not isinstance(answer, CliError)]
     for shard, node in sorted(
-        ((shard, answer.node.name) for answer in answers for shard in answer.shards), key=lambda row: (row[0].shard, row[1])
+        ((shard, answer.node.name) for answer in answers for shard in answer.shards),
+        key=lambda row: (row[0].shard, row[1]),
     ):
         lag = ", ".join(f"{follower} {entries}" for follower, entries in sorted(shard.lag.items()))
-        indexes = [shard.applied_index, shard.commit_index, shard.last_index, shard.flushed_index, shard.first_index]
+        indexes = [
+            shard.applied_index,
+            shard.commit_index,
+            shard.last_index,
+            shard.flushed_index,
+            shard.first_index,
+        ]
         counts = [shard.keys, shard.pending_eventual, shard.superseded]
         role = enum_name(kv_pb2.Role, shard.role)
         rows.append([shard.shard, node, role, shard.term, *indexes, *counts, lag, f"{shard.state_hash:016x}"])
-    headers = ["shard", "node", "role", "term", "applied", "commit", "last", "flushed", "first", "keys", "pending"]
+    headers = [
+        "shard",
+        "node",
+        "role",
+        "term",
+        "applied",
+        "commit",
+        "last",
+        "flushed",
+        "first",
+        "keys",
+        "pending",
+    ]
     return Table(
         [*headers, "superseded", "lag", "state hash"],
         rows,

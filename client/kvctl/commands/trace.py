@@ -19,24 +19,39 @@ from kvctl.trace_sources import FilesArgument, Kept, filter_of, none_found, open
 
 WordsArgument = Annotated[
     list[str] | None,
-    typer.Argument(metavar="[TRACE_ID] [FILE]...", help="A trace, by the beginning of its id, and where to look for it."),
+    typer.Argument(
+        metavar="[TRACE_ID] [FILE]...", help="A trace, by the beginning of its id, and where to look for it."
+    ),
 ]
 TraceArgument = Annotated[
     list[str],
-    typer.Argument(metavar="TRACE_ID [FILE]...", help="A trace, by the beginning of its id, and where to look for it."),
+    typer.Argument(
+        metavar="TRACE_ID [FILE]...", help="A trace, by the beginning of its id, and where to look for it."
+    ),
 ]
 OperationOption = Annotated[str, typer.Option("--operation", metavar="NAME", help="put, get, txn, ...")]
 KeptOption = Annotated[Kept | None, typer.Option("--kept", help="Those that left spans because of that.")]
-NodeOption = Annotated[str, typer.Option("--node", metavar="NAME", help="Served by this node.", autocompletion=complete_node)]
-MinOption = Annotated[float, typer.Option("--min-ms", min=0, metavar="MS", help="Only requests that took at least this long.")]
-SinceOption = Annotated[str, typer.Option("--since", metavar="TIME", help="Begun since: 15m, 2h, or a time in ISO 8601.")]
+NodeOption = Annotated[
+    str, typer.Option("--node", metavar="NAME", help="Served by this node.", autocompletion=complete_node)
+]
+MinOption = Annotated[
+    float, typer.Option("--min-ms", min=0, metavar="MS", help="Only requests that took at least this long.")
+]
+SinceOption = Annotated[
+    str, typer.Option("--since", metavar="TIME", help="Begun since: 15m, 2h, or a time in ISO 8601.")
+]
 ErrorsOption = Annotated[bool, typer.Option("--errors", help="Only those that failed.")]
 WhereOption = Annotated[
-    str, typer.Option("--where", metavar="CONDITION", help="shard=3,node=n1 or SQL over the columns of `requests`.")
+    str,
+    typer.Option(
+        "--where", metavar="CONDITION", help="shard=3,node=n1 or SQL over the columns of `requests`."
+    ),
 ]
 
 
-group = typer.Typer(no_args_is_help=True, help="Where the time of requests went: from live nodes or files of traces.")
+group = typer.Typer(
+    no_args_is_help=True, help="Where the time of requests went: from live nodes or files of traces."
+)
 app.add_typer(group, name="trace", rich_help_panel=CLUSTER)
 
 
@@ -44,7 +59,9 @@ app.add_typer(group, name="trace", rich_help_panel=CLUSTER)
 def list_(
     call: Context,
     files: FilesArgument = None,
-    limit: Annotated[int, typer.Option("--limit", "-n", min=1, help="Show at most this many, the slowest first.")] = 20,
+    limit: Annotated[
+        int, typer.Option("--limit", "-n", min=1, help="Show at most this many, the slowest first.")
+    ] = 20,
     operation: OperationOption = "",
     kept: KeptOption = None,
     min_ms: MinOption = 0,
@@ -52,7 +69,9 @@ def list_(
     errors: ErrorsOption = False,
     node: NodeOption = "",
     where: WhereOption = "",
-    background: Annotated[bool, typer.Option("--background", help="Work that nobody asked for: elections, stalls.")] = False,
+    background: Annotated[
+        bool, typer.Option("--background", help="Work that nobody asked for: elections, stalls.")
+    ] = False,
 ) -> Result:
     """List requests, the slowest first, with what each waited longest for."""
     from kvctl.traces import tables
@@ -70,10 +89,14 @@ def list_(
     with opened(call, _paths(files), operation=operation, node=node) as store:
         found = store.requests(chosen.where, chosen.parameters, limit=limit)
         total = store.count(chosen.where, chosen.parameters)
-        remark = f"{len(found)} of {total:,}; more with --limit" if found else none_found(store, errors=errors)
+        remark = (
+            f"{len(found)} of {total:,}; more with --limit" if found else none_found(store, errors=errors)
+        )
     notes = [Notice(remark)] if total > len(found) or not found else []
     table = [tables.requests_table(found)] if found else []
-    return Result({"total": total, "requests": [tables.request_json(request) for request in found]}, [*table, *notes])
+    return Result(
+        {"total": total, "requests": [tables.request_json(request) for request in found]}, [*table, *notes]
+    )
 
 
 @command(group, "show")
@@ -94,7 +117,9 @@ def show(call: Context, words: TraceArgument) -> Result:
 def explain(
     call: Context,
     words: WordsArgument = None,
-    slowest: Annotated[int | None, typer.Option("--slowest", min=1, metavar="N", help="The N slowest (default: 3).")] = None,
+    slowest: Annotated[
+        int | None, typer.Option("--slowest", min=1, metavar="N", help="The N slowest (default: 3).")
+    ] = None,
     operation: OperationOption = "",
     kept: KeptOption = None,
     since: SinceOption = "",
@@ -107,8 +132,12 @@ def explain(
 
     ids, paths = split(words or ())
     if ids and slowest:
-        raise usage("a trace id and --slowest cannot be combined", "kvctl trace explain TRACE_ID, or --slowest N")
-    chosen = filter_of(operation=operation, kept=kept or "", since=since, errors=errors, node=node, where=where)
+        raise usage(
+            "a trace id and --slowest cannot be combined", "kvctl trace explain TRACE_ID, or --slowest N"
+        )
+    chosen = filter_of(
+        operation=operation, kept=kept or "", since=since, errors=errors, node=node, where=where
+    )
     with opened(call, paths, operation=operation, node=node) as store:
         if ids:
             wanted = [(trace, request) for trace in map(store.trace, ids) for request in trace.requests()]
@@ -137,12 +166,19 @@ def critical_path(
 
     ids, paths = split(words or ())
     if len(ids) > 1:
-        raise usage("at most one trace id", "kvctl trace critical-path TRACE_ID [FILE]..., or without an id: of all requests")
-    chosen = filter_of(operation=operation, kept=kept or "", min_ms=min_ms, since=since, node=node, where=where)
+        raise usage(
+            "at most one trace id",
+            "kvctl trace critical-path TRACE_ID [FILE]..., or without an id: of all requests",
+        )
+    chosen = filter_of(
+        operation=operation, kept=kept or "", min_ms=min_ms, since=since, node=node, where=where
+    )
     with opened(call, paths, operation=operation, node=node) as store:
         if not ids:
             parts = store.paths(chosen.where, chosen.parameters)
-            return Result(tables.paths_json(parts), [tables.paths_table(parts) if parts else Notice(none_found(store))])
+            return Result(
+                tables.paths_json(parts), [tables.paths_table(parts) if parts else Notice(none_found(store))]
+            )
         trace = store.trace(ids[0])
     if not (requests := trace.requests()):
         raise usage(f"trace {trace.trace_id} has no request of the store", "kvctl trace show draws it")
@@ -153,8 +189,12 @@ def critical_path(
 @command(group, "diff")
 def diff(
     call: Context,
-    files: Annotated[list[str] | None, typer.Argument(metavar="[A B]", help="Two files or directories of traces.")] = None,
-    a: Annotated[str, typer.Option("--a", metavar="CONDITION", help="The first set, of all: node=n1, or SQL.")] = "",
+    files: Annotated[
+        list[str] | None, typer.Argument(metavar="[A B]", help="Two files or directories of traces.")
+    ] = None,
+    a: Annotated[
+        str, typer.Option("--a", metavar="CONDITION", help="The first set, of all: node=n1, or SQL.")
+    ] = "",
     b: Annotated[str, typer.Option("--b", metavar="CONDITION", help="The second set, of all.")] = "",
     operation: OperationOption = "",
     kept: KeptOption = None,
@@ -171,7 +211,8 @@ def diff(
         raise usage("--a and --b belong together", "for example kvctl trace diff --a node=n1 --b node=n2")
     if not a and len(paths) != 2:
         raise usage(
-            "two sets are needed", "kvctl trace diff BEFORE AFTER, or kvctl trace diff [FILE...] --a node=n1 --b node=n2"
+            "two sets are needed",
+            "kvctl trace diff BEFORE AFTER, or kvctl trace diff [FILE...] --a node=n1 --b node=n2",
         )
     samples = []
     for group in [paths] if a else [paths[:1], paths[1:]]:

@@ -38,7 +38,9 @@ COMPARATORS: dict[str, Callable[[Any, Any], Any]] = {
     "<": operator.lt,
     ">": operator.gt,
 }
-IdArgument = Annotated[str, typer.Argument(metavar="ID", help="As txn list shows it, and the answer of a transaction.")]
+IdArgument = Annotated[
+    str, typer.Argument(metavar="ID", help="As txn list shows it, and the answer of a transaction.")
+]
 
 
 class TxnGroup(TyperGroup):
@@ -51,7 +53,9 @@ class TxnGroup(TyperGroup):
         return super().resolve_command(ctx, args)
 
 
-group = typer.Typer(cls=TxnGroup, no_args_is_help=True, help="Transactions: run one, look after those under way.")
+group = typer.Typer(
+    cls=TxnGroup, no_args_is_help=True, help="Transactions: run one, look after those under way."
+)
 app.add_typer(group, name="txn", rich_help_panel=KEYS)
 
 
@@ -119,7 +123,12 @@ def _operation(operation: Operation) -> Any:
         return kvclient.Delete(operation.key)
     if operation.verb == "increment":
         return kvclient.Increment(
-            operation.key, operation.by, min=operation.low, max=operation.high, ttl=operation.ttl, keep_ttl=operation.keep_ttl
+            operation.key,
+            operation.by,
+            min=operation.low,
+            max=operation.high,
+            ttl=operation.ttl,
+            keep_ttl=operation.keep_ttl,
         )
     limit = {} if operation.limit is None else {"limit": operation.limit}
     return kvclient.Range(prefix=operation.key, keys_only=operation.keys_only, **limit)
@@ -148,9 +157,15 @@ def _outcome_text(call: Context, operation: Operation, outcome: Any) -> str:
     if operation.verb == "delete":
         return f"deleted  revision {outcome.revision}" if outcome.found else "did not exist"
     if operation.verb == "increment":
-        return f"{outcome.value}  {'out of bounds' if outcome.out_of_bounds else f'revision {outcome.revision}'}"
+        return (
+            f"{outcome.value}  {'out of bounds' if outcome.out_of_bounds else f'revision {outcome.revision}'}"
+        )
     if operation.verb == "get":
-        return "does not exist" if outcome is None else f"{call.encoding.shorten(outcome.value)}  revision {outcome.revision}"
+        return (
+            "does not exist"
+            if outcome is None
+            else f"{call.encoding.shorten(outcome.value)}  revision {outcome.revision}"
+        )
     return count_text(len(outcome.items), "key") + (", and there are more" if outcome.next_page_token else "")
 
 
@@ -162,9 +177,18 @@ def _outcome_json(call: Context, operation: Operation, outcome: Any) -> dict[str
     if operation.verb == "delete":
         return {**plain, "found": outcome.found, "revision": outcome.revision}
     if operation.verb == "increment":
-        return {**plain, "number": outcome.value, "out_of_bounds": outcome.out_of_bounds, "revision": outcome.revision}
+        return {
+            **plain,
+            "number": outcome.value,
+            "out_of_bounds": outcome.out_of_bounds,
+            "revision": outcome.revision,
+        }
     if operation.verb == "get":
-        return {**plain, "found": outcome is not None, **({} if outcome is None else item_json(call, operation.key, outcome))}
+        return {
+            **plain,
+            "found": outcome is not None,
+            **({} if outcome is None else item_json(call, operation.key, outcome)),
+        }
     items = items_json(call, outcome.items, keys_only=operation.keys_only)
     return {**plain, "items": items, "more": bool(outcome.next_page_token)}
 
@@ -191,7 +215,9 @@ def _ask_all(admin: Admin, request: cluster_pb2.TransactionsRequest) -> Known:
     from kvctl.txn_report import ReplicaTxnStatus, in_order
 
     shape = admin.topology()
-    answers = admin.every(lambda stub, timeout_s: stub.Transactions.future(request, timeout=timeout_s), shape.members)
+    answers = admin.every(
+        lambda stub, timeout_s: stub.Transactions.future(request, timeout=timeout_s), shape.members
+    )
     failures = {member.name: answer for member, answer in answers.items() if isinstance(answer, CliError)}
     if len(failures) == len(answers):
         raise next(iter(failures.values()))
@@ -203,8 +229,12 @@ def _ask_all(admin: Admin, request: cluster_pb2.TransactionsRequest) -> Known:
         if not isinstance(answer, CliError)
         for info in answer.transactions
     ]
-    leaders = {place.shard: place.leader for place in shape.shards if place.leader and place.leader not in failures}
-    hot_keys = [hot for answer in answers.values() if not isinstance(answer, CliError) for hot in answer.hot_keys]
+    leaders = {
+        place.shard: place.leader for place in shape.shards if place.leader and place.leader not in failures
+    }
+    hot_keys = [
+        hot for answer in answers.values() if not isinstance(answer, CliError) for hot in answer.hot_keys
+    ]
     hot_keys.sort(key=lambda hot: -(hot.in_line + hot.for_locks))
     addresses = {member.name: member.address for member in answers}
     return Known(in_order(sightings), leaders, addresses, sorted(failures), hot_keys)
@@ -227,7 +257,9 @@ def _ask_about(admin: Admin, transaction_id: str) -> Known:
 def _sighting_json(call: Context, sighting: ReplicaTxnStatus) -> dict[str, Any]:
     info = sighting.info
     fields = (("write_keys", "key"), ("read_keys", "key"), ("read_prefixes", "prefix"))
-    keys = {field: [call.encoding.json_field(name, key) for key in getattr(info, field)] for field, name in fields}
+    keys = {
+        field: [call.encoding.json_field(name, key) for key in getattr(info, field)] for field, name in fields
+    }
     return {"node": sighting.node, **as_plain(info), **keys}
 
 
@@ -241,7 +273,9 @@ def list_(
     shard: Annotated[
         int | None, typer.Option("--shard", min=0, help="Only of this shard.", autocompletion=complete_shard)
     ] = None,
-    ended: Annotated[bool, typer.Option("--ended", help="Also those that ended and are not forgotten.")] = False,
+    ended: Annotated[
+        bool, typer.Option("--ended", help="Also those that ended and are not forgotten.")
+    ] = False,
     all_replicas: Annotated[
         bool, typer.Option("--all-replicas", help="Each replica's word; else that of each shard's leader.")
     ] = False,
@@ -258,10 +292,22 @@ def list_(
     for node, info in sightings:
         row = [info.transaction_id, info.shard, *([node] if all_replicas else []), state_name(info.state)]
         row += [info.anchor if info.participants else ""]
-        row += [", ".join(map(str, info.participants)), duration_text(info.age_ms / 1000) if info.age_ms else ""]
+        row += [
+            ", ".join(map(str, info.participants)),
+            duration_text(info.age_ms / 1000) if info.age_ms else "",
+        ]
         row += [keys_text(call.encoding, [*info.write_keys, *info.read_keys], info.read_prefixes)]
         rows.append(row)
-    headers = ["id", "shard", *(["node"] if all_replicas else []), "state", "anchor", "participants", "age", "keys"]
+    headers = [
+        "id",
+        "shard",
+        *(["node"] if all_replicas else []),
+        "state",
+        "anchor",
+        "participants",
+        "age",
+        "keys",
+    ]
     table = Table(headers, rows, right="shard anchor", wide="anchor participants keys")
     data = {
         "transactions": [_sighting_json(call, sighting) for sighting in sightings],
@@ -274,11 +320,21 @@ def list_(
 def _hot_keys(call: Context, hot_keys: Sequence[cluster_pb2.HotKey]) -> list[Table]:
     """Who waits for which key; nothing where nobody waits."""
     rows = [
-        [call.encoding.shorten(hot.key), hot.shard, hot.in_line, f"{hot.turn_ms} ms" if hot.turn_ms else "", hot.for_locks]
+        [
+            call.encoding.shorten(hot.key),
+            hot.shard,
+            hot.in_line,
+            f"{hot.turn_ms} ms" if hot.turn_ms else "",
+            hot.for_locks,
+        ]
         for hot in hot_keys
     ]
     headers = ["key", "shard", "in line", "turn", "locks"]
-    return [Table(headers, rows, title="Keys that transactions wait for", right="shard turn locks")] if rows else []
+    return (
+        [Table(headers, rows, title="Keys that transactions wait for", right="shard turn locks")]
+        if rows
+        else []
+    )
 
 
 @command(group, "show", takes_bytes=True)
@@ -288,7 +344,8 @@ def show(call: Context, transaction_id: IdArgument) -> Result:
 
     with call.admin() as admin:
         known = _ask_about(admin, transaction_id)
-    stands, anchor = standing(known.sightings, known.leaders), anchor_of(known.sightings)
+    stands = standing(known.sightings, known.leaders)
+    anchor = anchor_of(known.sightings)
     data = {
         "transaction_id": transaction_id,
         "started": hlc_time(started(transaction_id)),
@@ -304,12 +361,22 @@ def show(call: Context, transaction_id: IdArgument) -> Result:
         role = "leader" if info.leader else "follower"
         reads = keys_text(call.encoding, info.read_keys, info.read_prefixes)
         age = duration_text(info.age_ms / 1000) if info.age_ms else ""
-        row = [info.shard, node, role, state_name(info.state), info.index or "", age, keys_text(call.encoding, info.write_keys)]
+        row = [
+            info.shard,
+            node,
+            role,
+            state_name(info.state),
+            info.index or "",
+            age,
+            keys_text(call.encoding, info.write_keys),
+        ]
         rows.append([*row, reads, info.waiting_eventual])
     decides = "" if anchor is None else f"; its anchor is shard {anchor}"
     sentences = f"{stands.sentence}\nStarted {hlc_time(started(transaction_id))}{decides}."
     headers = ["shard", "node", "role", "state", "vote", "age", "writes", "reads", "waiting"]
-    return Result(data, [sentences, Table(headers, rows, right="shard vote waiting"), *_silence(known.silent)])
+    return Result(
+        data, [sentences, Table(headers, rows, right="shard vote waiting"), *_silence(known.silent)]
+    )
 
 
 @command(group, "resolve")
@@ -321,7 +388,9 @@ def resolve(call: Context, transaction_id: IdArgument) -> Result:
     request = cluster_pb2.ResolveTransactionRequest(transaction_id=transaction_id)
     with call.admin() as admin:
         known = _ask_about(admin, transaction_id)
-        admin.endpoints = list(dict.fromkeys(known.addresses[node] for node, _ in known.sightings))  # the anchor's leader first
+        admin.endpoints = list(
+            dict.fromkeys(known.addresses[node] for node, _ in known.sightings)
+        )  # the anchor's leader first
         _, answer = admin.any(lambda stub, timeout_s: stub.ResolveTransaction(request, timeout=timeout_s))
     outcome = state_name(answer.state).lower()
     return Result({"transaction_id": transaction_id, "outcome": outcome}, [outcome])

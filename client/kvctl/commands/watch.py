@@ -29,11 +29,19 @@ def watch(
     prefix: Annotated[str, typer.Argument(metavar="[PREFIX]", help="Only keys that begin with it.")] = "",
     exact: Annotated[bool, typer.Option("--exact", help="PREFIX is one key.")] = False,
     snapshot: Annotated[bool, typer.Option("--snapshot", "-s", help="What is there comes first.")] = False,
-    previous: Annotated[bool, typer.Option("--previous", "-p", help="With what each key held before.")] = False,
-    superseded: Annotated[bool, typer.Option("--superseded", help="Also eventual writes that took no effect.")] = False,
+    previous: Annotated[
+        bool, typer.Option("--previous", "-p", help="With what each key held before.")
+    ] = False,
+    superseded: Annotated[
+        bool, typer.Option("--superseded", help="Also eventual writes that took no effect.")
+    ] = False,
     explain: Annotated[bool, typer.Option("--explain", help="Where each change spent its time.")] = False,
-    resume: Annotated[str, typer.Option("--resume", metavar="TOKEN", help="Go on behind a line of -o json.")] = "",
-    count: Annotated[int | None, typer.Option("--count", "-n", min=1, help="End after so many lines.")] = None,
+    resume: Annotated[
+        str, typer.Option("--resume", metavar="TOKEN", help="Go on behind a line of -o json.")
+    ] = "",
+    count: Annotated[
+        int | None, typer.Option("--count", "-n", min=1, help="End after so many lines.")
+    ] = None,
     consistency: Annotated[
         WriteConsistency, typer.Option("--consistency", "-c", help="eventual: tentative writes too.")
     ] = WriteConsistency.STRONG,
@@ -45,14 +53,28 @@ def watch(
     try:
         token = bytes.fromhex(resume)
     except ValueError:
-        raise usage(f"--resume {resume!r} is not a token", 'copy "token" of the last line of kvctl watch -o json') from None
-    options: dict[str, Any] = {"key" if exact else "prefix": call.encoding.decode(prefix, "PREFIX"), "resume": token}
-    options |= {"snapshot": snapshot, "previous": previous, "superseded": superseded, "consistency": consistency.value}
+        raise usage(
+            f"--resume {resume!r} is not a token", 'copy "token" of the last line of kvctl watch -o json'
+        ) from None
+    options: dict[str, Any] = {
+        "key" if exact else "prefix": call.encoding.decode(prefix, "PREFIX"),
+        "resume": token,
+    }
+    options |= {
+        "snapshot": snapshot,
+        "previous": previous,
+        "superseded": superseded,
+        "consistency": consistency.value,
+    }
     with open_client(call) as client, client.watch(**options) as changes:
         if not call.as_json:
             yield Result(parts=[Notice("watching; Ctrl-C ends it", aside=True)])
         for change in itertools.islice(_each(changes), count):
-            line = json.dumps(_data(call, change, changes.token, explain)) if call.as_json else _text(call, change, explain)
+            line = (
+                json.dumps(_data(call, change, changes.token, explain))
+                if call.as_json
+                else _text(call, change, explain)
+            )
             yield Result(parts=[as_it_is(line)])
 
 
@@ -72,7 +94,11 @@ def _each(changes: Watch) -> Iterator[Change | Resync]:
                 yield change
             elif (changes.stale_for > STALE_S) != was_stale:
                 was_stale = not was_stale
-                note("a shard has no majority, or cannot be reached; trying on" if was_stale else "up to date again")
+                note(
+                    "a shard has no majority, or cannot be reached; trying on"
+                    if was_stale
+                    else "up to date again"
+                )
     finally:
         signal.signal(signal.SIGINT, before)
 
@@ -85,13 +111,20 @@ def _data(call: Context, change: Change | Resync, token: bytes, explain: bool) -
         return {"kind": "resync", "shard": change.shard, "keys": keys, "token": token.hex()}
     data = {"kind": change.kind, **item_json(call, change.key, change.item), "cause": change.cause}
     data |= {"shard": change.shard, "place": change.place, "more": change.more}
-    data |= {name: value for name in ("transaction_id", "operation_id", "traceparent") if (value := getattr(change, name))}
+    data |= {
+        name: value
+        for name in ("transaction_id", "operation_id", "traceparent")
+        if (value := getattr(change, name))
+    }
     if change.reason:
         data["reason"] = change.reason.name
     if change.previous is not None:
         data["previous"] = item_json(call, change.key, change.previous)
     if explain:
-        parts = {f"{part}_s": round(getattr(change.delay, part), 6) for part in ("total", "commit", "node", "consumer")}
+        parts = {
+            f"{part}_s": round(getattr(change.delay, part), 6)
+            for part in ("total", "commit", "node", "consumer")
+        }
         data["delay"] = {**parts, "commit_node": change.delay.commit_node, "served_by": change.node}
     return data | {"token": token.hex()}
 
@@ -110,7 +143,12 @@ def _text(call: Context, change: Change | Resync, explain: bool) -> str:
         f"was {show(change.previous.value)}" if change.previous is not None else "",
         explanation(change) if explain and change.place and change.cause != "snapshot" else "",
     ]
-    fields = (change.kind, call.encoding.encode(change.key), show(change.value), "; ".join(filter(None, remarks)))
+    fields = (
+        change.kind,
+        call.encoding.encode(change.key),
+        show(change.value),
+        "; ".join(filter(None, remarks)),
+    )
     return "\t".join(fields).rstrip("\t")
 
 

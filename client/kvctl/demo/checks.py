@@ -46,7 +46,9 @@ class Checks:
             for shard in status.shards:
                 most[shard.shard] = max(most.get(shard.shard, 0), shard.commit_index)
         return (
-            sum(max(0, most[shard.shard] - shard.applied_index) for shard in statuses[name].shards) if name in statuses else 0
+            sum(max(0, most[shard.shard] - shard.applied_index) for shard in statuses[name].shards)
+            if name in statuses
+            else 0
         )
 
     def catch_up(self, name: str) -> float | None:
@@ -66,12 +68,18 @@ class Checks:
                 for status in statuses.values():
                     for shard in status.shards:
                         seen.setdefault(shard.shard, set()).add((shard.applied_index, shard.state_hash))
-                equal = sum(len(states) == 1 for states in seen.values()) if len(statuses) == len(self.playground.names) else 0
+                equal = (
+                    sum(len(states) == 1 for states in seen.values())
+                    if len(statuses) == len(self.playground.names)
+                    else 0
+                )
                 if equal == self.playground.shards or time.monotonic() - began > CONVERGENCE_TIMEOUT_S:
                     return equal, time.monotonic() - began
                 time.sleep(POLL_INTERVAL_S)
 
-    async def settled(self, client: kvclient.AsyncClient, operation_id: str) -> kvclient.OperationResult | None:
+    async def settled(
+        self, client: kvclient.AsyncClient, operation_id: str
+    ) -> kvclient.OperationResult | None:
         """Wait until an eventual write has its place in the log. Returns the last answer; None: there was none."""
         deadline = time.monotonic() + CONVERGENCE_TIMEOUT_S
         result = None

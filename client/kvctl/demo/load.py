@@ -34,8 +34,10 @@ class Kind(NamedTuple):
     consistency: Literal["strong", "eventual"]
 
 
-STRONG_PUT, STRONG_GET = Kind("put", "strong"), Kind("get", "strong")
-EVENTUAL_PUT, EVENTUAL_GET = Kind("put", "eventual"), Kind("get", "eventual")
+STRONG_PUT = Kind("put", "strong")
+STRONG_GET = Kind("get", "strong")
+EVENTUAL_PUT = Kind("put", "eventual")
+EVENTUAL_GET = Kind("get", "eventual")
 MIX = [STRONG_PUT] * 6 + [STRONG_GET] * 6 + [EVENTUAL_PUT] * 4 + [EVENTUAL_GET] * 4
 """Of twenty operations."""
 
@@ -86,7 +88,9 @@ class Latencies:
     """A histogram for each kind of operation."""
 
     def __init__(self) -> None:
-        self._histograms = {kind: Histogram(1, LATENCY_US_MAX, SIGNIFICANT_DIGITS) for kind in dict.fromkeys(MIX)}
+        self._histograms = {
+            kind: Histogram(1, LATENCY_US_MAX, SIGNIFICANT_DIGITS) for kind in dict.fromkeys(MIX)
+        }
         self._failed: Counter[Kind] = Counter()
         self._sums_us: Counter[Kind] = Counter()
 
@@ -102,10 +106,15 @@ class Latencies:
         rows = []
         for kind, histogram in self._histograms.items():
             if count := histogram.get_total_count():
-                percentiles = [histogram.get_value_at_percentile(percentile) / 1e3 for percentile in (50, 95, 99)]
+                percentiles = [
+                    histogram.get_value_at_percentile(percentile) / 1e3 for percentile in (50, 95, 99)
+                ]
                 average_ms = self._sums_us[kind] / count / 1e3
-                low_ms, high_ms = histogram.get_min_value() / 1e3, histogram.get_max_value() / 1e3
-                rows.append(LatencyRow(*kind, count, self._failed[kind], average_ms, low_ms, high_ms, *percentiles))
+                low_ms = histogram.get_min_value() / 1e3
+                high_ms = histogram.get_max_value() / 1e3
+                rows.append(
+                    LatencyRow(*kind, count, self._failed[kind], average_ms, low_ms, high_ms, *percentiles)
+                )
         return rows
 
 
@@ -114,8 +123,11 @@ class Load:
 
     def __init__(self, client: AsyncClient, rate: float, *, in_flight_max: int = 1024, seed: int = 1) -> None:
         """`rate` in operations a second. Beyond `in_flight_max` operations wait their turn, and their latency says so."""
-        self.ledger, self.latencies = Ledger(), Latencies()
-        self.rate, self.issued, self.in_flight_most = rate, 0, 0
+        self.ledger = Ledger()
+        self.latencies = Latencies()
+        self.rate = rate
+        self.issued = 0
+        self.in_flight_most = 0
         self._client = client
         self._slots = asyncio.Semaphore(in_flight_max)
         self._random = random.Random(seed)
@@ -195,7 +207,11 @@ class Load:
         # A strong read must see every put that was acknowledged before it began; an eventual one may be behind.
         key = self._random.choice(self._known) if self._known else b"load/none"
         found = await self._client.get(key, consistency=kind.consistency)
-        if kind is STRONG_GET and key in self.ledger.strong and (found is None or found.value != self.ledger.strong[key]):
+        if (
+            kind is STRONG_GET
+            and key in self.ledger.strong
+            and (found is None or found.value != self.ledger.strong[key])
+        ):
             self.ledger.stale_strong_reads.append(key)
 
 

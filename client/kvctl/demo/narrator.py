@@ -32,7 +32,9 @@ class Story:
     def __init__(self, console: Console | None = None) -> None:
         if console is None:
             console = (
-                Console(highlight=False) if sys.stdout.isatty() else Console(width=WIDTH_WITHOUT_TERMINAL, highlight=False)
+                Console(highlight=False)
+                if sys.stdout.isatty()
+                else Console(width=WIDTH_WITHOUT_TERMINAL, highlight=False)
             )
         self._console = console
         self._began = time.monotonic()
@@ -56,7 +58,9 @@ class Story:
     def chapter(self, text: str) -> None:
         """A new chapter."""
         self._chapters += 1
-        self._console.print(f"\n[dim]{self.seconds:5.1f} s[/]  [bold cyan]{self._chapters}. {escape(text)}[/]")
+        self._console.print(
+            f"\n[dim]{self.seconds:5.1f} s[/]  [bold cyan]{self._chapters}. {escape(text)}[/]"
+        )
 
     def fact(self, text: str) -> None:
         """Something that happened. Durations and counts in [bold]markup[/] stand out."""
@@ -80,7 +84,8 @@ class Story:
 
     def table(self, headers: list[str], rows: list[list[str]], *, left: int = 1, wide: str = "") -> None:
         """A table; the first `left` columns are words, the others numbers. `wide` names those that a narrow terminal lacks."""
-        table, width = Table(headers, rows, right=" ".join(headers[left:]), wide=wide), self._console.width - INDENT
+        table = Table(headers, rows, right=" ".join(headers[left:]), wide=wide)
+        width = self._console.width - INDENT
         lines = layout(table, everything=True).lines
         if max(map(cell_len, lines)) > width:
             lines = layout(table, width).lines
@@ -94,7 +99,18 @@ class Story:
 
     def latencies(self, rows: list[LatencyRow]) -> None:
         """The latency table."""
-        headers = ["operation", "consistency", "count", "failed", "average", "min", "p50", "p95", "p99", "max"]
+        headers = [
+            "operation",
+            "consistency",
+            "count",
+            "failed",
+            "average",
+            "min",
+            "p50",
+            "p95",
+            "p99",
+            "max",
+        ]
         self.table(
             headers,
             [
@@ -111,9 +127,13 @@ class Story:
     def end(self) -> None:
         """The last lines."""
         if self.held:
-            self._console.print(f"\n[bold green]All {len(self.claims)} claims held.[/] It took {self.seconds:.1f} s.\n")
+            self._console.print(
+                f"\n[bold green]All {len(self.claims)} claims held.[/] It took {self.seconds:.1f} s.\n"
+            )
             return
-        self._console.print(f"\n[bold red]{sum(not ok for ok, _ in self.claims)} of {len(self.claims)} claims did not hold:[/]")
+        self._console.print(
+            f"\n[bold red]{sum(not ok for ok, _ in self.claims)} of {len(self.claims)} claims did not hold:[/]"
+        )
         for ok, text in self.claims:
             if not ok:
                 self._console.print(f"  ✗ {escape(text)}")

@@ -63,16 +63,21 @@ class Demo:
     """One run."""
 
     def __init__(self, playground: Playground, story: Story, transport: str = "") -> None:
-        self.playground, self.story, self.figures = playground, story, Figures()
+        self.playground = playground
+        self.story = story
+        self.figures = Figures()
         self.transport = transport or TRANSPORT_DEFAULT
         self.checks = Checks(playground)
-        self.killed_at, self.victim_shards, self.busy_shard = 0.0, set[int](), 0
+        self.killed_at = 0.0
+        self.victim_shards = set[int]()
+        self.busy_shard = 0
 
     async def run(self) -> None:
         """All acts."""
         await self.start()
         async with kvclient.connect(f"{self.playground.uri}?transport={self.transport}") as client:
-            load, transfers = Load(client, RATE), Transfers(client)
+            load = Load(client, RATE)
+            transfers = Transfers(client)
             await transfers.open()
             running = asyncio.gather(load.run(), transfers.run())
             try:
@@ -124,12 +129,15 @@ class Demo:
 
     async def crash(self, client: kvclient.AsyncClient, transfers: Transfers) -> None:
         """kill -9 of a leader, and its return."""
-        story, figures, playground = self.story, self.figures, self.playground
+        story = self.story
+        figures = self.figures
+        playground = self.playground
         shape = await asyncio.to_thread(self.checks.topology)
         location = await client.locate(f"load/{BUSY_TAG}/")
         victim = next(member.name for member in shape.members if member.address == location.leader)
         led = sorted(shard.shard for shard in shape.shards if shard.leader == victim)
-        self.victim_shards, self.busy_shard = set(led), location.shard
+        self.victim_shards = set(led)
+        self.busy_shard = location.shard
         story.chapter(f"kill -9 {victim}, the leader of the busy shard, in the middle of transfers")
         await transfers.volley()
         self.killed_at = time.monotonic()
@@ -139,7 +147,9 @@ class Demo:
         with story.waiting("the others elect new leaders …"):
             await asyncio.sleep(DOWN_S)
         location = await client.locate(f"load/{BUSY_TAG}/")
-        leader = next((member.name for member in shape.members if member.address == location.leader), "nobody")
+        leader = next(
+            (member.name for member in shape.members if member.address == location.leader), "nobody"
+        )
         story.claim(leader not in (victim, "nobody"), f"{leader} leads the busy shard now")
 
         story.chapter(f"{victim} comes back")
@@ -154,23 +164,32 @@ class Demo:
             story.claim(False, f"{victim} caught up")
         else:
             story.claim(
-                True, f"{victim} had applied all that the leaders had [bold]{span(caught_up_s)}[/] later, the load going on"
+                True,
+                f"{victim} had applied all that the leaders had [bold]{span(caught_up_s)}[/] later, the load going on",
             )
         with story.waiting("serving …"):
             await asyncio.sleep(AFTER_S)
 
     def crash_report(self, load: Load) -> None:
         """What the crash did to the writes."""
-        ledger, figures, until = load.ledger, self.figures, time.monotonic()
+        ledger = load.ledger
+        figures = self.figures
+        until = time.monotonic()
         since = self.killed_at
         groups = {
             "busy": [ack.at for ack in ledger.acks if ack.busy],
-            "others_of_victim": [ack.at for ack in ledger.acks if not ack.busy and ack.shard in self.victim_shards],
+            "others_of_victim": [
+                ack.at for ack in ledger.acks if not ack.busy and ack.shard in self.victim_shards
+            ],
         }
         survivors_led = len(self.victim_shards) < self.playground.shards
         if survivors_led:
-            groups["led_by_survivors"] = [ack.at for ack in ledger.acks if ack.shard not in self.victim_shards]
-        gaps = {name: longest_gap_s(times, since, min(until, since + DOWN_S)) for name, times in groups.items()}
+            groups["led_by_survivors"] = [
+                ack.at for ack in ledger.acks if ack.shard not in self.victim_shards
+            ]
+        gaps = {
+            name: longest_gap_s(times, since, min(until, since + DOWN_S)) for name, times in groups.items()
+        }
         figures.values |= {f"crash_gap_{name}_s": round(gap, 4) for name, gap in gaps.items()}
         figures.values["failures"] = dict(ledger.failures)
         self.story.chapter("What the crash cost")
@@ -179,15 +198,22 @@ class Demo:
             f"acknowledgements; before the crash it was {span(figures.values['steady_gap_s'])})"
         )
         if survivors_led:
-            self.story.fact(f"shards that the survivors led all along: longest gap [bold]{span(gaps['led_by_survivors'])}[/]")
+            self.story.fact(
+                f"shards that the survivors led all along: longest gap [bold]{span(gaps['led_by_survivors'])}[/]"
+            )
         failed = ", ".join(f"{count} {reason}" for reason, count in ledger.failures.most_common()) or "none"
         self.story.fact(f"of {load.issued:,} operations in the whole run failed: [bold]{failed}[/]")
 
     async def audit(self, transfers: Transfers) -> None:
         """What the crash did to the transfers."""
-        book, wrong = transfers.book, transfers.wrong_sums
+        book = transfers.book
+        wrong = transfers.wrong_sums
         others = Counter(transfer.reported for transfer in book if transfer.reported != SUCCESS)
-        struck = [transfer.ended - self.killed_at for transfer in book if transfer.began <= self.killed_at < transfer.ended]
+        struck = [
+            transfer.ended - self.killed_at
+            for transfer in book
+            if transfer.began <= self.killed_at < transfer.ended
+        ]
         balanced = await self.checks.patiently(transfers.balanced)
         self.figures.values |= {
             "transfers": len(book),
@@ -204,20 +230,26 @@ class Demo:
             f"{transfers.audits:,} read-only transactions looked at all {2 * TELLERS} accounts: [bold]{sums}[/]"
             + ("" if balanced else "; what is there now is not what was acknowledged"),
         )
-        told = ", ".join(f"{count} ended with {reason}" for reason, count in others.items()) or "the crash struck none"
+        told = (
+            ", ".join(f"{count} ended with {reason}" for reason, count in others.items())
+            or "the crash struck none"
+        )
         if struck and not others:
-            told = (
-                f"all reported success, of the {len(struck)} that the crash struck the last after [bold]{span(max(struck))}[/]"
-            )
+            told = f"all reported success, of the {len(struck)} that the crash struck the last after [bold]{span(max(struck))}[/]"
         self.story.claim(
-            bool(struck) and not others, f"{len(book):,} transfers, each a compare-and-set of two accounts: {told}"
+            bool(struck) and not others,
+            f"{len(book):,} transfers, each a compare-and-set of two accounts: {told}",
         )
 
     async def island(self, client: kvclient.AsyncClient) -> None:
         """An eventual write on a node that cannot reach the others."""
-        story, figures, playground = self.story, self.figures, self.playground
+        story = self.story
+        figures = self.figures
+        playground = self.playground
         island, *others = playground.names
-        story.chapter(f"{' and '.join(others)} freeze (SIGSTOP): {island} is alone, and still takes eventual writes")
+        story.chapter(
+            f"{' and '.join(others)} freeze (SIGSTOP): {island} is alone, and still takes eventual writes"
+        )
         for name in others:
             playground.pause(name)
         try:
@@ -248,7 +280,8 @@ class Demo:
         stub = kv_pb2_grpc.KVStub(channel)
         began = time.monotonic()
         put: kv_pb2.PutResponse = await stub.Put(
-            kv_pb2.PutRequest(key=key, value=value, consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=NODE_TIMEOUT_S
+            kv_pb2.PutRequest(key=key, value=value, consistency=kv_pb2.CONSISTENCY_EVENTUAL),
+            timeout=NODE_TIMEOUT_S,
         )
         self.figures.values[f"{key.decode()}_accepted_s"] = round(time.monotonic() - began, 4)
         self.story.fact(
@@ -259,7 +292,8 @@ class Demo:
             kv_pb2.GetRequest(key=key, consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=NODE_TIMEOUT_S
         )
         self.story.claim(
-            get.found and get.value == value and get.tentative, f"an eventual read on {island} shows it, marked as tentative"
+            get.found and get.value == value and get.tentative,
+            f"an eventual read on {island} shows it, marked as tentative",
         )
         return put.operation_id
 
@@ -280,7 +314,9 @@ class Demo:
 
     async def supersede(self, client: kvclient.AsyncClient) -> None:
         """An eventual write that loses against a strong one."""
-        story, figures, playground = self.story, self.figures, self.playground
+        story = self.story
+        figures = self.figures
+        playground = self.playground
         island, *others = playground.names
         story.chapter("An eventual write that comes too late is superseded, and says so")
         await self.checks.patiently(lambda: client.put(b"contested", b"before", timeout=NODE_TIMEOUT_S))
@@ -294,7 +330,9 @@ class Demo:
             began = time.monotonic()
             with story.waiting(f"starting {' and '.join(others)} …"):
                 await asyncio.gather(*(asyncio.to_thread(playground.start, name) for name in others))
-                strong = await self.checks.patiently(lambda: client.put(b"contested", b"strong", timeout=NODE_TIMEOUT_S))
+                strong = await self.checks.patiently(
+                    lambda: client.put(b"contested", b"strong", timeout=NODE_TIMEOUT_S)
+                )
             majority_s = time.monotonic() - began
             figures.values["majority_back_s"] = round(majority_s, 4)
             story.fact(
@@ -312,17 +350,25 @@ class Demo:
         story.claim(
             fate is not None and state_name(fate) == "SUPERSEDED" and fate.superseded_by == strong.revision,
             f"{island} goes on: [bold]{span(settled_s)}[/] later its write is {state_name(fate).lower()}"
-            + (f" by revision {fate.superseded_by} ({fate.reason.name.lower().replace('_', ' ')})" if fate else ""),
+            + (
+                f" by revision {fate.superseded_by} ({fate.reason.name.lower().replace('_', ' ')})"
+                if fate
+                else ""
+            ),
         )
         story.claim(
-            value is not None and value.value == b"strong", "a strong read gives 'strong': the write it had not seen stands"
+            value is not None and value.value == b"strong",
+            "a strong read gives 'strong': the write it had not seen stands",
         )
 
     async def verify(self, client: kvclient.AsyncClient, load: Load) -> None:
         """Every acknowledged write is there; the replicas agree."""
-        story, ledger = self.story, load.ledger
+        story = self.story
+        ledger = load.ledger
         story.chapter("Every acknowledged write is read back")
-        present = {item.key: item.value async for item in client.range(prefix="load/", timeout=CONVERGENCE_TIMEOUT_S)}
+        present = {
+            item.key: item.value async for item in client.range(prefix="load/", timeout=CONVERGENCE_TIMEOUT_S)
+        }
         lost = {
             kind: [key for key, value in promised.items() if present.get(key) != value]
             for kind, promised in (("strong", ledger.strong), ("eventual", ledger.eventual))
@@ -341,9 +387,12 @@ class Demo:
             missing = f"{len(lost[kind])} lost, as {lost[kind][0].decode()}" if lost[kind] else "none lost"
             story.claim(not lost[kind], f"{len(promised):,} {kind} puts acknowledged: [bold]{missing}[/]")
         if ledger.unknown:
-            story.fact(f"{len(ledger.unknown)} strong puts ended as OutcomeUnknown: {happened} of them took effect")
+            story.fact(
+                f"{len(ledger.unknown)} strong puts ended as OutcomeUnknown: {happened} of them took effect"
+            )
         story.claim(
-            not ledger.stale_strong_reads, f"{len(ledger.stale_strong_reads) or 'no'} strong read missed an acknowledged write"
+            not ledger.stale_strong_reads,
+            f"{len(ledger.stale_strong_reads) or 'no'} strong read missed an acknowledged write",
         )
         shards, seconds = await asyncio.to_thread(self.checks.agreement)
         self.figures.values |= {"shards_agreeing": shards, "agreement_s": round(seconds, 4)}
@@ -371,7 +420,11 @@ def state_name(fate: kvclient.OperationResult | None) -> str:
 
 
 def run_demo(
-    *, json_path: Path | None = None, transport: str = "", directory: Path | None = None, base_port: int | None = None
+    *,
+    json_path: Path | None = None,
+    transport: str = "",
+    directory: Path | None = None,
+    base_port: int | None = None,
 ) -> None:
     """Run the demo in a directory of its own, or in `directory`, whose files are kept. `transport`: of daemons and clients;
     empty: what they take by themselves. `base_port`: of the daemons; else free ones. Raises Failure if a claim failed.
@@ -383,7 +436,11 @@ def run_demo(
     )
     place = directory or Path(tempfile.mkdtemp(prefix="kvctl-demo-"))
     playground = Playground.create(
-        place, NODES, base_port or (None if directory else free_base_port(NODES)), shards=SHARDS, transport=transport or None
+        place,
+        NODES,
+        base_port or (None if directory else free_base_port(NODES)),
+        shards=SHARDS,
+        transport=transport or None,
     )
     demo = Demo(playground, story, transport)
     is_interrupted = False
@@ -397,18 +454,29 @@ def run_demo(
     finally:
         for node in playground.nodes:
             if node.state == "died":
-                story.claim(False, f"{node.name} kept running; its last words:\n{escape(playground.log_tail(node.name, 1))}")
+                story.claim(
+                    False,
+                    f"{node.name} kept running; its last words:\n{escape(playground.log_tail(node.name, 1))}",
+                )
         playground.down()
         if is_interrupted and directory is None:
             shutil.rmtree(place)
         if json_path is not None:
             claims = [{"held": ok, "claim": text} for ok, text in story.claims]
-            figures = {"seconds": round(story.seconds, 3), "held": story.held, "claims": claims, **demo.figures.values}
+            figures = {
+                "seconds": round(story.seconds, 3),
+                "held": story.held,
+                "claims": claims,
+                **demo.figures.values,
+            }
             json_path.write_text(json.dumps(figures, indent=2) + "\n")
     story.end()
     if not story.held:
         raise CliError(
-            ExitCode.PLAYGROUND, "CLAIM_FAILED", "the demo did not show what it claims", f"logs and data are in {place}"
+            ExitCode.PLAYGROUND,
+            "CLAIM_FAILED",
+            "the demo did not show what it claims",
+            f"logs and data are in {place}",
         )
     if directory is None:
         shutil.rmtree(place)

@@ -50,7 +50,9 @@ class Pair:
     """Two accounts on different shards, as their teller knows them."""
 
     def __init__(self, client: AsyncClient, keys: tuple[str, str]) -> None:
-        self.keys, self.balances, self.revisions = keys, [OPENING, OPENING], [0, 0]
+        self.keys = keys
+        self.balances = [OPENING, OPENING]
+        self.revisions = [0, 0]
         self._client = client
 
     async def transfer(self, amount: int) -> str:
@@ -60,7 +62,9 @@ class Pair:
         from kvclient import Key, OutcomeUnknown, Put
 
         balances = [self.balances[0] - amount, self.balances[1] + amount]
-        compares = [Key(key).revision == revision for key, revision in zip(self.keys, self.revisions, strict=True)]
+        compares = [
+            Key(key).revision == revision for key, revision in zip(self.keys, self.revisions, strict=True)
+        ]
         puts = [Put(key, str(balance)) for key, balance in zip(self.keys, balances, strict=True)]
         try:
             result = await self._client.txn().if_(*compares).then(*puts).run()
@@ -79,10 +83,13 @@ class Transfers:
         self.book: list[Transfer] = []
         self.refusals: Counter[str] = Counter()
         """After which a transfer was tried again, by reason."""
-        self.audits, self.wrong_sums = 0, list[int]()
+        self.audits = 0
+        self.wrong_sums = list[int]()
         self.pairs: list[Pair] = []
         self._client = client
-        self._stop, self._may_begin, self._idle = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._stop = asyncio.Event()
+        self._may_begin = asyncio.Event()
+        self._idle = asyncio.Event()
         self._idle.set()
         self._may_begin.set()
         self._under_way = 0
@@ -97,7 +104,11 @@ class Transfers:
             number += 1
             if (await self._client.locate(f"account/{number}")).shard != busy:
                 self.pairs.append(Pair(self._client, (f"account/{BUSY_TAG}/{number}", f"account/{number}")))
-        result = await self._client.txn().then(*(Put(key, str(OPENING)) for pair in self.pairs for key in pair.keys)).run()
+        result = (
+            await self._client.txn()
+            .then(*(Put(key, str(OPENING)) for pair in self.pairs for key in pair.keys))
+            .run()
+        )
         revisions = revisions_of(result)
         for position, pair in enumerate(self.pairs):
             pair.revisions = revisions[2 * position : 2 * position + 2]

@@ -18,13 +18,19 @@ def lines_of_etcd(source: BinaryIO) -> BinaryIO:
         revision, items = answer["header"]["revision"], answer.get("kvs", [])
         # (An empty value is left out there. A lease's time is not told, and its keys would stay for ever.)
         lines = [
-            "" if one.get("lease") else json.dumps({"key_base64": one["key"], "value_base64": one.get("value", "")})
+            ""
+            if one.get("lease")
+            else json.dumps({"key_base64": one["key"], "value_base64": one.get("value", "")})
             for one in items
         ]
     except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
-        raise usage("this is not what etcdctl prints", "etcdctl get --prefix '' -w json | kvctl import --etcd -") from None
+        raise usage(
+            "this is not what etcdctl prints", "etcdctl get --prefix '' -w json | kvctl import --etcd -"
+        ) from None
     if leased := lines.count(""):
         note(f"left out: {count_text(leased, 'key')} with a lease")
     if answer.get("more"):
-        note(f"etcd has more keys than these {len(items):,} at revision {revision}: it was asked with --limit")
+        note(
+            f"etcd has more keys than these {len(items):,} at revision {revision}: it was asked with --limit"
+        )
     return io.BytesIO("".join(f"{line}\n" for line in lines).encode())

@@ -93,7 +93,12 @@ class Lines:
 def encoded(key: bytes, value: bytes, ttl: float | None = None) -> bytes:
     """The line, with its end. What is no text is base64."""
     encode = Encoding.TEXT.json_field
-    return json.dumps(encode("key", key) | encode("value", value) | ({} if ttl is None else {"ttl": ttl})).encode() + b"\n"
+    return (
+        json.dumps(
+            encode("key", key) | encode("value", value) | ({} if ttl is None else {"ttl": ttl})
+        ).encode()
+        + b"\n"
+    )
 
 
 def decoded(line: bytes) -> Item:
@@ -103,7 +108,9 @@ def decoded(line: bytes) -> Item:
     except UnicodeDecodeError:
         raise InvalidLine("is not UTF-8") from None
     except json.JSONDecodeError as error:
-        raise InvalidLine(f"is not JSON: {error.msg[:1].lower()}{error.msg[1:]}, at character {error.pos + 1}") from None
+        raise InvalidLine(
+            f"is not JSON: {error.msg[:1].lower()}{error.msg[1:]}, at character {error.pos + 1}"
+        ) from None
     except (ValueError, RecursionError) as error:
         raise InvalidLine(f"cannot be read: {error}") from None
     if not isinstance(fields, dict):

@@ -35,7 +35,9 @@ class NodeMetrics:
             for name, values in self._samples.items():
                 if self._grows[name]:
                     before = earlier._samples.get(name, {})
-                    self._samples[name] = {labels: value - before.get(labels, 0.0) for labels, value in values.items()}
+                    self._samples[name] = {
+                        labels: value - before.get(labels, 0.0) for labels, value in values.items()
+                    }
         return self
 
     def values(self, name: str, **wanted: str | frozenset[str]) -> list[tuple[dict[str, str], float]]:
@@ -61,13 +63,16 @@ class NodeMetrics:
         total = counts.get(math.inf, 0.0)
         if not total:
             return None
-        rank, lower, below = total * percent / 100, 0.0, 0.0
+        rank = total * percent / 100
+        lower = 0.0
+        below = 0.0
         for bound in sorted(counts):
             if counts[bound] >= rank:
                 if bound == math.inf:
                     return lower
                 return lower + (bound - lower) * (rank - below) / (counts[bound] - below)
-            lower, below = bound, counts[bound]
+            lower = bound
+            below = counts[bound]
         return lower
 
     def plain(self) -> list[dict[str, Any]]:

@@ -23,7 +23,8 @@ from kvctl.cli.output import Encoding
 
 KEY_SIZE_BYTES_MAX = 400
 REVISION_MAX = 2**64 - 1
-NUMBER_MIN, NUMBER_MAX = -(2**63), 2**63 - 1
+NUMBER_MIN = -(2**63)
+NUMBER_MAX = 2**63 - 1
 RANGE_LIMIT_MAX = 1_000
 OPERATORS = ("=", "!=", "<", ">")
 CONDITIONS = {
@@ -44,7 +45,9 @@ OPERATIONS = {
 KEEP_TTL = {"keep-ttl": True, "no-keep-ttl": False}
 
 _QUOTED = r"""'([^']*+)'|"((?:[^"\\]++|\\.)*+)"|\\(.)"""
-_TOKEN = re.compile(rf"""(?P<comment>\#.*)|(?P<word>(?:[^\s'"\\]++|{_QUOTED})++)|(?P<unfinished>['"\\])""", re.ASCII)
+_TOKEN = re.compile(
+    rf"""(?P<comment>\#.*)|(?P<word>(?:[^\s'"\\]++|{_QUOTED})++)|(?P<unfinished>['"\\])""", re.ASCII
+)
 """What a line consists of, between its blanks."""
 _SECONDS = re.compile(r"[0-9]{1,9}(\.[0-9]+)?")
 _NUMBER = re.compile(r"-?[0-9]{1,20}")
@@ -113,7 +116,9 @@ def parse_transaction(text: str, encoding: Encoding) -> Transaction:
                     )
             (transaction.then if clause == "then" else transaction.otherwise).append(operation)
         else:
-            raise parser.unknown(clause, ("if", "then", "else"), "a line begins with if, then or else; # begins a comment")
+            raise parser.unknown(
+                clause, ("if", "then", "else"), "a line begins with if, then or else; # begins a comment"
+            )
     if not (transaction.comparisons or transaction.then or transaction.otherwise):
         raise usage("the transaction is empty", "for example: then put KEY VALUE; see kvctl txn run --help")
     return transaction
@@ -123,7 +128,8 @@ class _Line:
     """One line of the file; knows its number, for errors."""
 
     def __init__(self, number: int, encoding: Encoding) -> None:
-        self.number, self.encoding = number, encoding
+        self.number = number
+        self.encoding = encoding
 
     def wrong(self, message: str, hint: str) -> CliError:
         """What is wrong with this line, and what would be right."""
@@ -142,9 +148,13 @@ class _Line:
             if token.lastgroup == "comment":
                 break
             if token[0] == "\\":
-                raise self.wrong("a backslash at the end of a line quotes nothing", "a line is complete in itself")
+                raise self.wrong(
+                    "a backslash at the end of a line quotes nothing", "a line is complete in itself"
+                )
             if token.lastgroup == "unfinished":
-                raise self.wrong(f"the quote {token[0]} is not closed", "values of several lines: all as --hex or --base64")
+                raise self.wrong(
+                    f"the quote {token[0]} is not closed", "values of several lines: all as --hex or --base64"
+                )
             words.append(re.sub(_QUOTED, _unquoted, token[0]))
         return words
 
@@ -169,7 +179,9 @@ class _Line:
         """What follows `then` and `else`."""
         verb = words[0] if words else ""
         if verb not in OPERATIONS:
-            raise self.choose(clause, verb, list(OPERATIONS), "; ".join(f"{clause} {form}" for form in OPERATIONS.values()))
+            raise self.choose(
+                clause, verb, list(OPERATIONS), "; ".join(f"{clause} {form}" for form in OPERATIONS.values())
+            )
         form = f"{clause} {OPERATIONS[verb]}"
         option_words = len(words) - {"put": 3, "increment": 2}.get(verb, math.inf)
         if option_words >= 1 and words[-1] in KEEP_TTL:
@@ -192,7 +204,8 @@ class _Line:
         """What follows `range`."""
         if not words:
             raise self.wrong(f"{clause} range needs a prefix", form)
-        limit, keys_only = None, False
+        limit = None
+        keys_only = False
         options = iter(words[1:])
         for option in options:
             if option == "keys-only":
@@ -208,7 +221,11 @@ class _Line:
         if not words:
             raise self.wrong(f"{clause} increment needs a key", form)
         key, *rest = words
-        by = self.number_between(rest.pop(0), NUMBER_MIN, NUMBER_MAX, form) if rest and _NUMBER.match(rest[0]) else 1
+        by = (
+            self.number_between(rest.pop(0), NUMBER_MIN, NUMBER_MAX, form)
+            if rest and _NUMBER.match(rest[0])
+            else 1
+        )
         bounds: dict[str, int] = {}
         options = iter(rest)
         for option in options:
@@ -225,7 +242,8 @@ class _Line:
         """So many words and no other number."""
         if len(words) != count:
             raise self.wrong(
-                f"{what} takes {count} word{'s' * (count > 1)}, not {len(words)}", f"{form}; quote what has blanks"
+                f"{what} takes {count} word{'s' * (count > 1)}, not {len(words)}",
+                f"{form}; quote what has blanks",
             )
         return words
 
@@ -233,7 +251,9 @@ class _Line:
         """A key or a prefix."""
         key = self.bytes(word, what)
         if not 1 <= len(key) <= KEY_SIZE_BYTES_MAX:
-            raise self.wrong(f"{what} has {len(key)} bytes", f"a {what.lower()} has 1 to {KEY_SIZE_BYTES_MAX} bytes")
+            raise self.wrong(
+                f"{what} has {len(key)} bytes", f"a {what.lower()} has 1 to {KEY_SIZE_BYTES_MAX} bytes"
+            )
         return key
 
     def bytes(self, word: str, what: str) -> bytes:

@@ -43,7 +43,9 @@ def inherited(path: str, arguments: Sequence[str]) -> Command:
     candidates = signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}
     ignored = {int(number) for number in candidates if signal.getsignal(number) == signal.SIG_IGN}
     blocked = set(map(int, signal.pthread_sigmask(signal.SIG_BLOCK, ())))
-    return Command(path, list(map(os.fsencode, arguments)), _initial_environment(), descriptors, ignored, blocked)
+    return Command(
+        path, list(map(os.fsencode, arguments)), _initial_environment(), descriptors, ignored, blocked
+    )
 
 
 def _initial_environment() -> dict[bytes, bytes]:
@@ -72,7 +74,9 @@ def guarded(command: Command, remaining_s: Callable[[], float], grace_s: float) 
         return supervisor.now() + remaining_s()
 
     supervisor.become_subreaper()
-    unrelated = supervisor.descendants()  # A shell that executes kvctl leaves its own children here, such as `<(...)`.
+    unrelated = (
+        supervisor.descendants()
+    )  # A shell that executes kvctl leaves its own children here, such as `<(...)`.
     signals = _Signals()
     their_deadlines, deadlines = Pipe(duplex=False)
     results, their_results = Pipe(duplex=False)
@@ -143,7 +147,11 @@ class _Signals:
         stop before the command, because a command that ignores Ctrl-Z still needs its lock renewed.
         """
         number = self._stop_signal
-        if number is None and time.monotonic() > self._continued_at + _CONTINUE_WITHIN_S and _is_in_foreground():
+        if (
+            number is None
+            and time.monotonic() > self._continued_at + _CONTINUE_WITHIN_S
+            and _is_in_foreground()
+        ):
             number = signal.SIGTSTP
         with suppress(psutil.Error):
             if number is not None and psutil.Process(pid).status() == psutil.STATUS_STOPPED:

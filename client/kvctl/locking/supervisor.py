@@ -74,7 +74,10 @@ def become_subreaper() -> bool:
 
 def descendants(known: Iterable[psutil.Process] = ()) -> set[psutil.Process]:
     """Return the descendants of this process, and the `known` processes that still exist."""
-    return {*psutil.Process().children(recursive=True), *(process for process in known if process.is_running())}
+    return {
+        *psutil.Process().children(recursive=True),
+        *(process for process in known if process.is_running()),
+    }
 
 
 def signal_all(processes: Iterable[psutil.Process], number: int) -> None:
@@ -92,7 +95,12 @@ def release_descriptors(command: Command) -> None:
 
 
 def supervise(
-    command: Command, deadline: float, grace_s: float, results_fd: int, signals_fd: int, deadlines: Connection[float, float]
+    command: Command,
+    deadline: float,
+    grace_s: float,
+    results_fd: int,
+    signals_fd: int,
+    deadlines: Connection[float, float],
 ) -> None:
     """Run the command and wait until all its descendants are gone. The process must have started with all signals blocked.
 
@@ -187,7 +195,9 @@ class _Supervisor:
             signal_all(self._known, signal.SIGKILL)
         elif not self._is_terminating:
             signal_all(self._known, signal.SIGTERM)
-            signal_all(self._known, signal.SIGCONT)  # A stopped process handles SIGTERM only after it continues.
+            signal_all(
+                self._known, signal.SIGCONT
+            )  # A stopped process handles SIGTERM only after it continues.
         self._is_terminating = True
 
 
@@ -257,4 +267,6 @@ def _relay(command: Command, pid: int, signals_fd: int, results_fd: int) -> None
 
 
 def _prctl(option: int, value: int) -> bool:
-    return sys.platform == "linux" and not ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0)))
+    return sys.platform == "linux" and not ctypes.CDLL(None).prctl(
+        option, *map(ctypes.c_ulong, (value, 0, 0, 0))
+    )

@@ -120,7 +120,9 @@ class Playground:
                 else:
                     record = new_record(nodes or 3, base_port or 7401, shards or 8, zones or 0)
                 record.transport = transport or record.transport
-                record.settings = {name: value for name, value in (record.settings | flat).items() if value is not None}
+                record.settings = {
+                    name: value for name, value in (record.settings | flat).items() if value is not None
+                }
                 record.command = list(command) if command else record.command
                 if transport is not None or flat:
                     check_config(files, record)
@@ -195,7 +197,9 @@ class Playground:
             raise
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         self.down()
 
     def up(self, timeout_s: float = UP_TIMEOUT_S) -> list[str]:
@@ -253,7 +257,9 @@ class Playground:
 
         def check(probe: ClusterProbe) -> list[str]:
             others = [node.name for node in self._living() if node.name != name]
-            statuses = probe.status(others) | probe.status([name])  # leaders first: what they had is what counts
+            statuses = probe.status(others) | probe.status(
+                [name]
+            )  # leaders first: what they had is what counts
             if name not in statuses:
                 return [f"{name} does not answer"]
             return [f"{name} is behind in shard {shard}" for shard in shards_behind(name, statuses)]
@@ -264,8 +270,12 @@ class Playground:
         """Wait until the other nodes do not know a node any more. Returns the seconds."""
 
         def check(probe: ClusterProbe) -> list[str]:
-            views = probe.topology([node.name for node in self.nodes if node.name != name and node.state == "running"])
-            holders = [one for one, view in views.items() if any(member.name == name for member in view.members)]
+            views = probe.topology(
+                [node.name for node in self.nodes if node.name != name and node.state == "running"]
+            )
+            holders = [
+                one for one, view in views.items() if any(member.name == name for member in view.members)
+            ]
             return [f"{one} still knows {name}" for one in holders] if views else ["no other node answers"]
 
         return self._wait(check, timeout_s, f"{name} has not left")
@@ -360,9 +370,13 @@ class Playground:
         if record.process is not None:
             living = process.state_of(record.process)
         if living is ProcessState.GONE or record.process is None:
-            state, pid, uptime_s = "stopped" if record.process is None else "died", None, None
+            state = "stopped" if record.process is None else "died"
+            pid = None
+            uptime_s = None
         else:
-            state, pid, uptime_s = living.value, record.process.pid, process.age_s(record.process)
+            state = living.value
+            pid = record.process.pid
+            uptime_s = process.age_s(record.process)
         return Node(name, record.address, state, pid, uptime_s, *paths, record.zone)
 
     def _living(self, names: Iterable[str] | None = None) -> list[Node]:
@@ -390,10 +404,14 @@ class Playground:
                 for name, failure in probe.failures.items():
                     if failure.is_denial:
                         raise PlaygroundError(
-                            f"{name} runs, but denies access: {failure.message}", hint=failure.hint, goes_on=True
+                            f"{name} runs, but denies access: {failure.message}",
+                            hint=failure.hint,
+                            goes_on=True,
                         )
                 if time.monotonic() - began > timeout_s:
-                    missing += [failure.message for failure in probe.failures.values() if failure.label != NO_ANSWER]
+                    missing += [
+                        failure.message for failure in probe.failures.values() if failure.label != NO_ANSWER
+                    ]
                     raise PlaygroundError(
                         f"{what} after {timeout_s:.0f} s: {'; '.join(missing)}",
                         hint=f"kvctl cluster status --dir {self.directory}; the nodes' logs: {self.directory}/*/log.jsonl",

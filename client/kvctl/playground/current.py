@@ -38,7 +38,9 @@ def remember_playground(directory: Path) -> bool:
     """Make a playground the default of later commands. Returns whether that was possible; it is a convenience."""
     try:
         state_directory().mkdir(parents=True, exist_ok=True)
-        (state_directory() / "last-playground.json").write_text(json.dumps({"directory": str(directory)}) + "\n")
+        (state_directory() / "last-playground.json").write_text(
+            json.dumps({"directory": str(directory)}) + "\n"
+        )
     except OSError:
         return False
     return True
@@ -61,4 +63,6 @@ def directory_of(given: Path | None) -> Path:
     try:
         return given or last_playground() or state_directory() / "playground"
     except FileNotFoundError:
-        raise PlaygroundError("there is no home directory for the playground", hint="name a directory: --dir DIR") from None
+        raise PlaygroundError(
+            "there is no home directory for the playground", hint="name a directory: --dir DIR"
+        ) from None

@@ -33,7 +33,11 @@ PORTS = range(17_000, 32_000)
 
 def environment() -> dict[str, str]:
     """What daemons inherit. It beats their files: another node's identity in it would give all nodes the same one."""
-    return {key: value for key, value in os.environ.items() if not key.startswith(("KVNODE_NODE__", "KVNODE_CLUSTER__"))}
+    return {
+        key: value
+        for key, value in os.environ.items()
+        if not key.startswith(("KVNODE_NODE__", "KVNODE_CLUSTER__"))
+    }
 
 
 def check_config(files: PlaygroundFiles, record: ClusterRecord) -> None:
@@ -48,7 +52,13 @@ def check_config(files: PlaygroundFiles, record: ClusterRecord) -> None:
         draft.write_text(files.config_text(record, next(iter(record.nodes))))
         command = [part.replace("{config}", str(draft)) for part in CHECK]
         done = subprocess.run(
-            command, env=environment(), capture_output=True, text=True, timeout=CHECK_TIMEOUT_S, check=False, cwd=directory
+            command,
+            env=environment(),
+            capture_output=True,
+            text=True,
+            timeout=CHECK_TIMEOUT_S,
+            check=False,
+            cwd=directory,
         )
     if done.returncode == 0:
         return
@@ -57,7 +67,9 @@ def check_config(files: PlaygroundFiles, record: ClusterRecord) -> None:
             "kvnode is not installed here, and a playground runs its daemons",
             hint='in a clone of the kvnode repository, run: pip install "./client[cli]" .',
         )
-    problems = [line.removeprefix("kvnode: ").replace(f" (from {draft})", "") for line in done.stderr.splitlines()]
+    problems = [
+        line.removeprefix("kvnode: ").replace(f" (from {draft})", "") for line in done.stderr.splitlines()
+    ]
     raise PlaygroundError(
         f"kvnode refuses these settings: {'; '.join(problems)}",
         hint="nothing was changed; --set SECTION.FIELD= takes a setting back; all settings: kvnode config dump --preset local",
@@ -88,13 +100,18 @@ class Daemons:
         node.log_offset = self._files.log_size_bytes(name)
         try:
             node.process = process.spawn(
-                command, cwd=self._files.node_directory(name), log_path=self._files.log_path(name), env=environment()
+                command,
+                cwd=self._files.node_directory(name),
+                log_path=self._files.log_path(name),
+                env=environment(),
             )
         except OSError as error:
             raise PlaygroundError(f"{name}: cannot run {command[0]}: {error.strerror}") from None
         return True
 
-    def signal_end(self, names: Iterable[str], number: signal.Signals, timeout_s: float) -> dict[str, tuple[float, bool]]:
+    def signal_end(
+        self, names: Iterable[str], number: signal.Signals, timeout_s: float
+    ) -> dict[str, tuple[float, bool]]:
         """Signal nodes and wait for their ends: name -> (seconds, whether it ended). Ended nodes count as stopped by us."""
         with self._files.locked():
             record = self._files.load()
@@ -103,7 +120,9 @@ class Daemons:
             for running in processes.values():
                 if running is not None:
                     process.send_signal(running, number)
-                    process.send_signal(running, signal.SIGCONT)  # a paused process acts on SIGTERM only when it goes on
+                    process.send_signal(
+                        running, signal.SIGCONT
+                    )  # a paused process acts on SIGTERM only when it goes on
         results = {name: _wait_end(running, began, timeout_s) for name, running in processes.items()}
         with self._files.changing() as record:
             for name, (_, ended) in results.items():
@@ -116,17 +135,23 @@ class Daemons:
         results = self.signal_end(names, signal.SIGTERM, timeout_s)
         stubborn = [name for name, (_, ended) in results.items() if not ended]
         killed = self.signal_end(stubborn, signal.SIGKILL, STOP_TIMEOUT_S)
-        return {name: seconds + (killed[name][0] if name in killed else 0.0) for name, (seconds, _) in results.items()}
+        return {
+            name: seconds + (killed[name][0] if name in killed else 0.0)
+            for name, (seconds, _) in results.items()
+        }
 
     def freeze(self, name: str, number: signal.Signals, state: ProcessState) -> None:
         """Pause or resume a node, and wait until it is so. Raises PlaygroundError."""
         running = record_of(self._files.load(), name).process
         if running is None or not process.send_signal(running, number):
             raise PlaygroundError(
-                f"{name} does not run", hint=f"start it: kvctl cluster start {name} --dir {self._files.directory}"
+                f"{name} does not run",
+                hint=f"start it: kvctl cluster start {name} --dir {self._files.directory}",
             )
         if not process.wait_state(running, state, STOP_TIMEOUT_S):
-            raise PlaygroundError(f"{name} (pid {running.pid}) is not {state.value} {STOP_TIMEOUT_S:.0f} s after {number.name}")
+            raise PlaygroundError(
+                f"{name} (pid {running.pid}) is not {state.value} {STOP_TIMEOUT_S:.0f} s after {number.name}"
+            )
 
 
 def _wait_end(running: ProcessId | None, began: float, timeout_s: float) -> tuple[float, bool]:

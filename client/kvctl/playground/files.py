@@ -39,16 +39,22 @@ OWN_SETTINGS = (
 
 
 LAST_WORDS_SIZE_BYTES_MAX = 1 << 20
-_LEVELS_OF_CAUSES = tuple(re.compile(rf'"level": ?"{level}"|\[{level} *\]') for level in ("critical", "error"))
+_LEVELS_OF_CAUSES = tuple(
+    re.compile(rf'"level": ?"{level}"|\[{level} *\]') for level in ("critical", "error")
+)
 """A line of the log that says why, in both formats; the worst first."""
 
 
 class PlaygroundError(Exception):
     """What went wrong with a playground, with which node, and what to do."""
 
-    def __init__(self, message: str, *, hint: str = "", log_tail: str = "", usage: bool = False, goes_on: bool = False) -> None:
+    def __init__(
+        self, message: str, *, hint: str = "", log_tail: str = "", usage: bool = False, goes_on: bool = False
+    ) -> None:
         super().__init__(message)
-        self.message, self.hint, self.log_tail = message, hint, log_tail
+        self.message = message
+        self.hint = hint
+        self.log_tail = log_tail
         self.usage = usage
         """Whether the request itself was wrong."""
         self.goes_on = goes_on
@@ -91,7 +97,9 @@ def flatten(settings: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
     """Nested settings as "section.field" -> value; flat ones stay as they are."""
     flat: dict[str, Any] = {}
     for name, value in settings.items():
-        flat.update(flatten(value, f"{prefix}{name}.") if isinstance(value, Mapping) else {f"{prefix}{name}": value})
+        flat.update(
+            flatten(value, f"{prefix}{name}.") if isinstance(value, Mapping) else {f"{prefix}{name}": value}
+        )
     return flat
 
 
@@ -103,7 +111,9 @@ def parse_setting(text: str) -> tuple[str, Any]:
     name = name.strip()
     if not equals or name.count(".") < 1 or not all(name.split(".")):
         raise PlaygroundError(
-            f"--set {text}: expected section.field=value", hint="for example --set election.timeout_ms_min=500", usage=True
+            f"--set {text}: expected section.field=value",
+            hint="for example --set election.timeout_ms_min=500",
+            usage=True,
         )
     if not value.strip():
         return name, None
@@ -118,7 +128,9 @@ def check_settings(settings: Mapping[str, Any]) -> None:
     for name, value in settings.items():
         if any(name == own or name.startswith(own + ".") for own in OWN_SETTINGS):
             raise PlaygroundError(
-                f"setting {name}: the playground decides this itself", hint="see kvctl cluster up --help", usage=True
+                f"setting {name}: the playground decides this itself",
+                hint="see kvctl cluster up --help",
+                usage=True,
             )
         if name.count(".") != 1:
             raise PlaygroundError(f"setting {name}: expected section.field", usage=True)
@@ -141,8 +153,14 @@ def _toml_value(name: str, value: Any) -> str:
 def unusable(directory: Path, error: OSError) -> PlaygroundError:
     """The directory cannot hold a playground."""
     inside = next((path for path in (directory, *directory.parents) if os.path.exists(path)), directory)
-    why = f"{inside} is not a directory" if not os.path.isdir(inside) else (error.strerror or str(error)).lower()
-    return PlaygroundError(f"no playground can be in {directory}: {why}", hint="name another directory: --dir DIR")
+    why = (
+        f"{inside} is not a directory"
+        if not os.path.isdir(inside)
+        else (error.strerror or str(error)).lower()
+    )
+    return PlaygroundError(
+        f"no playground can be in {directory}: {why}", hint="name another directory: --dir DIR"
+    )
 
 
 def record_of(record: ClusterRecord, name: str) -> NodeRecord:
@@ -183,7 +201,9 @@ def next_node(record: ClusterRecord, zone: str | None = None) -> tuple[str, Node
         raise PlaygroundError(f"a playground has at most {NODES_MAX} nodes")
     taken = [node.address for node in record.nodes.values()]
     number = next(
-        n for n in range(1, 1000) if f"n{n}" not in record.nodes and f"{HOST}:{record.base_port + n - 1}" not in taken
+        n
+        for n in range(1, 1000)
+        if f"n{n}" not in record.nodes and f"{HOST}:{record.base_port + n - 1}" not in taken
     )
     place = emptiest_zone(record) if zone is None else zone
     return f"n{number}", NodeRecord(f"{HOST}:{record.base_port + number - 1}", zone=place)
@@ -191,7 +211,12 @@ def next_node(record: ClusterRecord, zone: str | None = None) -> tuple[str, Node
 
 def check_same(directory: Path, record: ClusterRecord, wanted: Mapping[str, int | None]) -> None:
     """Refuse to change what a cluster cannot change. Raises PlaygroundError."""
-    there = {"nodes": len(record.nodes), "base_port": record.base_port, "shards": record.shards, "zones": record.zones}
+    there = {
+        "nodes": len(record.nodes),
+        "base_port": record.base_port,
+        "shards": record.shards,
+        "zones": record.zones,
+    }
     for fact, value in wanted.items():
         if value is not None and value != there[fact]:
             raise PlaygroundError(
@@ -241,19 +266,25 @@ class PlaygroundFiles:
                     hint="use the kvctl that made it, or start a new playground in another --dir",
                 )
             nodes = {
-                name: NodeRecord(**{**node, "process": ProcessId(**node["process"]) if node["process"] else None})
+                name: NodeRecord(
+                    **{**node, "process": ProcessId(**node["process"]) if node["process"] else None}
+                )
                 for name, node in raw["nodes"].items()
             }
-            return ClusterRecord(**{**{key: value for key, value in raw.items() if key != "format"}, "nodes": nodes})
+            return ClusterRecord(
+                **{**{key: value for key, value in raw.items() if key != "format"}, "nodes": nodes}
+            )
         except FileNotFoundError:
             raise PlaygroundError(
-                f"there is no playground in {self.directory}", hint=f"start one: kvctl cluster up --dir {self.directory}"
+                f"there is no playground in {self.directory}",
+                hint=f"start one: kvctl cluster up --dir {self.directory}",
             ) from None
         except OSError as error:
             raise unusable(self.directory, error) from None
         except (ValueError, KeyError, TypeError) as error:
             raise PlaygroundError(
-                f"{self.record_path} is not a playground's record: {error}", hint="start a new playground in another --dir"
+                f"{self.record_path} is not a playground's record: {error}",
+                hint="start a new playground in another --dir",
             ) from None
 
     def save(self, record: ClusterRecord) -> None:
@@ -324,8 +355,16 @@ class PlaygroundFiles:
             sections.setdefault(section, {})[field_name] = value
         lines = [f"# Node {name} of a playground; written by kvctl cluster up."]
         for section, fields in sections.items():
-            lines += ["", f"[{section}]", *(f"{key} = {_toml_value(key, value)}" for key, value in fields.items())]
-        lines += ["", "[cluster.members]", *(f'{member} = "{node.address}"' for member, node in record.nodes.items())]
+            lines += [
+                "",
+                f"[{section}]",
+                *(f"{key} = {_toml_value(key, value)}" for key, value in fields.items()),
+            ]
+        lines += [
+            "",
+            "[cluster.members]",
+            *(f'{member} = "{node.address}"' for member, node in record.nodes.items()),
+        ]
         return "\n".join(lines) + "\n"
 
     def log_size_bytes(self, name: str) -> int:

@@ -63,7 +63,8 @@ def _readable(fields: dict[str, Any], line: str) -> str:
     """23:53:36.960  n1  info     role  shard=0 term=0"""
     if "event" not in fields:
         return printable(line)
-    time_of_day, level = str(fields.get("timestamp", ""))[11:23], str(fields.get("level", ""))
+    time_of_day = str(fields.get("timestamp", ""))[11:23]
+    level = str(fields.get("level", ""))
     more = " ".join(f"{name}={value}" for name, value in fields.items() if name not in HEAD)
     text = f"{time_of_day}  {fields.get('node', '')}  {level:<7}  {fields['event']}  {more}"
     text = printable(text.replace("NODE_STATE_", ""))

@@ -64,7 +64,9 @@ def _start_ticks(found: psutil.Process) -> int:
     return round((found.create_time() - _time_origin_s()) * _TICKS_PER_S)
 
 
-def spawn(command: Sequence[str], *, cwd: Path, log_path: Path, env: Mapping[str, str] | None = None) -> ProcessId:
+def spawn(
+    command: Sequence[str], *, cwd: Path, log_path: Path, env: Mapping[str, str] | None = None
+) -> ProcessId:
     """Start a detached process: own session, no input, output appended to `log_path`. It outlives its starter.
 
     Raises OSError if the program cannot be started.
@@ -79,7 +81,9 @@ def spawn(command: Sequence[str], *, cwd: Path, log_path: Path, env: Mapping[str
             stderr=subprocess.STDOUT,
             start_new_session=True,
         )
-    start_ticks = _start_ticks(psutil.Process(child.pid))  # A child exists, at least as a zombie, until it is waited for.
+    start_ticks = _start_ticks(
+        psutil.Process(child.pid)
+    )  # A child exists, at least as a zombie, until it is waited for.
     child.returncode = 0  # The Popen object must forget the child; `state_of` collects it.
     return ProcessId(child.pid, start_ticks, boot_id())
 
@@ -98,7 +102,10 @@ def state_of(process: ProcessId) -> ProcessState:
         # A process whose main thread has ended looks like a zombie while its other threads still hold its files and ports.
         if status not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD) or found.num_threads() > 1:
             return ProcessState.RUNNING
-    except (psutil.NoSuchProcess, psutil.AccessDenied):  # Access is denied if another user's process has the pid now.
+    except (
+        psutil.NoSuchProcess,
+        psutil.AccessDenied,
+    ):  # Access is denied if another user's process has the pid now.
         return ProcessState.GONE
     with suppress(ChildProcessError):  # Another process started it; that process or init collects it.
         os.waitpid(process.pid, os.WNOHANG)

@@ -47,7 +47,9 @@ class Admin(Channels):
         return cluster_pb2_grpc.ClusterStub(self.channel(address))
 
     def any(
-        self, call: Callable[[cluster_pb2_grpc.ClusterStub, float], Answer], stub: Any = cluster_pb2_grpc.ClusterStub
+        self,
+        call: Callable[[cluster_pb2_grpc.ClusterStub, float], Answer],
+        stub: Any = cluster_pb2_grpc.ClusterStub,
     ) -> tuple[str, Answer]:
         """The first node's answer: (address, answer). `call` gets a `stub` and a timeout in seconds.
 
@@ -66,22 +68,34 @@ class Admin(Channels):
         if why:
             raise nobody_answers(self.endpoints, why, tls_advice=failure.metadata.get(TLS_ADVICE, ""))
         if len(self.endpoints) > 1:
-            failure.message = f"none of {', '.join(self.endpoints)} answers; the last error: {failure.message}"
+            failure.message = (
+                f"none of {', '.join(self.endpoints)} answers; the last error: {failure.message}"
+            )
         raise failure
 
-    def each(self, addresses: Sequence[str], call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any]) -> dict[str, Any]:
+    def each(
+        self, addresses: Sequence[str], call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any]
+    ) -> dict[str, Any]:
         """Every node's own answer, asked at once: address -> answer, or the Failure. `call` returns a future.
 
         Behind a forwarded port or a tunnel the addresses that nodes advertise may lead nowhere. A node that does not answer
         there is asked at the endpoint that was given for it, if there is one.
         """
         answers = self._each({address: address for address in addresses}, call)
-        silent = {address for address, answer in answers.items() if isinstance(answer, CliError) and answer.reason in MOVES_ON}
+        silent = {
+            address
+            for address, answer in answers.items()
+            if isinstance(answer, CliError) and answer.reason in MOVES_ON
+        }
         given = [endpoint for endpoint in self.endpoints if endpoint not in answers]
         if silent and given:
             request = cluster_pb2.StatusRequest()
-            found = self._each({way: way for way in given}, lambda stub, wait_s: stub.Status.future(request, timeout=wait_s))
-            ways = {status.node.address: way for way, status in found.items() if not isinstance(status, CliError)}
+            found = self._each(
+                {way: way for way in given}, lambda stub, wait_s: stub.Status.future(request, timeout=wait_s)
+            )
+            ways = {
+                status.node.address: way for way, status in found.items() if not isinstance(status, CliError)
+            }
             answers |= self._each({address: ways[address] for address in silent if address in ways}, call)
         return answers
 
@@ -104,7 +118,9 @@ class Admin(Channels):
             raise denials[0]
         return {member: answers[member.address] for member in known}
 
-    def _each(self, ways: Mapping[str, str], call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any]) -> dict[str, Any]:
+    def _each(
+        self, ways: Mapping[str, str], call: Callable[[cluster_pb2_grpc.ClusterStub, float], Any]
+    ) -> dict[str, Any]:
         """The answers of nodes, by address, each asked at the address beside it."""
         timeout_s = min(self._remaining_s(), max(ATTEMPT_TIMEOUT_S_MIN, self._timeout_s / 2))
         futures = {address: call(self.cluster(way), timeout_s) for address, way in ways.items()}
@@ -122,7 +138,9 @@ class Admin(Channels):
 
     def topology(self) -> cluster_pb2.TopologyResponse:
         """The shard map, as the first node that answers sees it."""
-        return self.any(lambda stub, timeout_s: stub.Topology(cluster_pb2.TopologyRequest(), timeout=timeout_s))[1]
+        return self.any(
+            lambda stub, timeout_s: stub.Topology(cluster_pb2.TopologyRequest(), timeout=timeout_s)
+        )[1]
 
     def _remaining_s(self) -> float:
         return max(0.001, self._deadline - time.monotonic())

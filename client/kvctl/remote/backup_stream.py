@@ -28,22 +28,32 @@ HEARTBEAT_INTERVAL_S = 1.0
 class BackupStream(Channels):
     """For a `with`. Everything raises `CliError`."""
 
-    def __init__(self, call: Context, prefix: bytes = b"", bytes_per_s: float = 16 * 1024 * 1024, hold_ms: int = 0) -> None:
+    def __init__(
+        self, call: Context, prefix: bytes = b"", bytes_per_s: float = 16 * 1024 * 1024, hold_ms: int = 0
+    ) -> None:
         super().__init__()
-        self._patience_s, self._bytes_per_s, self._due = call.timeout_given_s or PATIENCE_S, bytes_per_s, time.monotonic()
+        self._patience_s = call.timeout_given_s or PATIENCE_S
+        self._bytes_per_s = bytes_per_s
+        self._due = time.monotonic()
         with call.admin() as admin:
             first, _ = admin.members()
             self._addresses = cycle([first, *(address for address in admin.endpoints if address != first)])
         try:
-            self.begun = self._ask(self._begin_at_next_node, backup_pb2.BeginBackupRequest(prefix=prefix, hold_ms=hold_ms))
+            self.begun = self._ask(
+                self._begin_at_next_node, backup_pb2.BeginBackupRequest(prefix=prefix, hold_ms=hold_ms)
+            )
         except CliError as failure:
             super().close()
             if failure.code is ExitCode.UNAVAILABLE:
-                failure.hint = "see kvctl health; nodes that are far apart, or very busy, need a longer --hold-ms"
+                failure.hint = (
+                    "see kvctl health; nodes that are far apart, or very busy, need a longer --hold-ms"
+                )
             raise
         self.shards = range(len(self.begun.header.cut))
         self._closed = threading.Event()
-        self._heartbeats = threading.Thread(target=self._send_heartbeats, name="kvctl-backup-heartbeats", daemon=True)
+        self._heartbeats = threading.Thread(
+            target=self._send_heartbeats, name="kvctl-backup-heartbeats", daemon=True
+        )
         self._heartbeats.start()
 
     def _begin_at_next_node(self, request: backup_pb2.BeginBackupRequest, timeout: float) -> Any:
@@ -76,7 +86,9 @@ class BackupStream(Channels):
         return self._read(list(self.shards))
 
     def _read(self, shards: list[int]) -> Iterator[backup_pb2.BackupChunk]:
-        waiting = deque(backup_pb2.ReadBackupRequest(backup=self.begun.backup, shard=shard) for shard in shards)
+        waiting = deque(
+            backup_pb2.ReadBackupRequest(backup=self.begun.backup, shard=shard) for shard in shards
+        )
         asked: deque[tuple[backup_pb2.ReadBackupRequest, Any]] = deque()
         while waiting or asked:
             while waiting and len(asked) < SHARDS_AT_ONCE:
@@ -84,7 +96,9 @@ class BackupStream(Channels):
                 asked.append((request, self._stub.ReadBackup.future(request, timeout=self._patience_s)))
             request, future = asked.popleft()
             response = self._ask(self._stub.ReadBackup, request) if future.exception() else future.result()
-            if not is_well_formed(response.chunk):  # A backup with it could not be restored, and an export would lack keys.
+            if not is_well_formed(
+                response.chunk
+            ):  # A backup with it could not be restored, and an export would lack keys.
                 message = f"shard {request.shard} sent a chunk whose columns differ in length; upgrade the nodes and try again"
                 raise CliError(ExitCode.INTERNAL, "INTERNAL", message)
             if not response.done:

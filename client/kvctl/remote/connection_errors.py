@@ -39,11 +39,17 @@ ADVICE = {
     UNKNOWN_HOST: "check its spelling, or give an IP address: --endpoints 10.0.0.1:7401",
     SILENT: "does the node hang, or is this another service? See the node's log",
     TLS: "if it is a node: --credentials DIR",
-} | dict.fromkeys((METRICS, HTTP, STRANGER), "give the address that a node has as node.listen: --endpoints HOST:PORT")
-STARTED = "start a playground: kvctl cluster up; see what runs: kvctl cluster status; name other nodes: --endpoints"
+} | dict.fromkeys(
+    (METRICS, HTTP, STRANGER), "give the address that a node has as node.listen: --endpoints HOST:PORT"
+)
+STARTED = (
+    "start a playground: kvctl cluster up; see what runs: kvctl cluster status; name other nodes: --endpoints"
+)
 
 
-def nobody_answers(endpoints: Sequence[str], why: str, reason: str = "UNAVAILABLE", tls_advice: str = "") -> CliError:
+def nobody_answers(
+    endpoints: Sequence[str], why: str, reason: str = "UNAVAILABLE", tls_advice: str = ""
+) -> CliError:
     """Return the failure for a command that could reach none of its nodes.
 
     `why` is the transport's explanation, which is shown for an address where nothing else is found. `tls_advice` is set if
@@ -52,7 +58,10 @@ def nobody_answers(endpoints: Sequence[str], why: str, reason: str = "UNAVAILABL
     with ThreadPoolExecutor(len(endpoints)) as looking:
         findings = list(looking.map(look_at, endpoints))
     # A busy node may delay a handshake beyond LOOK_S_MAX, so silence says less than a failure of TLS that the command saw.
-    findings = [TlsProblem(why, tls_advice) if tls_advice and found in ("", SILENT) else found or why for found in findings]
+    findings = [
+        TlsProblem(why, tls_advice) if tls_advice and found in ("", SILENT) else found or why
+        for found in findings
+    ]
     causes = [found.cause if isinstance(found, TlsProblem) else found for found in findings]
     if len(set(causes)) == 1:
         message = f"no node answers at {', '.join(endpoints)}: {causes[0]}"
@@ -93,7 +102,9 @@ def _look_with_credentials(endpoint: str, own: Credentials) -> str | TlsProblem 
     loaded = channel_credentials(kvwire, own)
     with _connect(endpoint) as connection:
         try:
-            secure = loaded.context.wrap_socket(connection, server_hostname=node_dns_name("", own.required_trust_domain))
+            secure = loaded.context.wrap_socket(
+                connection, server_hostname=node_dns_name("", own.required_trust_domain)
+            )
         except TimeoutError:
             return SILENT
         except OSError as error:
@@ -139,7 +150,8 @@ def _answer(endpoint: str, request: bytes) -> bytes | None:
 def _speaks_tls(endpoint: str) -> bool:
     """Whether a handshake succeeds; whose certificate it is does not matter."""
     context = ssl.create_default_context()
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     with contextlib.suppress(OSError), _connect(endpoint) as connection, context.wrap_socket(connection):
         return True
     return False

@@ -21,7 +21,9 @@ NAMED_MAX = 3
 
 def keys_text(client: Client, prefix: bytes, count: int, encoding: Encoding) -> str:
     """Some of the keys with a prefix, of which there are `count`: user/1, user/2, user/3 and 1,231 more."""
-    first = [encoding.shorten(item.key) for item in client.range(prefix=prefix, limit=NAMED_MAX, keys_only=True)]
+    first = [
+        encoding.shorten(item.key) for item in client.range(prefix=prefix, limit=NAMED_MAX, keys_only=True)
+    ]
     more = f" and {count - len(first):,} more" if count > len(first) else ""
     return ", ".join(first) + more
 

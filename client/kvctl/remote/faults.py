@@ -36,7 +36,9 @@ def link_fault(
     peer: str = "", *, loss: float = 0.0, delay_ms: int = 0, jitter_ms: int = 0, direction: Direction = "both"
 ) -> fault_pb2.InjectedFault:
     """Messages between the node and `peer` (empty: all peers) get lost with probability `loss`, or come later."""
-    link = fault_pb2.LinkFault(peer=peer, direction=DIRECTIONS[direction], loss=loss, delay_ms=delay_ms, jitter_ms=jitter_ms)
+    link = fault_pb2.LinkFault(
+        peer=peer, direction=DIRECTIONS[direction], loss=loss, delay_ms=delay_ms, jitter_ms=jitter_ms
+    )
     return fault_pb2.InjectedFault(link=link)
 
 
@@ -66,7 +68,9 @@ class FaultClient(Channels):
         super().__init__()
         self._timeout_s = timeout_s
 
-    def inject(self, address: str, fault: fault_pb2.InjectedFault, for_s: float = 0.0) -> fault_pb2.InjectedFault:
+    def inject(
+        self, address: str, fault: fault_pb2.InjectedFault, for_s: float = 0.0
+    ) -> fault_pb2.InjectedFault:
         """Begin a fault on one node, for `for_s` seconds (0: as the fault says, else a minute): the fault with its id."""
         wanted = fault_pb2.InjectedFault()
         wanted.CopyFrom(fault)
@@ -97,4 +101,9 @@ class FaultClient(Channels):
 
 def disabled(address: str) -> CliError:
     """The node at `address` does not serve faults."""
-    return CliError(ExitCode.REFUSED, DISABLED, f"{address} injects no faults: it runs without faults.enabled", DISABLED_HINT)
+    return CliError(
+        ExitCode.REFUSED,
+        DISABLED,
+        f"{address} injects no faults: it runs without faults.enabled",
+        DISABLED_HINT,
+    )

@@ -18,7 +18,9 @@ from kvctl.traces.latency import CONSISTENCIES, NodeLatency
 class NodeStats(NodeMetrics):
     """One node's answers, taken at about the same moment."""
 
-    def __init__(self, stats: observability_pb2.StatsResponse, latency: observability_pb2.LatencyResponse) -> None:
+    def __init__(
+        self, stats: observability_pb2.StatsResponse, latency: observability_pb2.LatencyResponse
+    ) -> None:
         """Raises ValueError where the metrics are not OpenMetrics text."""
         super().__init__(stats.metrics)
         self._latency = NodeLatency.of(latency)
@@ -30,7 +32,9 @@ class NodeStats(NodeMetrics):
         self._latency = self._latency.since(None if earlier is None else earlier._latency)
         return super().since(earlier)
 
-    def request_percentile(self, percent: float, operations: Collection[str], consistency: str) -> float | None:
+    def request_percentile(
+        self, percent: float, operations: Collection[str], consistency: str
+    ) -> float | None:
         """How long requests took, seconds; None: there were none."""
         found = merged(
             histogram

@@ -27,11 +27,17 @@ class ClusterProbe(Channels):
 
     def status(self, names: Iterable[str], timeout_s: float = 1.0) -> dict[str, cluster_pb2.StatusResponse]:
         """`Cluster.Status` of each node that answers within `timeout_s` seconds; all are asked at once."""
-        return self._ask(names, lambda stub: stub.Status.future(cluster_pb2.StatusRequest(), timeout=timeout_s))
+        return self._ask(
+            names, lambda stub: stub.Status.future(cluster_pb2.StatusRequest(), timeout=timeout_s)
+        )
 
-    def topology(self, names: Iterable[str], timeout_s: float = 1.0) -> dict[str, cluster_pb2.TopologyResponse]:
+    def topology(
+        self, names: Iterable[str], timeout_s: float = 1.0
+    ) -> dict[str, cluster_pb2.TopologyResponse]:
         """`Cluster.Topology` as each node that answers sees it."""
-        return self._ask(names, lambda stub: stub.Topology.future(cluster_pb2.TopologyRequest(), timeout=timeout_s))
+        return self._ask(
+            names, lambda stub: stub.Topology.future(cluster_pb2.TopologyRequest(), timeout=timeout_s)
+        )
 
     def waiting(self, names: Iterable[str], timeout_s: float = 1.0) -> dict[str, str]:
         """Nodes that run and belong to no cluster yet, with what they wait for."""
@@ -46,8 +52,12 @@ class ClusterProbe(Channels):
                     found[name] = failure.message
         return found
 
-    def _ask(self, names: Iterable[str], call: Callable[[cluster_pb2_grpc.ClusterStub], Any]) -> dict[str, Any]:
-        futures = {name: call(cluster_pb2_grpc.ClusterStub(self.channel(self.addresses[name]))) for name in names}
+    def _ask(
+        self, names: Iterable[str], call: Callable[[cluster_pb2_grpc.ClusterStub], Any]
+    ) -> dict[str, Any]:
+        futures = {
+            name: call(cluster_pb2_grpc.ClusterStub(self.channel(self.addresses[name]))) for name in names
+        }
         answers: dict[str, Any] = {}
         for name, future in futures.items():
             try:
@@ -58,7 +68,9 @@ class ClusterProbe(Channels):
         return answers
 
 
-def missing_to_serve(names: Iterable[str], views: Mapping[str, cluster_pb2.TopologyResponse], shards: int) -> list[str]:
+def missing_to_serve(
+    names: Iterable[str], views: Mapping[str, cluster_pb2.TopologyResponse], shards: int
+) -> list[str]:
     """What a cluster still lacks, in words; empty when it serves: every node answers, every shard has a leader, and all
     its replicas know the same one. (A node without a replica of the shard only guesses.)
     """
@@ -85,7 +97,9 @@ def shards_behind(name: str, statuses: Mapping[str, cluster_pb2.StatusResponse])
     for status in statuses.values():
         for shard in status.shards:
             if shard.leader == status.node.name:
-                applied_by_leader[shard.shard] = max(shard.applied_index, applied_by_leader.get(shard.shard, 0))
+                applied_by_leader[shard.shard] = max(
+                    shard.applied_index, applied_by_leader.get(shard.shard, 0)
+                )
     return [
         shard.shard
         for shard in statuses[name].shards

@@ -54,7 +54,8 @@ def open_client(call: Context, *, waits_for_cluster: bool = False) -> Iterator[C
 
 def failure_of(error: KvError, call: Context) -> CliError:
     """What an exception of the SDK means."""
-    message, about = error.message.rstrip("."), []
+    message = error.message.rstrip(".")
+    about = []
     if error.key is not None:
         key = f"key '{call.encoding.encode(error.key)}'"
         message = message.replace(f"key {error.key!r}", key)

@@ -18,7 +18,12 @@ FILES_NAMED_MAX = 20
 def about_section(report: Report) -> Markup:
     """A list of facts."""
     facts = [(tag("dt", name), tag("dd", value)) for name, value in _facts(report)]
-    return section("about", "About this report", "", tag("dl", *(part for fact in facts for part in fact), class_="about"))
+    return section(
+        "about",
+        "About this report",
+        "",
+        tag("dl", *(part for fact in facts for part in fact), class_="about"),
+    )
 
 
 def _facts(report: Report) -> Iterator[tuple[str, str]]:
@@ -28,11 +33,18 @@ def _facts(report: Report) -> Iterator[tuple[str, str]]:
         answered = [member.name for member in report.members if member.name not in sources.silent]
         yield "asked", f"{', '.join(answered) or 'nobody'} at {', '.join(sources.asked)}"
     else:
-        yield "asked", "no cluster: files of traces only, so without availability, outcomes and the counts of all requests"
+        yield (
+            "asked",
+            "no cluster: files of traces only, so without availability, outcomes and the counts of all requests",
+        )
     for node, why in sorted((sources.silent | sources.denied).items()):
         yield f"missing: {node}", why
     if sources.files:
-        more = f" and {len(sources.files) - FILES_NAMED_MAX} more" if len(sources.files) > FILES_NAMED_MAX else ""
+        more = (
+            f" and {len(sources.files) - FILES_NAMED_MAX} more"
+            if len(sources.files) > FILES_NAMED_MAX
+            else ""
+        )
         yield "files", ", ".join(sources.files[:FILES_NAMED_MAX]) + more
     yield "traces", f"{plural(sources.spans, 'span')} of {plural(sources.requests, 'request')}"
     if sources.damaged_lines:

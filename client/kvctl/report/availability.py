@@ -31,12 +31,22 @@ def availability_section(report: Report) -> Markup:
     """Lines of time with their figures, then the lists."""
     found = report.availability
     if found is None:
-        return section("availability", "Availability", "", missing(_why(report)), _happenings(report.happenings))
+        return section(
+            "availability", "Availability", "", missing(_why(report)), _happenings(report.happenings)
+        )
     lead = (
         f"From the durable records of {plural(len(found.observers), 'node')}. A failure is an outage that nobody planned; a "
         "shard is available while it has a leader that can serve, the system while all shards are."
     )
-    return section("availability", "Availability", lead, _lines(found), _outages(found), _elections(found), _doubts(found))
+    return section(
+        "availability",
+        "Availability",
+        lead,
+        _lines(found),
+        _outages(found),
+        _elections(found),
+        _doubts(found),
+    )
 
 
 def _why(report: Report) -> str:
@@ -54,19 +64,31 @@ def _lines(found: Availability) -> Markup:
     window = found.window
     marks = charts.axis(charts.time_marks(window.from_ms, window.to_ms))
     groups: list[tuple[str, list[list[str]]]] = [
-        ("System", [["all shards", timeline.system_line(found.system, window), *_figures(found.system.figures)]]),
-        ("Nodes", [[node.name, timeline.node_line(node, window), *_figures(node.figures)] for node in found.nodes]),
+        (
+            "System",
+            [["all shards", timeline.system_line(found.system, window), *_figures(found.system.figures)]],
+        ),
+        (
+            "Nodes",
+            [[node.name, timeline.node_line(node, window), *_figures(node.figures)] for node in found.nodes],
+        ),
         (
             "Shards",
-            [[str(one.shard), timeline.shard_line(one, window, names), *_figures(one.figures)] for one in found.shards],
+            [
+                [str(one.shard), timeline.shard_line(one, window, names), *_figures(one.figures)]
+                for one in found.shards
+            ],
         ),
     ]
     rows = [row for title, lines in groups for row in ([tag("b", title), marks, *[""] * 5], *lines)]
     legend = [
-        tag("li", tag("svg", tag("rect", class_=class_, width=14, height=14), class_="key"), words) for class_, words in LEGEND
+        tag("li", tag("svg", tag("rect", class_=class_, width=14, height=14), class_="key"), words)
+        for class_, words in LEGEND
     ]
     election = tag(
-        "svg", tag("svg", tag("path", d="M0 -5L5 0L0 5L-5 0z"), class_="mark election bad", x="7", y="7"), class_="key"
+        "svg",
+        tag("svg", tag("path", d="M0 -5L5 0L0 5L-5 0z"), class_="mark election bad", x="7", y="7"),
+        class_="key",
     )
     return tag(
         "figure",
@@ -78,7 +100,13 @@ def _lines(found: Availability) -> Markup:
 def _figures(figures: Figures) -> list[str]:
     longest = NONE if figures.longest is None else span_text(figures.longest.span.ms)
     mttf = span_text(figures.mttf_ms) if figures.mttf_ms is not None else f"> {span_text(figures.up_ms)}"
-    return [share_text(figures.uptime_share), count(figures.failures), mttf, span_text(figures.mttr_ms), longest]
+    return [
+        share_text(figures.uptime_share),
+        count(figures.failures),
+        mttf,
+        span_text(figures.mttr_ms),
+        longest,
+    ]
 
 
 def _outages(found: Availability) -> Markup:
@@ -101,14 +129,22 @@ def _outages(found: Availability) -> Markup:
 
 
 def _length(outage: Outage) -> str:
-    before, after = "began before, " if outage.began_before else "", ", not over" if outage.ongoing else ""
+    before = "began before, " if outage.began_before else ""
+    after = ", not over" if outage.ongoing else ""
     return f"{before}{span_text(outage.span.ms)}{after}"
 
 
 def _elections(found: Availability) -> Markup:
-    elections = sorted((one for shard in found.shards for one in shard.elections), key=lambda one: (one.at_ms, one.shard))
+    elections = sorted(
+        (one for shard in found.shards for one in shard.elections), key=lambda one: (one.at_ms, one.shard)
+    )
     headers = ["at", "shard", "term", "leader", "before", "without a leader", "why"]
-    table_ = table(headers, _election_rows(elections[-LISTED_MAX:]), caption="Elections", numeric="shard|term|without a leader")
+    table_ = table(
+        headers,
+        _election_rows(elections[-LISTED_MAX:]),
+        caption="Elections",
+        numeric="shard|term|without a leader",
+    )
     return _list("Elections", len(elections), table_)
 
 
@@ -123,7 +159,9 @@ def _list(title: str, number: int, made: Markup) -> Markup:
     if not number:
         return NOTHING
     latest = f", the latest {LISTED_MAX}" if number > LISTED_MAX else ""
-    return tag("details", tag("summary", title, tag("small", f" {count(number)}{latest}")), made, class_="list")
+    return tag(
+        "details", tag("summary", title, tag("small", f" {count(number)}{latest}")), made, class_="list"
+    )
 
 
 def _doubts(found: Availability) -> Markup:
@@ -131,7 +169,9 @@ def _doubts(found: Availability) -> Markup:
     words = [f"The observers' clocks are at most {span_text(found.clock_spread_ms)} apart."]
     for node, why in sorted(found.missing.items()):
         words.append(f"Without the record of {node}: {why}.")
-    words.append("MTTF is up time per failure, MTTR failed time per failure; > stands before what is only known to be longer.")
+    words.append(
+        "MTTF is up time per failure, MTTR failed time per failure; > stands before what is only known to be longer."
+    )
     return tag("p", join(words, " "), class_="remark")
 
 

@@ -22,10 +22,12 @@ PERCENTILES = (0, 50, 90, 99, 99.9, 99.99, 99.999, 99.9999)
 """What the axis of percentiles names."""
 WIDE = 1000
 """Units of a stretched picture's width."""
-HEIGHT, STRIP = 240, 34
+HEIGHT = 240
+STRIP = 34
 LETTER_SHARE = 0.02
 """Of the width of a plot in a narrow window, 400 pixels: about a letter of an axis."""
-RIDGE_BINS, RIDGE_HEIGHT = 56, 26
+RIDGE_BINS = 56
+RIDGE_HEIGHT = 26
 POINTS_MAX = 160
 LAYERS_MAX = 9
 """Stages with a layer of their own; what is left shares one."""
@@ -34,7 +36,13 @@ Tick = tuple[float, str]
 
 
 def frame(
-    plot: Iterable[str], x: Sequence[Tick], y: Sequence[Tick], *, label: str, note: str, above: Markup = NOTHING
+    plot: Iterable[str],
+    x: Sequence[Tick],
+    y: Sequence[Tick],
+    *,
+    label: str,
+    note: str,
+    above: Markup = NOTHING,
 ) -> Markup:
     """A chart: its axes around `plot`, which is HEIGHT pixels high. `label`: in words, for those who cannot see; `note`: what
     its axes are; `above`: what goes between that and the plot.
@@ -65,7 +73,9 @@ def axis(marks: Sequence[Tick]) -> Markup:
 
 def _marks(marks: Sequence[Tick]) -> Iterator[Markup]:
     for place, (share, words) in enumerate(marks):
-        edge = max(0.03, LETTER_SHARE * len(words) / 2)  # Centred nearer to it, they would stand beyond a narrow window.
+        edge = max(
+            0.03, LETTER_SHARE * len(words) / 2
+        )  # Centred nearer to it, they would stand beyond a narrow window.
         end = "start" if share < edge else "end" if share > 1 - edge else "middle"
         odd = "odd" if place % 2 and len(marks) > 3 else None
         yield tag("text", words, x=percent(share), y="14", text_anchor=end, class_=odd)
@@ -82,11 +92,14 @@ def stretched(*paths: str, height: int = HEIGHT) -> Markup:
 
 def percentile_chart(distributions: Mapping[Kind, Histogram]) -> Markup:
     """A line a kind: what share of requests took at most how long. Parts of requests have none."""
-    known = {kind: histogram for kind, histogram in distributions.items() if histogram.count and not kind.is_part}
+    known = {
+        kind: histogram for kind, histogram in distributions.items() if histogram.count and not kind.is_part
+    }
     if not known:
         return tag("p", "No requests.", class_="none")
     down = log_around(
-        max(min(histogram.percentile(1) for histogram in known.values()), 10), max(one.max_us for one in known.values())
+        max(min(histogram.percentile(1) for histogram in known.values()), 10),
+        max(one.max_us for one in known.values()),
     )
     across = Nines(max(2.0, *(math.log10(one.count) for one in known.values())))
     lines = [
@@ -122,7 +135,9 @@ def percentile_path(histogram: Histogram, across: Nines, down: Log, height: int)
         seen += histogram.counts[bucket]
         middle = (lower_bound(bucket) + lower_bound(bucket + 1) - 1) / 2
         longer = max(histogram.count - seen, 1)
-        points.append((100 * (1 - longer / histogram.count), min(max(middle, histogram.min_us), histogram.max_us)))
+        points.append(
+            (100 * (1 - longer / histogram.count), min(max(middle, histogram.min_us), histogram.max_us))
+        )
     points.append((points[-1][0], float(histogram.max_us)))
     places = [(WIDE * across.share(share), height * (1 - down.share(us))) for share, us in points]
     return "M" + "L".join(f"{number(x)} {number(y)}" for x, y in _thinned(places))
@@ -141,12 +156,20 @@ def _thinned(places: Sequence[tuple[float, float]]) -> Iterator[tuple[float, flo
 
 def _percentile_hits(known: Mapping[Kind, Histogram], across: Nines) -> Iterator[Markup]:
     """Bands over the plot; each tells the percentile in its middle."""
-    told = [one for one in (50, 75, 90, 95, 99, 99.9, 99.99, 99.999, 99.9999) if across.share(one) < 1 or one == 50]
+    told = [
+        one
+        for one in (50, 75, 90, 95, 99, 99.9, 99.99, 99.999, 99.9999)
+        if across.share(one) < 1 or one == 50
+    ]
     places = [across.share(one) for one in told]
     ends = [0.0, *((one + other) / 2 for one, other in itertools.pairwise(places)), 1.0]
     for percentile, begin, end in zip(told, ends[:-1], ends[1:], strict=True):
         lines = [
-            (palette.operation_class(kind.operation), kind.words, duration_words(histogram.percentile(percentile) * 1000))
+            (
+                palette.operation_class(kind.operation),
+                kind.words,
+                duration_words(histogram.percentile(percentile) * 1000),
+            )
             for kind, histogram in known.items()
             if percentile <= 50 or histogram.count >= 1 / (1 - percentile / 100)
         ]
@@ -155,7 +178,15 @@ def _percentile_hits(known: Mapping[Kind, Histogram], across: Nines) -> Iterator
 
 def _hit(begin: float, end: float, words: str, height: int = HEIGHT) -> Markup:
     """Where the pointer finds something told."""
-    return tag("rect", class_="hit", x=percent(begin), width=percent(end - begin), y="0", height=height, data_tip=words)
+    return tag(
+        "rect",
+        class_="hit",
+        x=percent(begin),
+        width=percent(end - begin),
+        y="0",
+        height=height,
+        data_tip=words,
+    )
 
 
 def ridge_axis(distributions: Iterable[Histogram]) -> Log:
@@ -163,7 +194,9 @@ def ridge_axis(distributions: Iterable[Histogram]) -> Log:
     known = [one for one in distributions if one.count]
     if not known:
         return Log(1000, 10_000)
-    return log_around(max(min(one.percentile(1) for one in known), 10), max(one.percentile(99.9) for one in known))
+    return log_around(
+        max(min(one.percentile(1) for one in known), 10), max(one.percentile(99.9) for one in known)
+    )
 
 
 def ridge(histogram: Histogram, across: Log, name: str, class_: str) -> Markup:
@@ -183,10 +216,21 @@ def ridge(histogram: Histogram, across: Log, name: str, class_: str) -> Markup:
     )
     marks = [
         tag("line", class_=f"mark {words}", x1=percent(at), x2=percent(at), y1="0", y2=RIDGE_HEIGHT)
-        for words, at in (("p50", across.share(histogram.percentile(50))), ("p99", across.share(histogram.percentile(99))))
+        for words, at in (
+            ("p50", across.share(histogram.percentile(50))),
+            ("p99", across.share(histogram.percentile(99))),
+        )
     ]
     shape = stretched(tag("path", d=steps, class_=f"area {class_}"), height=RIDGE_HEIGHT)
-    return tag("svg", shape, *marks, class_="ridge", height=RIDGE_HEIGHT, role="img", aria_label=f"Distribution of {name}")
+    return tag(
+        "svg",
+        shape,
+        *marks,
+        class_="ridge",
+        height=RIDGE_HEIGHT,
+        role="img",
+        aria_label=f"Distribution of {name}",
+    )
 
 
 # ---- stages over time ----------------------------------------------------------------------------------------------------
@@ -222,7 +266,8 @@ def stages_chart(over_time: OverTime, name: str, above: Markup = NOTHING) -> Mar
     for interval in over_time.intervals:
         begin = (interval.start_ms - over_time.from_ms) / whole_ms
         end = begin + over_time.step_ms / whole_ms
-        below, lines = 0.0, []
+        below = 0.0
+        lines = []
         for stage in shown:
             ns = _layer_ns(interval.means_ns, stage, shown)
             if ns <= 0:
@@ -232,7 +277,11 @@ def stages_chart(over_time: OverTime, name: str, above: Markup = NOTHING) -> Mar
             lines.append((palette.stage_class(stage), stage or "other stages", duration_words(ns)))
         title = f"{clock(interval.start_ms)} · {plural(interval.requests, 'request')} · mean {duration_words(below)}"
         hits.append(_hit(begin, end, tip(title, reversed(lines))))
-    areas = (tag("path", d="".join(d), class_=f"area {palette.stage_class(stage)}") for stage, d in paths.items() if d)
+    areas = (
+        tag("path", d="".join(d), class_=f"area {palette.stage_class(stage)}")
+        for stage, d in paths.items()
+        if d
+    )
     return frame(
         [stretched(*areas), *hits],
         time_marks(over_time.from_ms, over_time.to_ms),
@@ -245,7 +294,10 @@ def stages_chart(over_time: OverTime, name: str, above: Markup = NOTHING) -> Mar
 
 def _block(begin: float, end: float, low: float, high: float, height: int) -> str:
     """A rectangle as a part of a path."""
-    left, right, top, bottom = begin * WIDE, end * WIDE, height * (1 - high), height * (1 - low)
+    left = begin * WIDE
+    right = end * WIDE
+    top = height * (1 - high)
+    bottom = height * (1 - low)
     return f"M{number(left)} {number(bottom)}V{number(top)}H{number(right)}V{number(bottom)}z"
 
 
@@ -287,7 +339,15 @@ def composition(parts: Iterable[tuple[str, str, float]], label: str) -> Markup:
     drawn: list[Markup] = []
     for class_, words, share in parts:
         drawn.append(
-            tag("rect", class_=f"area {class_}", x=percent(at), width=percent(share), y="0", height="100%", data_tip=words)
+            tag(
+                "rect",
+                class_=f"area {class_}",
+                x=percent(at),
+                width=percent(share),
+                y="0",
+                height="100%",
+                data_tip=words,
+            )
         )
         at += share
     return tag("svg", join(drawn), class_="composition", role="img", aria_label=label)

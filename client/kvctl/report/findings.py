@@ -40,10 +40,16 @@ def _silent(report: Report) -> Iterator[str]:
 def _outages(found: Availability | None) -> Iterator[str]:
     if found is None:
         return
-    failed = sorted((node for node in found.nodes if node.figures.failures), key=lambda node: -node.figures.failed_ms)
+    failed = sorted(
+        (node for node in found.nodes if node.figures.failures), key=lambda node: -node.figures.failed_ms
+    )
     if failed:
         named = "; ".join(_failures(node) for node in failed[:FAILED_NAMED_MAX])
-        others = f"; {plural(len(failed) - FAILED_NAMED_MAX, 'more node')}, too" if len(failed) > FAILED_NAMED_MAX else ""
+        others = (
+            f"; {plural(len(failed) - FAILED_NAMED_MAX, 'more node')}, too"
+            if len(failed) > FAILED_NAMED_MAX
+            else ""
+        )
         yield f"{named}{others}{_leaderless(found)}."
     elif found.system.figures.failures:
         yield f"No node failed, but {_leaderless(found).removeprefix('; ')}."
@@ -60,14 +66,18 @@ def _failures(node: NodeAvailability) -> str:
             else f"was down for {span_text(longest.span.ms)}"
         )
         return f"{node.name} failed{since} and {end}"
-    return f"{node.name} failed {times(figures.failures)} and was down for {span_text(figures.failed_ms)} in all"
+    return (
+        f"{node.name} failed {times(figures.failures)} and was down for {span_text(figures.failed_ms)} in all"
+    )
 
 
 def _leaderless(found: Availability) -> str:
     shards = [str(shard.shard) for shard in found.shards if shard.figures.failures]
     if not shards:
         return "; no shard was without a leader for it"
-    longest = max(shard.figures.longest.span.ms for shard in found.shards if shard.figures.longest is not None)
+    longest = max(
+        shard.figures.longest.span.ms for shard in found.shards if shard.figures.longest is not None
+    )
     named = (
         f"shard {shards[0]}"
         if len(shards) == 1
@@ -83,15 +93,22 @@ def _unanswered(report: Report) -> Iterator[str]:
     without a share: failed requests always leave spans.
     """
     measured = next((found for found in (report.outcomes, report.outcomes_of_clients) if _owed_by(found)), ())
-    rates = of_callers(measured or (() if report.outcomes or report.outcomes_of_clients else report.outcomes_of_traces))
-    missing, whole = _owed_by(rates), sum(rate.answered + rate.unanswered for rate in rates)
+    rates = of_callers(
+        measured or (() if report.outcomes or report.outcomes_of_clients else report.outcomes_of_traces)
+    )
+    missing = _owed_by(rates)
+    whole = sum(rate.answered + rate.unanswered for rate in rates)
     if not missing:
         return
     reasons: Counter[str] = Counter()
     for rate in rates:
         reasons.update(owed(rate))
     named = listed([f"{reason} ({count(number)})" for reason, number in reasons.most_common(3)])
-    of = f"of {count(whole)} requests ({share_text(missing / whole)}) were" if measured else "requests that left spans were"
+    of = (
+        f"of {count(whole)} requests ({share_text(missing / whole)}) were"
+        if measured
+        else "requests that left spans were"
+    )
     where = " as clients saw it" if measured and measured is report.outcomes_of_clients else ""
     lost = _lost_counts(report) if measured is report.outcomes else ""
     yield f"{count(missing)} {of} not answered{where}: {named}{lost}."
@@ -104,7 +121,11 @@ def _owed_by(rates: Iterable[SuccessRate]) -> int:
 def _lost_counts(report: Report) -> str:
     """Whose counts are not of the whole time."""
     lost = report.availability.lost_counts if report.availability is not None else ()
-    return f"; what {listed(lost)} counted before {'its' if len(lost) == 1 else 'their'} last start is lost" if lost else ""
+    return (
+        f"; what {listed(lost)} counted before {'its' if len(lost) == 1 else 'their'} last start is lost"
+        if lost
+        else ""
+    )
 
 
 def _slow(report: Report) -> Iterator[str]:
@@ -112,7 +133,8 @@ def _slow(report: Report) -> Iterator[str]:
     if report.latency is None:
         return
     kind, histogram = next(iter(report.latency.distributions.items()))
-    p50, p99 = histogram.percentile(50), histogram.percentile(99)
+    p50 = histogram.percentile(50)
+    p99 = histogram.percentile(99)
     tail = f", {p99 / p50:.0f} times as long" if p50 and p99 / p50 >= TAIL else ""
     yield (
         f"Most time went to {kind.words}: {duration_words(p50 * 1000)} at the median, "
@@ -125,7 +147,11 @@ def _waits(report: Report, kind: Kind) -> str:
     if over_time is None:
         return ""
     shares = stage_shares(over_time)
-    named = [f"{stage} ({share:.0%})".replace("%)", " %)") for stage, share in list(shares.items())[:2] if share >= SHARE_MIN]
+    named = [
+        f"{stage} ({share:.0%})".replace("%)", " %)")
+        for stage, share in list(shares.items())[:2]
+        if share >= SHARE_MIN
+    ]
     return f"; of those that left spans, above all in {listed(named)}" if named else ""
 
 
@@ -140,7 +166,11 @@ def stage_shares(over_time: OverTime) -> dict[str, float]:
 
 
 def _no_outage(found: Availability | None) -> Iterator[str]:
-    if found is not None and not any(node.figures.failures for node in found.nodes) and not found.system.figures.failures:
+    if (
+        found is not None
+        and not any(node.figures.failures for node in found.nodes)
+        and not found.system.figures.failures
+    ):
         yield f"No node failed and no shard was without a leader in the {span_text(found.window.ms)} on record."
 
 

@@ -29,12 +29,15 @@ from kvctl.traces.waterfall import Row, rows
 
 OPERATORS = "cluster."
 """What calls of operators begin with; they are none of the load, and this report makes some itself."""
-INTERVALS_MIN, INTERVALS_MAX, PER_INTERVAL = 24, 60, 4
+INTERVALS_MIN = 24
+INTERVALS_MAX = 60
+PER_INTERVAL = 4
 """Of a picture over time: so many, of so many requests each where there are enough."""
 _KIND = "operation, consistency, by_client"
 PER_KIND = 3
 """Of each kind so many are among the slowest, however quick it is."""
-ROWS_MAX, ROWS_IN_ALL = 250, 12_000
+ROWS_MAX = 250
+ROWS_IN_ALL = 12_000
 """Of one waterfall, and of all: a page stays below 3 MB."""
 HAPPENINGS = ("election", "snapshot.install", "snapshot.send", "disk_stall")
 HAPPENINGS_MAX = 200
@@ -50,7 +53,9 @@ def latency_of_nodes(snapshot: Snapshot) -> Latency | None:
                 name = CONSISTENCIES[consistency] if consistency < len(CONSISTENCIES) else str(consistency)
                 series[Kind(operation, name)].append(histogram)
     found = {kind: merged(histograms) for kind, histograms in series.items()}
-    return _latency(min((node.since_ms for node in snapshot.nodes.values()), default=0), found, snapshot.rows())
+    return _latency(
+        min((node.since_ms for node in snapshot.nodes.values()), default=0), found, snapshot.rows()
+    )
 
 
 def latency_of_spans(store: TraceStore) -> Latency | None:
@@ -73,7 +78,9 @@ def with_clients(counted: Latency, traced: Latency) -> Latency:
     return Latency(counted.since_ms, distributions, {**traced.stages, **counted.stages})
 
 
-def _latency(since_ms: int | None, found: Mapping[Kind, Histogram], stage_rows: Iterable[StageRow]) -> Latency | None:
+def _latency(
+    since_ms: int | None, found: Mapping[Kind, Histogram], stage_rows: Iterable[StageRow]
+) -> Latency | None:
     distributions = {kind: found[kind] for kind in sorted(found, key=_weight(found)) if found[kind].count}
     stages: dict[Kind, list[StageRow]] = {kind: [] for kind in distributions}
     for row in stage_rows:
@@ -94,7 +101,9 @@ def over_time(store: TraceStore) -> dict[Kind, OverTime]:
     if window is None:
         return {}
     kept: dict[Kind, dict[str, int]] = defaultdict(dict)
-    for row in store.query(f"select {_KIND}, kept, count(*) as n from requests where not background group by all"):
+    for row in store.query(
+        f"select {_KIND}, kept, count(*) as n from requests where not background group by all"
+    ):
         kept[_kind(row)][row["kept"]] = row["n"]
     ranked = sorted(kept, key=lambda kind: (-sum(kept[kind].values()), kind))
     return {kind: _over_time(store, kind, window, kept[kind]) for kind in ranked}
@@ -108,7 +117,9 @@ def _over_time(store: TraceStore, kind: Kind, window: tuple[int, int], kept: Map
     chosen = "not background and operation = ? and consistency = ? and by_client = ?"
     counts = {
         row["place"]: row["n"]
-        for row in store.query(f"select {place}, count(*) as n from requests where {chosen} group by all", kind)
+        for row in store.query(
+            f"select {place}, count(*) as n from requests where {chosen} group by all", kind
+        )
     }
     sums: dict[int, dict[str, int]] = defaultdict(dict)
     for row in store.query(
@@ -159,7 +170,9 @@ def most_telling(every: Sequence[Row], rows_max: int) -> list[Row]:
         parents.append(above[-1] if above else -1)
         above.append(place)
     kept: set[int] = set()
-    for place in sorted(range(len(every)), key=lambda place: (-every[place].critical_ns, -every[place].duration_ns, place)):
+    for place in sorted(
+        range(len(every)), key=lambda place: (-every[place].critical_ns, -every[place].duration_ns, place)
+    ):
         line = set()
         while place >= 0 and place not in kept:
             line.add(place)
@@ -178,7 +191,14 @@ def happenings(store: TraceStore) -> list[Event]:
         where r.background and r.operation in ({names}) order by r.start_ns desc limit {HAPPENINGS_MAX}"""
     )
     return [
-        Event(row["at_ms"], row["duration_ns"], row["operation"], row["node"], row["shard"], _cause(row["attributes"]))
+        Event(
+            row["at_ms"],
+            row["duration_ns"],
+            row["operation"],
+            row["node"],
+            row["shard"],
+            _cause(row["attributes"]),
+        )
         for row in reversed(found)
     ]
 
@@ -240,7 +260,9 @@ def make(store: TraceStore, live: Live | None, sources: Sources, limit: int) -> 
 
 
 def _nodes(store: TraceStore) -> list[str]:
-    return [row["node"] for row in store.query("select distinct node from spans where node <> '' order by node")]
+    return [
+        row["node"] for row in store.query("select distinct node from spans where node <> '' order by node")
+    ]
 
 
 def _window(found: Availability | None, store: TraceStore) -> tuple[int, int] | None:

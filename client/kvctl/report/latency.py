@@ -17,7 +17,14 @@ from kvctl.report.sections import at, missing, section
 from kvctl.report.tables import table
 from kvctl.traces.format import duration_words, listed
 
-FIGURES = (("average", "mean"), ("p50", "p50"), ("p95", "p95"), ("p99", "p99"), ("p999", "p99.9"), ("max", "max"))
+FIGURES = (
+    ("average", "mean"),
+    ("p50", "p50"),
+    ("p95", "p95"),
+    ("p99", "p99"),
+    ("p999", "p99.9"),
+    ("max", "max"),
+)
 """Of a summary, and how they are headed."""
 LEAST = {"p99": 100, "p999": 1000}
 """Of fewer requests a percentile is no more than the slowest of them."""
@@ -46,9 +53,15 @@ def nothing_known(report: Report) -> str:
 
 def _lead(found: Latency, restarted: Sequence[str]) -> Markup:
     if found.since_ms is None:
-        return join(["Of requests that left spans. Slow and failed ones always do, so that percentiles lean to them."])
+        return join(
+            ["Of requests that left spans. Slow and failed ones always do, so that percentiles lean to them."]
+        )
     clients = any(kind.by_client for kind in found.distributions)
-    view = "Those in the client are of requests that left spans there." if clients else "The way to the client is not in them."
+    view = (
+        "Those in the client are of requests that left spans there."
+        if clients
+        else "The way to the client is not in them."
+    )
     words = ", those forwarded on both; percentiles are exact to 3 %. A node counts from its start on, the first since "
     again = f"; {listed(restarted)} started again later and lost what was counted before" if restarted else ""
     return join(["Of every request, as all nodes counted it", words, at(found.since_ms), again, ". ", view])
@@ -57,7 +70,9 @@ def _lead(found: Latency, restarted: Sequence[str]) -> Markup:
 def legend(distributions: Mapping[Kind, Histogram]) -> Markup:
     """What the lines are."""
     return tag(
-        "ul", *(_entry(kind, histogram) for kind, histogram in distributions.items() if not kind.is_part), class_="legend"
+        "ul",
+        *(_entry(kind, histogram) for kind, histogram in distributions.items() if not kind.is_part),
+        class_="legend",
     )
 
 
@@ -102,8 +117,14 @@ def _table(found: Latency) -> Markup:
     numeric = "|".join(["count", *(header for _, header in FIGURES)])
     return tag(
         "div",
-        table(headers, rows, caption="Latency by operation and consistency", numeric=numeric, class_="latency"),
-        tag("p", f"Shapes share one axis, {_ends(across)}, logarithmic; the marks are the median and p99.", class_="remark"),
+        table(
+            headers, rows, caption="Latency by operation and consistency", numeric=numeric, class_="latency"
+        ),
+        tag(
+            "p",
+            f"Shapes share one axis, {_ends(across)}, logarithmic; the marks are the median and p99.",
+            class_="remark",
+        ),
     )
 
 
@@ -118,5 +139,9 @@ def figures(summary: object) -> list[str]:
     for name, _ in FIGURES:
         words = duration_words(getattr(summary, name) * 1000)
         few = number < LEAST.get(name, 0)
-        cells.append(tag("span", words, class_="pale", title=f"of {plural(number, 'request')}: its slowest") if few else words)
+        cells.append(
+            tag("span", words, class_="pale", title=f"of {plural(number, 'request')}: its slowest")
+            if few
+            else words
+        )
     return cells

@@ -52,7 +52,11 @@ def _attribute(key: str, value: object) -> str:
     if value is None or value is False:
         return ""
     name = key.removesuffix("_").replace("_", "-")
-    return f" {name}" if value is True else f' {name}="{text(number(value) if isinstance(value, float) else str(value))}"'
+    return (
+        f" {name}"
+        if value is True
+        else f' {name}="{text(number(value) if isinstance(value, float) else str(value))}"'
+    )
 
 
 def number(value: float) -> str:

@@ -31,7 +31,9 @@ class Kind(NamedTuple):
     @property
     def words(self) -> str:
         """As "put strong"."""
-        return " ".join(filter(None, (self.operation, self.consistency, "in the client" if self.by_client else "")))
+        return " ".join(
+            filter(None, (self.operation, self.consistency, "in the client" if self.by_client else ""))
+        )
 
     @property
     def is_part(self) -> bool:

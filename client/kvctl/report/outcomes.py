@@ -43,10 +43,16 @@ def outcomes_section(report: Report) -> Markup:
 
 def _of_nodes(report: Report) -> Iterator[Markup]:
     if report.outcomes:
-        remark = "Since each node's start. A request that one node forwarded to another counts once, on the first."
+        remark = (
+            "Since each node's start. A request that one node forwarded to another counts once, on the first."
+        )
         if report.availability is not None and (said := lost_text(report.availability)):
             remark = f"{remark} {said}"
-        yield from (tag("h3", "As nodes answered"), _rates(report.outcomes, exact=True), tag("p", remark, class_="remark"))
+        yield from (
+            tag("h3", "As nodes answered"),
+            _rates(report.outcomes, exact=True),
+            tag("p", remark, class_="remark"),
+        )
     elif report.outcomes_of_traces:
         remark = (
             "Only requests that left spans: those that fail always do, those that succeed only when they are sampled or slow. "
@@ -83,7 +89,13 @@ def _rates(rates: Iterable[SuccessRate], *, exact: bool) -> Markup:
         ]
         for rate in sorted(rates, key=lambda rate: ("/" in rate.operation, rate.operation, rate.consistency))
     ]
-    return table(headers, rows, caption="Outcomes by operation", numeric="success rate|answered|not answered", class_="rates")
+    return table(
+        headers,
+        rows,
+        caption="Outcomes by operation",
+        numeric="success rate|answered|not answered",
+        class_="rates",
+    )
 
 
 def _consistency(rate: SuccessRate) -> str:
@@ -98,7 +110,11 @@ def _endings(rate: SuccessRate) -> Markup:
             tag(
                 "span",
                 f"{outcome} {count(number)}",
-                class_="ending" if outcome in ANSWERS else "ending calm" if outcome in NOT_COUNTED else "ending bad",
+                class_="ending"
+                if outcome in ANSWERS
+                else "ending calm"
+                if outcome in NOT_COUNTED
+                else "ending bad",
             )
             for outcome, number in ranked
         ),

@@ -28,7 +28,9 @@ def overview(report: Report) -> Markup:
         tag("p", "kvnode report", class_="label"),
         tag("h1", _title(report)),
         tag("p", join(_when(report)), class_="window"),
-        tag("ul", *(tag("li", prose(sentence)) for sentence in found), class_="findings") if found else NOTHING,
+        tag("ul", *(tag("li", prose(sentence)) for sentence in found), class_="findings")
+        if found
+        else NOTHING,
         tag("dl", *_tiles(report), class_="tiles"),
         _members(report),
         id="overview",
@@ -56,25 +58,40 @@ def _when(report: Report) -> Iterator[str]:
 
 def _tiles(report: Report) -> Iterator[Markup]:
     rates = of_callers(report.outcomes)
-    answered, unanswered = sum(rate.answered for rate in rates), sum(rate.unanswered for rate in rates)
+    answered = sum(rate.answered for rate in rates)
+    unanswered = sum(rate.unanswered for rate in rates)
     if answered + unanswered:
         is_whole = report.availability is None or not report.availability.lost_counts
-        yield _tile("requests", count(answered + unanswered), "as nodes counted them" if is_whole else "since the last restart")
+        yield _tile(
+            "requests",
+            count(answered + unanswered),
+            "as nodes counted them" if is_whole else "since the last restart",
+        )
         share = share_text(answered / (answered + unanswered))
         yield _tile("answered" if is_whole else "answered of these", share, f"{count(unanswered)} were not")
     elif report.sources.requests:
         yield _tile("requests", count(report.sources.requests), "that left spans")
     if report.latency is not None:
         known = [kind for kind in report.latency.distributions if not kind.is_part]
-        for kind in [kind for kind in known if not kind.by_client or kind._replace(by_client=False) not in known][:KINDS_MAX]:
+        for kind in [
+            kind for kind in known if not kind.by_client or kind._replace(by_client=False) not in known
+        ][:KINDS_MAX]:
             histogram = report.latency.distributions[kind]
             p50, p99 = (duration_words(histogram.percentile(one) * 1000) for one in (50, 99))
             yield _tile(kind.words, p50, f"median; p99 {p99}")
     if report.availability is not None:
         system = report.availability.system.figures
         failures = sum(node.figures.failures for node in report.availability.nodes)
-        yield _tile("all shards available", share_text(system.uptime_share), f"of {span_text(system.up_ms + system.down_ms)}")
-        yield _tile("failures of nodes", count(failures), _stops(sum(n.figures.stops for n in report.availability.nodes)))
+        yield _tile(
+            "all shards available",
+            share_text(system.uptime_share),
+            f"of {span_text(system.up_ms + system.down_ms)}",
+        )
+        yield _tile(
+            "failures of nodes",
+            count(failures),
+            _stops(sum(n.figures.stops for n in report.availability.nodes)),
+        )
 
 
 def _stops(number: int) -> str:

@@ -70,8 +70,18 @@ DASHES: Mapping[str, str] = {"eventual": "2 4", "session": "8 4", "bounded": "10
 """Of lines, by consistency; the others are solid."""
 
 NODES = (
-    *(Look("#bcd9ee", "#2b4d66"), Look("#c4e3d2", "#2a5643"), Look("#e5dbc3", "#574d34"), Look("#dccfe8", "#483a5c")),
-    *(Look("#f1d3cb", "#653f36"), Look("#d3dbe6", "#3e4856"), Look("#cfe6e8", "#2d5457"), Look("#efd6e4", "#5d3a4f")),
+    *(
+        Look("#bcd9ee", "#2b4d66"),
+        Look("#c4e3d2", "#2a5643"),
+        Look("#e5dbc3", "#574d34"),
+        Look("#dccfe8", "#483a5c"),
+    ),
+    *(
+        Look("#f1d3cb", "#653f36"),
+        Look("#d3dbe6", "#3e4856"),
+        Look("#cfe6e8", "#2d5457"),
+        Look("#efd6e4", "#5d3a4f"),
+    ),
     Look("#e6e6b8", "#53532f"),
 )
 """Grounds for the names of nodes that lead, in the order of their names."""

@@ -9,7 +9,10 @@ import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-SECOND_MS, MINUTE_MS, HOUR_MS, DAY_MS = 1000, 60_000, 3_600_000, 86_400_000
+SECOND_MS = 1000
+MINUTE_MS = 60_000
+HOUR_MS = 3_600_000
+DAY_MS = 86_400_000
 TIME_STEPS_MS: Sequence[int] = (
     *(1, 2, 5, 10, 20, 50, 100, 200, 500),
     *(seconds * SECOND_MS for seconds in (1, 2, 5, 10, 15, 30)),
@@ -47,7 +50,8 @@ class Log:
 
     def ticks(self) -> list[float]:
         """The powers of ten on it; where they are few, twice and five times them, too."""
-        first, last = math.floor(math.log10(self.low)), math.ceil(math.log10(self.high))
+        first = math.floor(math.log10(self.low))
+        last = math.ceil(math.log10(self.high))
         steps = (1,) if self.high / self.low > 1000 else (1, 2, 5)
         marks = [step * 10.0**power for power in range(first, last + 1) for step in steps]
         return [mark for mark in marks if self.low * (1 - 1e-9) <= mark <= self.high * (1 + 1e-9)]

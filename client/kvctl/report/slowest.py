@@ -49,8 +49,13 @@ def slowest_section(report: Report) -> Markup:
 
 def _legend(slowest: Iterable[Slow]) -> Markup:
     """The stages that are anywhere in the bars."""
-    stages = {part.stage for one in slowest for part in one.parts if palette.stage_class(part.stage) != "s-rest"}
-    entries = (tag("li", chip(palette.stage_class(stage)), stage) for stage in sorted(stages, key=palette.stage_order))
+    stages = {
+        part.stage for one in slowest for part in one.parts if palette.stage_class(part.stage) != "s-rest"
+    }
+    entries = (
+        tag("li", chip(palette.stage_class(stage)), stage)
+        for stage in sorted(stages, key=palette.stage_order)
+    )
     return tag("ul", *entries, class_="legend")
 
 
@@ -70,7 +75,9 @@ def _why(report: Report) -> str:
 
 def _card(slow: Slow, place: int, longest_ns: int) -> Markup:
     request = slow.request
-    where = " · ".join(filter(None, (request.node, "" if request.shard is None else f"shard {request.shard}")))
+    where = " · ".join(
+        filter(None, (request.node, "" if request.shard is None else f"shard {request.shard}"))
+    )
     facts = [
         tag("span", str(place), class_="rank"),
         tag("span", tag("b", request.operation), f" {request.consistency}", class_="what"),
@@ -112,7 +119,10 @@ def _waterfall(slow: Slow) -> Markup:
         tag("th", "time", scope="col", class_="num"),
         tag("th", charts.axis(marks), scope="col", class_="bars", aria_label="when"),
     )
-    body = tag("tbody", *(_row(row, whole_ns, on_path) for row, on_path in zip(slow.rows, _on_path(slow.rows), strict=True)))
+    body = tag(
+        "tbody",
+        *(_row(row, whole_ns, on_path) for row, on_path in zip(slow.rows, _on_path(slow.rows), strict=True)),
+    )
     made = tag("table", tag("thead", head), body, class_="waterfall")
     return tag("div", made, tag("p", join(_remarks(slow), " "), class_="remark"), class_="opened")
 

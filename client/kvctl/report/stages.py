@@ -31,7 +31,15 @@ def stages_section(report: Report) -> Markup:
         + _of_which(report)
     )
     tabs = [
-        tag("button", kind.words, role="tab", id=f"tab-{at}", aria_controls=f"panel-{at}", type="button", aria_selected="false")
+        tag(
+            "button",
+            kind.words,
+            role="tab",
+            id=f"tab-{at}",
+            aria_controls=f"panel-{at}",
+            type="button",
+            aria_selected="false",
+        )
         for at, kind in enumerate(kinds)
     ]
     panels = [_panel(report, kind, at) for at, kind in enumerate(kinds)]
@@ -57,10 +65,18 @@ def _kinds(report: Report) -> list[Kind]:
 
 def _panel(report: Report, kind: Kind, at: int) -> Markup:
     views = (kind._replace(by_client=True), kind)
-    pictures = [_over_time(report, view, report.over_time[view]) for view in views if view in report.over_time]
+    pictures = [
+        _over_time(report, view, report.over_time[view]) for view in views if view in report.over_time
+    ]
     if not pictures:
-        pictures = [missing(f"No trace of {kind.words} is known, so that there is nothing to show over time.")]
-    tables = [_table(report.latency, view) for view in views if report.latency and view in report.latency.distributions]
+        pictures = [
+            missing(f"No trace of {kind.words} is known, so that there is nothing to show over time.")
+        ]
+    tables = [
+        _table(report.latency, view)
+        for view in views
+        if report.latency and view in report.latency.distributions
+    ]
     return tag(
         "div",
         tag("h3", kind.words),
@@ -107,7 +123,9 @@ def _table(found: Latency, kind: Kind) -> Markup:
     first = "in the client" if kind.by_client else "on the nodes"
     headers = [first, "share of the time", "", "count", *(header for _, header in FIGURES)]
     numeric = "|".join(["share of the time", "count", *(header for _, header in FIGURES)])
-    return table(headers, _rows(rows, whole), caption=f"Stages of {kind.words}", numeric=numeric, class_="stages")
+    return table(
+        headers, _rows(rows, whole), caption=f"Stages of {kind.words}", numeric=numeric, class_="stages"
+    )
 
 
 def _rows(rows: Sequence[StageRow], whole: Histogram) -> Iterator[list[str]]:

@@ -13,13 +13,24 @@ NUMERIC = "num"
 
 
 def table(
-    headers: Sequence[str], rows: Iterable[Sequence[str]], *, caption: str, numeric: str = "", class_: str = ""
+    headers: Sequence[str],
+    rows: Iterable[Sequence[str]],
+    *,
+    caption: str,
+    numeric: str = "",
+    class_: str = "",
 ) -> Markup:
     """A table; `numeric` names the columns to align right, with "|" between. `caption` is for those who cannot see."""
     right = set(numeric.split("|"))
     classes = [NUMERIC if header in right else None for header in headers]
-    head = tag("tr", *(tag("th", header, scope="col", class_=one) for header, one in zip(headers, classes, strict=True)))
-    body = [tag("tr", *(tag("td", cell, class_=one) for cell, one in zip(row, classes, strict=True))) for row in rows]
+    head = tag(
+        "tr",
+        *(tag("th", header, scope="col", class_=one) for header, one in zip(headers, classes, strict=True)),
+    )
+    body = [
+        tag("tr", *(tag("td", cell, class_=one) for cell, one in zip(row, classes, strict=True)))
+        for row in rows
+    ]
     made = tag(
         "table",
         tag("caption", caption, class_="unseen"),

@@ -8,13 +8,21 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from kvctl.availability.intervals import Interval, without
-from kvctl.availability.model import Availability, Election, NodeAvailability, Outage, ShardAvailability, SystemAvailability
+from kvctl.availability.model import (
+    Availability,
+    Election,
+    NodeAvailability,
+    Outage,
+    ShardAvailability,
+    SystemAvailability,
+)
 from kvctl.report import palette
 from kvctl.report.format import clock, moment, plural, span_text
 from kvctl.report.markup import NOTHING, Markup, join, percent, tag, tip
 from kvctl.report.scales import Linear
 
-HEIGHT, STRIP = 22, 10
+HEIGHT = 22
+STRIP = 10
 NAME_SHARE = 0.1
 """Of the window: who leads longer is named on the line."""
 CAUSES = {
@@ -28,12 +36,20 @@ CAUSES = {
 def node_line(node: NodeAvailability, window: Interval) -> Markup:
     """Up, down (failed or by plan), recovering; a mark at each start."""
     across = Linear(window.from_ms, window.to_ms)
-    up = without(node.observed, [outage.span for outage in sorted(node.outages, key=lambda outage: outage.span)])
+    up = without(
+        node.observed, [outage.span for outage in sorted(node.outages, key=lambda outage: outage.span)]
+    )
     drawn = [
         *(_block(across, span, "up", tip(f"{node.name} up", [_when(span)])) for span in up),
-        *(_block(across, span, "recovering", tip(f"{node.name} recovering", [_when(span)])) for span in node.recovering),
+        *(
+            _block(across, span, "recovering", tip(f"{node.name} recovering", [_when(span)]))
+            for span in node.recovering
+        ),
         *(_outage(across, outage, node.name) for outage in node.outages),
-        *(_mark(across, start, "start", tip(f"{node.name} started", [("", "", moment(start))])) for start in node.starts),
+        *(
+            _mark(across, start, "start", tip(f"{node.name} started", [("", "", moment(start))]))
+            for start in node.starts
+        ),
     ]
     return _line(drawn, f"{node.name}, {_sum(node.outages)}")
 
@@ -53,7 +69,9 @@ def shard_line(shard: ShardAvailability, window: Interval, names: list[str]) -> 
 def system_line(system: SystemAvailability, window: Interval) -> Markup:
     """When all shards were there."""
     across = Linear(window.from_ms, window.to_ms)
-    up = without(system.observed, [outage.span for outage in sorted(system.outages, key=lambda outage: outage.span)])
+    up = without(
+        system.observed, [outage.span for outage in sorted(system.outages, key=lambda outage: outage.span)]
+    )
     drawn = [
         *(_block(across, span, "up", tip("all shards available", [_when(span)])) for span in up),
         *(_outage(across, outage, "the system") for outage in system.outages),
@@ -65,7 +83,8 @@ def events_strip(found: Availability | None, from_ms: int, to_ms: int) -> Markup
     """Above a picture over time: when nodes were down, and elections; empty where nothing is known or nothing was."""
     if found is None:
         return NOTHING
-    across, window = Linear(from_ms, to_ms), Interval(from_ms, to_ms)
+    across = Linear(from_ms, to_ms)
+    window = Interval(from_ms, to_ms)
     drawn = [
         _outage(across, outage, node.name)
         for node in found.nodes
@@ -91,8 +110,17 @@ def _line(drawn: Iterable[str], label: str) -> Markup:
 
 
 def _block(across: Linear, span: Interval, class_: str, words: str) -> Markup:
-    begin, end = across.share(span.from_ms), across.share(span.to_ms)
-    return tag("rect", class_=class_, x=percent(begin), width=percent(end - begin), y="3", height=HEIGHT - 6, data_tip=words)
+    begin = across.share(span.from_ms)
+    end = across.share(span.to_ms)
+    return tag(
+        "rect",
+        class_=class_,
+        x=percent(begin),
+        width=percent(end - begin),
+        y="3",
+        height=HEIGHT - 6,
+        data_tip=words,
+    )
 
 
 def _outage(across: Linear, outage: Outage, name: str) -> Markup:
@@ -104,8 +132,11 @@ def _outage(across: Linear, outage: Outage, name: str) -> Markup:
 
 def _led(across: Linear, leader: str, span: Interval, name: str, names: list[str]) -> Iterator[Markup]:
     """The time of one leader, with its name if there is room."""
-    yield _block(across, span, f"led {palette.node_class(names, leader)}", tip(f"{leader} led {name}", [_when(span)]))
-    begin, end = across.share(span.from_ms), across.share(span.to_ms)
+    yield _block(
+        across, span, f"led {palette.node_class(names, leader)}", tip(f"{leader} led {name}", [_when(span)])
+    )
+    begin = across.share(span.from_ms)
+    end = across.share(span.to_ms)
     if end - begin >= NAME_SHARE:
         yield tag("text", leader, x=percent((begin + end) / 2), y="15", text_anchor="middle", class_="name")
 
@@ -120,7 +151,11 @@ def _election(across: Linear, election: Election, middle: float = HEIGHT / 2) ->
     ]
     words = tip(f"{election.leader} became the leader of shard {election.shard}", lines)
     return _mark(
-        across, election.at_ms, f"election {'calm' if election.cause in ('TRANSFER', 'START') else 'bad'}", words, middle
+        across,
+        election.at_ms,
+        f"election {'calm' if election.cause in ('TRANSFER', 'START') else 'bad'}",
+        words,
+        middle,
     )
 
 
@@ -128,7 +163,9 @@ def _mark(across: Linear, at_ms: int, class_: str, words: str, middle: float = H
     """A diamond."""
     size = min(5.0, middle)
     shape = tag("path", d=f"M0 {-size:g}L{size:g} 0L0 {size:g}L{-size:g} 0z")
-    return tag("svg", shape, class_=f"mark {class_}", x=percent(across.share(at_ms)), y=middle, data_tip=words)
+    return tag(
+        "svg", shape, class_=f"mark {class_}", x=percent(across.share(at_ms)), y=middle, data_tip=words
+    )
 
 
 def _when(span: Interval) -> tuple[str, str, str]:

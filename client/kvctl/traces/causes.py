@@ -51,7 +51,9 @@ def _hot_keys(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
         found = {str(key): node.span for node in nodes if (key := node.span.attributes.get("kvnode.hot_key"))}
         for key, span in found.items():
             count = int(span.number("kvnode.hot_key.waiting"))
-            waited = f": {count:,} {'others' if count > 1 else 'other'} waited for it already" if count else ""
+            waited = (
+                f": {count:,} {'others' if count > 1 else 'other'} waited for it already" if count else ""
+            )
             yield f"key '{key}' was hot{waited}"
 
 
@@ -62,7 +64,8 @@ def _elections(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
     for span in related:
         if span.name == ELECTION:
             attribute = span.attributes.get
-            leader, before = str(attribute("kvnode.leader", span.node)), str(attribute("kvnode.leader.previous") or "")
+            leader = str(attribute("kvnode.leader", span.node))
+            before = str(attribute("kvnode.leader.previous") or "")
             terms = found[leader, before, str(attribute("kvnode.cause") or "")]
             terms[int(span.number("kvnode.shard"))] = str(attribute("kvnode.term", ""))
     for (leader, before, cause), terms in found.items():
@@ -86,7 +89,9 @@ def _needed_follower(nodes: Iterable[Node], steps: Iterable[Step], parts: Sequen
         yield from _needed_leader(nodes, waited)
         return
     _, server, quorum, needed = max(told, key=lambda one: one[0])
-    failed = [name for name in server.span.attributes.get("kvnode.nodes.failed") or () if name != needed.where]
+    failed = [
+        name for name in server.span.attributes.get("kvnode.nodes.failed") or () if name != needed.where
+    ]
     others = [child for child in server.children if child.stage == "append" and child.where != needed.where]
     clearly = quorum.end_ns + needed.span.duration_ns // 10
     later = [f"{one.where} ({duration_words(one.duration_ns)})" for one in others if one.end_ns > clearly]
@@ -99,8 +104,15 @@ def _needed_follower(nodes: Iterable[Node], steps: Iterable[Step], parts: Sequen
 def _needed_leader(nodes: Iterable[Node], waited: Mapping[int, int]) -> Iterator[str]:
     """Why a leader's own disk was waited for: with others FAILED, followers alone are no majority."""
     for server in nodes:
-        failed = [name for name in server.span.attributes.get("kvnode.nodes.failed") or () if name != server.where]
-        own = [node for child in server.children if child.stage in ("log_queue", "log_write") for node in child.walk()]
+        failed = [
+            name for name in server.span.attributes.get("kvnode.nodes.failed") or () if name != server.where
+        ]
+        own = [
+            node
+            for child in server.children
+            if child.stage in ("log_queue", "log_write")
+            for node in child.walk()
+        ]
         if failed and any(id(node) in waited for node in own):
             yield f"{_were(failed)} FAILED, so the disk of {server.where} itself was needed for the quorum"
             return
@@ -109,7 +121,9 @@ def _needed_leader(nodes: Iterable[Node], waited: Mapping[int, int]) -> Iterator
 def _failed_nodes(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
     """Who could not answer, where it is not recorded who did."""
     if any(part.stage in ("read_index", "quorum", "acks") for part in parts):
-        failed = sorted({str(name) for node in nodes for name in node.span.attributes.get("kvnode.nodes.failed") or ()})
+        failed = sorted(
+            {str(name) for node in nodes for name in node.span.attributes.get("kvnode.nodes.failed") or ()}
+        )
         if failed:
             yield f"{_were(failed)} FAILED then"
 
@@ -132,7 +146,11 @@ def _writes_before(related: Iterable[Span], nodes: Iterable[Node], parts: Sequen
     """What a write of the log waited behind."""
     places = {part.where for part in parts if part.stage == "log_queue"}
     own = {node.span.batch_id for node in nodes if node.stage == "log_write"}
-    before = [span for span in related if span.name == LOG_BATCH and span.node in places and span.batch_id not in own]
+    before = [
+        span
+        for span in related
+        if span.name == LOG_BATCH and span.node in places and span.batch_id not in own
+    ]
     if before:
         longest = max(before, key=lambda span: (span.duration_ns, span.batch_id))
         records = int(longest.number("kvnode.batch.records"))
@@ -152,7 +170,11 @@ def _large_commits(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str
     for where, commits in found.items():
         records = sum(int(span.number("kvnode.batch.records")) for span in commits.values())
         size = sum(int(span.number("kvnode.batch.size_bytes")) for span in commits.values())
-        what = f"{len(commits)} group commits on {where} together" if len(commits) > 1 else f"group commit on {where}"
+        what = (
+            f"{len(commits)} group commits on {where} together"
+            if len(commits) > 1
+            else f"group commit on {where}"
+        )
         yield f"its {what} held {records:,} records" + (f", {size_text(size)}" if size else "")
 
 

@@ -52,7 +52,8 @@ def _follow(node: Node, begin_ns: int, until_ns: int, steps: list[Step]) -> None
     """
     at_ns = until_ns
     for child in sorted(node.children, key=lambda child: (-min(child.end_ns, until_ns), child.start_ns)):
-        start_ns, end_ns = max(child.start_ns, begin_ns), min(child.end_ns, until_ns)
+        start_ns = max(child.start_ns, begin_ns)
+        end_ns = min(child.end_ns, until_ns)
         if child.concurrent or end_ns > at_ns or end_ns <= start_ns:
             continue
         if end_ns < at_ns:

@@ -12,18 +12,28 @@ from kvctl.traces.node import Node
 from kvctl.traces.related import Related, is_client_batch
 
 _US = 1000
-NETWORK, BATCH, FSYNC = "network", "batch", "fsync"
+NETWORK = "network"
+BATCH = "batch"
+FSYNC = "fsync"
 
 
 def insert_batches(roots: Sequence[Node], related: Related) -> None:
     """Between a call of the SDK and its operation on a node: the RPC of the batch that carried it, where it is known."""
     nodes = [node for root in roots for node in root.walk()]
     here = {node.span.batch_id: node for node in nodes if is_client_batch(node.span)}
-    for call in [node for node in nodes if node.stage == "client.call" and node.span.batch_id and node.children]:
+    for call in [
+        node for node in nodes if node.stage == "client.call" and node.span.batch_id and node.children
+    ]:
         batch = here.get(call.span.batch_id)
-        rpc = next((child.span for child in batch.children), None) if batch else related.batch_on_node(call.span.batch_id)
+        rpc = (
+            next((child.span for child in batch.children), None)
+            if batch
+            else related.batch_on_node(call.span.batch_id)
+        )
         if rpc is not None:
-            between = Node(rpc, BATCH, rpc.node, rpc.start_ns, rpc.end_ns, derived=True, children=call.children)
+            between = Node(
+                rpc, BATCH, rpc.node, rpc.start_ns, rpc.end_ns, derived=True, children=call.children
+            )
             call.children = [between]
 
 
@@ -50,9 +60,12 @@ def derive(node: Node, related: Related) -> None:
             _add_follower(quorum, deciding)
 
 
-def _add(parent: Node, stage: str, where: str, start_ns: int, end_ns: int, source: Node | None = None) -> Node | None:
+def _add(
+    parent: Node, stage: str, where: str, start_ns: int, end_ns: int, source: Node | None = None
+) -> Node | None:
     """A derived child, within its parent, made from `source` or the parent itself; None if nothing of it is left."""
-    start_ns, end_ns = max(start_ns, parent.start_ns), min(end_ns, parent.end_ns)
+    start_ns = max(start_ns, parent.start_ns)
+    end_ns = min(end_ns, parent.end_ns)
     if end_ns <= start_ns:
         return None
     child = Node((source or parent).span, stage, where, start_ns, end_ns, derived=True)
@@ -72,7 +85,9 @@ def _add_network(node: Node) -> None:
 def _add_fsync(write: Node, related: Related) -> None:
     """At the end of a write of the log; the group commit's own span knows if the request's does not."""
     commit = related.group_commit(write.span.batch_id)
-    fsync_us = write.span.number("kvnode.log.fsync_us") or (commit.number("kvnode.log.fsync_us") if commit else 0)
+    fsync_us = write.span.number("kvnode.log.fsync_us") or (
+        commit.number("kvnode.log.fsync_us") if commit else 0
+    )
     _add(write, FSYNC, write.where, write.end_ns - int(fsync_us * _US), write.end_ns)
 
 
@@ -90,9 +105,11 @@ def _add_follower(quorum: Node, append: Node) -> None:
     if follower is None or "kvnode.append.network_us" not in append.span.attributes:
         return
     network_ns, queue_ns, write_ns, fsync_ns = (
-        int(append.span.number(f"kvnode.append.{name}_us") * _US) for name in ("network", "log_queue", "log_write", "fsync")
+        int(append.span.number(f"kvnode.append.{name}_us") * _US)
+        for name in ("network", "log_queue", "log_write", "fsync")
     )
-    arrived_ns, answered_ns = append.start_ns + network_ns // 2, append.end_ns - network_ns // 2
+    arrived_ns = append.start_ns + network_ns // 2
+    answered_ns = append.end_ns - network_ns // 2
     begun_ns = answered_ns - write_ns
     _add(follower, NETWORK, append.where, append.start_ns, arrived_ns)
     _add(follower, "log_queue", append.where, begun_ns - queue_ns, begun_ns)

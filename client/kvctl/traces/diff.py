@@ -134,7 +134,9 @@ class Difference:
         if whole.shift.is_sure:
             found = f"{name}: {whole.verdict}, {medians}{f' ({whole.ratio - 1:+.0%})' if whole.ratio else ''}"
         else:
-            found = f"{name}: {whole.verdict}, p95 {_both(whole, 'p95')}, p99 {_both(whole, 'p99')}, {medians}"
+            found = (
+                f"{name}: {whole.verdict}, p95 {_both(whole, 'p95')}, p99 {_both(whole, 'p99')}, {medians}"
+            )
         return f"{found}{self._reasons()}."
 
     @property
@@ -151,11 +153,15 @@ class Difference:
             for one in self.stages
             if one.share >= WORTH_SAYING
         ]
-        return f"; of {signed_words(mean)} in the mean: {', '.join(told)}" if told and self.has_reasons else ""
+        return (
+            f"; of {signed_words(mean)} in the mean: {', '.join(told)}" if told and self.has_reasons else ""
+        )
 
 
 def _both(change: Change, figure: str) -> str:
-    return f"{duration_words(getattr(change.before, figure))} → {duration_words(getattr(change.after, figure))}"
+    return (
+        f"{duration_words(getattr(change.before, figure))} → {duration_words(getattr(change.after, figure))}"
+    )
 
 
 @dataclass(slots=True)
@@ -173,7 +179,10 @@ Kind = tuple[str, str, bool]
 
 def compare(before: Mapping[Kind, Samples], after: Mapping[Kind, Samples]) -> list[Difference]:
     """Kinds that are on both sides; the most frequent first."""
-    kinds = sorted(before.keys() & after.keys(), key=lambda kind: (-len(before[kind].whole) - len(after[kind].whole), kind))
+    kinds = sorted(
+        before.keys() & after.keys(),
+        key=lambda kind: (-len(before[kind].whole) - len(after[kind].whole), kind),
+    )
     return [_difference(kind, before[kind], after[kind]) for kind in kinds]
 
 
@@ -208,9 +217,12 @@ def rank_test(before: Sequence[float], after: Sequence[float]) -> Test:
     """Mann and Whitney's U test, two-sided, by its normal approximation with ties: whether one side's values are greater than
     the other's more often than chance would have it.
     """
-    n, m = len(before), len(after)
+    n = len(before)
+    m = len(after)
     ranked = sorted([(value, 0) for value in before] + [(value, 1) for value in after])
-    rank_sum, ties, at = 0.0, 0.0, 0
+    rank_sum = 0.0
+    ties = 0.0
+    at = 0
     while at < n + m:
         end = at
         while end < n + m and ranked[end][0] == ranked[at][0]:
@@ -222,13 +234,16 @@ def rank_test(before: Sequence[float], after: Sequence[float]) -> Test:
     expected = n * (n + m + 1) / 2
     variance = n * m / 12 * (n + m + 1 - ties / ((n + m) * (n + m - 1)))
     distance = max(0.0, abs(rank_sum - expected) - 0.5)
-    p_value = math.erfc(distance / math.sqrt(2 * variance)) if variance > 0 else 1.0  # all values are the same
+    p_value = (
+        math.erfc(distance / math.sqrt(2 * variance)) if variance > 0 else 1.0
+    )  # all values are the same
     return Test(p_value, rank_sum < expected)
 
 
 def tail_test(before: Sequence[float], after: Sequence[float]) -> Test:
     """Fisher's exact test, two-sided: whether one side has more of the slowest twentieth of all than chance would have it."""
-    n, m = len(before), len(after)
+    n = len(before)
+    m = len(after)
     everything = sorted([*before, *after])
     bound = everything[math.ceil((1 - TAIL) * (n + m)) - 1]
     slow_before, slow_after = (sum(1 for value in side if value > bound) for side in (before, after))

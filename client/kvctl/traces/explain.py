@@ -91,7 +91,11 @@ class Explanation:
         texts: list[str] = []
         for share in self.shares:
             amount = duration_words(share.ns) if texts else of_words(share.ns, self.duration_ns)
-            usual = "" if share.typical_ns is None or self.is_usual else f" (usually {duration_words(share.typical_ns)})"
+            usual = (
+                ""
+                if share.typical_ns is None or self.is_usual
+                else f" (usually {duration_words(share.typical_ns)})"
+            )
             texts.append(f"{amount} {share.words}{usual}")
         return ", ".join(texts)
 
@@ -129,7 +133,12 @@ def _shares(steps: Iterable[Step], request: Node, typical: Typical | None) -> tu
     phases = _phases(request)
     parts = by_part(steps)
     return tuple(
-        Share(part, parts[part], typical.stages_ns.get(part.stage, 0.0) if typical else None, _words(part, steps, phases))
+        Share(
+            part,
+            parts[part],
+            typical.stages_ns.get(part.stage, 0.0) if typical else None,
+            _words(part, steps, phases),
+        )
         for part in chosen
     )
 

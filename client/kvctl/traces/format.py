@@ -55,7 +55,9 @@ def wait_words(stage: str, where: str, near_end: str = "") -> str:
     """What a request was doing; `near_end`: of a network, if there is but one."""
     if stage == "network" and not near_end:
         return f"on the way to or from {where}"
-    return WAITS.get(stage, "in {stage} on {where}").format(stage=stage, where=where or "a node", near_end=near_end)
+    return WAITS.get(stage, "in {stage} on {where}").format(
+        stage=stage, where=where or "a node", near_end=near_end
+    )
 
 
 def duration_words(ns: float) -> str:

@@ -24,7 +24,18 @@ OPERATIONS = ("get", "put", "delete", "range", "txn", "batch", "operation")
 """What clients ask for, as nodes name it."""
 STAGES = (
     *("client", "client.open", "client.queue", "client.call", "client.resume", "client.pause"),
-    *("", "admission", "leader_wait", "lock_wait", "forward", "read_index", "session_wait", "log_queue", "log_write", "quorum"),
+    *(
+        "",
+        "admission",
+        "leader_wait",
+        "lock_wait",
+        "forward",
+        "read_index",
+        "session_wait",
+        "log_queue",
+        "log_write",
+        "quorum",
+    ),
     *("apply", "acks", "prepare", "decide", "collect", "retry_pause", "operations", "reply"),
 )
 """In the order in which a request passes them; "client" is the whole of it in the client, "" on the node."""
@@ -59,7 +70,9 @@ class NodeLatency:
         if earlier is None or earlier.incarnation != self.incarnation:
             return self
         none = Histogram()
-        series = {key: histogram.since(earlier.series.get(key, none)) for key, histogram in self.series.items()}
+        series = {
+            key: histogram.since(earlier.series.get(key, none)) for key, histogram in self.series.items()
+        }
         return NodeLatency(self.incarnation, self.at_ms, earlier.at_ms, series)
 
 
@@ -80,16 +93,24 @@ class Snapshot:
         """Merged over nodes."""
         keys = {key for node in self.nodes.values() for key in node.series}
         return ordered(
-            Row(key[0], CONSISTENCIES[key[1]] if key[1] < len(CONSISTENCIES) else str(key[1]), key[2], summary)
+            Row(
+                key[0], CONSISTENCIES[key[1]] if key[1] < len(CONSISTENCIES) else str(key[1]), key[2], summary
+            )
             for key in keys
-            if (summary := summarize(merged(node.series[key] for node in self.nodes.values() if key in node.series))).count
+            if (
+                summary := summarize(
+                    merged(node.series[key] for node in self.nodes.values() if key in node.series)
+                )
+            ).count
         )
 
 
 def ordered(rows: Iterable[Row]) -> list[Row]:
     """By operation and consistency, stages in their order."""
     places = {stage: place for place, stage in enumerate(STAGES)}
-    return sorted(rows, key=lambda row: (row.operation, row.consistency, places.get(row.stage, len(STAGES)), row.stage))
+    return sorted(
+        rows, key=lambda row: (row.operation, row.consistency, places.get(row.stage, len(STAGES)), row.stage)
+    )
 
 
 def read_latency(admin: Admin) -> Snapshot:
@@ -128,5 +149,6 @@ def latency_of_traces(store: TraceStore, kept: str = "") -> list[Row]:
     )
     figures = ("count", "average", "min", "max", "p50", "p95", "p99", "p999")
     return ordered(
-        Row(row["operation"], row["consistency"], row["stage"], Summary(*(row[figure] for figure in figures))) for row in found
+        Row(row["operation"], row["consistency"], row["stage"], Summary(*(row[figure] for figure in figures)))
+        for row in found
     )

@@ -13,7 +13,9 @@ from kvctl.traces.span import Span
 
 BACKGROUND = "kvnode."
 """What names of spans without a request begin with."""
-LOG_BATCH, ELECTION, DISK_STALL = "kvnode.log_batch", "kvnode.election", "kvnode.disk_stall"
+LOG_BATCH = "kvnode.log_batch"
+ELECTION = "kvnode.election"
+DISK_STALL = "kvnode.disk_stall"
 EVENTUAL_APPLY = "kvnode.eventual.apply"
 _WRITES = ("log_queue", "log_write", "append")
 _WAITS_FOR_A_LEADER = ("leader_wait", "client.pause")
@@ -61,7 +63,11 @@ class Related:
 
     def group_commit(self, batch_id: str) -> Span | None:
         """The write of the log with this id."""
-        return next((span for span in self._batches.get(batch_id, ()) if span.name == LOG_BATCH), None) if batch_id else None
+        return (
+            next((span for span in self._batches.get(batch_id, ()) if span.name == LOG_BATCH), None)
+            if batch_id
+            else None
+        )
 
     def of(self, spans: Iterable[Span]) -> list[Span]:
         """Those that have to do with one trace's spans; by start."""
@@ -79,7 +85,8 @@ class Related:
         yield from self._links.get((span.trace_id, span.span_id), ())
         if span.batch_id:
             yield from self._batches.get(span.batch_id, ())
-        stage, place = span.stage or span.name, str(span.attributes.get("kvnode.node", span.node))
+        stage = span.stage or span.name
+        place = str(span.attributes.get("kvnode.node", span.node))
         if stage in _WAITS_FOR_A_LEADER:
             yield from self._during(ELECTION, shard if span.shard is None else span.shard, span)
         if stage in _WRITES:

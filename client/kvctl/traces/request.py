@@ -59,7 +59,9 @@ def describe(trace: Trace, node: Node, parts: Mapping[Part, int]) -> Request:
         shard=next((span.shard for span in about if span.shard is not None), None),
         start_ns=node.start_ns,
         duration_ns=node.duration_ns,
-        kept=next((str(span.attributes["kvnode.kept"]) for span in about if "kvnode.kept" in span.attributes), ""),
+        kept=next(
+            (str(span.attributes["kvnode.kept"]) for span in about if "kvnode.kept" in span.attributes), ""
+        ),
         error=next((span.error for span in reversed(about) if span.error), ""),
         attempts=min(max(1, int(node.span.number("kvnode.attempts"))), ATTEMPTS_MAX),
         by_client=node.span.kind == "client",

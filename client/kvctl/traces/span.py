@@ -129,7 +129,8 @@ def decode_line(line: str | bytes) -> Iterator[Span]:
 
 def _of_resource(message: Mapping[str, Any]) -> Iterator[Span]:
     resource = _attributes((message.get("resource") or {}).get("attributes"))
-    service, instance = str(resource.get("service.name", "")), str(resource.get("service.instance.id", ""))
+    service = str(resource.get("service.name", ""))
+    instance = str(resource.get("service.instance.id", ""))
     for scope in message.get("scopeSpans") or ():
         for span in scope.get("spans") or ():
             yield _span(span, service, instance)
@@ -148,7 +149,9 @@ def _span(message: Mapping[str, Any], service: str, instance: str) -> Span:
         service=service,
         instance=instance,
         attributes=_attributes(message.get("attributes")),
-        links=tuple(Link(link["traceId"].lower(), link["spanId"].lower()) for link in message.get("links") or ()),
+        links=tuple(
+            Link(link["traceId"].lower(), link["spanId"].lower()) for link in message.get("links") or ()
+        ),
         failed=status.get("code") in _STATUS_ERROR,
         message=str(status.get("message") or ""),
     )

@@ -66,7 +66,9 @@ class TraceStore:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
         self._database.close()
 
     def add(self, spans: Iterable[Span]) -> int:
@@ -75,11 +77,16 @@ class TraceStore:
         rows = (_row(span) for span in spans)
         while chunk := list(itertools.islice(rows, CHUNK)):
             self._insert("spans", list({row[:2]: row for row in chunk}.values()))
-        self._analysed, self._known = False, None
+        self._analysed = False
+        self._known = None
         return self._count() - before
 
     def requests(
-        self, where: str = "", parameters: Sequence[Any] = (), order: str = "duration_ns desc", limit: int | None = None
+        self,
+        where: str = "",
+        parameters: Sequence[Any] = (),
+        order: str = "duration_ns desc",
+        limit: int | None = None,
     ) -> list[Request]:
         """Requests; `where` and `order` are SQL over the columns of `Request`."""
         columns = ", ".join(field.name for field in fields(Request))
@@ -89,13 +96,22 @@ class TraceStore:
 
     def count(self, where: str = "", parameters: Sequence[Any] = ()) -> int:
         """How many requests there are."""
-        return int(self.query(f"select count(*) as number from requests where {where or 'true'}", parameters)[0]["number"])
+        return int(
+            self.query(f"select count(*) as number from requests where {where or 'true'}", parameters)[0][
+                "number"
+            ]
+        )
 
     def names(self, column: str) -> list[str]:
         """All that a column of `requests` has; not the empty one."""
-        return [str(name) for (name,) in self._rows(f"select distinct {column} from requests where {column} <> ''")]
+        return [
+            str(name)
+            for (name,) in self._rows(f"select distinct {column} from requests where {column} <> ''")
+        ]
 
-    def slowest(self, where: str = "", parameters: Sequence[Any] = (), limit: int = 3) -> list[tuple[Trace, Node]]:
+    def slowest(
+        self, where: str = "", parameters: Sequence[Any] = (), limit: int = 3
+    ) -> list[tuple[Trace, Node]]:
         """The slowest requests, each in its trace."""
         found = []
         for request in self.requests(where, parameters, limit=limit):
@@ -111,13 +127,18 @@ class TraceStore:
     def trace(self, trace_id: str) -> Trace:
         """One trace, by the beginning of its id. Raises Failure when none or several begin so."""
         wanted = trace_id.strip().lower()
-        found = self._rows("select distinct trace_id from spans where starts_with(trace_id, ?) order by 1 limit 4", [wanted])
+        found = self._rows(
+            "select distinct trace_id from spans where starts_with(trace_id, ?) order by 1 limit 4", [wanted]
+        )
         if not found or not wanted:
             hint = "kvctl trace list shows those that are known"
             raise CliError(ExitCode.NOT_FOUND, "NOT_FOUND", f"no trace begins with {wanted!r}", hint)
         if len(found) > 1:
             few = ", ".join(row[0][: len(wanted) + 6] for row in found[:3])
-            raise usage(f"several traces begin with {wanted!r}: {few}{', …' if len(found) > 3 else ''}", "give more of the id")
+            raise usage(
+                f"several traces begin with {wanted!r}: {few}{', …' if len(found) > 3 else ''}",
+                "give more of the id",
+            )
         return build(self._spans("where trace_id = ?", found[0]), self._related())
 
     def traces(self) -> Iterator[Trace]:
@@ -131,10 +152,13 @@ class TraceStore:
         there are enough of them: the others were kept because they were not usual.
         """
         self.analyse()
-        kind, parameters = "operation = ? and consistency = ? and by_client = ?", [operation, consistency, by_client]
+        kind = "operation = ? and consistency = ? and by_client = ?"
+        parameters = [operation, consistency, by_client]
         for kept in ("kept = 'sampled'", "true"):
             chosen = f"requests where {kind} and error = '' and not background and {kept}"
-            ((count, median_ns),) = self._rows(f"select count(*), quantile_disc(duration_ns, 0.5) from {chosen}", parameters)
+            ((count, median_ns),) = self._rows(
+                f"select count(*), quantile_disc(duration_ns, 0.5) from {chosen}", parameters
+            )
             if count >= TYPICAL_COUNT_MIN:
                 stages = self._rows(
                     f"""select stage, quantile_disc(ns, 0.5) from waits semi join (from {chosen}) using (trace_id, span_id)
@@ -149,7 +173,9 @@ class TraceStore:
         found: dict[Kind, Samples] = defaultdict(Samples)
         chosen = f"(from requests where not background and ({where or 'true'}))"
         kind = "operation, consistency, by_client"
-        for row in self.query(f"select {kind}, list(duration_ns) as ns from {chosen} group by all", parameters):
+        for row in self.query(
+            f"select {kind}, list(duration_ns) as ns from {chosen} group by all", parameters
+        ):
             found[row["operation"], row["consistency"], row["by_client"]].whole = row["ns"]
         stages = f"select {kind}, stage, list(ns) as ns from waits join {chosen} using (trace_id, span_id) group by all"
         for row in self.query(stages, parameters):
@@ -179,8 +205,12 @@ class TraceStore:
             names = [column[0] for column in cursor.description or ()]
             return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
         except duckdb.Error as error:
-            said = "; ".join(line.strip() for line in str(error).split("\n\n")[0].splitlines() if line.strip())
-            raise usage(f"the query failed: {said}", "tables: spans, requests, steps, waits; describe requests") from None
+            said = "; ".join(
+                line.strip() for line in str(error).split("\n\n")[0].splitlines() if line.strip()
+            )
+            raise usage(
+                f"the query failed: {said}", "tables: spans, requests, steps, waits; describe requests"
+            ) from None
 
     def _count(self) -> int:
         return int(self._rows("select count(*) from spans")[0][0])
@@ -194,13 +224,19 @@ class TraceStore:
         form = json.dumps([columns]).replace("JSON", "VARCHAR")
         text = json.dumps([dict(zip(columns, row, strict=True)) for row in rows])
         known = "or ignore " if table == "spans" else ""
-        self._database.execute(f"insert {known}into {table} select unnest(from_json(?, '{form}'), recursive := true)", [text])
+        self._database.execute(
+            f"insert {known}into {table} select unnest(from_json(?, '{form}'), recursive := true)", [text]
+        )
 
     def _spans(self, rest: str, parameters: Sequence[Any] = ()) -> Iterator[Span]:
         cursor = self._database.cursor().execute(f"select {_WHOLE} from spans {rest}", list(parameters))
         while rows := cursor.fetchmany(CHUNK):
             for *plain, attributes, links in rows:
-                given: list[Any] = [*plain, json.loads(attributes), tuple(Link(*link) for link in json.loads(links))]
+                given: list[Any] = [
+                    *plain,
+                    json.loads(attributes),
+                    tuple(Link(*link) for link in json.loads(links)),
+                ]
                 yield Span(*given)
 
     def _related(self) -> Related:
@@ -216,16 +252,30 @@ class TraceStore:
             self._database.execute(f"delete from {table}")
         traces = self.traces()
         while chunk := list(itertools.islice(traces, CHUNK // 10)):
-            found = [(trace, node, by_part(critical_path(node))) for trace in chunk for node in trace.requests()]
+            found = [
+                (trace, node, by_part(critical_path(node))) for trace in chunk for node in trace.requests()
+            ]
             self._insert("requests", [_OF_REQUEST(describe(*one)) for one in found])
             ids = [(trace.trace_id, node.span.span_id, parts) for trace, node, parts in found]
-            self._insert("steps", [(*one, part.stage, part.where, ns) for *one, parts in ids for part, ns in parts.items()])
+            self._insert(
+                "steps",
+                [(*one, part.stage, part.where, ns) for *one, parts in ids for part, ns in parts.items()],
+            )
         self._analysed = True
 
 
 def _row(span: Span) -> tuple[Any, ...]:
     return (
-        *(span.trace_id, span.span_id, span.parent_id, span.name, span.kind, span.service, span.instance, span.node),
+        *(
+            span.trace_id,
+            span.span_id,
+            span.parent_id,
+            span.name,
+            span.kind,
+            span.service,
+            span.instance,
+            span.node,
+        ),
         *(span.stage, span.operation, span.consistency, span.batch_id, span.error, span.shard),
         *(span.start_ns, span.end_ns, span.duration_ns, span.failed, span.message),
         *(json.dumps(span.attributes), json.dumps([(link.trace_id, link.span_id) for link in span.links])),

@@ -55,12 +55,29 @@ def requests_table(requests: Sequence[Request]) -> Table:
     table = [
         [
             *(one.trace_id[:ID_SHOWN], time_text(one.start_ns // MS), one.operation, one.consistency),
-            *(duration_words(one.duration_ns), one.node, "" if one.shard is None else one.shard, one.error or one.kept),
-            f"{duration_words(one.worst_ns)} {wait_words(one.worst_stage, one.worst_node)}" if one.worst_ns else "",
+            *(
+                duration_words(one.duration_ns),
+                one.node,
+                "" if one.shard is None else one.shard,
+                one.error or one.kept,
+            ),
+            f"{duration_words(one.worst_ns)} {wait_words(one.worst_stage, one.worst_node)}"
+            if one.worst_ns
+            else "",
         ]
         for one in requests
     ]
-    headers = ["trace", "began", "operation", "consistency", "time", "node", "shard", "outcome", "longest part"]
+    headers = [
+        "trace",
+        "began",
+        "operation",
+        "consistency",
+        "time",
+        "node",
+        "shard",
+        "outcome",
+        "longest part",
+    ]
     return Table(headers, table, right="time shard", wide="began consistency shard")
 
 
@@ -98,7 +115,11 @@ def trace_parts(trace: Trace, explanations: Sequence[Explanation]) -> list[Part]
         return drawn.get().removesuffix("\n")
 
     title = f"trace {trace.trace_id}, begun {time_text(trace.roots[0].start_ns // MS)}"
-    parts: list[Part] = [title, Renderable(waterfall, width=100), *(f"\n{explanation.text}" for explanation in explanations)]
+    parts: list[Part] = [
+        title,
+        Renderable(waterfall, width=100),
+        *(f"\n{explanation.text}" for explanation in explanations),
+    ]
     return [*parts, "", _related_table(trace)] if trace.related else parts
 
 
@@ -106,7 +127,13 @@ def _related_table(trace: Trace) -> Table:
     """Spans of other traces that have to do with it."""
     begin_ns = trace.roots[0].start_ns
     table = [
-        [span.name, span.node, f"{(span.start_ns - begin_ns) / 1e6:+.1f} ms", duration_words(span.duration_ns), _details(span)]
+        [
+            span.name,
+            span.node,
+            f"{(span.start_ns - begin_ns) / 1e6:+.1f} ms",
+            duration_words(span.duration_ns),
+            _details(span),
+        ]
         for span in trace.related
     ]
     return Table(["related", "node", "began", "time", "details"], table, right="began time")
@@ -114,7 +141,11 @@ def _related_table(trace: Trace) -> Table:
 
 def _details(span: Span) -> str:
     """What a person wants of a span's attributes."""
-    own = {name: value for name, value in span.attributes.items() if name.startswith("kvnode.") and name != "kvnode.stage"}
+    own = {
+        name: value
+        for name, value in span.attributes.items()
+        if name.startswith("kvnode.") and name != "kvnode.stage"
+    }
     told = {name.removeprefix("kvnode."): value for name, value in own.items()}
     return ", ".join(f"{name} {value}" for name, value in told.items())
 
@@ -201,7 +232,13 @@ def paths_table(parts: Sequence[Mapping[str, Any]]) -> Table:
     """One row a stage and node."""
     table = [
         [
-            *(f"{row['share']:.1%}", duration_words(row["mean_ns"]), f"{row['frequency']:.0%}", row["stage"], row["node"]),
+            *(
+                f"{row['share']:.1%}",
+                duration_words(row["mean_ns"]),
+                f"{row['frequency']:.0%}",
+                row["stage"],
+                row["node"],
+            ),
             wait_words(row["stage"], row["node"]),
         ]
         for row in parts
@@ -226,7 +263,9 @@ def _change_row(change: Change, has_reasons: bool) -> list[object]:
     """`has_reasons`: whether to show its share."""
 
     def both(name: str) -> str:
-        return " → ".join(duration_words(getattr(side, name)).removesuffix(" ms") for side in (change.before, change.after))
+        return " → ".join(
+            duration_words(getattr(side, name)).removesuffix(" ms") for side in (change.before, change.after)
+        )
 
     delta = signed_words(change.delta_ns) + (f" ({change.ratio - 1:+.0%})" if change.ratio else "")
     counts = f"{change.before.count:,} → {change.after.count:,}"
@@ -238,7 +277,9 @@ def difference_json(one: Difference) -> dict[str, Any]:
     """For programs."""
 
     def figures(side: Figures) -> dict[str, Any]:
-        return {"count": side.count} | {f"{name}_ms": _ms(getattr(side, name)) for name in ("mean", "p50", "p95", "p99")}
+        return {"count": side.count} | {
+            f"{name}_ms": _ms(getattr(side, name)) for name in ("mean", "p50", "p95", "p99")
+        }
 
     return {
         "operation": one.operation,

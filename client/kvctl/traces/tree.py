@@ -74,7 +74,9 @@ def build(spans: Iterable[Span], related: Related | None = None) -> Trace:
     roots = [node for node in nodes.values() if node.span.parent_id not in nodes]
     reached: set[str] = set()
     for root in [*roots, *nodes.values()]:
-        if root.span.span_id not in reached:  # of damaged spans that are each other's parents, the first is a root
+        if (
+            root.span.span_id not in reached
+        ):  # of damaged spans that are each other's parents, the first is a root
             if root not in roots:
                 roots.append(root)
             _attach(root, children, reached)
@@ -111,7 +113,9 @@ def _attach(root: Node, children: dict[str, list[Node]], reached: set[str]) -> N
         for child in children.get(node.span.span_id, ()):
             if child.span.span_id not in reached:
                 reached.add(child.span.span_id)
-                child.concurrent = child.stage in _BESIDE or (node.is_operation and child.span.kind == "client")
+                child.concurrent = child.stage in _BESIDE or (
+                    node.is_operation and child.span.kind == "client"
+                )
                 node.children.append(child)
                 waiting.append(child)
 
@@ -128,7 +132,9 @@ def _skew(parent: Node, child: Node) -> int:
     """By how much a child of another process must move to lie within its parent, nanoseconds. It goes to the middle, as if
     the ways there and back took equally long; one that began in time and lasted longer was left by its caller, and stays.
     """
-    if parent.start_ns <= child.start_ns and (child.end_ns <= parent.end_ns or child.duration_ns > parent.duration_ns):
+    if parent.start_ns <= child.start_ns and (
+        child.end_ns <= parent.end_ns or child.duration_ns > parent.duration_ns
+    ):
         return 0
     return parent.start_ns + max(parent.duration_ns - child.duration_ns, 0) // 2 - child.start_ns
 
@@ -157,10 +163,13 @@ def coverage(trace: Trace) -> Sequence[Coverage]:
 
 def _covered_ns(operation: Node) -> int:
     wanted = STAGES_OF_CLIENTS if operation.span.kind == "client" else None
-    covered, at = 0, operation.start_ns
+    covered = 0
+    at = operation.start_ns
     for child in sorted(operation.children, key=lambda child: child.start_ns):
         if child.span.stage and not child.concurrent and (wanted is None or child.stage in wanted):
-            begin, end = max(child.start_ns, at), min(child.end_ns, operation.end_ns)
+            begin = max(child.start_ns, at)
+            end = min(child.end_ns, operation.end_ns)
             if end > begin:
-                covered, at = covered + end - begin, end
+                covered = covered + end - begin
+                at = end
     return covered

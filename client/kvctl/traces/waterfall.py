@@ -20,7 +20,8 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
 EIGHTHS = " ▏▎▍▌▋▊▉█"
-BAR_WIDTH_MIN, NAME_WIDTH_MIN = 10, 12
+BAR_WIDTH_MIN = 10
+NAME_WIDTH_MIN = 12
 ALIKE_MAX = 5
 """Operations of one batch that are drawn."""
 NARROW = 60
@@ -61,21 +62,37 @@ def _waited(steps: Iterable[Step]) -> dict[int, int]:
     return sums
 
 
-def _rows(node: Node, depth: int, begin_ns: int, waited: dict[int, int], alike_max: int | None) -> Iterator[Row]:
+def _rows(
+    node: Node, depth: int, begin_ns: int, waited: dict[int, int], alike_max: int | None
+) -> Iterator[Row]:
     if not (node.duration_ns or node.children or node.span.error):
         return  # a stage that took no time is not news
-    start_ns, name = node.start_ns - begin_ns, node.stage if node.derived else node.span.name
+    start_ns = node.start_ns - begin_ns
+    name = node.stage if node.derived else node.span.name
     error = "" if node.derived else node.span.error
     critical_ns = waited.get(id(node), 0)
-    yield Row(depth, name, node.where, start_ns, node.duration_ns, critical_ns, node.derived, node.concurrent, error)
+    yield Row(
+        depth, name, node.where, start_ns, node.duration_ns, critical_ns, node.derived, node.concurrent, error
+    )
     left_out = _left_out(node.children, waited, alike_max)
     for child in node.children:
         if id(child) not in left_out:
             yield from _rows(child, depth + 1, begin_ns, waited, alike_max)
     for name, others in itertools.groupby(sorted(left_out.values(), key=_name), key=_name):
         group = list(others)
-        first, last = min(one.start_ns for one in group), max(one.end_ns for one in group)
-        yield Row(depth + 1, f"… {len(group)} more {name}", group[0].where, first - begin_ns, last - first, 0, True, False, "")
+        first = min(one.start_ns for one in group)
+        last = max(one.end_ns for one in group)
+        yield Row(
+            depth + 1,
+            f"… {len(group)} more {name}",
+            group[0].where,
+            first - begin_ns,
+            last - first,
+            0,
+            True,
+            False,
+            "",
+        )
 
 
 def _left_out(children: Iterable[Node], waited: dict[int, int], alike_max: int | None) -> dict[int, Node]:
@@ -83,7 +100,9 @@ def _left_out(children: Iterable[Node], waited: dict[int, int], alike_max: int |
     found: dict[int, Node] = {}
     operations = sorted((child for child in children if child.is_operation), key=_name)
     for _, alike in itertools.groupby(operations if alike_max is not None else (), key=_name):
-        ranked = sorted(alike, key=lambda one: (-sum(waited.get(id(node), 0) for node in one.walk()), -one.duration_ns))
+        ranked = sorted(
+            alike, key=lambda one: (-sum(waited.get(id(node), 0) for node in one.walk()), -one.duration_ns)
+        )
         found |= {id(one): one for one in ranked[alike_max:]}
     return found
 
@@ -112,7 +131,9 @@ def draw(trace: Trace, width: int) -> RenderableType:
     texts = [(_label(row, indent), printable(row.where), duration_words(row.duration_ns)) for row in shown]
     longest, node_width, time_width = (max(4, *map(len, column)) for column in zip(*texts, strict=True))
     gaps = 6
-    name_width = max(NAME_WIDTH_MIN, min(longest, width // 2, width - node_width - time_width - gaps - BAR_WIDTH_MIN))
+    name_width = max(
+        NAME_WIDTH_MIN, min(longest, width // 2, width - node_width - time_width - gaps - BAR_WIDTH_MIN)
+    )
     bar_width = max(BAR_WIDTH_MIN, width - name_width - node_width - time_width - gaps)
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0), header_style="bold")
     table.add_column("span", width=name_width, no_wrap=True)

@@ -145,7 +145,11 @@ class CallFuture:
 
     def _wait(self) -> tuple[Any, Exception | None]:
         if self._outcome is None:
-            timeout = -1 if self._deadline is None else max(0.0, self._deadline - time.monotonic()) + DEADLINE_SLACK_S
+            timeout = (
+                -1
+                if self._deadline is None
+                else max(0.0, self._deadline - time.monotonic()) + DEADLINE_SLACK_S
+            )
             if self._pending.acquire(timeout=timeout):
                 self._pending.release()
         return self._outcome or (None, _error(grpc.StatusCode.DEADLINE_EXCEEDED, "Deadline Exceeded"))
@@ -176,7 +180,9 @@ class CallFuture:
 class ResponseStream:
     """A bidirectional call: iterate over it to get the responses. A thread of its own sends the requests."""
 
-    def __init__(self, channel: BlockingChannel, method: Any, requests: Iterator[Any], **options: Any) -> None:
+    def __init__(
+        self, channel: BlockingChannel, method: Any, requests: Iterator[Any], **options: Any
+    ) -> None:
         async def start() -> Any:
             return method(**options)
 
@@ -203,7 +209,9 @@ class ResponseStream:
 
     def _send_all(self, requests: Iterator[Any]) -> None:
         # If the call has ended, its reader gets the reason.
-        with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError, concurrent.futures.InvalidStateError):
+        with contextlib.suppress(
+            grpc.RpcError, asyncio.InvalidStateError, concurrent.futures.InvalidStateError
+        ):
             for request in requests:
                 self._run(lambda call, request=request: call.write(request))  # type: ignore[misc]
             self._run(lambda call: call.done_writing())

@@ -47,9 +47,18 @@ class Call(grpc.aio.Call):
     """Whether the call ends when nobody holds it any more: who stops reading a stream need not say so."""
 
     def __init__(
-        self, channel: Channel, target: Target, block: bytes, timeout: float | None, wait_for_ready: bool, encoding: bytes
+        self,
+        channel: Channel,
+        target: Target,
+        block: bytes,
+        timeout: float | None,
+        wait_for_ready: bool,
+        encoding: bytes,
     ) -> None:
-        self._channel, self._target, self._block, self._encoding = channel, target, block, encoding
+        self._channel = channel
+        self._target = target
+        self._block = block
+        self._encoding = encoding
         self.wait_for_ready = wait_for_ready
         self._loop = channel.loop
         self._stream: ClientStream | None = None
@@ -112,7 +121,8 @@ class Call(grpc.aio.Call):
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        stream, self._stream = self._stream, None
+        stream = self._stream
+        self._stream = None
         if stream is None:
             self._channel.withdraw(self)
         elif not stream.is_closed:
@@ -121,7 +131,8 @@ class Call(grpc.aio.Call):
         if self._waiters is not None:
             self._wake()
         if self._callbacks is not None:
-            callbacks, self._callbacks = self._callbacks, None
+            callbacks = self._callbacks
+            self._callbacks = None
             for callback in callbacks:
                 try:
                     callback(self)
@@ -133,7 +144,8 @@ class Call(grpc.aio.Call):
 
     def _wake(self) -> None:
         if self._waiters is not None:
-            waiters, self._waiters = self._waiters, None
+            waiters = self._waiters
+            self._waiters = None
             for waiter in waiters:
                 if not waiter.done():
                     waiter.set_result(None)
@@ -236,12 +248,18 @@ class Call(grpc.aio.Call):
     def _error(self, status: Status) -> grpc.aio.AioRpcError:
         debug = f"{CODES[status.code].name}: {status.details}"
         return grpc.aio.AioRpcError(
-            CODES[status.code], metadata_of(self._initial), metadata_of(status.trailers), status.details, debug
+            CODES[status.code],
+            metadata_of(self._initial),
+            metadata_of(status.trailers),
+            status.details,
+            debug,
         )
 
     def __repr__(self) -> str:
         state = (
-            "is under way" if self._status is None else f"ended with {CODES[self._status.code].name}: {self._status.details}"
+            "is under way"
+            if self._status is None
+            else f"ended with {CODES[self._status.code].name}: {self._status.details}"
         )
         return f"<{type(self).__name__} of {self._target.path} that {state}>"
 

@@ -44,19 +44,23 @@ class _OneRequest(Call):
 
     def _set_request(self, request: Any) -> None:
         """Raises what the serializer raises."""
-        data, size_max = self._target.serialized(request), self._channel.options.send_size_max
+        data = self._target.serialized(request)
+        size_max = self._channel.options.send_size_max
         if size_max is not None and len(data) > size_max:
             self.end(_too_large(len(data), size_max))
         elif self._encoding == compression.IDENTITY:
             self._message = data
         else:
-            self._message, self._compressed = compression.compress(data, self._encoding), 1
+            self._message = compression.compress(data, self._encoding)
+            self._compressed = 1
 
     def begin(self, connection: ClientConnection) -> None:
         """Headers and request, nearly always in one buffer."""
-        block, message = self._block, self._message
+        block = self._block
+        message = self._message
         stream = self._open(connection)
-        size, frame_size_max = len(message) + PREFIX_SIZE, connection.frame_size_max
+        size = len(message) + PREFIX_SIZE
+        frame_size_max = connection.frame_size_max
         if (
             size <= connection.send_window
             and size <= stream.send_window
@@ -115,7 +119,9 @@ class _ManyRequests(Call):
 
     def _keep(self, message: bytes, compressed: int) -> None:
         self._kept_size += len(message) + limits.MESSAGE_OVERHEAD_BYTES
-        if self._kept_size > limits.RETRY_BUFFER_BYTES_MAX and self._stream is not None:  # (Else nothing has left yet.)
+        if (
+            self._kept_size > limits.RETRY_BUFFER_BYTES_MAX and self._stream is not None
+        ):  # (Else nothing has left yet.)
             self._kept = None
         if self._kept is not None:
             self._kept.append((message, compressed))
@@ -140,7 +146,9 @@ class _ManyRequests(Call):
             self.cancel()
             raise
         except Exception:
-            logger.exception("the iterator of requests to %s failed, and its call is cancelled", self._target.path)
+            logger.exception(
+                "the iterator of requests to %s failed, and its call is cancelled", self._target.path
+            )
             self.cancel()
 
     async def _opened(self) -> ClientStream:
@@ -157,14 +165,17 @@ class _ManyRequests(Call):
             raise asyncio.InvalidStateError(FINISHED)
         if self._is_done_writing:
             raise asyncio.InvalidStateError(HALF_CLOSED)
-        data, size_max = self._target.serialized(request), self._channel.options.send_size_max
+        data = self._target.serialized(request)
+        size_max = self._channel.options.send_size_max
         try:
             stream = await self._opened()
             if size_max is not None and len(data) > size_max:
                 self.end(_too_large(len(data), size_max))
                 await self._opened()
             if stream.is_closed and self._status is None:
-                raise asyncio.InvalidStateError(FINISHED)  # The server has ended the call, which its reader has yet to see.
+                raise asyncio.InvalidStateError(
+                    FINISHED
+                )  # The server has ended the call, which its reader has yet to see.
             if stream.local_ended:
                 raise asyncio.InvalidStateError(HALF_CLOSED)
             is_plain = self._encoding == compression.IDENTITY
@@ -233,7 +244,8 @@ class _OneResponse(Call):
             if self._answer is None:
                 status = Status(UNIMPLEMENTED, "the server sent no response", status.trailers)
             else:
-                stream, (compressed, message) = self._stream, self._answer
+                stream = self._stream
+                (compressed, message) = self._answer
                 try:
                     if compressed and stream is not None:
                         message = stream.unpacked(compressed, message)
@@ -329,7 +341,8 @@ class _ManyResponses(Call):
 
     def on_unprocessed(self, stream: ClientStream, status: Status) -> None:
         """No server has looked at the call: who waits for a response looks into the next attempt's inbox."""
-        inbox, self._inbox = self._inbox, None
+        inbox = self._inbox
+        self._inbox = None
         if inbox is not None:
             inbox.end()
         super().on_unprocessed(stream, status)
@@ -341,7 +354,8 @@ class _ManyResponses(Call):
     async def _read(self) -> Any:
         try:
             while self._status is None:
-                inbox, stream = self._inbox, self._stream
+                inbox = self._inbox
+                stream = self._stream
                 if inbox is None:
                     await self._event()
                     continue

@@ -33,7 +33,9 @@ class Target:
     __slots__ = ("block", "deserialize", "path", "serialize")
 
     def __init__(self, channel: Channel, path: str, serialize: Any, deserialize: Any) -> None:
-        self.path, self.serialize, self.deserialize = path, serialize, deserialize
+        self.path = path
+        self.serialize = serialize
+        self.deserialize = deserialize
         self.block = channel.header_block(path)
 
     def serialized(self, request: Any) -> bytes:
@@ -54,8 +56,10 @@ if TYPE_CHECKING:
     StreamUnaryBase = grpc.aio.StreamUnaryMultiCallable[Any, Any]
     StreamStreamBase = grpc.aio.StreamStreamMultiCallable[Any, Any]
 else:  # (grpcio 1.76 has them without parameters.)
-    UnaryUnaryBase, UnaryStreamBase = grpc.aio.UnaryUnaryMultiCallable, grpc.aio.UnaryStreamMultiCallable
-    StreamUnaryBase, StreamStreamBase = grpc.aio.StreamUnaryMultiCallable, grpc.aio.StreamStreamMultiCallable
+    UnaryUnaryBase = grpc.aio.UnaryUnaryMultiCallable
+    UnaryStreamBase = grpc.aio.UnaryStreamMultiCallable
+    StreamUnaryBase = grpc.aio.StreamUnaryMultiCallable
+    StreamStreamBase = grpc.aio.StreamStreamMultiCallable
 
 
 class _MultiCallable:
@@ -79,7 +83,9 @@ class _MultiCallable:
         """A call that is under way. Raises ValueError for metadata that cannot be sent, UsageError on a closed channel."""
         if credentials is not None:
             raise ValueError("kvwire has no call credentials: put them into the metadata")
-        return self._channel.make(self._kind, self._target, request, timeout, metadata, bool(wait_for_ready), compression)
+        return self._channel.make(
+            self._kind, self._target, request, timeout, metadata, bool(wait_for_ready), compression
+        )
 
 
 class UnaryUnaryMultiCallable(_MultiCallable, UnaryUnaryBase):
@@ -117,7 +123,8 @@ class Channel(grpc.aio.Channel):
         default_compression: grpc.Compression | None,
     ) -> None:
         self.options = Options(options)
-        self._credentials, self._compression = credentials, default_compression
+        self._credentials = credentials
+        self._compression = default_compression
         self._address = addresses.parse(target)
         self._waiting: dict[Call, None] = {}
         self._subchannel: Subchannel | None = None
@@ -159,7 +166,8 @@ class Channel(grpc.aio.Channel):
             raise grpc.aio.UsageError(CLOSED)
         if self._subchannel is None:
             self._open()
-        block, encoding = target.block, compression.IDENTITY
+        block = target.block
+        encoding = compression.IDENTITY
         if timeout is not None:
             block += encode(b"grpc-timeout", encode_timeout(timeout))
         if metadata:
@@ -178,7 +186,12 @@ class Channel(grpc.aio.Channel):
         if self._subchannel is None:
             self.loop = asyncio.get_running_loop()
             self._subchannel = Subchannel(
-                self.loop, self._address, self._credentials, self.options, self._start_waiting, self._fail_waiting
+                self.loop,
+                self._address,
+                self._credentials,
+                self.options,
+                self._start_waiting,
+                self._fail_waiting,
             )
         return self._subchannel
 
@@ -202,7 +215,8 @@ class Channel(grpc.aio.Channel):
         self._waiting.pop(call, None)
 
     def _start_waiting(self) -> None:
-        waiting, subchannel = self._waiting, self._open()
+        waiting = self._waiting
+        subchannel = self._open()
         while waiting:
             connection = subchannel.connection
             if connection is None:
@@ -219,25 +233,41 @@ class Channel(grpc.aio.Channel):
     # ---- grpc.aio.Channel --------------------------------------------------------------------------------------------
 
     def unary_unary(
-        self, method: str, request_serializer: Any = None, response_deserializer: Any = None, _registered_method: Any = False
+        self,
+        method: str,
+        request_serializer: Any = None,
+        response_deserializer: Any = None,
+        _registered_method: Any = False,
     ) -> UnaryUnaryMultiCallable:
         """Makes calls with one request and one response."""
         return UnaryUnaryMultiCallable(self, method, request_serializer, response_deserializer)
 
     def unary_stream(
-        self, method: str, request_serializer: Any = None, response_deserializer: Any = None, _registered_method: Any = False
+        self,
+        method: str,
+        request_serializer: Any = None,
+        response_deserializer: Any = None,
+        _registered_method: Any = False,
     ) -> UnaryStreamMultiCallable:
         """Makes calls with one request and a stream of responses."""
         return UnaryStreamMultiCallable(self, method, request_serializer, response_deserializer)
 
     def stream_unary(
-        self, method: str, request_serializer: Any = None, response_deserializer: Any = None, _registered_method: Any = False
+        self,
+        method: str,
+        request_serializer: Any = None,
+        response_deserializer: Any = None,
+        _registered_method: Any = False,
     ) -> StreamUnaryMultiCallable:
         """Makes calls with a stream of requests and one response."""
         return StreamUnaryMultiCallable(self, method, request_serializer, response_deserializer)
 
     def stream_stream(
-        self, method: str, request_serializer: Any = None, response_deserializer: Any = None, _registered_method: Any = False
+        self,
+        method: str,
+        request_serializer: Any = None,
+        response_deserializer: Any = None,
+        _registered_method: Any = False,
     ) -> StreamStreamMultiCallable:
         """Makes calls with a stream of requests and a stream of responses."""
         return StreamStreamMultiCallable(self, method, request_serializer, response_deserializer)
@@ -308,5 +338,7 @@ def secure_channel(
 ) -> Channel:
     """A channel over TLS; `credentials`: `kvwire.ssl_channel_credentials`."""
     if not isinstance(credentials, ChannelCredentials):
-        raise TypeError("kvwire's own credentials are needed: kvwire.ssl_channel_credentials(...), with grpc's arguments")
+        raise TypeError(
+            "kvwire's own credentials are needed: kvwire.ssl_channel_credentials(...), with grpc's arguments"
+        )
     return Channel(target, credentials, options, compression)

@@ -37,7 +37,8 @@ class ClientConnection(Connection["ClientStream"]):
 
     def next_id(self) -> int:
         """The id of a stream that is opened now."""
-        stream_id, self._next_id = self._next_id, self._next_id + 2
+        stream_id = self._next_id
+        self._next_id = self._next_id + 2
         if self._next_id > frames.STREAM_ID_MAX:
             self.is_going_away = True
         return stream_id
@@ -56,7 +57,9 @@ class ClientConnection(Connection["ClientStream"]):
             self.refuse(stream_id, frames.PROTOCOL_ERROR, made.malformed)
         else:
             if made.is_informational and ended:
-                self.refuse(stream_id, frames.PROTOCOL_ERROR, "an informational response that ends the stream")
+                self.refuse(
+                    stream_id, frames.PROTOCOL_ERROR, "an informational response that ends the stream"
+                )
             elif made.is_informational:
                 self.rate_limits.on_control()
             else:
@@ -82,10 +85,13 @@ class ClientConnection(Connection["ClientStream"]):
     def _on_goaway(self, flags: int, stream_id: int, payload: bytes) -> None:
         self.rate_limits.on_control()
         frames.check_goaway(stream_id, payload)
-        last, code = frames.read_word(payload[:4]) & frames.STREAM_ID_MAX, frames.read_word(payload[4:8])
+        last = frames.read_word(payload[:4]) & frames.STREAM_ID_MAX
+        code = frames.read_word(payload[4:8])
         self.is_going_away = True
         text = payload[8:264].decode("utf-8", "replace")
-        self.goodbye = f"GOAWAY received; error code: {code}; debug text: {text}" if code or text else "GOAWAY received"
+        self.goodbye = (
+            f"GOAWAY received; error code: {code}; debug text: {text}" if code or text else "GOAWAY received"
+        )
         for stream in [stream for stream in self.streams.values() if stream.id > last]:
             stream.on_unprocessed(f"the server goes away ({self.goodbye})")
         self._on_change()

@@ -19,7 +19,9 @@ async def first_success(attempts: Sequence[Callable[[], Awaitable[None]]], delay
         while waiting or running:
             if waiting:
                 running.add(asyncio.ensure_future(waiting.pop()()))
-            done, running = await asyncio.wait(running, timeout=delay if waiting else None, return_when=asyncio.FIRST_COMPLETED)
+            done, running = await asyncio.wait(
+                running, timeout=delay if waiting else None, return_when=asyncio.FIRST_COMPLETED
+            )
             failures = [attempt.exception() for attempt in done]
             if None in failures:
                 return

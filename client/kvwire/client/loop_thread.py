@@ -37,7 +37,9 @@ class _GeventSelector(_Selector):  # type: ignore[misc]
         pid = os.getpid()
         asyncio._set_running_loop(None)
         ready = super().select(timeout)
-        while pid != os.getpid():  # Greenlets survive a fork, and the child must not read its parent's sockets.
+        while (
+            pid != os.getpid()
+        ):  # Greenlets survive a fork, and the child must not read its parent's sockets.
             threading.Event().wait()
         asyncio._set_running_loop(loop)
         return ready

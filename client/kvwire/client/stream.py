@@ -119,7 +119,8 @@ class ClientStream(Stream["ClientConnection"]):
             self._begin(head)
 
     def _begin(self, head: ResponseHead) -> None:
-        self.initial, self.content_left = head, head.content_length
+        self.initial = head
+        self.content_left = head.content_length
         call = self.call
         if call is not None:
             call.on_initial(head)
@@ -193,7 +194,8 @@ class ForgettableStream(ClientStream):
 
     def __init__(self, connection: ClientConnection, call: Call, message_size_max: int) -> None:
         super().__init__(connection, call, message_size_max)
-        self._call, self._reference = None, weakref.ref(call)
+        self._call = None
+        self._reference = weakref.ref(call)
 
     @property
     def call(self) -> Call | None:
@@ -213,5 +215,7 @@ def _refusal(head: ResponseHead) -> Status | None:
         code = HTTP_STATUS_CODES.get(head.http_status or 0, UNKNOWN)
         return Status(code, f"Received http2 header with status: {head.http_status}", head)
     if head.content_type and not is_grpc(head.content_type) and head.status is None:
-        return Status(UNKNOWN, f"the response is {head.content_type.decode('latin-1')!r}, not application/grpc", head)
+        return Status(
+            UNKNOWN, f"the response is {head.content_type.decode('latin-1')!r}, not application/grpc", head
+        )
     return None

@@ -30,8 +30,11 @@ from kvwire.core.tls import Tls
 
 logger = logging.getLogger(__name__)
 
-IDLE, CONNECTING, READY = grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING, grpc.ChannelConnectivity.READY
-TRANSIENT_FAILURE, SHUTDOWN = grpc.ChannelConnectivity.TRANSIENT_FAILURE, grpc.ChannelConnectivity.SHUTDOWN
+IDLE = grpc.ChannelConnectivity.IDLE
+CONNECTING = grpc.ChannelConnectivity.CONNECTING
+READY = grpc.ChannelConnectivity.READY
+TRANSIENT_FAILURE = grpc.ChannelConnectivity.TRANSIENT_FAILURE
+SHUTDOWN = grpc.ChannelConnectivity.SHUTDOWN
 
 USEFUL_AFTER_SECONDS = 1.0
 """A connection that lasted so long was of use, even without calls."""
@@ -39,7 +42,8 @@ USELESS_MAX = 3
 """Connections in a row that may be of no use before the next one has to wait."""
 NO_GRPC = "this is not a gRPC server, or it expects TLS"
 CLOSED_AFTER_HANDSHAKE = "the server closed the connection after the TLS handshake"
-BACKOFF_FACTOR, BACKOFF_JITTER = 1.6, 0.2
+BACKOFF_FACTOR = 1.6
+BACKOFF_JITTER = 0.2
 
 
 class ClientLink(H2Protocol):
@@ -64,7 +68,9 @@ class ClientLink(H2Protocol):
             self.settled.exception()  # Mark it as retrieved: the attempt may have been cancelled.
 
     def _why_unsettled(self, error: Exception | None, transport: asyncio.Transport | None) -> OSError:
-        if isinstance(error, ssl.SSLError):  # In TLS 1.3, the alert about a client's certificate follows the handshake.
+        if isinstance(
+            error, ssl.SSLError
+        ):  # In TLS 1.3, the alert about a client's certificate follows the handshake.
             return error
         if self.connection.received_at > 0:
             return OSError(NO_GRPC)
@@ -98,12 +104,18 @@ class Subchannel:
         """`on_ready`: calls may be started. `on_failed(why)`: an attempt failed."""
         self.state = IDLE
         self.why_failed = ""
-        self._loop, self._address, self._credentials, self._options = loop, address, credentials, options
-        self._on_ready, self._on_failed = on_ready, on_failed
+        self._loop = loop
+        self._address = address
+        self._credentials = credentials
+        self._options = options
+        self._on_ready = on_ready
+        self._on_failed = on_failed
         self._link: ClientLink | None = None
         self._links: dict[ClientLink, None] = {}
         self._attempt: asyncio.Task[None] | None = None
-        self._failures, self._useless, self._ready_at = 0, 0, 0.0
+        self._failures = 0
+        self._useless = 0
+        self._ready_at = 0.0
         self._retry: asyncio.TimerHandle | None = None
         self._keepalive_interval = options.keepalive_interval
         self._watchers: list[asyncio.Future[None]] = []
@@ -117,7 +129,11 @@ class Subchannel:
         if link is None or self.state is not READY:
             return None
         connection = link.connection
-        if connection.is_going_away or connection.closed is not None or len(connection.streams) >= connection.peer_streams_max:
+        if (
+            connection.is_going_away
+            or connection.closed is not None
+            or len(connection.streams) >= connection.peer_streams_max
+        ):
             return None
         return connection
 
@@ -167,7 +183,8 @@ class Subchannel:
         if self.state is state or self.state is SHUTDOWN:
             return
         self.state = state
-        watchers, self._watchers = self._watchers, []
+        watchers = self._watchers
+        self._watchers = []
         for watcher in watchers:
             if not watcher.done():
                 watcher.set_result(None)
@@ -178,11 +195,14 @@ class Subchannel:
 
     def _backoff(self) -> float:
         options = self._options
-        interval = min(options.backoff_initial * BACKOFF_FACTOR ** min(self._failures, 60), options.backoff_max)
+        interval = min(
+            options.backoff_initial * BACKOFF_FACTOR ** min(self._failures, 60), options.backoff_max
+        )
         return interval * random.uniform(1 - BACKOFF_JITTER, 1 + BACKOFF_JITTER)
 
     async def _connect(self, backoff: float) -> None:
-        began, patience = self._loop.time(), max(self._options.connect_timeout, backoff)
+        began = self._loop.time()
+        patience = max(self._options.connect_timeout, backoff)
         try:
             places = await resolve(self._address, self._loop)
             attempts = [functools.partial(self._open, place, patience) for place in places]
@@ -191,11 +211,17 @@ class Subchannel:
             self._fail("the server does not answer in time", began + backoff)
         except OSError as error:
             is_plain = error.errno and error.errno > 0 and not isinstance(error, ssl.SSLError)
-            reason = f"connect: {os.strerror(error.errno)} ({error.errno})" if error.errno and is_plain else str(error)
+            reason = (
+                f"connect: {os.strerror(error.errno)} ({error.errno})"
+                if error.errno and is_plain
+                else str(error)
+            )
             self._fail(f"Failed to connect to remote host: {reason}", began + backoff)
         except Exception as error:
             if not isinstance(error, ValueError):  # (No host's name: UnicodeError.)
-                logger.exception("an attempt to connect to %s failed in an unexpected way", self._address.described)
+                logger.exception(
+                    "an attempt to connect to %s failed in an unexpected way", self._address.described
+                )
             self._fail(f"Failed to connect to remote host: {error!r}", began + backoff)
 
     async def _open(self, address: Address, patience: float) -> None:
@@ -216,7 +242,9 @@ class Subchannel:
         credentials = self._credentials
         link: ClientLink
         connection = ClientConnection(self._options.metadata_size_max, lambda: self._on_change(link))
-        link = ClientLink(self._loop, connection, lambda _: self._links.setdefault(link), lambda _: self._on_lost(link))
+        link = ClientLink(
+            self._loop, connection, lambda _: self._links.setdefault(link), lambda _: self._on_lost(link)
+        )
         secure = None if credentials is None else Tls(credentials.context, self._server_name)
         if address.path:
             await self._loop.create_unix_connection(lambda: secure or link, address.path)
@@ -251,7 +279,9 @@ class Subchannel:
         self.why_failed = f"failed to connect to all addresses; last error: UNAVAILABLE: {where}: {reason}"
         self._set(TRANSIENT_FAILURE)
         if self.state is not SHUTDOWN:
-            self._retry = self._loop.call_later(max(0.0, next_attempt - self._loop.time()), self._begin_attempt)
+            self._retry = self._loop.call_later(
+                max(0.0, next_attempt - self._loop.time()), self._begin_attempt
+            )
             self._on_failed(self.why_failed)
 
     # ---- connected ---------------------------------------------------------------------------------------------------

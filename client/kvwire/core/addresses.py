@@ -31,7 +31,13 @@ class Address(NamedTuple):
     @property
     def authority(self) -> str:
         """`:authority` of calls to it."""
-        return "localhost" if self.path else f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+        return (
+            "localhost"
+            if self.path
+            else f"[{self.host}]:{self.port}"
+            if ":" in self.host
+            else f"{self.host}:{self.port}"
+        )
 
 
 def parse(target: str, default_port: int = 443) -> Address:
@@ -51,7 +57,8 @@ def parse(target: str, default_port: int = 443) -> Address:
             raise ValueError(f"{target!r} is not an address; expected [host]:port")
         port = port[1:]
     elif target.count(":") > 1:
-        host, port = target, ""
+        host = target
+        port = ""
     else:
         host, _, port = target.partition(":")
     if not host or (port and not (port.isdigit() and int(port) < 65_536)):

@@ -13,7 +13,9 @@ import grpc
 from kvwire.core.codes import INTERNAL, RESOURCE_EXHAUSTED
 from kvwire.core.stream import MessageRefused
 
-IDENTITY, GZIP, DEFLATE = b"identity", b"gzip", b"deflate"
+IDENTITY = b"identity"
+GZIP = b"gzip"
+DEFLATE = b"deflate"
 _WBITS: Final = {GZIP: 31, DEFLATE: 15}
 ACCEPTED: Final = b"identity, deflate, gzip"
 """`grpc-accept-encoding`."""
@@ -49,7 +51,9 @@ def unpack(flag: int, message: bytes, encoding: bytes, size_max: int) -> bytes:
     except zlib.error as error:
         raise MessageRefused(INTERNAL, f"a compressed message cannot be unpacked: {error}") from error
     if len(unpacked) > size_max:
-        raise MessageRefused(RESOURCE_EXHAUSTED, f"Received message larger than max (more than {size_max} bytes when unpacked)")
+        raise MessageRefused(
+            RESOURCE_EXHAUSTED, f"Received message larger than max (more than {size_max} bytes when unpacked)"
+        )
     if not unpacker.eof:
         raise MessageRefused(INTERNAL, "a compressed message is cut short")
     return unpacked

@@ -54,7 +54,9 @@ WORK_OF_BYTES: Final = 9
 class Connection(Output, Generic[AnyStream]):
     """One connection, of either role."""
 
-    def __init__(self, memory: MemoryQuota, metadata_size_max: int, announced: tuple[tuple[int, int], ...]) -> None:
+    def __init__(
+        self, memory: MemoryQuota, metadata_size_max: int, announced: tuple[tuple[int, int], ...]
+    ) -> None:
         """`announced`: settings of the role, beside those that are always the same."""
         super().__init__()
         self.streams: dict[int, AnyStream] = {}
@@ -64,8 +66,10 @@ class Connection(Output, Generic[AnyStream]):
         """What the peer did wrong, where that is why it is closed."""
         self.is_settled = False
         """Whether the peer's first SETTINGS have come."""
-        self.held, self.holds_nothing = 0, False
-        self.memory, self._metadata_size_max = memory, metadata_size_max
+        self.held = 0
+        self.holds_nothing = False
+        self.memory = memory
+        self._metadata_size_max = metadata_size_max
         self._decoder = HeaderDecoder(metadata_size_max, self._read_fields)
         self._block_size_max = max(4 * metadata_size_max, limits.HEADER_BLOCK_SIZE_BYTES_MAX)
         self._tail = b""
@@ -160,7 +164,8 @@ class Connection(Output, Generic[AnyStream]):
             self._parse(self._tail, now)
 
     def _parse(self, data: bytes, now: float, position: int = 0) -> None:
-        self.work, self.has_more = 0, False
+        self.work = 0
+        self.has_more = False
         try:
             for stream in list(self.postponed) if self.postponed else []:
                 stream.go_on()
@@ -180,18 +185,22 @@ class Connection(Output, Generic[AnyStream]):
         return now - min(began, self._block_began if self._block is not None else now)
 
     def _frames(self, data: bytes, position: int) -> None:
-        end, streams, blocks = len(data), self.streams, self._decoder.blocks
+        end = len(data)
+        streams = self.streams
+        blocks = self._decoder.blocks
         while end - position >= HEADER_SIZE:
             if self.work >= limits.WORK_PER_TURN_MAX:
                 self.has_more = True
                 break
             self.work += 1
             word, flags, stream_id = read_head(data, position)
-            size, kind = word >> 8, word & 0xFF
+            size = word >> 8
+            kind = word & 0xFF
             start = position + HEADER_SIZE
             if size > limits.FRAME_SIZE_BYTES_MAX:
                 raise ProtocolError(
-                    frames.FRAME_SIZE_ERROR, f"a frame of {size} bytes; {limits.FRAME_SIZE_BYTES_MAX} were announced"
+                    frames.FRAME_SIZE_ERROR,
+                    f"a frame of {size} bytes; {limits.FRAME_SIZE_BYTES_MAX} were announced",
                 )
             if end - start < size:
                 break
@@ -281,7 +290,9 @@ class Connection(Output, Generic[AnyStream]):
         if self._block is None:
             return
         if len(block) > self._block_size_max:
-            raise ProtocolError(frames.ENHANCE_YOUR_CALM, f"a header block above {self._block_size_max} bytes", "metadata")
+            raise ProtocolError(
+                frames.ENHANCE_YOUR_CALM, f"a header block above {self._block_size_max} bytes", "metadata"
+            )
         if flags & END_HEADERS:
             _, _, ended = self._block
             self._block = None
@@ -302,7 +313,9 @@ class Connection(Output, Generic[AnyStream]):
         if len(payload) != 4:
             raise ProtocolError(frames.FRAME_SIZE_ERROR, "RST_STREAM of a wrong size")
         if self._is_idle(stream_id):
-            raise ProtocolError(frames.PROTOCOL_ERROR, f"RST_STREAM of stream {stream_id}, which nobody opened")
+            raise ProtocolError(
+                frames.PROTOCOL_ERROR, f"RST_STREAM of stream {stream_id}, which nobody opened"
+            )
         stream = self.streams.get(stream_id)
         if stream is None:
             self.rate_limits.on_late()
@@ -342,7 +355,8 @@ class Connection(Output, Generic[AnyStream]):
         if size > frames.WINDOW_MAX:
             raise ProtocolError(frames.FLOW_CONTROL_ERROR, f"SETTINGS_INITIAL_WINDOW_SIZE of {size}")
         self.work += len(self.streams)
-        change, self.peer_stream_window = size - self.peer_stream_window, size
+        change = size - self.peer_stream_window
+        self.peer_stream_window = size
         for stream in self.streams.values():
             stream.send_window += change  # It may become negative (§6.9.2).
             if stream.send_window > frames.WINDOW_MAX:
@@ -385,7 +399,9 @@ class Connection(Output, Generic[AnyStream]):
         stream = self.streams.get(stream_id)
         if stream is None:
             if self._is_idle(stream_id):
-                raise ProtocolError(frames.PROTOCOL_ERROR, f"WINDOW_UPDATE of stream {stream_id}, which nobody opened")
+                raise ProtocolError(
+                    frames.PROTOCOL_ERROR, f"WINDOW_UPDATE of stream {stream_id}, which nobody opened"
+                )
             return
         stream.send_window += increment
         if not increment or stream.send_window > frames.WINDOW_MAX:
@@ -429,7 +445,9 @@ class Connection(Output, Generic[AnyStream]):
         """The peer is told why, and the connection is over; `limit`: of `limits.COUNTED`, where it passed one."""
         if self.closed is None:
             self.broken = message
-            last = self.last_stream if self.goaway_sent is None else self.goaway_sent  # Never more than was said before.
+            last = (
+                self.last_stream if self.goaway_sent is None else self.goaway_sent
+            )  # Never more than was said before.
             self.put(frames.goaway(last, code, message.encode()[:256]))
             self.lose(message)
 
@@ -444,7 +462,9 @@ class Connection(Output, Generic[AnyStream]):
         self.closed = why
         for stream in list(self.streams.values()):
             stream.on_reset(None, why)
-        self._tail, self._block, self.has_more = b"", None, False
+        self._tail = b""
+        self._block = None
+        self.has_more = False
         self._decoder.clear_caches()
         self.hold(-self.held)
         self.holds_nothing = True

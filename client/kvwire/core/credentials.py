@@ -21,7 +21,8 @@ class ServerCredentials:
 
     def __init__(self, context: ssl.SSLContext | None, takes_plain: bool = False) -> None:
         """`takes_plain`: also connections without TLS, told apart by their first byte. Without a context all are such."""
-        self.context, self.takes_plain = context, takes_plain
+        self.context = context
+        self.takes_plain = takes_plain
 
 
 class ChannelCredentials:
@@ -62,7 +63,9 @@ def ssl_server_credentials(
 
 
 def ssl_channel_credentials(
-    root_certificates: bytes | None = None, private_key: bytes | None = None, certificate_chain: bytes | None = None
+    root_certificates: bytes | None = None,
+    private_key: bytes | None = None,
+    certificate_chain: bytes | None = None,
 ) -> ChannelCredentials:
     """As `grpc.ssl_channel_credentials`; without roots, the system's."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -86,7 +89,9 @@ def auth_context(transport: asyncio.BaseTransport) -> dict[str, list[bytes]]:
     if not certificate:
         return known
     for part in certificate.get("subject", ()):
-        known.setdefault("x509_common_name", []).extend(value.encode() for key, value in part if key == "commonName")
+        known.setdefault("x509_common_name", []).extend(
+            value.encode() for key, value in part if key == "commonName"
+        )
     for kind, value in certificate.get("subjectAltName", ()):
         known.setdefault("x509_subject_alternative_name", []).append(value.encode())
         if kind in _ALTERNATIVES:

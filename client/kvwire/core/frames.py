@@ -45,7 +45,14 @@ ENHANCE_YOUR_CALM: Final = 0xB
 INADEQUATE_SECURITY: Final = 0xC
 HTTP_1_1_REQUIRED: Final = 0xD
 
-HEADER_TABLE_SIZE, ENABLE_PUSH, MAX_CONCURRENT_STREAMS, INITIAL_WINDOW_SIZE, MAX_FRAME_SIZE, MAX_HEADER_LIST_SIZE = range(1, 7)
+(
+    HEADER_TABLE_SIZE,
+    ENABLE_PUSH,
+    MAX_CONCURRENT_STREAMS,
+    INITIAL_WINDOW_SIZE,
+    MAX_FRAME_SIZE,
+    MAX_HEADER_LIST_SIZE,
+) = range(1, 7)
 
 _head = struct.Struct(">IBI")
 _goaway = struct.Struct(">II")
@@ -69,7 +76,9 @@ class ProtocolError(Exception):
 
     def __init__(self, code: int, message: str, limit: str = "") -> None:
         super().__init__(message)
-        self.code, self.message, self.limit = code, message, limit
+        self.code = code
+        self.message = message
+        self.limit = limit
 
 
 def head(kind: int, flags: int, stream: int, size: int) -> bytes:
@@ -89,7 +98,9 @@ def headers(stream: int, block: bytes, flags: int, size_max: int) -> bytes:
     parts = [block[start : start + size_max] for start in range(0, len(block), size_max)]
     kinds = [HEADERS] + [CONTINUATION] * (len(parts) - 1)
     marks = [flags] + [0] * (len(parts) - 2) + [END_HEADERS]
-    return b"".join(frame(kind, mark, stream, part) for kind, mark, part in zip(kinds, marks, parts, strict=True))
+    return b"".join(
+        frame(kind, mark, stream, part) for kind, mark, part in zip(kinds, marks, parts, strict=True)
+    )
 
 
 def settings(pairs: Iterable[tuple[int, int]]) -> bytes:

@@ -9,11 +9,20 @@ import re
 from collections.abc import Iterable
 from typing import Any, Final
 
-from kvwire.core.codes import INTERNAL, PERMISSION_DENIED, UNAUTHENTICATED, UNAVAILABLE, UNIMPLEMENTED, UNKNOWN
+from kvwire.core.codes import (
+    INTERNAL,
+    PERMISSION_DENIED,
+    UNAUTHENTICATED,
+    UNAVAILABLE,
+    UNIMPLEMENTED,
+    UNKNOWN,
+)
 from kvwire.core.hpack import Field, list_size
 from kvwire.core.metadata import Metadatum, decode_message, decode_metadata, decode_timeout
 
-_CONNECTION_SPECIFIC: Final = frozenset((b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"))
+_CONNECTION_SPECIFIC: Final = frozenset(
+    (b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade")
+)
 _REQUEST_PSEUDO: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
 
 _NAME: Final = re.compile(rb":?[!#$%&'*+.^_`|~0-9a-z-]+")
@@ -71,7 +80,9 @@ class RequestHeaders:
         self.is_judged = False  # For whoever admits requests.
         self.malformed: str | None = None
         self._metadata: tuple[Metadatum, ...] | None = None
-        scheme, seen, is_regular = b"", set[bytes](), begun is not None
+        scheme = b""
+        seen = set[bytes]()
+        is_regular = begun is not None
         if begun is None:
             self.fields, self.size = fields, list_size(fields)
             self.method = self.path = self.content_type = self.authority = b""
@@ -81,14 +92,21 @@ class RequestHeaders:
             self.content_length: int | None = None
         else:
             self.fields, self.size = begun.fields + fields, begun.size + list_size(fields)
-            self.method, self.path, self.authority, scheme = begun.method, begun.path, begun.authority, b"known"
-            self.content_type, self.encoding = begun.content_type, begun.encoding
-            self.timeout, self.timeout_is_bad = begun.timeout, begun.timeout_is_bad
+            self.method = begun.method
+            self.path = begun.path
+            self.authority = begun.authority
+            scheme = b"known"
+            self.content_type = begun.content_type
+            self.encoding = begun.encoding
+            self.timeout = begun.timeout
+            self.timeout_is_bad = begun.timeout_is_bad
             self.content_length = begun.content_length
         for name, value in fields:
             if name[:1] == b":":
                 if is_regular or name in seen or name not in _REQUEST_PSEUDO:
-                    self.malformed = f"pseudo-header {name.decode('latin-1')!r} is unknown, twice, or behind others"
+                    self.malformed = (
+                        f"pseudo-header {name.decode('latin-1')!r} is unknown, twice, or behind others"
+                    )
                 seen.add(name)
                 if name == b":path":
                     self.path = value
@@ -142,7 +160,8 @@ class ResponseHead:
     )
 
     def __init__(self, fields: list[Field]) -> None:
-        self.fields, self.size = fields, list_size(fields)
+        self.fields = fields
+        self.size = list_size(fields)
         self.is_beginning = False
         """Whether it was found fit to be initial metadata."""
         self.success: Any = None
@@ -150,7 +169,8 @@ class ResponseHead:
         self.http_status: int | None = None
         self.status: int | None = None
         self.message = ""
-        self.content_type, self.encoding = b"", b"identity"
+        self.content_type = b""
+        self.encoding = b"identity"
         self.content_length: int | None = None
         self.malformed: str | None = None
         self._metadata: tuple[Metadatum, ...] | None = None

@@ -83,7 +83,8 @@ class HeaderDecoder:
 
     def __init__(self, list_size_bytes_max: int, make: Callable[[list[Field], Any], Headers]) -> None:
         """`make(fields, begun)`: what the owner makes of a list, or of the rest of one behind the fields of `begun`."""
-        self._limit, self._make = list_size_bytes_max, make
+        self._limit = list_size_bytes_max
+        self._make = make
         # A list somewhat too large is refused by its call alone, which the library's limit would not permit.
         self._stateful: Decoder | None = Decoder(max_header_list_size=list_size_bytes_max * 4)
         self._fields: dict[bytes, Field] = {}
@@ -154,15 +155,21 @@ class HeaderDecoder:
         Raises `ProtocolError` (COMPRESSION_ERROR, the connection ends), `HeadersTooLarge`."""
         try:
             if self._stateful is not None:
-                fields = [(bytes(name), bytes(value)) for name, value in self._stateful.decode(block, raw=True)]
+                fields = [
+                    (bytes(name), bytes(value)) for name, value in self._stateful.decode(block, raw=True)
+                ]
             else:
                 fields = self._decode_stateless(block)
         except OversizedHeaderListError as error:
             # The table may not have seen all of the block: nothing that follows can be trusted.
-            raise ProtocolError(COMPRESSION_ERROR, f"a header list of far more than {self._limit} bytes") from error
+            raise ProtocolError(
+                COMPRESSION_ERROR, f"a header list of far more than {self._limit} bytes"
+            ) from error
         except (HPACKError, IndexError, ValueError) as error:
             # (The library's words may hold addresses of this process; the peer reads ours.)
-            raise ProtocolError(COMPRESSION_ERROR, f"a header block cannot be decoded ({type(error).__name__})") from error
+            raise ProtocolError(
+                COMPRESSION_ERROR, f"a header block cannot be decoded ({type(error).__name__})"
+            ) from error
         size = size_before + list_size(fields)
         if size > self._limit or len(fields) > limits.HEADER_FIELDS_MAX:
             raise HeadersTooLarge(size)
@@ -171,9 +178,14 @@ class HeaderDecoder:
     def _decode_stateless(self, block: bytes) -> list[Field]:
         fields: list[Field] = []
         self._new_at = None
-        known, position, end, size, size_max = self._fields, 0, len(block), 0, 4 * self._limit
+        known = self._fields
+        position = 0
+        end = len(block)
+        size = 0
+        size_max = 4 * self._limit
         while position < end:
-            start, first = position, block[position]
+            start = position
+            first = block[position]
             if first & 0x80:
                 index, position = _integer(block, position, 7)
                 field = _static(index)

@@ -24,7 +24,9 @@ class MemoryQuota:
 
     def __init__(self, limit: int, holders: Iterable[QuotaUser]) -> None:
         """`holders`: looked at only when the limit is passed."""
-        self.limit, self._holders, self.held = limit, holders, 0
+        self.limit = limit
+        self._holders = holders
+        self.held = 0
 
     def add(self, size: int) -> None:
         """Somebody holds so many bytes more, or (negative) less."""
@@ -37,4 +39,6 @@ class MemoryQuota:
         if self.held > self.limit:
             heaviest = max(self._holders, key=lambda holder: holder.held, default=None)
             if heaviest is not None and heaviest.held > 0:
-                heaviest.give_up(f"this server buffers {self.held} bytes, {heaviest.held} of them for this connection")
+                heaviest.give_up(
+                    f"this server buffers {self.held} bytes, {heaviest.held} of them for this connection"
+                )

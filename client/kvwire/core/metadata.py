@@ -20,7 +20,9 @@ _KEY: Final = re.compile(rb"[0-9a-z_.\-]+")
 _VALUE: Final = re.compile(rb"[\x20-\x7e]*")
 _ESCAPED: Final = re.compile(rb"[^\x20-\x24\x26-\x7e]")
 _ESCAPE: Final = re.compile(rb"%([0-9A-Fa-f]{2})")
-_ILLEGAL: Final = "metadata value of {!r} is illegal: printable ASCII only; a key that ends in '-bin' takes any bytes"
+_ILLEGAL: Final = (
+    "metadata value of {!r} is illegal: printable ASCII only; a key that ends in '-bin' takes any bytes"
+)
 _TIMEOUT: Final = re.compile(rb"([0-9]{1,8})([HMSmun])")
 _UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 
@@ -60,7 +62,9 @@ def _encode_pair(key: Any, value: Any) -> bytes:
         return b""
     if is_binary:
         if not isinstance(value, bytes):
-            raise TypeError(f"metadata {key!r} must be bytes, since its key ends in '-bin', not {type(value).__name__}")
+            raise TypeError(
+                f"metadata {key!r} must be bytes, since its key ends in '-bin', not {type(value).__name__}"
+            )
         raw = base64.b64encode(value).rstrip(b"=")
     elif isinstance(value, str):
         if not (value.isascii() and value.isprintable()):
@@ -82,7 +86,9 @@ def _encode_key(key: str | bytes) -> tuple[bytes | None, bool]:
     if name in _NOT_TO_BE_SAID:
         return None, False
     if not _KEY.fullmatch(name):
-        raise ValueError(f"metadata key {key!r} is illegal: lower-case letters, digits, '_', '-' and '.' are possible")
+        raise ValueError(
+            f"metadata key {key!r} is illegal: lower-case letters, digits, '_', '-' and '.' are possible"
+        )
     return b"\x00" + integer(len(name), 7) + name, name.endswith(b"-bin")
 
 

@@ -65,8 +65,11 @@ class Output:
 
     def take_parts(self) -> list[bytes | memoryview]:
         """The same, in parts where that spares copies."""
-        out, has_views = self._out, self._has_views
-        self._out, self._out_size, self._has_views = [], 0, False
+        out = self._out
+        has_views = self._has_views
+        self._out = []
+        self._out_size = 0
+        self._has_views = False
         return out if has_views or len(out) < 2 else [b"".join(out)]
 
     @property
@@ -78,7 +81,8 @@ class Output:
         """The frames of a header block that is put next; the connection's first one says that the dynamic table has no size
         (RFC 7541 §4.2)."""
         if not self._table_is_announced:
-            self._table_is_announced, block = True, b"\x20" + block
+            self._table_is_announced = True
+            block = b"\x20" + block
         self.has_sent = True
         return frames.headers(stream_id, block, flags, self.frame_size_max)
 

@@ -31,7 +31,9 @@ def certificates_der(text: bytes) -> list[bytes]:
             if _allows_tls(trust_settings):
                 found.append(der.removesuffix(trust_settings))
     if not found:
-        raise ValueError("contains no PEM certificate for TLS; convert DER with `openssl x509`, PKCS#12 with `openssl pkcs12`")
+        raise ValueError(
+            "contains no PEM certificate for TLS; convert DER with `openssl x509`, PKCS#12 with `openssl pkcs12`"
+        )
     return found
 
 
@@ -44,12 +46,16 @@ def private_key_pem(text: bytes) -> bytes:
     """Return only the first private key of a PEM text. Raises ValueError if there is none, or if it is encrypted."""
     for label, body in _blocks(text):
         if label == "ENCRYPTED PRIVATE KEY" or (label in _KEY_LABELS and b"Proc-Type:" in body):
-            raise ValueError("is encrypted with a password; decrypt it with `openssl pkey -in ENCRYPTED -out DECRYPTED`")
+            raise ValueError(
+                "is encrypted with a password; decrypt it with `openssl pkey -in ENCRYPTED -out DECRYPTED`"
+            )
         if label in _KEY_LABELS:
             return _encode(label, _decode(label, body))
         if label.endswith("PRIVATE KEY"):
             raise ValueError(f"has the unsupported format {label}; convert the key to PKCS#8")
-    raise ValueError("contains no PEM private key; convert DER with `openssl pkey`, PKCS#12 with `openssl pkcs12 -nodes`")
+    raise ValueError(
+        "contains no PEM private key; convert DER with `openssl pkey`, PKCS#12 with `openssl pkcs12 -nodes`"
+    )
 
 
 def der_elements(der: bytes) -> list[tuple[int, bytes]]:

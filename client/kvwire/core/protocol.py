@@ -33,9 +33,13 @@ class H2Protocol(asyncio.Protocol):
         on_made: Callable[[H2Protocol], None],
         on_lost: Callable[[H2Protocol], None],
     ) -> None:
-        self.connection, self._loop, self._on_made, self._on_lost = connection, loop, on_made, on_lost
+        self.connection = connection
+        self._loop = loop
+        self._on_made = on_made
+        self._on_lost = on_lost
         self.transport: asyncio.Transport | None = None
-        self._receive, self._time = connection.receive, loop.time
+        self._receive = connection.receive
+        self._time = loop.time
         self.made_at = loop.time()
         self._closing: asyncio.TimerHandle | None = None
         self._is_resting = self._has_ended = False
@@ -78,7 +82,8 @@ class H2Protocol(asyncio.Protocol):
             connection.resume(self._time())
 
     def _go_on(self) -> None:
-        connection, transport = self.connection, self.transport
+        connection = self.connection
+        transport = self.transport
         connection.resume(self._time())
         if connection.has_more:
             self._loop.call_soon(self._go_on)
@@ -115,7 +120,8 @@ class H2Protocol(asyncio.Protocol):
 
     def _count_unread(self, size: int) -> None:
         """What the socket's buffer keeps, for a peer that does not read, is kept for the connection."""
-        change, self._unread_by_peer = size - self._unread_by_peer, size
+        change = size - self._unread_by_peer
+        self._unread_by_peer = size
         self.connection.hold(change)
 
     def _want_turn(self) -> None:
@@ -126,7 +132,8 @@ class H2Protocol(asyncio.Protocol):
 
     def flush(self) -> None:
         """Writes all that there is."""
-        connection, transport = self.connection, self.transport
+        connection = self.connection
+        transport = self.transport
         if transport is None or not connection.output_size:
             return
         parts = connection.take_parts()
@@ -193,12 +200,15 @@ class H2Protocol(asyncio.Protocol):
             return interval  # (A handshake has a time of its own.)
         if self._pinged_at is not None:
             if connection.received_at >= self._pinged_at:
-                self._pinged_at, self._is_last_look = None, False
+                self._pinged_at = None
+                self._is_last_look = False
             elif now - self._pinged_at >= timeout:
                 if self._is_last_look:
                     self.abort("keepalive watchdog timeout: the peer did not answer a ping in time")
                     return interval
-                self._is_last_look = True  # It may be us who were busy: what has come meanwhile is read first.
+                self._is_last_look = (
+                    True  # It may be us who were busy: what has come meanwhile is read first.
+                )
                 return min(timeout, LAST_LOOK_SECONDS)
             else:
                 return self._pinged_at + timeout - now

@@ -12,13 +12,21 @@ class RateLimits:
     __slots__ = ("_controls", "_late", "_resets", "_second", "_settings", "_updates")
 
     def __init__(self) -> None:
-        self._second, self._controls, self._updates, self._resets, self._settings = 0.0, 0, 0, 0, 0
+        self._second = 0.0
+        self._controls = 0
+        self._updates = 0
+        self._resets = 0
+        self._settings = 0
         self._late = 0
 
     def tick(self, now: float) -> None:
         """It is `now`, in monotonic seconds."""
         if now - self._second >= 1.0:
-            self._second, self._controls, self._updates, self._resets, self._settings = now, 0, 0, 0, 0
+            self._second = now
+            self._controls = 0
+            self._updates = 0
+            self._resets = 0
+            self._settings = 0
 
     def on_control(self) -> None:
         """A frame that carries no call on."""

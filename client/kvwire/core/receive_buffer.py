@@ -42,22 +42,27 @@ class ReceiveBuffer:
 
     def take(self, start: int, end: int) -> bytes:
         """The bytes from `start`, which are within what `prefix` gave, to `end`; all up to `end` are forgotten."""
-        start, stop = self._start + start, self._start + end
+        start = self._start + start
+        stop = self._start + end
         if end == self.size:
             first = memoryview(self._pieces[0])[start:]
             taken = b"".join([first, *self._pieces[1:]])
-            self._pieces, self._start = [b""], 0
+            self._pieces = [b""]
+            self._start = 0
         else:
             if len(self._pieces[0]) < stop:
-                start, stop = start - self._start, stop - self._start
+                start = start - self._start
+                stop = stop - self._start
                 self._join()
             taken = bytes(self._pieces[0][start:stop])
             self._start = stop
             if stop >= KEPT_BYTES_MAX:
-                self._pieces[0], self._start = self._pieces[0][stop:], 0
+                self._pieces[0] = self._pieces[0][stop:]
+                self._start = 0
         self.size -= end
         return taken
 
     def _join(self) -> None:
         first = memoryview(self._pieces[0])[self._start :]
-        self._pieces, self._start = [b"".join([first, *self._pieces[1:]])], 0
+        self._pieces = [b"".join([first, *self._pieces[1:]])]
+        self._start = 0

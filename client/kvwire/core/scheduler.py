@@ -41,7 +41,9 @@ class Scheduler:
 
     def pump(self) -> None:
         """Sends what can be sent now, unless the connection has to wait for its turn."""
-        connection, waiting, pumped = self._connection, self._waiting, 0
+        connection = self._connection
+        waiting = self._waiting
+        pumped = 0
         while waiting and connection.send_window > 0 and connection.is_writable and not self._is_wanted:
             if pumped >= PUMPS_PER_TURN and self.wants_turn is not None:
                 self._is_wanted = True

@@ -39,7 +39,8 @@ class MessageRefused(Exception):
 
     def __init__(self, code: int, details: str) -> None:
         super().__init__(details)
-        self.code, self.details = code, details
+        self.code = code
+        self.details = details
 
 
 def prefix(size: int, compressed: int = 0) -> bytes:
@@ -77,7 +78,9 @@ class Stream(Generic[AnyConnection]):
     )
 
     def __init__(self, connection: AnyConnection, stream_id: int, message_size_max: int) -> None:
-        self.connection, self.id, self.message_size_max = connection, stream_id, message_size_max
+        self.connection = connection
+        self.id = stream_id
+        self.message_size_max = message_size_max
         self.send_window = connection.peer_stream_window
         self.receive_window = limits.STREAM_WINDOW_BYTES
         self.began = connection.received_at
@@ -137,7 +140,9 @@ class Stream(Generic[AnyConnection]):
         """A DATA frame's payload; `size` counts its padding. Raises `frames.ProtocolError` for more than the window."""
         self.receive_window -= size
         if self.receive_window < 0:
-            raise frames.ProtocolError(frames.FLOW_CONTROL_ERROR, f"stream {self.id}: more data than its window allows")
+            raise frames.ProtocolError(
+                frames.FLOW_CONTROL_ERROR, f"stream {self.id}: more data than its window allows"
+            )
         if self.remote_ended:
             raise frames.ProtocolError(frames.STREAM_CLOSED, f"stream {self.id}: data after its end")
         if ended:
@@ -219,12 +224,14 @@ class Stream(Generic[AnyConnection]):
         connection = self.connection
         while (head := partial.prefix(PREFIX_SIZE)) is not None:
             if connection.work >= limits.WORK_PER_TURN_MAX:
-                connection.postponed[self], connection.has_more = None, True
+                connection.postponed[self] = None
+                connection.has_more = True
                 return
             size = int.from_bytes(head[1:], "big")
             if size > self.message_size_max:
                 raise MessageRefused(
-                    RESOURCE_EXHAUSTED, f"Received message larger than max ({size} vs. {self.message_size_max})"
+                    RESOURCE_EXHAUSTED,
+                    f"Received message larger than max ({size} vs. {self.message_size_max})",
                 )
             end = PREFIX_SIZE + size
             if partial.size < end:
@@ -249,14 +256,19 @@ class Stream(Generic[AnyConnection]):
     def release_grant(self) -> None:
         """The message for which room was made is here, or will not come."""
         if self.granted:
-            granted, self.granted = self.granted, 0
+            granted = self.granted
+            self.granted = 0
             self.connection.large_messages.give_back(granted)
 
     def replenish(self) -> None:
         """Gives the peer back what was read, and lets the rest of a large message in."""
         if self.remote_ended or self.is_closed or self.connection.closed is not None:
             return
-        if self.missing > self.receive_window and not self.granted and not self.connection.large_messages.grant(self):
+        if (
+            self.missing > self.receive_window
+            and not self.granted
+            and not self.connection.large_messages.grant(self)
+        ):
             return
         partial = 0 if self._partial is None else self._partial.size
         credit = limits.STREAM_WINDOW_BYTES + self.granted - self.unread - partial - self.receive_window
@@ -275,7 +287,8 @@ class Stream(Generic[AnyConnection]):
         """Sends a message; False: it waits, and `on_writable` follows. `ends`: it is the last."""
         if self.is_closed or self.local_ended:
             return True
-        connection, size = self.connection, len(message) + PREFIX_SIZE
+        connection = self.connection
+        size = len(message) + PREFIX_SIZE
         if (
             self._unsent is None
             and size <= self.send_window
@@ -321,7 +334,8 @@ class Stream(Generic[AnyConnection]):
 
     def pump(self) -> bool:
         """Sends a turn's worth of what waits; True: there is more, and only the connection holds it up."""
-        connection, unsent = self.connection, self._unsent
+        connection = self.connection
+        unsent = self._unsent
         if unsent is None:
             return False
         turn = limits.SENT_FRAME_SIZE_BYTES_MAX

@@ -27,17 +27,21 @@ class Tls(asyncio.Protocol, asyncio.Transport):
 
     def __init__(self, context: ssl.SSLContext, server_name: str | None = None) -> None:
         """`server_name`: what the other side's certificate must say; None: this is the server."""
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_name is None, server_name)
         self._link: asyncio.Protocol | None = None
-        self._early, self._has_news = bytearray(), asyncio.Event()
+        self._early = bytearray()
+        self._has_news = asyncio.Event()
         """What comes during the handshake, whose thread may be at the other buffers."""
         self._has_ended = False
         self._error: Exception | None = None
         self.handshake_s = 0.0
         """Processor time."""
 
-    async def shake_hands(self, executor: Executor | None = None, check: Callable[[ssl.SSLObject], None] | None = None) -> None:
+    async def shake_hands(
+        self, executor: Executor | None = None, check: Callable[[ssl.SSLObject], None] | None = None
+    ) -> None:
         """Perform the handshake, in `executor` if one is given. `check` may then reject the peer by raising OSError.
 
         Raises OSError, such as `ssl.SSLError`; the socket is closed then.
@@ -122,7 +126,8 @@ class Tls(asyncio.Protocol, asyncio.Transport):
 
     def data_received(self, data: bytes) -> None:
         """The link gets what whole records say. One that is not authentic ends the connection."""
-        link, incoming = self._link, self._incoming
+        link = self._link
+        incoming = self._incoming
         if self._has_ended:
             return
         if link is None:
@@ -131,7 +136,8 @@ class Tls(asyncio.Protocol, asyncio.Transport):
             self._has_news.set()
             return
         incoming.write(data)
-        parts, is_open = [], True
+        parts = []
+        is_open = True
         try:
             while incoming.pending and is_open:
                 parts.append(part := self._tls.read(RECORD_SIZE_BYTES_MAX))
@@ -142,7 +148,9 @@ class Tls(asyncio.Protocol, asyncio.Transport):
             self._error = error
             self.abort()
             return
-        if self._outgoing.pending > RECORD_SIZE_BYTES_MAX:  # TLS's own answers leave with the next write, and are few.
+        if (
+            self._outgoing.pending > RECORD_SIZE_BYTES_MAX
+        ):  # TLS's own answers leave with the next write, and are few.
             self.abort()
             return
         if said := b"".join(parts):
@@ -158,7 +166,9 @@ class Tls(asyncio.Protocol, asyncio.Transport):
 
     def connection_lost(self, error: Exception | None) -> None:
         """The socket is closed."""
-        link, self._link, self._has_ended = self._link, None, True
+        link = self._link
+        self._link = None
+        self._has_ended = True
         self._has_news.set()
         if link is not None:
             link.connection_lost(self._error or error)

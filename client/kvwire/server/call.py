@@ -73,7 +73,8 @@ class ServerCall(Stream["ServerConnection"]):
 
     def __init__(self, server: Server, link: Any, connection: ServerConnection, stream_id: int) -> None:
         super().__init__(connection, stream_id, server.options.receive_size_max)
-        self.server, self.link = server, link
+        self.server = server
+        self.link = link
         self.next_is_plain = False
         self.written_in_turn = self.unpacked_size = 0
         self.is_over = self.is_cancelled = self.headers_sent = self._is_settled = False
@@ -93,13 +94,15 @@ class ServerCall(Stream["ServerConnection"]):
 
     def on_request(self, head: RequestHeaders, ended: bool) -> None:
         """The call begins."""
-        self.head, self.remote_ended = head, ended
+        self.head = head
+        self.remote_ended = ended
         self.hold(limits.CALL_OVERHEAD_BYTES + 3 * head.size)
         server = self.server
         if self.is_over:
             return
         if not head.is_judged:
-            head.refusal, head.is_judged = refusal(head), True
+            head.refusal = refusal(head)
+            head.is_judged = True
         refused = head.refusal or (LIMIT_EXCEEDED if server.is_full else None)
         if refused is not None:
             if refused is LIMIT_EXCEEDED:
@@ -140,7 +143,9 @@ class ServerCall(Stream["ServerConnection"]):
     def keep_deadline(self, now: float) -> None:
         """By a timer of its own, from now on."""
         if self.deadline is not None and self._timer is None and not self._is_settled:
-            self._timer = self.server.loop.call_later(min(self.deadline - now, limits.TIMER_SECONDS_MAX), self._on_deadline)
+            self._timer = self.server.loop.call_later(
+                min(self.deadline - now, limits.TIMER_SECONDS_MAX), self._on_deadline
+            )
 
     def _refuse_method(self) -> None:
         self.finish(UNIMPLEMENTED, "Method not found!")
@@ -228,7 +233,8 @@ class ServerCall(Stream["ServerConnection"]):
 
     def on_writable(self) -> None:
         """What waited has left."""
-        drained, self.drained = self.drained, None
+        drained = self.drained
+        self.drained = None
         if drained is not None and not drained.done():
             drained.set_result(None)
 
@@ -283,7 +289,8 @@ class ServerCall(Stream["ServerConnection"]):
 
     def call_back(self, context: ServicerContext | None) -> None:
         """Run the done callbacks. The call does not keep its context, because the two would form a reference cycle."""
-        callbacks, self.callbacks = self.callbacks or [], None
+        callbacks = self.callbacks or []
+        self.callbacks = None
         for callback in callbacks:
             try:
                 callback(context)
@@ -338,7 +345,9 @@ class ServerCall(Stream["ServerConnection"]):
             raise TypeError(f"{self.path} answers {type(data).__name__}, not bytes")
         size_max = self.server.options.send_size_max
         if size_max is not None and len(data) > size_max:
-            raise Refused(RESOURCE_EXHAUSTED, f"SERVER: Sent message larger than max ({len(data)} vs. {size_max})")
+            raise Refused(
+                RESOURCE_EXHAUSTED, f"SERVER: Sent message larger than max ({len(data)} vs. {size_max})"
+            )
         return data
 
     # ---- the answer --------------------------------------------------------------------------------------------------
@@ -360,7 +369,8 @@ class ServerCall(Stream["ServerConnection"]):
         """The same of what is serialised, with OK and nothing else."""
         if self.is_over:
             return
-        size, connection = len(data) + PREFIX_SIZE, self.connection
+        size = len(data) + PREFIX_SIZE
+        connection = self.connection
         if (
             not self.headers_sent
             and not self.initial_metadata
@@ -407,7 +417,9 @@ class ServerCall(Stream["ServerConnection"]):
         """For a flood of small requests: the next calls of this method on this connection end with these `trailers` where
         `is_wanted(now)` says so. They cost next to nothing, and no gate or handler sees them."""
         if self.message is not None and len(self.message[1]) <= SMALL:
-            self.connection.shedding[self.head.path] = Shedding(ending, is_wanted, self.connection.received_at)
+            self.connection.shedding[self.head.path] = Shedding(
+                ending, is_wanted, self.connection.received_at
+            )
 
     def finish_with(self, context: ServicerContext) -> None:
         """Ends the call with what its handler said."""

@@ -56,9 +56,12 @@ class ServerConnection(Connection["ServerCall"]):
         self._shed_at = -1.0
         self.shedding: dict[bytes, Shedding] = {}
         """By path; see `ServerCall.shed_alike`."""
-        self._streams_max, self._accept = streams_max, accept
-        self._ping_interval, self._pinged_at = ping_interval_s_min, float("-inf")
-        self._ping_strikes, self._ping_strikes_max = 0, ping_strikes_max
+        self._streams_max = streams_max
+        self._accept = accept
+        self._ping_interval = ping_interval_s_min
+        self._pinged_at = float("-inf")
+        self._ping_strikes = 0
+        self._ping_strikes_max = ping_strikes_max
         self.on_drained: Callable[[], None] = lambda: None
         self.on_limit: Callable[[str], None] = lambda limit: None
         """Told which of `limits.COUNTED` the peer ran into."""
@@ -82,7 +85,8 @@ class ServerConnection(Connection["ServerCall"]):
                 self.put(NOT_HTTP2)
                 self.lose("the client does not speak HTTP/2")
                 return
-            self._preface, data = awaited[len(part) :], data[len(part) :]
+            self._preface = awaited[len(part) :]
+            data = data[len(part) :]
             if self._preface:
                 return
             self._greet()
@@ -155,7 +159,8 @@ class ServerConnection(Connection["ServerCall"]):
         look before it."""
         if self._look is None and timeout >= 2 * LOOK_SECONDS_MIN:
             pause = min(timeout / 2, LOOK_SECONDS_MAX)
-            self._look, self._look_at = loop.call_later(pause, self._keep_deadlines, loop), now + pause
+            self._look = loop.call_later(pause, self._keep_deadlines, loop)
+            self._look_at = now + pause
         return self._look is not None and self._look_at < now + timeout
 
     def _keep_deadlines(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -172,7 +177,8 @@ class ServerConnection(Connection["ServerCall"]):
 
     def _on_pinged(self) -> None:
         if self.has_sent:  # Who gets data may measure the connection by pings.
-            self.has_sent, self._ping_strikes = False, 0
+            self.has_sent = False
+            self._ping_strikes = 0
         elif self.received_at - self._pinged_at < self._ping_interval:
             self._ping_strikes += 1
             if 0 < self._ping_strikes_max < self._ping_strikes:

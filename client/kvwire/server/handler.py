@@ -22,7 +22,8 @@ logger = logging.getLogger(__name__)
 
 async def run(call: ServerCall) -> None:
     """From the request to the answer, or the status that there is instead."""
-    context, method = ServicerContext(call), call.method
+    context = ServicerContext(call)
+    method = call.method
     request: Any
     try:
         if call.message is None:

@@ -19,7 +19,8 @@ from kvwire.core.credentials import ServerCredentials
 
 TLS_RECORD = b"\x16"
 """What a handshake begins with (RFC 8446, section 5.1)."""
-SHARE, COUNTED_S_MAX = 0.12, 0.012
+SHARE = 0.12
+COUNTED_S_MAX = 0.012
 """Of a core, for the handshakes of a busy process; and the most that one of them counts, so that ten begin in each second."""
 SWEPT = 2
 """Waiting connections that are looked at for each that comes, and each turn: most of those who wait are still there then."""
@@ -29,10 +30,15 @@ class Handshakes:
     """Of one listener. Owns a connection from `add` until `begin`."""
 
     def __init__(
-        self, loop: asyncio.AbstractEventLoop, credentials: ServerCredentials, begin: Callable[[socket.socket, bool], None]
+        self,
+        loop: asyncio.AbstractEventLoop,
+        credentials: ServerCredentials,
+        begin: Callable[[socket.socket, bool], None],
     ) -> None:
         """`begin` is told whether it is one with TLS."""
-        self._loop, self._credentials, self._begin = loop, credentials, begin
+        self._loop = loop
+        self._credentials = credentials
+        self._begin = begin
         self._silent: dict[socket.socket, asyncio.TimerHandle] = {}
         self._waiting: OrderedDict[socket.socket, tuple[str, float]] = OrderedDict()
         """Its host, and until when; in the order in which they are swept."""
@@ -49,12 +55,18 @@ class Handshakes:
             self._begin(connection, False)
             return
         if len(self._silent) + len(self._waiting) >= limits.HANDSHAKES_WAITING_MAX:
-            crowd = self._silent if len(self._silent) > len(self._waiting) else self._by_host.get(host) or self._waiting
+            crowd = (
+                self._silent
+                if len(self._silent) > len(self._waiting)
+                else self._by_host.get(host) or self._waiting
+            )
             self._drop(next(iter(crowd)))
         try:
             first = connection.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
-            self._silent[connection] = self._loop.call_later(limits.HANDSHAKE_SECONDS_MAX, self._drop, connection)
+            self._silent[connection] = self._loop.call_later(
+                limits.HANDSHAKE_SECONDS_MAX, self._drop, connection
+            )
             self._loop.add_reader(connection.fileno(), self._on_spoken, connection, host)
             return
         except OSError:
@@ -98,7 +110,9 @@ class Handshakes:
             return
         self._forget(connection)
         computed = time.process_time()
-        pause = min(max(3 * (computed - computed_before), limits.HANDSHAKE_PAUSE_SECONDS_MIN), self._pause_s_max)
+        pause = min(
+            max(3 * (computed - computed_before), limits.HANDSHAKE_PAUSE_SECONDS_MIN), self._pause_s_max
+        )
         self._loop.call_later(pause, self._next, computed)
         self._begin(connection, True)
 

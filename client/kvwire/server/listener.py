@@ -41,7 +41,10 @@ class Listener:
         credentials: ServerCredentials | None = None,
     ) -> None:
         """`sock`: bound, and non-blocking. `factory` makes the protocol of a connection, over TLS if `credentials` say so."""
-        self._loop, self._sock, self._factory, self._credentials = loop, sock, factory, credentials or ServerCredentials(None)
+        self._loop = loop
+        self._sock = sock
+        self._factory = factory
+        self._credentials = credentials or ServerCredentials(None)
         self._handshakes = Handshakes(loop, self._credentials, self._begin)
         self._handshaker = futures.ThreadPoolExecutor(1, "kvwire-handshakes")
         self._beginning: set[asyncio.Task[None]] = set()
@@ -79,8 +82,14 @@ class Listener:
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
                 return
             except OSError as error:
-                advice = "; allow this process more (ulimit -n, LimitNOFILE)" if error.errno == errno.EMFILE else ""
-                self._refusals.warning(self._loop.time(), "new connections are refused: %s%s", error.strerror, advice)
+                advice = (
+                    "; allow this process more (ulimit -n, LimitNOFILE)"
+                    if error.errno == errno.EMFILE
+                    else ""
+                )
+                self._refusals.warning(
+                    self._loop.time(), "new connections are refused: %s%s", error.strerror, advice
+                )
                 if not self._hang_up():
                     self._loop.remove_reader(self._sock)
                     self._pause = self._loop.call_later(PAUSE_SECONDS, self._resume)
@@ -102,7 +111,9 @@ class Listener:
         return True
 
     def _begin(self, connection: socket.socket, is_secure: bool) -> None:
-        task = self._loop.create_task(self._connect(connection, self._credentials.context if is_secure else None))
+        task = self._loop.create_task(
+            self._connect(connection, self._credentials.context if is_secure else None)
+        )
         self._beginning.add(task)
         task.add_done_callback(self._beginning.discard)
 
@@ -121,7 +132,9 @@ class Listener:
         except ssl.SSLError as error:
             why = _describe_failure(error)
             host = peer[0] if isinstance(peer, tuple) else "a client"
-            self._handshake_failures[why].warning(self._loop.time(), "the TLS handshake with %s failed: %s", host, why)
+            self._handshake_failures[why].warning(
+                self._loop.time(), "the TLS handshake with %s failed: %s", host, why
+            )
         except OSError as error:
             logger.debug("a connection ended before it had begun: %s", error)
 
@@ -132,7 +145,9 @@ def _describe_failure(error: ssl.SSLError) -> str:
         return f"the client's certificate is refused: {error.verify_message}"
     reason = getattr(error, "reason", None) or type(error).__name__
     if "_ALERT_" in reason:
-        return f"the client ended it, probably because it does not accept this server's certificate ({reason})"
+        return (
+            f"the client ended it, probably because it does not accept this server's certificate ({reason})"
+        )
     if "SIGNATURE_ALGORITHM" in reason:
         return f"the client does not support the type of this server's key ({reason})"
     if reason in ("WRONG_VERSION_NUMBER", "HTTP_REQUEST"):

@@ -23,7 +23,8 @@ class Method:
 
     def __init__(self, handler: grpc.RpcMethodHandler[Any, Any]) -> None:
         self.prompt: InlineHandler | None = None
-        self.request_streaming, self.response_streaming = bool(handler.request_streaming), bool(handler.response_streaming)
+        self.request_streaming = bool(handler.request_streaming)
+        self.response_streaming = bool(handler.response_streaming)
         self.deserialize: Callable[[bytes], Any] | None = handler.request_deserializer
         self.serialize: Callable[[Any], bytes] | None = handler.response_serializer
         behaviour: Any

@@ -38,7 +38,9 @@ async def request_stream(call: ServerCall) -> AsyncIterator[Any]:
 
 async def unpacked(call: ServerCall, compressed: int, message: bytes) -> bytes:
     """What a compressed message contains, unpacked beside the event loop. Raises `Refused`."""
-    unpack = functools.partial(compression.unpack, compressed, message, call.head.encoding, call.message_size_max)
+    unpack = functools.partial(
+        compression.unpack, compressed, message, call.head.encoding, call.message_size_max
+    )
     try:
         async with next(call.server.unpacking):  # What is unpacked is counted before more is.
             content = await call.server.loop.run_in_executor(call.server.unpackers, unpack)

@@ -23,8 +23,10 @@ _TRAILERS: Final = head(HEADERS, END_HEADERS | END_STREAM, 0, len(OK_TRAILERS))[
 
 def whole_answer(stream_id: int, data: bytes) -> bytes:
     """Headers, one message and OK trailers: three frames."""
-    stream, size = stream_id.to_bytes(4, "big"), len(data)
-    frame, prefix = (size + PREFIX_SIZE << 16 | DATA << 8).to_bytes(5, "big"), size.to_bytes(PREFIX_SIZE, "big")
+    stream = stream_id.to_bytes(4, "big")
+    size = len(data)
+    frame = (size + PREFIX_SIZE << 16 | DATA << 8).to_bytes(5, "big")
+    prefix = size.to_bytes(PREFIX_SIZE, "big")
     return b"".join([_HEADERS, stream, RESPONSE, frame, stream, prefix, data, _TRAILERS, stream, OK_TRAILERS])
 
 
@@ -47,7 +49,9 @@ class Shedding:
     """Refuses calls of one method on one connection, until a second has passed without a refusal."""
 
     def __init__(self, ending: bytes, is_wanted: Callable[[float], bool], now: float) -> None:
-        self.block, self._is_wanted, self._refused_at = RESPONSE + ending, is_wanted, now
+        self.block = RESPONSE + ending
+        self._is_wanted = is_wanted
+        self._refused_at = now
 
     def refuses(self, now: float) -> bool:
         """Whether a call that has come at this time is refused."""
@@ -62,7 +66,8 @@ class Refused(Exception):
 
     def __init__(self, code: int, details: str) -> None:
         super().__init__(details)
-        self.code, self.details = code, details
+        self.code = code
+        self.details = details
 
 
 def of_server(refused: MessageRefused) -> str:

@@ -15,7 +15,9 @@ import itertools
 import logging
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent import futures  # Importing ThreadPoolExecutor fails once the main thread has ended, also for a client.
+from concurrent import (
+    futures,  # Importing ThreadPoolExecutor fails once the main thread has ended, also for a client.
+)
 from typing import Any, NamedTuple
 
 import grpc
@@ -87,7 +89,8 @@ class Server(grpc.aio.Server):
         """Sees each call before any of its messages is kept; False: it has finished the call."""
         self.strangers: dict[ServerLink, None] = {}
         """Connections that the gate has not taken out of here: when there are too many, the oldest of these makes room."""
-        self._calls_max, self.default_compression = calls_max, response_compression
+        self._calls_max = calls_max
+        self.default_compression = response_compression
         self._generic: list[grpc.GenericRpcHandler] = list(handlers)
         self._registered: dict[bytes, Method] = {}
         self._bound: list[tuple[Any, ServerCredentials | None]] = []
@@ -148,7 +151,9 @@ class Server(grpc.aio.Server):
     def add_secure_port(self, address: str, server_credentials: Any) -> int:
         """Binds an address for TLS; `server_credentials`: `kvwire.ssl_server_credentials`."""
         if not isinstance(server_credentials, ServerCredentials):
-            raise TypeError("kvwire's own credentials are needed: kvwire.ssl_server_credentials(...), with grpc's arguments")
+            raise TypeError(
+                "kvwire's own credentials are needed: kvwire.ssl_server_credentials(...), with grpc's arguments"
+            )
         return self._bind(address, server_credentials)
 
     def _bind(self, address: str, credentials: ServerCredentials | None) -> int:
@@ -242,7 +247,9 @@ class Server(grpc.aio.Server):
         self._links.pop(link, None)
         self.strangers.pop(link, None)
         if link.connection.broken is not None:
-            self._broken.warning(self.loop.time(), "closed the connection of %s: %s", link.peer, link.connection.broken)
+            self._broken.warning(
+                self.loop.time(), "closed the connection of %s: %s", link.peer, link.connection.broken
+            )
         else:
             logger.debug("the connection of %s has ended: %s", link.peer, link.connection.closed)
         if self._stopping is not None:
@@ -255,11 +262,14 @@ class Server(grpc.aio.Server):
         self._watch = self.loop.call_later(1.0, self._check_links)
 
     def _keep_alive(self) -> None:
-        now, options = self.loop.time(), self.options
+        now = self.loop.time()
+        options = self.options
         after = options.keepalive_interval
         for link in list(self._links):
             if link.connection.streams or options.keepalive_without_calls:
-                after = min(after, link.keep_alive(now, options.keepalive_interval, options.keepalive_timeout))
+                after = min(
+                    after, link.keep_alive(now, options.keepalive_interval, options.keepalive_timeout)
+                )
         self._keepalive = self.loop.call_later(max(after, 0.01), self._keep_alive)
 
     # ---- calls -------------------------------------------------------------------------------------------------------

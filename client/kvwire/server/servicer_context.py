@@ -143,7 +143,9 @@ class ServicerContext(grpc.aio.ServicerContext[Any, Any]):
     def peer_identity_key(self) -> str | None:
         """Which entry of `auth_context` holds `peer_identities`."""
         context = self.auth_context()
-        return next((key for key in ("x509_subject_alternative_name", "x509_common_name") if key in context), None)
+        return next(
+            (key for key in ("x509_subject_alternative_name", "x509_common_name") if key in context), None
+        )
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]:
         """What is known about how the caller is connected."""

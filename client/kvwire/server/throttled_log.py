@@ -16,7 +16,8 @@ class ThrottledLog:
     __slots__ = ("_quiet_until", "_unsaid")
 
     def __init__(self) -> None:
-        self._quiet_until, self._unsaid = float("-inf"), 0
+        self._quiet_until = float("-inf")
+        self._unsaid = 0
 
     def warning(self, now: float, text: str, *values: Any) -> None:
         """A warning; within a minute of the last one a debug line, which the next warning counts. `now`: monotonic seconds."""
@@ -26,5 +27,6 @@ class ThrottledLog:
             return
         if self._unsaid:
             text += f" ({self._unsaid} more like this since the last such line)"
-        self._quiet_until, self._unsaid = now + QUIET_SECONDS, 0
+        self._quiet_until = now + QUIET_SECONDS
+        self._unsaid = 0
         logger.warning(text, *values)

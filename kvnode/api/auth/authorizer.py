@@ -32,7 +32,9 @@ class MethodAuthorizer:
     """Of one method; `handler` is its `grpc.RpcMethodHandler`."""
 
     def __init__(self, guard: Authenticator, path: str, handler: Any) -> None:
-        self._guard, self.path, self.row = guard, path, POLICIES.get(path, DENY_ALL)
+        self._guard = guard
+        self.path = path
+        self.row = POLICIES.get(path, DENY_ALL)
         self._parse = handler.request_deserializer
         self._is_stream: bool = handler.request_streaming
         self.runs_to_completion = bool(self.row.right) and self.row.audited == CHANGE
@@ -41,14 +43,18 @@ class MethodAuthorizer:
 
     def admit(self, connection: Any, metadata: Any, peer: str) -> Principal:
         """Who calls. Raises as `Authenticator.identify`, and for who lacks the method's right."""
-        caller, right = self._guard.identify(connection, metadata, peer), self.row.right
+        caller = self._guard.identify(connection, metadata, peer)
+        right = self.row.right
         if right and not getattr(caller.rights, right, False):
             raise policy.denied(caller, f"call {self.path[1:]}: {policy.LACKS[right]}")
         return caller
 
     def caller_of(self, call: kvwire.ServerCall) -> Principal:
         """As `admit`. What one read of a connection brings with equal metadata is judged once, unless the rules change."""
-        link, metadata, read_at, rules = call.link, call.head.metadata, call.connection.received_at, self._guard.map
+        link = call.link
+        metadata = call.head.metadata
+        read_at = call.connection.received_at
+        rules = self._guard.map
         last = self._last
         if link is last[0] and metadata == last[1] and read_at == last[2] and rules is last[3]:
             return last[4]
@@ -66,7 +72,9 @@ class MethodAuthorizer:
             if request.map.epoch > self._guard.map.epoch or request.prepare_level:
                 raise PermissionDenied(f"{caller} is no member, and may not say who is a member")
 
-    def readmit(self, before: Principal, connection: Any, metadata: Any, peer: str, request: Any) -> Principal:
+    def readmit(
+        self, before: Principal, connection: Any, metadata: Any, peer: str, request: Any
+    ) -> Principal:
         """Authorize a call in flight again, and return its caller with the current rights. Raises the error that ends the call.
 
         `before` is the caller as it was last admitted. `request` is the parsed request or its bytes, or None for a stream.
@@ -103,17 +111,27 @@ class MethodAuthorizer:
         """Whether it is a plain put or get of a key of the caller's: their rules ask nothing else."""
         if self.path == PUT:
             return (put := kv.decode_put(message)) is not None and put.key.startswith(caller.rights.write)
-        return self.path == GET and (get := kv.decode_get(message)) is not None and get.key.startswith(caller.rights.read)
+        return (
+            self.path == GET
+            and (get := kv.decode_get(message)) is not None
+            and get.key.startswith(caller.rights.read)
+        )
 
     def prompt(self, inner: Prompt, call: kvwire.ServerCall, message: bytes) -> bool:
         """Has `inner` serve what is allowed, and needs no line."""
         passed: Any = message
         try:
             caller = self.caller_of(call)
-            if caller is not ANONYMOUS and not caller.rights.admin and not self._is_plainly_allowed(caller, message):
+            if (
+                caller is not ANONYMOUS
+                and not caller.rights.admin
+                and not self._is_plainly_allowed(caller, message)
+            ):
                 request = self._parse(message)
                 self.check(caller, request)
-                if type(request) is kv_pb2.BatchRequest:  # (Its parts are served as the rules have left them.)
+                if (
+                    type(request) is kv_pb2.BatchRequest
+                ):  # (Its parts are served as the rules have left them.)
                     passed = request.SerializeToString()
                 elif self._is_stream and type(request) is not MalformedRequest:
                     passed = request
@@ -138,7 +156,12 @@ class _PromptedCall:
     """An `ActiveCall` on the fast path. Once the call is finished, the fast path drops its answer and begins no more work."""
 
     def __init__(
-        self, judge: MethodAuthorizer, calls: ActiveCalls, caller: Principal, call: kvwire.ServerCall, message: bytes
+        self,
+        judge: MethodAuthorizer,
+        calls: ActiveCalls,
+        caller: Principal,
+        call: kvwire.ServerCall,
+        message: bytes,
     ) -> None:
         self.expires = caller.expires
         self._judge = judge
@@ -150,7 +173,9 @@ class _PromptedCall:
     def reauthorize(self) -> None:
         """Finish the call if its user has lost the right to make it."""
         call = self._call
-        if call.is_over or call.task is not None:  # A task that has taken the call over is authorized by itself.
+        if (
+            call.is_over or call.task is not None
+        ):  # A task that has taken the call over is authorized by itself.
             return
         link = call.link
         try:
@@ -165,9 +190,15 @@ class _PromptedCall:
 
 def _interruption(refusal: KvnodeError, request: Any) -> KvnodeError:
     """Return the error for a call that was admitted and would be refused now. `request` is None for a stream."""
-    if policy.may_write(request):  # Clients treat a refusal as definite, but the write may be in a log already.
-        return OutcomeUnknown(f"the caller lost its right; the write may or may not take effect: {refusal.message}")
-    if request is None and isinstance(refusal, Unauthenticated):  # The client may have newer credentials by now.
+    if policy.may_write(
+        request
+    ):  # Clients treat a refusal as definite, but the write may be in a log already.
+        return OutcomeUnknown(
+            f"the caller lost its right; the write may or may not take effect: {refusal.message}"
+        )
+    if request is None and isinstance(
+        refusal, Unauthenticated
+    ):  # The client may have newer credentials by now.
         return Unavailable(f"{refusal.message}; resume with what you have now")
     if isinstance(request, kv_pb2.BatchRequest) and isinstance(refusal, PermissionDenied):
         return Unavailable(f"{refusal.message}; send the batch again for the results of its other operations")

@@ -38,7 +38,8 @@ class AuthInterceptor:
     """Stands between services' registration and a server with grpc.aio's interface."""
 
     def __init__(self, server: Any, guard: Authenticator) -> None:
-        self._server, self._guard = server, guard
+        self._server = server
+        self._guard = guard
         self._judges: dict[str, MethodAuthorizer] = {}
         self.gate = partial(gate, self._judges)
 
@@ -51,22 +52,32 @@ class AuthInterceptor:
         for name, handler in handlers.items():
             path = f"/{service}/{name}"
             judge = self._judges[path] = MethodAuthorizer(self._guard, path, handler)
-            guarded[name] = handler if path == policy.UNAUTHENTICATED_METHOD else _Method(self._guard, judge, handler).handler()
+            guarded[name] = (
+                handler
+                if path == policy.UNAUTHENTICATED_METHOD
+                else _Method(self._guard, judge, handler).handler()
+            )
         self._server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, guarded),))
         self._server.add_registered_method_handlers(service, guarded)
 
     def add_prompts(self, service: str, prompts: Mapping[str, Prompt]) -> None:
         """The same for what serves without a task, where the server can."""
         if hasattr(self._server, "add_prompts"):
-            guarded = {name: partial(self._judges[f"/{service}/{name}"].prompt, inner) for name, inner in prompts.items()}
+            guarded = {
+                name: partial(self._judges[f"/{service}/{name}"].prompt, inner)
+                for name, inner in prompts.items()
+            }
             self._server.add_prompts(service, guarded)
 
 
 class _Method:
     def __init__(self, guard: Authenticator, judge: MethodAuthorizer, inner: Any) -> None:
-        self._guard, self._judge, self._inner = guard, judge, inner
+        self._guard = guard
+        self._judge = judge
+        self._inner = inner
         self._shape = "_".join(
-            "stream" if streams else "unary" for streams in (inner.request_streaming, inner.response_streaming)
+            "stream" if streams else "unary"
+            for streams in (inner.request_streaming, inner.response_streaming)
         )
         self._serve: Behavior = getattr(inner, self._shape)
 
@@ -90,7 +101,11 @@ class _Method:
             with call:
                 response = await self._unary(caller, request, context)
             caller = call.caller
-            if type(response) is kv_pb2.OperationResponse and response.key and not response.key.startswith(caller.rights.read):
+            if (
+                type(response) is kv_pb2.OperationResponse
+                and response.key
+                and not response.key.startswith(caller.rights.read)
+            ):
                 raise policy.denied(caller, "ask about this operation, which is of another's key")
             if (
                 type(response) is members_pb2.IntroduceResponse
@@ -139,10 +154,15 @@ class _Method:
         return response
 
     async def _audited(self, caller: Principal, request: Any, context: Any) -> Any:
-        what = _described(request) if self._judge.is_audited(caller) and type(request) is not MalformedRequest else None
+        what = (
+            _described(request)
+            if self._judge.is_audited(caller) and type(request) is not MalformedRequest
+            else None
+        )
         if what is None:
             return await self._serve(request, context)
-        outcome, peer = "CANCELLED", context.peer()
+        outcome = "CANCELLED"
+        peer = context.peer()
         try:
             response = await self._serve(request, context)
             outcome = "OK"
@@ -153,7 +173,11 @@ class _Method:
         finally:
             who = {"caller": str(caller), "credential": caller.credential, "peer": peer}
             self._guard.audit.note(
-                self._judge.row.audited, method=self._judge.path, **who, request=what[:AUDITED_SIZE_MAX], outcome=outcome
+                self._judge.row.audited,
+                method=self._judge.path,
+                **who,
+                request=what[:AUDITED_SIZE_MAX],
+                outcome=outcome,
             )
 
     async def _streamed(self, request: Any, context: Any) -> AsyncIterator[Any]:
@@ -176,7 +200,9 @@ class _Method:
         except KvnodeError as error:
             await abort(context, self._judge.refused(error, peer))
 
-    async def _checked(self, requests: AsyncIterator[Any], admit: Callable[[], Principal], peer: str) -> AsyncIterator[Any]:
+    async def _checked(
+        self, requests: AsyncIterator[Any], admit: Callable[[], Principal], peer: str
+    ) -> AsyncIterator[Any]:
         async for request in requests:
             caller = admit()
             try:
@@ -196,7 +222,9 @@ class _TaskCall:
     for a stream.
     """
 
-    def __init__(self, guard: Authenticator, judge: MethodAuthorizer, caller: Principal, context: Any, request: Any) -> None:
+    def __init__(
+        self, guard: Authenticator, judge: MethodAuthorizer, caller: Principal, context: Any, request: Any
+    ) -> None:
         self.caller = caller
         self.expires = caller.expires
         self._guard = guard
@@ -233,7 +261,11 @@ class _TaskCall:
         return self.caller
 
     def _check_if_outdated(self) -> None:
-        if self._error is not None or self._guard.map is not self._map or self._guard.wall_clock() >= self.expires:
+        if (
+            self._error is not None
+            or self._guard.map is not self._map
+            or self._guard.wall_clock() >= self.expires
+        ):
             self.check()
 
     def reauthorize(self) -> None:
@@ -246,7 +278,9 @@ class _TaskCall:
         self._map = self._guard.map
         metadata = context.invocation_metadata() or ()
         try:
-            self.caller = self._judge.readmit(self.caller, context.auth_context(), metadata, context.peer(), self._request)
+            self.caller = self._judge.readmit(
+                self.caller, context.auth_context(), metadata, context.peer(), self._request
+            )
         except KvnodeError as error:
             self._error = error
             if self._task is not None and self._task is not asyncio.current_task():
@@ -257,10 +291,14 @@ def _described(request: Any) -> str | None:
     """Without values and secrets; None: it changes nothing."""
     if isinstance(request, kv_pb2.BatchRequest | kv_pb2.TxnRequest):
         parts: Iterable[Any] = (
-            request.operations if isinstance(request, kv_pb2.BatchRequest) else chain(request.then, request.otherwise)
+            request.operations
+            if isinstance(request, kv_pb2.BatchRequest)
+            else chain(request.then, request.otherwise)
         )
         parts = islice(parts, max(limits.BATCH_OPERATIONS_MAX, limits.TRANSACTION_OPERATIONS_MAX))
-        writes = [(which, one) for one in parts if (which := one.WhichOneof("operation") or "") in policy.WRITES]
+        writes = [
+            (which, one) for one in parts if (which := one.WhichOneof("operation") or "") in policy.WRITES
+        ]
         return ", ".join(f"{which} {_described(getattr(one, which))}" for which, one in writes) or None
     if hasattr(request, "key_text"):
         return repr(key_of(request)[: policy.SHOWN_SIZE_BYTES_MAX])[1:]

@@ -51,7 +51,9 @@ def key_of(request: Any, field: str = "key") -> bytes:
 def denied(caller: Principal, what: str) -> PermissionDenied | Unavailable:
     """The error for what the caller may not do."""
     if caller.kind == "node" and not caller.rights.read:  # (Its clients shall go elsewhere.)
-        return Unavailable(f"{caller.name} is no member of the cluster, as far as is known here; use another node")
+        return Unavailable(
+            f"{caller.name} is no member of the cluster, as far as is known here; use another node"
+        )
     return PermissionDenied(f"{caller} may not {what}", caller=caller, credential=caller.credential)
 
 
@@ -67,7 +69,11 @@ def _write(caller: Principal, request: Any) -> None:
 
 def _get(caller: Principal, request: kv_pb2.GetRequest) -> None:
     _read(caller, request)
-    if request.HasField("turn") and not request.turn.over and not key_of(request).startswith(caller.rights.write):
+    if (
+        request.HasField("turn")
+        and not request.turn.over
+        and not key_of(request).startswith(caller.rights.write)
+    ):
         request.ClearField("turn")  # Who cannot write the key keeps nobody waiting who can.
 
 
@@ -80,11 +86,16 @@ def _put(caller: Principal, request: kv_pb2.PutRequest) -> None:
 
 def _range(caller: Principal, request: Any) -> None:
     """(A page's token can only narrow it.)"""
-    bounds = kv_pb2.RangeRequest(prefix=key_of(request, "prefix"), start=key_of(request, "start"), end=key_of(request, "end"))
+    bounds = kv_pb2.RangeRequest(
+        prefix=key_of(request, "prefix"), start=key_of(request, "start"), end=key_of(request, "end")
+    )
     start, end = range_bounds(bounds)
     if not caller.rights.reads_between(start, end):
         until = "on" if end is None else f"to {end[:SHOWN_SIZE_BYTES_MAX]!r}"
-        raise denied(caller, f"read all keys from {start[:SHOWN_SIZE_BYTES_MAX]!r} {until}; ask for one prefix of its roles")
+        raise denied(
+            caller,
+            f"read all keys from {start[:SHOWN_SIZE_BYTES_MAX]!r} {until}; ask for one prefix of its roles",
+        )
 
 
 def operation(caller: Principal, one: kv_pb2.BatchOperation) -> None:
@@ -152,15 +163,19 @@ def _service(name: str, **rows: MethodPolicy) -> dict[str, MethodPolicy]:
     return {f"/{name}/{method}": row for method, row in rows.items()}
 
 
-OPERATIONS: Mapping[str, Rule] = {"put": _put, "get": _get, "delete": _write, "increment": _write, "range": _range}
+OPERATIONS: Mapping[str, Rule] = {
+    "put": _put,
+    "get": _get,
+    "delete": _write,
+    "increment": _write,
+    "range": _range,
+}
 UNAUTHENTICATED_METHOD = "/grpc.health.v1.Health/Check"
 """The one method for which nobody is asked who they are."""
-KNOWN, OPERATE, READ_ALL, ADMINISTER = (
-    MethodPolicy(),
-    MethodPolicy("operate"),
-    MethodPolicy(rule=_read_all),
-    MethodPolicy("admin", audited=CHANGE),
-)
+KNOWN = MethodPolicy()
+OPERATE = MethodPolicy("operate")
+READ_ALL = MethodPolicy(rule=_read_all)
+ADMINISTER = MethodPolicy("admin", audited=CHANGE)
 DENY_ALL = MethodPolicy("nobody")
 POLICIES: Mapping[str, MethodPolicy] = {
     **_service(
@@ -183,7 +198,9 @@ POLICIES: Mapping[str, MethodPolicy] = {
         "kvapi.v1.Cluster",
         **dict.fromkeys(("Locate", "Topology", "Members"), KNOWN),
         **dict.fromkeys(("Status", "Events", "Stats", "Latency", "Availability", "Nodes"), OPERATE),
-        **dict.fromkeys(("TransferLeadership", "ResolveTransaction", "Compact"), MethodPolicy("operate", audited=CHANGE)),
+        **dict.fromkeys(
+            ("TransferLeadership", "ResolveTransaction", "Compact"), MethodPolicy("operate", audited=CHANGE)
+        ),
         **dict.fromkeys(("Superseded", "Transactions", "Traces"), READ_ALL),
         ChangeMembers=ADMINISTER,
     ),

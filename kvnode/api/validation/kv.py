@@ -11,7 +11,8 @@ from kvnode.errors import InvalidRequest, SessionLost
 from kvnode.routing import session
 from kvnode.shard.client_sessions import RequestId
 
-STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
+STRONG = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 WRITE_LEVELS: Final = (STRONG, EVENTUAL)
 REQUEST_SESSION_SIZE_BYTES: Final = 16
 """Of a client's session, and of a transaction in a line."""
@@ -57,7 +58,9 @@ def check_increment(request: kv_pb2.IncrementRequest) -> None:
     _check_write(request)
     check_bounds(request)
     if request.consistency == EVENTUAL and (request.HasField("min") or request.HasField("max")):
-        raise InvalidRequest("min", "only a strong increment has bounds; an eventual one does not know what others add")
+        raise InvalidRequest(
+            "min", "only a strong increment has bounds; an eventual one does not know what others add"
+        )
 
 
 def check_bounds(request: kv_pb2.IncrementRequest) -> None:
@@ -81,7 +84,9 @@ def check_get(request: kv_pb2.GetRequest) -> None:
 def check_turn(transaction: bytes, path: str) -> None:
     """Raises `InvalidRequest` for what names no transaction in a line."""
     if len(transaction) != REQUEST_SESSION_SIZE_BYTES:
-        raise InvalidRequest(path, f"{len(transaction)} bytes; it is {REQUEST_SESSION_SIZE_BYTES} random ones")
+        raise InvalidRequest(
+            path, f"{len(transaction)} bytes; it is {REQUEST_SESSION_SIZE_BYTES} random ones"
+        )
 
 
 def check_range(request: kv_pb2.RangeRequest, shards: int) -> None:
@@ -109,7 +114,9 @@ def check_range_limits(request: kv_pb2.RangeRequest) -> None:
 def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
     """As `check_put`, for the beginning of a watch."""
     if request.shards not in (0, shards):
-        raise SessionLost(f"the cluster was restored with {shards} shards instead of {request.shards}: begin the watch anew")
+        raise SessionLost(
+            f"the cluster was restored with {shards} shards instead of {request.shards}: begin the watch anew"
+        )
     for name in ("key", "prefix", "start", "end"):
         decode_text_fields(request, name, f"{name}_text")
     _check_lengths(request)
@@ -120,8 +127,13 @@ def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
             raise InvalidRequest("key", "a watch is of one key, or has a prefix and bounds; give one of them")
     _check_level(request, READ_LEVELS)
     if request.max_staleness_ms and request.consistency == EVENTUAL:
-        raise InvalidRequest("max_staleness_ms", "not for eventual watches, which go on where a replica is cut off")
-    for name, least in (("max_staleness_ms", limits.WATCH_STALENESS_MS_MIN), ("mark_ms", limits.WATCH_MARK_MS_MIN)):
+        raise InvalidRequest(
+            "max_staleness_ms", "not for eventual watches, which go on where a replica is cut off"
+        )
+    for name, least in (
+        ("max_staleness_ms", limits.WATCH_STALENESS_MS_MIN),
+        ("mark_ms", limits.WATCH_MARK_MS_MIN),
+    ):
         if 0 < getattr(request, name) < least:
             raise InvalidRequest(name, f"{getattr(request, name)}; for a watch it is at least {least}")
     if any(not kv_pb2.EVENT_KIND_PUT <= kind <= kv_pb2.EVENT_KIND_SUPERSEDED for kind in request.only):
@@ -129,13 +141,17 @@ def check_watch(request: kv_pb2.WatchRequest, shards: int) -> None:
     try:
         session.decode(request.resume)
     except InvalidRequest:
-        raise InvalidRequest("resume", "these bytes are not a token of a watch; begin without, and with a snapshot") from None
+        raise InvalidRequest(
+            "resume", "these bytes are not a token of a watch; begin without, and with a snapshot"
+        ) from None
 
 
 def _check_lengths(request: kv_pb2.RangeRequest | kv_pb2.WatchRequest) -> None:
     for name in ("prefix", "start", "end"):
         if len(getattr(request, name)) > limits.KEY_SIZE_BYTES_MAX + 1:
-            raise InvalidRequest(name, f"longer than any key, which has at most {limits.KEY_SIZE_BYTES_MAX} bytes")
+            raise InvalidRequest(
+                name, f"longer than any key, which has at most {limits.KEY_SIZE_BYTES_MAX} bytes"
+            )
 
 
 def _check_place(request: kv_pb2.RangeRequest | kv_pb2.WatchRequest, shards: int) -> None:
@@ -153,9 +169,13 @@ def check_shard(shard: int, shards: int) -> None:
 def check_batch(request: kv_pb2.BatchRequest) -> None:
     """Only what concerns the batch as a whole; each operation is checked, and fails, by itself."""
     if len(request.operations) > limits.BATCH_OPERATIONS_MAX:
-        raise InvalidRequest("operations", f"{len(request.operations)}, a batch has at most {limits.BATCH_OPERATIONS_MAX}")
+        raise InvalidRequest(
+            "operations", f"{len(request.operations)}, a batch has at most {limits.BATCH_OPERATIONS_MAX}"
+        )
     if request.ByteSize() > limits.REQUEST_SIZE_BYTES_MAX:
-        raise InvalidRequest("operations", f"{request.ByteSize()} bytes, a request has at most {limits.REQUEST_SIZE_BYTES_MAX}")
+        raise InvalidRequest(
+            "operations", f"{request.ByteSize()} bytes, a request has at most {limits.REQUEST_SIZE_BYTES_MAX}"
+        )
 
 
 def encode_text_fields(response: kv_pb2.GetResponse | kv_pb2.KeyValue, key: bytes) -> None:
@@ -185,7 +205,9 @@ def check_key(key: bytes) -> None:
 def check_value(value: bytes) -> None:
     """Raises `InvalidRequest` for a value that is too large."""
     if len(value) > limits.VALUE_SIZE_BYTES_MAX:
-        raise InvalidRequest("value", f"{len(value)} bytes, a value has at most {limits.VALUE_SIZE_BYTES_MAX}")
+        raise InvalidRequest(
+            "value", f"{len(value)} bytes, a value has at most {limits.VALUE_SIZE_BYTES_MAX}"
+        )
 
 
 def _check_level(request: Write | Read, allowed: tuple[int, ...]) -> None:
@@ -193,7 +215,9 @@ def _check_level(request: Write | Read, allowed: tuple[int, ...]) -> None:
         request.consistency = STRONG
     elif request.consistency not in allowed:
         names = ", ".join(kv_pb2.Consistency.Name(level) for level in allowed)
-        raise InvalidRequest("consistency", f"{request.consistency} is not for this operation; it takes {names}")
+        raise InvalidRequest(
+            "consistency", f"{request.consistency} is not for this operation; it takes {names}"
+        )
     check_session(request)
 
 
@@ -204,7 +228,9 @@ def check_session(request: Write | Read | kv_pb2.TxnRequest) -> None:
         session.decode(request.session)
 
 
-def check_request_id(request: Write | kv_pb2.TxnRequest | two_phase_commit_pb2.DecideRequest, path: str) -> None:
+def check_request_id(
+    request: Write | kv_pb2.TxnRequest | two_phase_commit_pb2.DecideRequest, path: str
+) -> None:
     """Raises `InvalidRequest` for a request id that names nothing."""
     if request.HasField("request"):
         _check_name(request.request, path)
@@ -212,9 +238,13 @@ def check_request_id(request: Write | kv_pb2.TxnRequest | two_phase_commit_pb2.D
 
 def _check_name(name: RequestId, path: str) -> None:
     if len(name.session) != REQUEST_SESSION_SIZE_BYTES:
-        raise InvalidRequest(f"{path}.session", f"{len(name.session)} bytes; it is {REQUEST_SESSION_SIZE_BYTES} random ones")
+        raise InvalidRequest(
+            f"{path}.session", f"{len(name.session)} bytes; it is {REQUEST_SESSION_SIZE_BYTES} random ones"
+        )
     if not name.acknowledged < name.sequence:
-        raise InvalidRequest(f"{path}.acknowledged", f"{name.acknowledged} is not below sequence, which is {name.sequence}")
+        raise InvalidRequest(
+            f"{path}.acknowledged", f"{name.acknowledged} is not below sequence, which is {name.sequence}"
+        )
 
 
 def _check_write(request: Write) -> None:
@@ -223,7 +253,9 @@ def _check_write(request: Write) -> None:
         if request.HasField("request"):
             raise InvalidRequest("request", ONLY_STRONG_NAMED)
         if not isinstance(request, kv_pb2.IncrementRequest) and request.HasField("if_revision"):
-            raise InvalidRequest("if_revision", "only a strong write can compare; an eventual write has no revision yet")
+            raise InvalidRequest(
+                "if_revision", "only a strong write can compare; an eventual write has no revision yet"
+            )
         if request.acks > limits.ACKS_MAX:
             raise InvalidRequest("acks", f"{request.acks}, a shard has at most {limits.ACKS_MAX} replicas")
     elif request.acks:

@@ -34,7 +34,9 @@ def check_put(request: kv_pb2.PutRequest, shard_map: ShardMap) -> None:
     if request.sequential:
         kv.check_key(sequential_key(request.key, 0))
         if hashed_part(request.key) == request.key:
-            raise InvalidRequest("sequential", "the key needs a {tag}, or what is appended would change its shard")
+            raise InvalidRequest(
+                "sequential", "the key needs a {tag}, or what is appended would change its shard"
+            )
 
 
 def check_increment(request: kv_pb2.IncrementRequest, shard_map: ShardMap) -> None:
@@ -61,7 +63,9 @@ def check_grant(request: kv_pb2.GrantRequest, shard_map: ShardMap) -> None:
         raise InvalidRequest("key", "empty; a lease belongs to one shard: name a key that it is for")
     request.ttl_ms = request.ttl_ms or limits.LEASE_TTL_MS_DEFAULT
     if not limits.LEASE_TTL_MS_MIN <= request.ttl_ms <= limits.LEASE_TTL_MS_MAX:
-        raise InvalidRequest("ttl_ms", f"{request.ttl_ms}; a lease has from 5 s, so that an election fits in, to a day")
+        raise InvalidRequest(
+            "ttl_ms", f"{request.ttl_ms}; a lease has from 5 s, so that an election fits in, to a day"
+        )
 
 
 def check_leases(field: str, leases: Sequence[int], shard_map: ShardMap) -> None:

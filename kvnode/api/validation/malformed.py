@@ -38,7 +38,9 @@ class DecodingServer:
         """Registers the handlers, each made safe at its first call."""
         self._server.add_generic_rpc_handlers(tuple(_SafeHandler(handler) for handler in handlers))
 
-    def add_registered_method_handlers(self, service: str, handlers: dict[str, grpc.RpcMethodHandler[Any, Any]]) -> None:
+    def add_registered_method_handlers(
+        self, service: str, handlers: dict[str, grpc.RpcMethodHandler[Any, Any]]
+    ) -> None:
         """Registers the handlers of a service by name."""
         safe = {name: _safe(handler) for name, handler in handlers.items()}
         self._server.add_registered_method_handlers(service, safe)
@@ -51,7 +53,9 @@ class _SafeHandler(grpc.GenericRpcHandler):
         self._inner = inner
         self._made: dict[str, grpc.RpcMethodHandler[Any, Any]] = {}
 
-    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
+    def service(
+        self, handler_call_details: grpc.HandlerCallDetails
+    ) -> grpc.RpcMethodHandler[Any, Any] | None:
         method = handler_call_details.method
         found = self._made.get(method)
         if found is None:
@@ -63,13 +67,20 @@ class _SafeHandler(grpc.GenericRpcHandler):
 
 
 def _safe(handler: Any) -> grpc.RpcMethodHandler[Any, Any]:
-    deserialize, serialize = _deserializer(handler.request_deserializer), handler.response_serializer
+    deserialize = _deserializer(handler.request_deserializer)
+    serialize = handler.response_serializer
     if handler.request_streaming and handler.response_streaming:
-        return grpc.stream_stream_rpc_method_handler(_stream_stream(handler.stream_stream), deserialize, _serializer(serialize))
+        return grpc.stream_stream_rpc_method_handler(
+            _stream_stream(handler.stream_stream), deserialize, _serializer(serialize)
+        )
     if handler.request_streaming:
-        return grpc.stream_unary_rpc_method_handler(_stream_unary(handler.stream_unary), deserialize, serialize)
+        return grpc.stream_unary_rpc_method_handler(
+            _stream_unary(handler.stream_unary), deserialize, serialize
+        )
     if handler.response_streaming:
-        return grpc.unary_stream_rpc_method_handler(_unary_stream(handler.unary_stream), deserialize, serialize)
+        return grpc.unary_stream_rpc_method_handler(
+            _unary_stream(handler.unary_stream), deserialize, serialize
+        )
     return grpc.unary_unary_rpc_method_handler(_unary_unary(handler.unary_unary), deserialize, serialize)
 
 

@@ -30,7 +30,9 @@ class PeerValidator:
     """Of one node: what its shards and their replicas make of a request."""
 
     def __init__(self, me: NodeName, shard_map: ShardMap, replicas: dict[Shard, Replica]) -> None:
-        self._me, self._map, self._replicas = me, shard_map, replicas
+        self._me = me
+        self._map = shard_map
+        self._replicas = replicas
         self._requests: dict[type, Callable[[Any], None]] = {
             failure_detection_pb2.HeartbeatRequest: self._heartbeat,
             election_pb2.RequestVoteRequest: self._vote,
@@ -47,7 +49,9 @@ class PeerValidator:
         }
         self._answers: dict[type, Callable[[Any], None]] = {
             failure_detection_pb2.HeartbeatResponse: self._acks,
-            election_pb2.RequestVoteResponse: lambda answer: self._check_term("term", answer.shard, answer.term),
+            election_pb2.RequestVoteResponse: lambda answer: self._check_term(
+                "term", answer.shard, answer.term
+            ),
             replication_pb2.AppendResponse: self._appended,
             replication_pb2.ReplicateEventualResponse: self._held,
             members_pb2.IntroduceResponse: self._introduction,
@@ -76,7 +80,8 @@ class PeerValidator:
         self._check_term("term", request.shard, request.term)
         if max(request.last_log_index, request.last_log_term) > NUMBER_MAX:
             raise InvalidRequest(
-                "last_log_index", f"a log cannot end at {request.last_log_index}, term {request.last_log_term}"
+                "last_log_index",
+                f"a log cannot end at {request.last_log_index}, term {request.last_log_term}",
             )
 
     def _heartbeat(self, request: failure_detection_pb2.HeartbeatRequest) -> None:
@@ -106,7 +111,8 @@ class PeerValidator:
             _refuse("term", validation.validate_leader(replica.raft, request.message.from_node, request.term))
         if not 0 < request.last_index <= NUMBER_MAX or not 0 < request.last_term <= request.term:
             raise InvalidRequest(
-                "last_index", f"no snapshot of term {request.term} ends at {request.last_index}, term {request.last_term}"
+                "last_index",
+                f"no snapshot of term {request.term} ends at {request.last_index}, term {request.last_term}",
             )
 
     def _acks(self, answer: failure_detection_pb2.HeartbeatResponse) -> None:
@@ -142,12 +148,16 @@ class PeerValidator:
     def _change(self, request: members_pb2.ChangeRequest) -> None:
         if request.HasField("new_address"):
             if request.new_address.name != request.message.from_node:
-                raise InvalidRequest("new_address.name", f"{request.message.from_node} may only change its own address")
+                raise InvalidRequest(
+                    "new_address.name", f"{request.message.from_node} may only change its own address"
+                )
             _check_address("new_address.address", request.new_address.address)
         if request.HasField("moved"):
             moved = request.moved
             if moved.shard >= self._map.shards or not moved.replicas.voters:
-                raise InvalidRequest("moved.shard", f"no shard {moved.shard} can be held by {list(moved.replicas.voters)[:9]}")
+                raise InvalidRequest(
+                    "moved.shard", f"no shard {moved.shard} can be held by {list(moved.replicas.voters)[:9]}"
+                )
 
     # ---- eventual writes --------------------------------------------------------------------------------------------
 
@@ -161,19 +171,25 @@ class PeerValidator:
             # (Of any other node: a former member's writes are passed on until they have their places.)
             if not 0 < len(batch.node) <= NAME_SIZE_MAX or batch.node == self._me:
                 raise InvalidRequest(
-                    f"{path}.node", f"{self._me} takes no eventual writes of {batch.node[:64]!r} for shard {batch.shard}"
+                    f"{path}.node",
+                    f"{self._me} takes no eventual writes of {batch.node[:64]!r} for shard {batch.shard}",
                 )
             if max(batch.incarnation, batch.sequenced) > NUMBER_MAX:
                 raise InvalidRequest(f"{path}.sequenced", f"there cannot be {batch.sequenced} writes")
             for position, write in enumerate(batch.writes):
                 self._check_write(f"{path}.writes[{position}]", batch, write)
 
-    def _check_write(self, path: str, batch: replication_pb2.EventualBatch, write: replication_pb2.EventualWrite) -> None:
+    def _check_write(
+        self, path: str, batch: replication_pb2.EventualBatch, write: replication_pb2.EventualWrite
+    ) -> None:
         if (write.node, write.incarnation) != (batch.node, batch.incarnation):
-            raise InvalidRequest(f"{path}.node", f"the write is of {write.node[:64]!r}, its batch of {batch.node!r}")
+            raise InvalidRequest(
+                f"{path}.node", f"the write is of {write.node[:64]!r}, its batch of {batch.node!r}"
+            )
         if not write.sequence or max(write.sequence, write.hlc, write.base) > NUMBER_MAX:
             raise InvalidRequest(
-                f"{path}.sequence", f"no write can have number {write.sequence}, clock {write.hlc}, base {write.base}"
+                f"{path}.sequence",
+                f"no write can have number {write.sequence}, clock {write.hlc}, base {write.base}",
             )
         with txn.field_path(path):
             self._check_key(batch.shard, write.key)
@@ -187,7 +203,9 @@ class PeerValidator:
     def _check_answered(self, path: str, shard: Shard) -> None:
         # (This node may have given the shard up since it asked.)
         if shard >= self._map.shards:
-            raise InvalidRequest(f"{path}.shard", f"there is no shard {shard}, the cluster has {self._map.shards}")
+            raise InvalidRequest(
+                f"{path}.shard", f"there is no shard {shard}, the cluster has {self._map.shards}"
+            )
 
     def _check_shard(self, shard: Shard) -> None:
         """Raises `StaleShardMap` for a shard that there is not; others may be on their way here, or have left."""
@@ -204,8 +222,13 @@ class PeerValidator:
     def _prepare(self, request: two_phase_commit_pb2.PrepareRequest) -> None:
         _check_start(request.transaction)
         participants = dict.fromkeys(request.participants)
-        if len(participants) != len(request.participants) or not {request.shard, request.anchor} <= participants.keys():
-            raise InvalidRequest("participants", "each shard is listed once, the anchor and the shard asked among them")
+        if (
+            len(participants) != len(request.participants)
+            or not {request.shard, request.anchor} <= participants.keys()
+        ):
+            raise InvalidRequest(
+                "participants", "each shard is listed once, the anchor and the shard asked among them"
+            )
         self._check_part(request.shard, request.part)
 
     def _collect(self, request: two_phase_commit_pb2.CollectRequest) -> None:
@@ -216,11 +239,14 @@ class PeerValidator:
             count = len(part.compare) + len(part.then) + len(part.otherwise)
             if count > limits.TRANSACTION_OPERATIONS_MAX:
                 raise InvalidRequest(
-                    "then", f"{count} operations, a transaction has at most {limits.TRANSACTION_OPERATIONS_MAX}"
+                    "then",
+                    f"{count} operations, a transaction has at most {limits.TRANSACTION_OPERATIONS_MAX}",
                 )
             for path, key in txn.check_operations(part.compare, part.then, part.otherwise):
                 if self._map.shard_of(key) != shard:
-                    raise InvalidRequest(path, f"key {key!r} belongs to shard {self._map.shard_of(key)}, not to {shard}")
+                    raise InvalidRequest(
+                        path, f"key {key!r} belongs to shard {self._map.shard_of(key)}, not to {shard}"
+                    )
             lease.check_txn(part, self._map)
 
     @staticmethod
@@ -230,14 +256,17 @@ class PeerValidator:
         size = request.response.ByteSize()
         if size > limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX:
             raise InvalidRequest(
-                "response", f"{size} bytes, at most {limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX} are remembered"
+                "response",
+                f"{size} bytes, at most {limits.CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX} are remembered",
             )
 
     @staticmethod
     def _resolve(request: two_phase_commit_pb2.ResolveRequest) -> None:
         _check_start(request.transaction)
         if request.committed_at > NUMBER_MAX:
-            raise InvalidRequest("committed_at", f"{request.committed_at} is not a time that a clock of this cluster can show")
+            raise InvalidRequest(
+                "committed_at", f"{request.committed_at} is not a time that a clock of this cluster can show"
+            )
 
 
 def _refuse(field: str, why: str | None) -> None:
@@ -247,7 +276,9 @@ def _refuse(field: str, why: str | None) -> None:
 
 def _check_start(transaction: two_phase_commit_pb2.TransactionId) -> None:
     if transaction.start > NUMBER_MAX:
-        raise InvalidRequest("transaction.start", f"{transaction.start} is not a time that a clock of this cluster can show")
+        raise InvalidRequest(
+            "transaction.start", f"{transaction.start} is not a time that a clock of this cluster can show"
+        )
 
 
 def _check_address(field: str, address: str) -> None:

@@ -44,10 +44,13 @@ def check_size(request: kv_pb2.TxnRequest) -> None:
         raise InvalidRequest("then", "the transaction is empty; add a comparison or an operation")
     if count > limits.TRANSACTION_OPERATIONS_MAX:
         raise InvalidRequest(
-            "then", f"{count} comparisons and operations, a transaction has at most {limits.TRANSACTION_OPERATIONS_MAX}"
+            "then",
+            f"{count} comparisons and operations, a transaction has at most {limits.TRANSACTION_OPERATIONS_MAX}",
         )
     if request.ByteSize() > limits.REQUEST_SIZE_BYTES_MAX:
-        raise InvalidRequest("then", f"{request.ByteSize()} bytes, a request has at most {limits.REQUEST_SIZE_BYTES_MAX}")
+        raise InvalidRequest(
+            "then", f"{request.ByteSize()} bytes, a request has at most {limits.REQUEST_SIZE_BYTES_MAX}"
+        )
 
 
 def check_operations(
@@ -97,7 +100,9 @@ def _check_operation(path: str, operation: kv_pb2.BatchOperation) -> bytes | Non
     one: Any = getattr(operation, which)
     for name in _UNUSED:
         field = one.DESCRIPTOR.fields_by_name.get(name)
-        is_set = field is not None and (one.HasField(name) if field.has_presence else bool(getattr(one, name)))
+        is_set = field is not None and (
+            one.HasField(name) if field.has_presence else bool(getattr(one, name))
+        )
         strong = name == "consistency" and one.consistency == kv_pb2.CONSISTENCY_STRONG
         if is_set and not strong:
             raise InvalidRequest(f"{path}.{which}.{name}", "does not apply inside a transaction")
@@ -121,7 +126,9 @@ def _check_range(request: kv_pb2.RangeRequest) -> None:
         raise InvalidRequest("prefix", "empty; a range in a transaction needs a prefix")
     for name in ("count_only", "reverse", "start_text", "end_text"):
         if getattr(request, name):
-            raise InvalidRequest(name, "a range of a transaction has a prefix, a limit and keys_only, and nothing else")
+            raise InvalidRequest(
+                name, "a range of a transaction has a prefix, a limit and keys_only, and nothing else"
+            )
     kv.check_range_limits(request)
 
 
@@ -141,7 +148,9 @@ class field_path:
 
 def show_text(request: kv_pb2.TxnRequest, response: kv_pb2.TxnResponse) -> None:
     """Adds keys and values as text to what was read."""
-    for operation, result in zip(request.then if response.succeeded else request.otherwise, response.results, strict=False):
+    for operation, result in zip(
+        request.then if response.succeeded else request.otherwise, response.results, strict=False
+    ):
         if result.WhichOneof("result") == "get":
             kv.encode_text_fields(result.get, operation.get.key)
         for item in result.range.items if result.WhichOneof("result") == "range" else ():

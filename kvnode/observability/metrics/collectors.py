@@ -26,8 +26,12 @@ if TYPE_CHECKING:
     from kvnode.node import Node
     from kvnode.security.authenticator import Authenticator
 
-CONSISTENCIES = {number: name.removeprefix("CONSISTENCY_").lower() for name, number in kv_pb2.Consistency.items()}
-STATES = {number: name.removeprefix("NODE_STATE_") for name, number in message_pb2.NodeState.items() if number}
+CONSISTENCIES = {
+    number: name.removeprefix("CONSISTENCY_").lower() for name, number in kv_pb2.Consistency.items()
+}
+STATES = {
+    number: name.removeprefix("NODE_STATE_") for name, number in message_pb2.NodeState.items() if number
+}
 
 
 class Sample(NamedTuple):
@@ -142,7 +146,9 @@ def _requests(node: Node, recorder: Recorder | None) -> Iterator[Sample]:
     durations: dict[tuple[str, str, str], Histogram] = {}
     for (operation, number, stage), histogram in recorder.latency.items():
         labels = (operation, _consistency(number), stage)
-        durations[labels] = merged((durations[labels], histogram)) if labels in durations else histogram.copy()
+        durations[labels] = (
+            merged((durations[labels], histogram)) if labels in durations else histogram.copy()
+        )
     for labels, histogram in durations.items():
         if labels[2]:
             yield Sample(families.STAGE_DURATION, labels, histogram)
@@ -156,11 +162,19 @@ def _consistency(number: int) -> str:
 
 
 def _queues(node: Node) -> Iterator[Sample]:
-    replicas, locks, coordinators = list(node.replicas.values()), node.local.locks, node.two_phase.coordinators
-    yield from _queue("proposals", [len(replica.waiting) for replica in replicas], limits.PROPOSALS_PER_SHARD_MAX)
+    replicas = list(node.replicas.values())
+    locks = node.local.locks
+    coordinators = node.two_phase.coordinators
+    yield from _queue(
+        "proposals", [len(replica.waiting) for replica in replicas], limits.PROPOSALS_PER_SHARD_MAX
+    )
     yield from _queue("reads", [len(replica.raft.reads) for replica in replicas], limits.READS_PER_SHARD_MAX)
-    yield from _queue("locks", [locks.waiting(shard) for shard in node.replicas], limits.LOCK_WAITERS_PER_SHARD_MAX)
-    yield from _queue("eventual", [replica.holder.size for replica in replicas], limits.PENDING_EVENTUAL_PER_SHARD_MAX)
+    yield from _queue(
+        "locks", [locks.waiting(shard) for shard in node.replicas], limits.LOCK_WAITERS_PER_SHARD_MAX
+    )
+    yield from _queue(
+        "eventual", [replica.holder.size for replica in replicas], limits.PENDING_EVENTUAL_PER_SHARD_MAX
+    )
     yield from _queue("forwards", [node.router.forwards_in_flight], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("leader", [node.router.leader_waits], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("transactions", [coordinators.under_way], limits.TRANSACTIONS_COORDINATED_MAX)
@@ -197,7 +211,9 @@ def _log(node: Node, times: LogTimes | None) -> Iterator[Sample]:
 def _shards(node: Node) -> Iterator[Sample]:
     now = node.loop.time()
     for shard, replica in node.replicas.items():
-        raft, machine, labels = replica.raft, replica.machine, (str(shard),)
+        raft = replica.raft
+        machine = replica.machine
+        labels = (str(shard),)
         yield Sample(families.SHARD_LEADER, labels, replica.is_leader)
         yield Sample(families.SHARD_LEADER_KNOWN, labels, bool(raft.leader))
         yield Sample(families.SHARD_TERM, labels, raft.term)
@@ -239,8 +255,12 @@ def _clock(node: Node) -> Iterator[Sample]:
 
 def _transactions(node: Node) -> Iterator[Sample]:
     pushes = node.two_phase.pushes
-    led = {shard: replica.machine.transactions for shard, replica in node.replicas.items() if replica.is_leader}
-    ages = (pushes.known_for(shard, txn) for shard, transactions in led.items() for txn in transactions.prepared)
+    led = {
+        shard: replica.machine.transactions for shard, replica in node.replicas.items() if replica.is_leader
+    }
+    ages = (
+        pushes.known_for(shard, txn) for shard, transactions in led.items() for txn in transactions.prepared
+    )
     yield Sample(families.PREPARED, (), sum(len(transactions.prepared) for transactions in led.values()))
     yield Sample(families.OLDEST_TRANSACTION, (), max(ages, default=0.0))
     yield Sample(families.LOCKS, (), sum(transactions.locks.count for transactions in led.values()))
@@ -264,7 +284,9 @@ def _expiry(node: Node) -> Iterator[Sample]:
     yield Sample(families.EXPIRING, (), sum(expiry.keys for expiry in led))
     for shard, replica in node.replicas.items():
         yield Sample(families.EXPIRED, (str(shard),), replica.machine.expiry.expired_total)
-    yield Sample(families.TOMBSTONES, (), sum(replica.machine.tombstones for replica in node.replicas.values()))
+    yield Sample(
+        families.TOMBSTONES, (), sum(replica.machine.tombstones for replica in node.replicas.values())
+    )
 
 
 def _security(guard: Authenticator) -> Iterator[Sample]:

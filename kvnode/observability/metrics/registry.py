@@ -13,7 +13,13 @@ from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from prometheus_client import CollectorRegistry, GCCollector, ProcessCollector
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, InfoMetricFamily, Metric
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    InfoMetricFamily,
+    Metric,
+)
 from prometheus_client.exposition import choose_encoder
 
 from kvcommon.histogram import Histogram
@@ -28,7 +34,9 @@ if TYPE_CHECKING:
 class Metrics:
     """Of one node. What else than the node is read may be added to `sources` as it comes to be."""
 
-    def __init__(self, node: Node, recorder: Recorder | None = None, log_times: LogTimes | None = None) -> None:
+    def __init__(
+        self, node: Node, recorder: Recorder | None = None, log_times: LogTimes | None = None
+    ) -> None:
         self.sources = Sources(node, recorder, log_times)
 
     def read(self) -> list[Sample]:
@@ -73,7 +81,10 @@ class Exposition:
 
 
 def _metric(family: Family, readings: Iterable[Sample]) -> Metric:
-    name, text, labels, unit = family.name, family.help, family.labels, family.unit
+    name = family.name
+    text = family.help
+    labels = family.labels
+    unit = family.unit
     if family.kind == "info":
         info = InfoMetricFamily(name, text)
         for reading in readings:
@@ -83,7 +94,9 @@ def _metric(family: Family, readings: Iterable[Sample]) -> Metric:
         distribution = HistogramMetricFamily(name, text, labels=labels, unit=unit)
         for reading in readings:
             assert isinstance(reading.value, Histogram)
-            distribution.add_metric(reading.labels, _buckets(family, reading.value), reading.value.sum_us / family.divisor)
+            distribution.add_metric(
+                reading.labels, _buckets(family, reading.value), reading.value.sum_us / family.divisor
+            )
         return distribution
     of_kind = CounterMetricFamily if family.kind == "counter" else GaugeMetricFamily
     metric = of_kind(name, text, labels=labels, unit=unit)

@@ -64,7 +64,9 @@ class MetricsServer:
 
     def __init__(self, listen: str, metrics: Metrics, loop: asyncio.AbstractEventLoop) -> None:
         """`listen`: "host:port"; port 0: any. `loop`: the node's."""
-        self._listen, self._metrics, self._node_loop = listen, metrics, loop
+        self._listen = listen
+        self._metrics = metrics
+        self._node_loop = loop
         self._name = metrics.sources.node.me.node
         self._exposition = Exposition()
         self._app = make_wsgi_app(self._exposition.registry)
@@ -143,7 +145,9 @@ class MetricsServer:
         if request.path != "/metrics":
             return plain("404 Not Found", "there is /metrics, and nothing else")
         if self._scrapes >= SCRAPES_MAX:
-            return plain("503 Service Unavailable", f"{SCRAPES_MAX} scrapes are in progress already; try again later")
+            return plain(
+                "503 Service Unavailable", f"{SCRAPES_MAX} scrapes are in progress already; try again later"
+            )
         self._scrapes += 1
         try:
             return await self._scrape(request)
@@ -154,10 +158,14 @@ class MetricsServer:
         try:
             readings = await asyncio.wait_for(self._read(), LOOP_WAIT_MAX)
         except TimeoutError:
-            return plain("503 Service Unavailable", f"the node's event loop has not answered for {LOOP_WAIT_MAX:.0f} s")
+            return plain(
+                "503 Service Unavailable", f"the node's event loop has not answered for {LOOP_WAIT_MAX:.0f} s"
+            )
         except Exception as error:
             logger.exception("metrics cannot be read")
-            return plain("500 Internal Server Error", f"metrics cannot be read: {error!r}; see the node's log")
+            return plain(
+                "500 Internal Server Error", f"metrics cannot be read: {error!r}; see the node's log"
+            )
         # (From here on nothing waits: one scrape at a time has the exposition.)
         self._exposition.readings = readings
         sent: list[Any] = []
@@ -196,7 +204,9 @@ def parse(head: bytes) -> Request | None:
     if len(words) != 3 or not words[2].startswith("HTTP/1."):
         return None
     path, _, query = words[1].partition("?")
-    headers = {name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])}
+    headers = {
+        name.strip().lower(): value.strip() for name, _, value in (line.partition(":") for line in lines[1:])
+    }
     return Request(words[0], path, query, headers)
 
 

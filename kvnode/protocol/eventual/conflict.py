@@ -21,7 +21,9 @@ class Stamp:
     """Order of eventual writes to one key: last writer wins by (HLC, origin)."""
 
     def __init__(self, hlc: Hlc, node: NodeName, incarnation: int) -> None:
-        self.hlc, self.node, self.incarnation = hlc, node, incarnation
+        self.hlc = hlc
+        self.node = node
+        self.incarnation = incarnation
 
     def is_before(self, other: Stamp) -> bool:
         """In that order."""
@@ -34,7 +36,9 @@ class Current:
     """What the verdict needs to know of a key's present version, a tombstone's too."""
 
     def __init__(self, stamp: Stamp, revision: Index, strong_index: Index) -> None:
-        self.stamp, self.revision, self.strong_index = stamp, revision, strong_index
+        self.stamp = stamp
+        self.revision = revision
+        self.strong_index = strong_index
         """The last: log index of the key's last strong write. One whose deletion was collected was written at the horizon."""
 
 

@@ -29,7 +29,9 @@ class _Held:
     __slots__ = ("offset_bytes", "sequence", "since", "write")
 
     def __init__(self, since: Seconds, write: Write, offset_bytes: int) -> None:
-        self.since, self.write, self.sequence = since, write, write.sequence
+        self.since = since
+        self.write = write
+        self.sequence = write.sequence
         self.offset_bytes = offset_bytes
         """The queue's `total_bytes` before this write."""
 
@@ -60,7 +62,10 @@ class PendingWrites:
 
     def __init__(self, shard: Shard, me: Origin, held_max: int, relay_after: Seconds) -> None:
         """`held_max` writes at most; others' writes are passed on after `relay_after` without a place in the log."""
-        self.shard, self.me, self.held_max, self.relay_after = shard, me, held_max, relay_after
+        self.shard = shard
+        self.me = me
+        self.held_max = held_max
+        self.relay_after = relay_after
         self._queues: dict[Origin, _Queue] = {}
         self._by_key: dict[bytes, list[Write]] = {}
         self._peer_holds: dict[tuple[NodeName, Origin], int] = {}
@@ -77,7 +82,14 @@ class PendingWrites:
         return self.size >= self.held_max
 
     def accept(
-        self, key: bytes, change: Change, hlc: Hlc, base: Index, now: Seconds, traceparent: str = "", ttl: Ttl = NO_TTL
+        self,
+        key: bytes,
+        change: Change,
+        hlc: Hlc,
+        base: Index,
+        now: Seconds,
+        traceparent: str = "",
+        ttl: Ttl = NO_TTL,
     ) -> Write:
         """Numbers a write of this replica's own clients and holds it."""
         queue = self._queue(self.me)
@@ -102,7 +114,8 @@ class PendingWrites:
         queue = self._queue(Origin(batch.node, batch.incarnation))
         self._prove(queue, sequenced)
         settled = max(sequenced, batch.sequenced)
-        queue.held, queue.durable = max(queue.held, settled), max(queue.durable, settled)
+        queue.held = max(queue.held, settled)
+        queue.durable = max(queue.durable, settled)
         new = []
         for write in map(write_of, batch.writes):
             if write.sequence <= queue.held:
@@ -120,7 +133,8 @@ class PendingWrites:
     def restore(self, write: Write, sequenced: int, now: Seconds) -> None:
         """Holds a write that was found on disk, unless it has its place in the log."""
         queue = self._queue(write.origin)
-        queue.held, queue.proven = max(queue.held, sequenced), max(queue.proven, sequenced)
+        queue.held = max(queue.held, sequenced)
+        queue.proven = max(queue.proven, sequenced)
         # (Writes come in each origin's order: see `Replica.restore_held`.)
         if write.sequence > queue.held:
             self._hold(queue, write, now)
@@ -181,7 +195,8 @@ class PendingWrites:
                 del self._by_key[held.write.key]
         del queue.writes[:placed]
         self.size -= placed
-        queue.held, queue.durable = max(queue.held, sequence), max(queue.durable, sequence)
+        queue.held = max(queue.held, sequence)
+        queue.durable = max(queue.durable, sequence)
         queue.proposed = max(queue.proposed, sequence)
         if queue.proven < queue.held:
             self._prove(queue, sequence)
@@ -190,7 +205,9 @@ class PendingWrites:
         for origin in [o for o in self._queues if o.node == last.node and o.incarnation <= last.incarnation]:
             self.on_sequenced(origin, EVERYTHING - 1)
             del self._queues[origin]
-        for peer, origin in [(p, o) for p, o in self._peer_holds if o.node == last.node and o.incarnation <= last.incarnation]:
+        for peer, origin in [
+            (p, o) for p, o in self._peer_holds if o.node == last.node and o.incarnation <= last.incarnation
+        ]:
             del self._peer_holds[peer, origin]
 
     def held_at_key(self, key: bytes) -> list[Write]:
@@ -224,28 +241,41 @@ class PendingWrites:
     @property
     def has_own_writes(self) -> bool:
         """Whether a write that this node accepted, in any incarnation, is still held."""
-        return any(origin.node == self.me.node and len(queue.writes) > 0 for origin, queue in self._queues.items())
+        return any(
+            origin.node == self.me.node and len(queue.writes) > 0 for origin, queue in self._queues.items()
+        )
 
     def shown_after(self, told: dict[Origin, int]) -> list[Write]:
         """The held writes that may be shown, behind these sequences; each origin's in order."""
         found: list[Write] = []
         for origin, queue in self._queues.items():
-            known, shown = told.get(origin, 0), self.shown(origin)
+            known = told.get(origin, 0)
+            shown = self.shown(origin)
             found += [held.write for held in queue.writes[queue.behind(known) : queue.behind(shown)]]
         return found
 
     def positions(self) -> dict[Origin, int]:
         """Of each origin with held writes the last one that may be shown: who saw all of them saw these."""
-        return {origin: min(queue.writes[-1].sequence, queue.durable) for origin, queue in self._queues.items() if queue.writes}
+        return {
+            origin: min(queue.writes[-1].sequence, queue.durable)
+            for origin, queue in self._queues.items()
+            if queue.writes
+        }
 
     def own_floor(self, applied: Index) -> Index:
         """No write that this node accepted, in any incarnation, and that still waits has a base below this."""
-        bases = [q.writes[0].write.base for origin, q in self._queues.items() if origin.node == self.me.node and q.writes]
+        bases = [
+            q.writes[0].write.base
+            for origin, q in self._queues.items()
+            if origin.node == self.me.node and q.writes
+        ]
         return min(bases) if bases else applied
 
     def unplaced_life(self) -> int:
         """Everything that this node accepted in lives before this one has a place in the log."""
-        waiting = [o.incarnation for o, queue in self._queues.items() if o.node == self.me.node and queue.writes]
+        waiting = [
+            o.incarnation for o, queue in self._queues.items() if o.node == self.me.node and queue.writes
+        ]
         return min(waiting) if waiting else self.me.incarnation
 
     # ---- to peers ---------------------------------------------------------------------------------------------------
@@ -269,7 +299,10 @@ class PendingWrites:
                 if origin == self.me and self.ack_wanted > (known or 0):
                     batches.append(
                         replication_pb2.EventualBatch(
-                            shard=self.shard, node=origin.node, incarnation=origin.incarnation, sequenced=queue.held
+                            shard=self.shard,
+                            node=origin.node,
+                            incarnation=origin.incarnation,
+                            sequenced=queue.held,
                         )
                     )
                 continue
@@ -278,20 +311,28 @@ class PendingWrites:
             wait = self.relay_after
             if not relayed and (leader in ("", peer) or self.ack_wanted > (known or 0)):
                 wait = 0.0
-            elif not relayed and leader != self.me.node and self._peer_holds.get((leader, origin), 0) < first.sequence:
+            elif (
+                not relayed
+                and leader != self.me.node
+                and self._peer_holds.get((leader, origin), 0) < first.sequence
+            ):
                 wait /= 10
             if now < first.since + wait:
                 continue
             if known is not None and known >= queue.durable:
                 continue
             batch = replication_pb2.EventualBatch(
-                shard=self.shard, node=origin.node, incarnation=origin.incarnation, sequenced=queue.writes[0].sequence - 1
+                shard=self.shard,
+                node=origin.node,
+                incarnation=origin.incarnation,
+                sequenced=queue.writes[0].sequence - 1,
             )
             if known is not None or not relayed:
                 for at in range(queue.behind(known or 0), queue.behind(queue.durable)):
                     write = queue.writes[at].write
                     batch.writes.add().MergeFromString(write.encode())
-                    writes_max, size_bytes_max = writes_max - 1, size_bytes_max - write.size_bytes
+                    writes_max = writes_max - 1
+                    size_bytes_max = size_bytes_max - write.size_bytes
                     if writes_max <= 0 or size_bytes_max <= 0:
                         break
                 if not batch.writes:
@@ -320,13 +361,16 @@ class PendingWrites:
 
     def replicas_holding(self, sequence: int) -> int:
         """How many replicas hold this node's own write `sequence` durably, this one included once it does."""
-        peers = sum(1 for (_, origin), held in self._peer_holds.items() if origin == self.me and held >= sequence)
+        peers = sum(
+            1 for (_, origin), held in self._peer_holds.items() if origin == self.me and held >= sequence
+        )
         return peers + (self._queue(self.me).durable >= sequence)
 
     def relay_deadline(self, now: Seconds) -> Seconds | None:
         """When the oldest write may have waited for long enough to be passed on to everybody; None without any."""
         waiting = [
-            queue.writes[0].since + (self.relay_after if origin.node != self.me.node else self.relay_after / 10)
+            queue.writes[0].since
+            + (self.relay_after if origin.node != self.me.node else self.relay_after / 10)
             for origin, queue in self._queues.items()
             if queue.writes
         ]
@@ -342,7 +386,9 @@ class PendingWrites:
     @property
     def wants_places(self) -> bool:
         """Whether writes are held that were not put into the log in this term."""
-        return any(queue.writes and queue.writes[-1].sequence > queue.proposed for queue in self._queues.values())
+        return any(
+            queue.writes and queue.writes[-1].sequence > queue.proposed for queue in self._queues.values()
+        )
 
     def next_to_sequence(
         self, sequenced: Watermarks, writes_max: int, size_bytes_max: int, room_bytes: int = UNLIMITED

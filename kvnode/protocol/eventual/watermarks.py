@@ -44,7 +44,9 @@ class Watermarks:
 
     def has_before(self, origin: Origin) -> bool:
         """Whether earlier lives of that node have entries of their own."""
-        return any(known.node == origin.node and known.incarnation < origin.incarnation for known in self._latest)
+        return any(
+            known.node == origin.node and known.incarnation < origin.incarnation for known in self._latest
+        )
 
     def retire(self, last: Origin) -> Origin:
         """Everything that this life of the node, or one before it, ever accepted has a place in the log. Answers `last`."""
@@ -56,7 +58,9 @@ class Watermarks:
     def encode(self) -> bytes:
         """As stored behind the fields of a shard's position."""
         entries = ((sequence, origin.incarnation, origin.node.encode()) for origin, sequence in self.items())
-        return b"".join(_ENTRY.pack(sequence, incarnation, len(name)) + name for sequence, incarnation, name in entries)
+        return b"".join(
+            _ENTRY.pack(sequence, incarnation, len(name)) + name for sequence, incarnation, name in entries
+        )
 
 
 def decode_watermarks(data: bytes) -> Watermarks:

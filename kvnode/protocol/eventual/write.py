@@ -44,8 +44,14 @@ class Write(Value):
         ttl_ms: int = 0,
         keep_ttl: bool | None = None,
     ) -> None:
-        self.origin, self.sequence, self.hlc, self.base = origin, sequence, hlc, base
-        self.key, self.change, self.traceparent, self.ttl_ms = key, change, traceparent, ttl_ms
+        self.origin = origin
+        self.sequence = sequence
+        self.hlc = hlc
+        self.base = base
+        self.key = key
+        self.change = change
+        self.traceparent = traceparent
+        self.ttl_ms = ttl_ms
         self.keep_ttl = self.adds if keep_ttl is None else keep_ttl
 
     def _fields(self) -> tuple[object, ...]:
@@ -83,7 +89,8 @@ class Write(Value):
 
     def encode(self) -> bytes:
         """For the disk and for peers."""
-        out, change = BytesWriter(), self.change
+        out = BytesWriter()
+        change = self.change
         protobuf.write_bytes(out, 1, self.origin.node.encode())
         protobuf.write_varint(out, 2, self.origin.incarnation)
         protobuf.write_varint(out, 3, self.sequence)
@@ -93,7 +100,9 @@ class Write(Value):
         protobuf.write_bytes(out, 7, self.value)
         if not isinstance(change, bytes) or self.traceparent:
             by = change if isinstance(change, int) else None
-            rest = replication_pb2.EventualWrite(deletion=change is None, traceparent=self.traceparent, increment=by)
+            rest = replication_pb2.EventualWrite(
+                deletion=change is None, traceparent=self.traceparent, increment=by
+            )
             out.write(rest.SerializeToString())
         protobuf.write_varint(out, 11, self.ttl_ms)
         if self.keep_ttl != self.adds:
@@ -103,19 +112,35 @@ class Write(Value):
 
 def write_of(message: replication_pb2.EventualWrite) -> Write:
     """The same, holding on to nothing of the message."""
-    change = message.increment if message.HasField("increment") else None if message.deletion else message.value
+    change = (
+        message.increment if message.HasField("increment") else None if message.deletion else message.value
+    )
     origin = _origin(message.node, message.incarnation)
     keep_ttl = message.keep_ttl if message.HasField("keep_ttl") else None
     return Write(
-        origin, message.sequence, message.hlc, message.base, message.key, change, message.traceparent, message.ttl_ms, keep_ttl
+        origin,
+        message.sequence,
+        message.hlc,
+        message.base,
+        message.key,
+        change,
+        message.traceparent,
+        message.ttl_ms,
+        keep_ttl,
     )
 
 
 def decode_write(data: bytes) -> Write:
     """Raises `DecodeError`."""
     reader = protobuf.Reader(data)
-    node, incarnation, sequence, hlc = reader.blob(1), reader.number(2), reader.number(3), reader.fixed(4)
-    base, key, value, ttl_ms = reader.number(5), reader.blob(6), reader.blob(7), reader.number(11)
+    node = reader.blob(1)
+    incarnation = reader.number(2)
+    sequence = reader.number(3)
+    hlc = reader.fixed(4)
+    base = reader.number(5)
+    key = reader.blob(6)
+    value = reader.blob(7)
+    ttl_ms = reader.number(11)
     if reader.is_done and node.isascii():
         return Write(_origin(node.decode(), incarnation), sequence, hlc, base, key, value, "", ttl_ms)
     return write_of(replication_pb2.EventualWrite.FromString(data))
@@ -125,11 +150,14 @@ class Sequencing:
     """A `Command` with a `sequence`."""
 
     def __init__(self, hlc: Hlc, writes: list[Write], age_ms: int) -> None:
-        self.hlc, self.writes, self.age_ms = hlc, writes, age_ms
+        self.hlc = hlc
+        self.writes = writes
+        self.age_ms = age_ms
 
     def encode(self) -> bytes:
         """The entry."""
-        out, operation = BytesWriter(), BytesWriter()
+        out = BytesWriter()
+        operation = BytesWriter()
         for write in self.writes:
             protobuf.write_message(operation, 1, write.encode())
         protobuf.fixed(out, 1, self.hlc)
@@ -141,7 +169,9 @@ class Sequencing:
 def decode_sequencing(data: bytes) -> Sequencing | None:
     """Of an entry; None: ask the library. Raises `DecodeError`."""
     reader = protobuf.Reader(data)
-    hlc, operation, age_ms = reader.fixed(1), reader.nested(5), reader.number(21)
+    hlc = reader.fixed(1)
+    operation = reader.nested(5)
+    age_ms = reader.number(21)
     if operation is None or not reader.is_done:
         return None
     inner = protobuf.Reader(operation)

@@ -77,7 +77,9 @@ class FailureDetector:
     nodes that are not peers are ignored; to queries they are INACTIVE, and not healthy.
     """
 
-    def __init__(self, me: NodeName, peers: Sequence[NodeName], config: FailureDetectionSettings, rng: Random) -> None:
+    def __init__(
+        self, me: NodeName, peers: Sequence[NodeName], config: FailureDetectionSettings, rng: Random
+    ) -> None:
         self._me = me
         self._own_state: NodeState = NODE_STATE_INACTIVE
         self._config = config
@@ -121,10 +123,16 @@ class FailureDetector:
         if known is None or incarnation < known.incarnation:
             return  # A message of a life that is over must not revive it, nor hide that the new one is silent.
         if incarnation > known.incarnation:
-            known.incarnation, known.heard_at, known.left = incarnation, None, False
+            known.incarnation = incarnation
+            known.heard_at = None
+            known.left = False
             known.arrivals, known.health = self._new_window(), Health()
         silence = now - known.silent_since
-        if known.heard_at is not None and known.phase in (Phase.TRUSTED, Phase.SUSPECTED) and silence <= self._ceiling:
+        if (
+            known.heard_at is not None
+            and known.phase in (Phase.TRUSTED, Phase.SUSPECTED)
+            and silence <= self._ceiling
+        ):
             # Intervals of false suspicions are kept: so the detector learns how slow this peer can be. An outage is not
             # an interval; one of it would make the detector sleepy for the whole window.
             known.arrivals.add(silence)
@@ -134,7 +142,9 @@ class FailureDetector:
         was_failed = known.phase is Phase.FAILED
         known.phase = Phase.TRUSTED
         known.why = known.health.why
-        self._take_word(known, state, f"heard again after {silence * 1000:.0f} ms" if was_failed else "says so itself")
+        self._take_word(
+            known, state, f"heard again after {silence * 1000:.0f} ms" if was_failed else "says so itself"
+        )
 
     def on_connection_lost(self, peer: NodeName, now: Seconds, refused: bool = False) -> None:
         """Its end closed the connection, or (`refused`) a new attempt was refused: nobody listens there.
@@ -158,7 +168,9 @@ class FailureDetector:
         if known is not None and known.confirmation is not None:
             known.confirmation.on_answer(helper, alive)
 
-    def set_own_state(self, state: NodeState, now: Seconds | None = None, why: str = "says so itself") -> None:
+    def set_own_state(
+        self, state: NodeState, now: Seconds | None = None, why: str = "says so itself"
+    ) -> None:
         """This node's own state, as its heartbeats say it; reported as a transition by the next `step`, as of `now`."""
         if state != self._own_state:
             self._transitions.append(Transition(self._me, self._own_state, state, why, 0, now))
@@ -175,7 +187,8 @@ class FailureDetector:
         probe = tuple(pair for peer in self._peers.values() for pair in self._open_confirmation(peer, now))
         for peer in self._peers.values():
             self._judge_confirmation(peer, now)
-        transitions, self._transitions = tuple(self._transitions), []
+        transitions = tuple(self._transitions)
+        self._transitions = []
         self._deadline = self._next_deadline(now)
         return Actions(probe, transitions, self._suspicion_changes(), self._deadline)
 
@@ -188,7 +201,9 @@ class FailureDetector:
             self._suspect(peer, "still no heartbeat here")
 
     def _suspect(self, peer: _Peer, why: str) -> None:
-        peer.phase, peer.why, peer.confirmation = Phase.SUSPECTED, why, None
+        peer.phase = Phase.SUSPECTED
+        peer.why = why
+        peer.confirmation = None
 
     def _open_confirmation(self, peer: _Peer, now: Seconds) -> tuple[tuple[NodeName, NodeName], ...]:
         if peer.phase is not Phase.SUSPECTED or peer.confirmation is not None:
@@ -210,18 +225,27 @@ class FailureDetector:
             peer.phase = Phase.VOUCHED
             # Not longer: a peer that dies while vouched for is found only after this.
             peer.vouched_until = now + self._ceiling / 2.0
-            peer.why = f"{peer.why}, but {peer.confirmation.said(alive=True)} reached it: the link from here is bad"
+            peer.why = (
+                f"{peer.why}, but {peer.confirmation.said(alive=True)} reached it: the link from here is bad"
+            )
             peer.confirmation = None
         elif verdict is Verdict.DEAD:
             self._fail(peer, now, f"confirmed by {peer.confirmation.said(alive=False)}")
         elif verdict is Verdict.UNANSWERED and now >= self._failed_alone_at(peer):
-            whom = "the nodes asked did not answer" if peer.confirmation.asked else "no other node could be asked"
+            whom = (
+                "the nodes asked did not answer"
+                if peer.confirmation.asked
+                else "no other node could be asked"
+            )
             self._fail(peer, now, f"unconfirmed, as {whom}: this node may itself be cut off")
 
     def _fail(self, peer: _Peer, now: Seconds, confirmed: str) -> None:
         silence_ms = (now - peer.silent_since) * 1000.0
-        peer.why = f"{peer.why}; silent for {silence_ms:.0f} ms, phi {self._phi_of(peer, now):.1f}; {confirmed}"
-        peer.phase, peer.confirmation = Phase.FAILED, None
+        peer.why = (
+            f"{peer.why}; silent for {silence_ms:.0f} ms, phi {self._phi_of(peer, now):.1f}; {confirmed}"
+        )
+        peer.phase = Phase.FAILED
+        peer.confirmation = None
         self._change_state(peer, NODE_STATE_FAILED, peer.why, round(silence_ms))
 
     # What is due when.
@@ -300,7 +324,9 @@ class FailureDetector:
 
     def _change_state(self, peer: _Peer, state: NodeState, why: str, silent_ms: int = 0) -> None:
         if state != peer.state:
-            self._transitions.append(Transition(peer.name, peer.state, state, why, peer.incarnation, self._now, silent_ms))
+            self._transitions.append(
+                Transition(peer.name, peer.state, state, why, peer.incarnation, self._now, silent_ms)
+            )
             peer.state = state
 
     def _suspicion_changes(self) -> tuple[SuspicionChange, ...]:

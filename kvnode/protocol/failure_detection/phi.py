@@ -49,8 +49,11 @@ def deviations_at(threshold: float) -> float:
 
     It turns a threshold into a time, so that the detector knows its next deadline instead of polling phi.
     """
-    invariant(0.0 < threshold < PHI_MAX, f"a threshold of phi must be between 0 and {PHI_MAX}, not {threshold}")
-    low, high = -40.0, 80.0
+    invariant(
+        0.0 < threshold < PHI_MAX, f"a threshold of phi must be between 0 and {PHI_MAX}, not {threshold}"
+    )
+    low = -40.0
+    high = 80.0
     for _ in range(80):  # Bisection to the last bit; done once per detector.
         middle = (low + high) / 2.0
         if _phi_of_z(middle) < threshold:

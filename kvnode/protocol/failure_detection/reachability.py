@@ -89,7 +89,9 @@ class Reachability:
         response.address = self.address
         if self.cannot_call(peer, now):
             response.callable_instead.append(self._me)
-            response.callable_instead.extend(name for name, other in self.links.items() if not other.is_failing)
+            response.callable_instead.extend(
+                name for name, other in self.links.items() if not other.is_failing
+            )
 
     def on_response(self, peer: NodeName, response: HeartbeatResponse, sent_at: Seconds) -> None:
         """Record the answer to the heartbeat that was sent at `sent_at`."""
@@ -118,7 +120,9 @@ class Reachability:
     def cannot_call(self, peer: NodeName, now: Seconds) -> bool:
         """Return whether the peer has been calling this node for `patience` without answering any of this node's calls."""
         link = self.links.get(peer)
-        return link is not None and link.called_at - link.one_way_since >= self.patience >= now - link.called_at
+        return (
+            link is not None and link.called_at - link.one_way_since >= self.patience >= now - link.called_at
+        )
 
     def better_leaders(self, voters: Configuration) -> list[NodeName]:
         """Return the voters that should lead a shard instead of this node.

@@ -32,6 +32,14 @@ class FailureDetectionSettings:
 
     def __post_init__(self) -> None:
         invariant(self.heartbeat_interval_ms > 0, "heartbeat_interval_ms must be positive")
-        invariant(0 < self.phi_suspected <= self.phi_failed, "phi_suspected must be positive and at most phi_failed")
-        invariant(0 < self.silence_ms_min <= self.silence_ms_max, "silence_ms_min must be positive, at most silence_ms_max")
-        invariant(self.probe_timeout_ms > 0 and self.probe_helpers >= 0, "probe_timeout_ms and probe_helpers: out of range")
+        invariant(
+            0 < self.phi_suspected <= self.phi_failed, "phi_suspected must be positive and at most phi_failed"
+        )
+        invariant(
+            0 < self.silence_ms_min <= self.silence_ms_max,
+            "silence_ms_min must be positive, at most silence_ms_max",
+        )
+        invariant(
+            self.probe_timeout_ms > 0 and self.probe_helpers >= 0,
+            "probe_timeout_ms and probe_helpers: out of range",
+        )

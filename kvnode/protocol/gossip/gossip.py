@@ -62,7 +62,9 @@ class Gossip:
     `me` is this node's first word: name, address, uid, incarnation and state count, its version is chosen here.
     """
 
-    def __init__(self, me: MemberRecord, peers: Sequence[NodeName], settings: GossipSettings, rng: Random) -> None:
+    def __init__(
+        self, me: MemberRecord, peers: Sequence[NodeName], settings: GossipSettings, rng: Random
+    ) -> None:
         own = MemberRecord()
         own.CopyFrom(me)
         own.version = next_own_version(me.version)
@@ -98,7 +100,9 @@ class Gossip:
 
     # What this node has to say.
 
-    def update_self(self, state: NodeState | None = None, leads: int | None = None, in_flight: int | None = None) -> None:
+    def update_self(
+        self, state: NodeState | None = None, leads: int | None = None, in_flight: int | None = None
+    ) -> None:
         """Says what changed; None leaves a field. Small changes of load are left unsaid. `step` may be due earlier after it."""
         own = self._records[self._me]
         new_state = own.state if state is None else state
@@ -106,7 +110,9 @@ class Gossip:
         new_in_flight = own.in_flight if in_flight is None else in_flight
         load_changed = abs(new_in_flight - own.in_flight) > max(IN_FLIGHT_STEP_MIN, own.in_flight // 2)
         if new_state != own.state or new_leads != own.leads or load_changed:
-            own.state, own.leads, own.in_flight = new_state, new_leads, new_in_flight
+            own.state = new_state
+            own.leads = new_leads
+            own.in_flight = new_in_flight
             self._say(own.version)
 
     def report_suspicion(self, name: NodeName, suspected_by: NodeName) -> bool:
@@ -154,7 +160,10 @@ class Gossip:
         return chosen
 
     def _request_to(self, peer: NodeName) -> ExchangeRequest:
-        names = [*self._pushes_left, *(n for n in self._replies_due.pop(peer, ()) if n not in self._pushes_left)]
+        names = [
+            *self._pushes_left,
+            *(n for n in self._replies_due.pop(peer, ()) if n not in self._pushes_left),
+        ]
         for name in list(self._pushes_left):
             self._pushes_left[name] -= 1
             if self._pushes_left[name] <= 0:
@@ -179,14 +188,20 @@ class Gossip:
             for name, their_age in sorted(theirs.items())
             if name not in told and name != self._me and self._age_of(name) < their_age and self._admits(name)
         ]
-        newer = [record for name, record in sorted(self._records.items()) if theirs.get(name, (0, -1)) < age(record)]
+        newer = [
+            record
+            for name, record in sorted(self._records.items())
+            if theirs.get(name, (0, -1)) < age(record)
+        ]
         return ExchangeResponse(records=newer, wanted=wanted)
 
     def on_exchange_response(self, peer: NodeName, response: ExchangeResponse, now: Seconds) -> None:
         """Takes in what the peer knows better; what it asked for goes out with the next `step`: call it."""
         if peer not in self._names:
             return
-        sent = self._sent.pop(peer, None)  # None: a second answer to the same exchange; it proves nothing new.
+        sent = self._sent.pop(
+            peer, None
+        )  # None: a second answer to the same exchange; it proves nothing new.
         self._take_in(response.records)
         wanted = [name for name in dict.fromkeys(response.wanted) if name in self._records]
         if wanted:

@@ -38,7 +38,11 @@ def weight(shard: Shard, name: NodeName) -> int:
 
 
 def choose(
-    shard: Shard, nodes: Mapping[NodeName, str], count: int, holders: Sequence[NodeName], load: Mapping[NodeName, int]
+    shard: Shard,
+    nodes: Mapping[NodeName, str],
+    count: int,
+    holders: Sequence[NodeName],
+    load: Mapping[NodeName, int],
 ) -> list[NodeName]:
     """`count` of the `nodes` (name -> zone) for a shard: in different zones as long as there are some, then on those that hold
     it already, then where there is the least, then by weight."""
@@ -60,7 +64,9 @@ def choose(
     return chosen
 
 
-def deal(nodes: Mapping[NodeName, str], shards: int, wanted: int) -> list[tuple[tuple[NodeName, ...], tuple[NodeName, ...]]]:
+def deal(
+    nodes: Mapping[NodeName, str], shards: int, wanted: int
+) -> list[tuple[tuple[NodeName, ...], tuple[NodeName, ...]]]:
     """The voters and the followers of each shard of a new cluster; `nodes`: name -> zone. The same for whoever computes it, and
     so even that nothing moves afterwards.
 
@@ -68,7 +74,8 @@ def deal(nodes: Mapping[NodeName, str], shards: int, wanted: int) -> list[tuple[
     its voter that is preferred least often so far.
     """
     voters, followers = copies(len(nodes), wanted)
-    led, load = dict.fromkeys(sorted(nodes), 0), dict.fromkeys(sorted(nodes), 0)
+    led = dict.fromkeys(sorted(nodes), 0)
+    load = dict.fromkeys(sorted(nodes), 0)
     dealt = []
     for shard in range(shards):
         holders = choose(shard, nodes, voters + followers, (), load)

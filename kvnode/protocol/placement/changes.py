@@ -28,7 +28,8 @@ from kvnode.protocol.placement.cluster_map import (
 from kvnode.protocol.raft.quorum import majority
 from kvnode.types import NodeName
 
-HOLDS, DRAIN = cluster_pb2.MEMBER_PLAN_UNSPECIFIED, cluster_pb2.MEMBER_PLAN_DRAIN
+HOLDS = cluster_pb2.MEMBER_PLAN_UNSPECIFIED
+DRAIN = cluster_pb2.MEMBER_PLAN_DRAIN
 SALVAGE = "start the nodes that hold the others, or restore them from their disks"
 
 
@@ -59,7 +60,9 @@ class MapUpdate(NamedTuple):
     warnings: tuple[str, ...] = ()
 
 
-def decide(cluster_map: ClusterMap, request: cluster_pb2.ChangeMembersRequest, view: LivenessView) -> MapUpdate:
+def decide(
+    cluster_map: ClusterMap, request: cluster_pb2.ChangeMembersRequest, view: LivenessView
+) -> MapUpdate:
     """An operator's wish. Raises `ChangeRefused`, `InvalidRequest`."""
     kind = request.WhichOneof("change")
     if kind == "add":
@@ -83,7 +86,8 @@ def admitted(cluster_map: ClusterMap, come: members_pb2.Admission) -> ClusterMap
     member = next((one for one in following.members if one.name == come.name), None)
     if member is None or member.uid not in ("", come.uid):
         raise ChangeRefused(f"{come.name} is not invited any more")
-    member.uid, member.zone = come.uid, come.zone
+    member.uid = come.uid
+    member.zone = come.zone
     member.address = come.address or member.address
     return following
 
@@ -95,7 +99,10 @@ def readdressed(cluster_map: ClusterMap, new_address: members_pb2.Admission) -> 
     """
     following = successor(cluster_map)
     for member in following.members:
-        if (member.name, member.uid) == (new_address.name, new_address.uid) and member.address != new_address.address:
+        if (member.name, member.uid) == (
+            new_address.name,
+            new_address.uid,
+        ) and member.address != new_address.address:
             member.address = new_address.address
             return following
     return cluster_map
@@ -133,7 +140,9 @@ def restored(cluster_map: ClusterMap) -> ClusterMap:
 
 def may_be_forgotten(cluster_map: ClusterMap) -> list[NodeName]:
     """Members that shall go, and hold nothing any more. One that lives says so itself: it may have something to hand on."""
-    return [one.name for one in cluster_map.members if one.plan == REMOVE and not held_by(cluster_map, one.name)]
+    return [
+        one.name for one in cluster_map.members if one.plan == REMOVE and not held_by(cluster_map, one.name)
+    ]
 
 
 def departed(cluster_map: ClusterMap, name: NodeName) -> ClusterMap:
@@ -177,16 +186,24 @@ def _add(cluster_map: ClusterMap, add: cluster_pb2.AddNode, view: LivenessView) 
         if one.address == address and one.plan != REMOVE:
             raise ChangeRefused(f"{address} is {one.name} already")
     if len(cluster_map.members) >= limits.NODES_MAX:
-        raise ChangeRefused(f"the cluster has {len(cluster_map.members)} members; the maximum is {limits.NODES_MAX}")
+        raise ChangeRefused(
+            f"the cluster has {len(cluster_map.members)} members; the maximum is {limits.NODES_MAX}"
+        )
     following, name = _invite(cluster_map, add.name, address, waiting)
     said = f"{name} joins" if waiting else f"{name} is invited: it joins when it starts"
     holders = sum(one.plan == HOLDS for one in following.members)
     shards = len(cluster_map.shards)
-    few = (f"{holders} nodes, {shards} shards: {holders - shards} will lead nothing",) if holders > shards else ()
+    few = (
+        (f"{holders} nodes, {shards} shards: {holders - shards} will lead nothing",)
+        if holders > shards
+        else ()
+    )
     return MapUpdate(following, said, few)
 
 
-def _invite(cluster_map: ClusterMap, node: str, address: str, waiting: JoinCandidate | None) -> tuple[ClusterMap, NodeName]:
+def _invite(
+    cluster_map: ClusterMap, node: str, address: str, waiting: JoinCandidate | None
+) -> tuple[ClusterMap, NodeName]:
     following = successor(cluster_map)
     name = next_name(following, node)
     take_name(following, name)
@@ -197,7 +214,9 @@ def _invite(cluster_map: ClusterMap, node: str, address: str, waiting: JoinCandi
 
 def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: LivenessView) -> MapUpdate:
     lost = _known(cluster_map, "replace.name", replace.name)
-    former = [one for one in cluster_map.members if one.plan == REMOVE and node_of(one.name) == node_of(lost.name)]
+    former = [
+        one for one in cluster_map.members if one.plan == REMOVE and node_of(one.name) == node_of(lost.name)
+    ]
     if lost.name in view.heard and former:
         return MapUpdate(cluster_map, f"{former[-1].name} is being replaced already")
     if lost.name in view.heard:
@@ -206,17 +225,25 @@ def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: Li
         return MapUpdate(cluster_map, f"{lost.name} is being replaced already")
     by = "" if replace.by == node_of(lost.name) else replace.by
     # (Unless that one is lost, too, before it got anything: another directory waits then.)
-    if former and not held_by(cluster_map, lost.name) and not by and not (lost.uid and node_of(lost.name) in view.waiting):
+    if (
+        former
+        and not held_by(cluster_map, lost.name)
+        and not by
+        and not (lost.uid and node_of(lost.name) in view.waiting)
+    ):
         return MapUpdate(cluster_map, f"{former[-1].name} is being replaced already")
     _check_majorities(cluster_map, lost.name, view)
     if by and (taker := member_of(cluster_map, by)) is not None and taker.plan != REMOVE:
-        following, said = successor(cluster_map), f"{taker.name} takes the place of {lost.name}"
+        following = successor(cluster_map)
+        said = f"{taker.name} takes the place of {lost.name}"
         next(one for one in following.members if one.name == taker.name).plan = HOLDS
     else:
         node = by or node_of(lost.name)
         waiting = view.waiting.get(node)
         if waiting is None and by:
-            raise ChangeRefused(f"{node} is no member, and does not wait to be one: start it, or add it first")
+            raise ChangeRefused(
+                f"{node} is no member, and does not wait to be one: start it, or add it first"
+            )
         following, name = _invite(cluster_map, node, waiting.address if waiting else lost.address, waiting)
         said = f"{name} takes the place of {lost.name}"
         if waiting is None:
@@ -225,13 +252,17 @@ def _replace(cluster_map: ClusterMap, replace: cluster_pb2.ReplaceNode, view: Li
     return MapUpdate(following, said)
 
 
-def _let_go(cluster_map: ClusterMap, name: str, wanted: int, plan: cluster_pb2.MemberPlan, view: LivenessView) -> MapUpdate:
+def _let_go(
+    cluster_map: ClusterMap, name: str, wanted: int, plan: cluster_pb2.MemberPlan, view: LivenessView
+) -> MapUpdate:
     member = _known(cluster_map, "name", name)
     if member.plan in (plan, REMOVE):
         what = "removed" if member.plan == REMOVE else "drained"
         return MapUpdate(
             cluster_map,
-            f"{member.name} is being {what} already" if held_by(cluster_map, member.name) else f"{member.name} is {what}",
+            f"{member.name} is being {what} already"
+            if held_by(cluster_map, member.name)
+            else f"{member.name} is {what}",
         )
     if wanted > limits.ACKS_MAX:
         raise InvalidRequest("copies", f"{wanted}; a shard has 1 to {limits.ACKS_MAX}")
@@ -239,7 +270,8 @@ def _let_go(cluster_map: ClusterMap, name: str, wanted: int, plan: cluster_pb2.M
     following.copies = wanted or cluster_map.copies
     holders = [one.name for one in cluster_map.members if one.plan == HOLDS and one.uid]
     left = [one for one in holders if one != member.name]
-    before, after = copies(len(holders), cluster_map.copies), copies(len(left), following.copies)
+    before = copies(len(holders), cluster_map.copies)
+    after = copies(len(left), following.copies)
     if not left:
         raise ChangeRefused(f"{member.name} is the last node that holds data: add another one first")
     if not wanted and after.voters < before.voters:
@@ -258,7 +290,9 @@ def _keep_copies(cluster_map: ClusterMap, wanted: int) -> MapUpdate:
     if not 1 <= wanted <= limits.ACKS_MAX:
         raise InvalidRequest("copies", f"{wanted}; a shard has 1 to {limits.ACKS_MAX}")
     if wanted == cluster_map.copies:
-        return MapUpdate(cluster_map, f"each shard has {wanted} copies already, or as many as there are nodes for")
+        return MapUpdate(
+            cluster_map, f"each shard has {wanted} copies already, or as many as there are nodes for"
+        )
     following = successor(cluster_map)
     following.copies = wanted
     holders = sum(one.plan == HOLDS and bool(one.uid) for one in following.members)
@@ -272,7 +306,8 @@ def _finish_upgrade(cluster_map: ClusterMap, level_max: int) -> MapUpdate:
     following = successor(cluster_map)
     following.level += 1
     return MapUpdate(
-        following, f"the cluster is of level {following.level} now: nodes with the release before cannot join any more"
+        following,
+        f"the cluster is of level {following.level} now: nodes with the release before cannot join any more",
     )
 
 
@@ -286,13 +321,16 @@ def _known(cluster_map: ClusterMap, field: str, name: str) -> members_pb2.MapMem
 
 def _check_majorities(cluster_map: ClusterMap, without: NodeName, view: LivenessView) -> None:
     """A shard decides by itself who leaves it: it needs its majority for that, and one afterwards."""
-    stuck, missing = [], dict[NodeName, None]()
+    stuck = []
+    missing = dict[NodeName, None]()
     for number in held_by(cluster_map, without):
         voters = cluster_map.shards[number].now.voters
         answering = [name for name in voters if name in view.heard]
         if without not in voters or len(voters) == 1:
             if without in voters and without not in view.heard:
-                raise ChangeRefused(f"shard {number} has no copy but that of {without}, which does not answer: {SALVAGE}")
+                raise ChangeRefused(
+                    f"shard {number} has no copy but that of {without}, which does not answer: {SALVAGE}"
+                )
             continue
         if len(answering) < majority(len(voters)):
             left = f"shard {number} has {len(answering)} of {len(voters)} copies left, and nobody can decide"
@@ -300,7 +338,9 @@ def _check_majorities(cluster_map: ClusterMap, without: NodeName, view: Liveness
         others = [name for name in answering if name != without]
         if len(others) < majority(len(voters)) and len(others) < len(voters) - 1:
             stuck.append(str(number))
-            missing.update(dict.fromkeys(name for name in voters if name != without and name not in view.heard))
+            missing.update(
+                dict.fromkeys(name for name in voters if name != without and name not in view.heard)
+            )
     if stuck:
         names = " and ".join(missing)
         raise ChangeRefused(

@@ -11,7 +11,8 @@ from kvnode.types import NodeName, Shard
 
 ClusterMap = members_pb2.ClusterMap
 FIRST_EPOCH = 1
-HOLDS, REMOVE = cluster_pb2.MEMBER_PLAN_UNSPECIFIED, cluster_pb2.MEMBER_PLAN_REMOVE
+HOLDS = cluster_pb2.MEMBER_PLAN_UNSPECIFIED
+REMOVE = cluster_pb2.MEMBER_PLAN_REMOVE
 LIFE = "~"
 """Between a node's name and the number of its data directory; no configuration can say it."""
 
@@ -24,7 +25,9 @@ class InitialMember(NamedTuple):
     zone: str = ""
 
 
-def found(founders: Mapping[NodeName, InitialMember], shards: int, copies: int, history: int, level: int) -> ClusterMap:
+def found(
+    founders: Mapping[NodeName, InitialMember], shards: int, copies: int, history: int, level: int
+) -> ClusterMap:
     """The first map. `history`: 64 random bits, which tell this cluster from any other one under its name."""
     first = ClusterMap(epoch=FIRST_EPOCH, history=history, copies=copies, level=level, taken=sorted(founders))
     for name, founder in sorted(founders.items()):
@@ -42,7 +45,9 @@ def node_of(name: NodeName) -> str:
 def member_of(cluster_map: ClusterMap, name: NodeName) -> members_pb2.MapMember | None:
     """The member of that name; of a node's name, its latest life."""
     found = [one for one in cluster_map.members if name in (one.name, node_of(one.name))]
-    return next((one for one in found if one.name == name and one.plan != REMOVE), found[-1] if found else None)
+    return next(
+        (one for one in found if one.name == name and one.plan != REMOVE), found[-1] if found else None
+    )
 
 
 def member_with(cluster_map: ClusterMap, uid: str) -> members_pb2.MapMember | None:

@@ -33,7 +33,11 @@ def next_moves(cluster_map: ClusterMap, well: Collection[NodeName]) -> list[Move
         return []
     plan = _Plan(cluster_map, takers, well)
     moves = plan.needed()
-    if moves or any(shard.HasField("next") for shard in cluster_map.shards) or not all(name in well for name in takers):
+    if (
+        moves
+        or any(shard.HasField("next") for shard in cluster_map.shards)
+        or not all(name in well for name in takers)
+    ):
         return moves
     better = plan.balanced() or plan.led_evenly()
     return [better] if better else []
@@ -42,8 +46,12 @@ def next_moves(cluster_map: ClusterMap, well: Collection[NodeName]) -> list[Move
 class _Plan:
     """What is held where, and what may still change at the same time."""
 
-    def __init__(self, cluster_map: ClusterMap, takers: dict[NodeName, str], well: Collection[NodeName]) -> None:
-        self._map, self._takers, self._well = cluster_map, takers, well
+    def __init__(
+        self, cluster_map: ClusterMap, takers: dict[NodeName, str], well: Collection[NodeName]
+    ) -> None:
+        self._map = cluster_map
+        self._takers = takers
+        self._well = well
         # A member that has not come yet, or again, is no reason to have fewer copies; and none to have more before it does.
         coming = sum(one.plan == HOLDS for one in cluster_map.members)
         held = max(len(shard.now.voters) + len(shard.now.followers) for shard in cluster_map.shards)
@@ -61,16 +69,21 @@ class _Plan:
                 self._note_under_way(shard.now, shard.next)
 
     def _note_under_way(self, now: Replicas, following: Replicas) -> None:
-        before, after = [*now.voters, *now.followers], [*following.voters, *following.followers]
+        before = [*now.voters, *now.followers]
+        after = [*following.voters, *following.followers]
         self._arriving.update(dict.fromkeys(name for name in after if name not in before))
         self._leaving.update(dict.fromkeys(name for name in before if name not in after))
 
     def needed(self) -> list[Move]:
         """Shards that must change: a copy is lost, a node is emptied, or there are too few or too many."""
         moves = []
-        standing = [(number, shard.now) for number, shard in enumerate(self._map.shards) if not shard.HasField("next")]
+        standing = [
+            (number, shard.now) for number, shard in enumerate(self._map.shards) if not shard.HasField("next")
+        ]
         # Who has the fewest copies that answer comes first.
-        standing.sort(key=lambda one: sum(name in self._well and name in self._takers for name in one[1].voters))
+        standing.sort(
+            key=lambda one: sum(name in self._well and name in self._takers for name in one[1].voters)
+        )
         for number, now in standing:
             chosen = self._chosen(number, now)
             if chosen is None:
@@ -79,10 +92,13 @@ class _Plan:
             if set(chosen.voters) == set(now.voters) and set(chosen.followers) == set(now.followers):
                 continue
             after = [*chosen.voters, *chosen.followers]
-            arriving, leaving = [n for n in after if n not in before], [n for n in before if n not in after]
+            arriving = [n for n in after if n not in before]
+            leaving = [n for n in before if n not in after]
             if not all(name in self._well for name in arriving):
                 continue
-            if any(name in self._arriving for name in arriving) or any(name in self._leaving for name in leaving):
+            if any(name in self._arriving for name in arriving) or any(
+                name in self._leaving for name in leaving
+            ):
                 continue
             self._note_under_way(now, chosen)
             for name in arriving:
@@ -143,7 +159,10 @@ class _Plan:
                 voters = list(shard.now.voters)
                 if voters[0] != busiest:
                     continue
-                idlest = min((name for name in voters if name in self._takers), key=lambda name: (self._leads[name], name))
+                idlest = min(
+                    (name for name in voters if name in self._takers),
+                    key=lambda name: (self._leads[name], name),
+                )
                 if self._leads[busiest] - self._leads[idlest] > BALANCED:
                     order = [idlest, *(name for name in voters if name != idlest)]
                     return Move(number, Replicas(voters=order, followers=shard.now.followers))

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 def become_pre_candidate(r: Raft, now: Seconds) -> None:
     """Asks whether an election could be won; term and vote stay."""
     leader_history.on_leader_forgotten(r)
-    r.role, r.leader = Role.PRE_CANDIDATE, ""
+    r.role = Role.PRE_CANDIDATE
+    r.leader = ""
     _ask(r, now, term=r.term + 1, pre_vote=True, transfer=False)
 
 
@@ -30,8 +31,10 @@ def become_candidate(r: Raft, now: Seconds, transfer: bool = False) -> None:
     leader_history.on_leader_forgotten(r)
     if transfer:
         leader_history.on_handed_over(r, r.term + 1, now)
-    r.role, r.leader = Role.CANDIDATE, ""
-    r.term, r.vote = r.term + 1, r.me
+    r.role = Role.CANDIDATE
+    r.leader = ""
+    r.term = r.term + 1
+    r.vote = r.me
     r.campaigns += 1
     _ask(r, now, term=r.term, pre_vote=False, transfer=transfer)
 

@@ -36,7 +36,11 @@ class Configuration(NamedTuple):
     @property
     def electorate(self) -> tuple[NodeName, ...]:
         """Everybody who votes, the new voters first."""
-        return (*self.voters, *(name for name in self.outgoing if name not in self.voters)) if self.outgoing else self.voters
+        return (
+            (*self.voters, *(name for name in self.outgoing if name not in self.voters))
+            if self.outgoing
+            else self.voters
+        )
 
     @property
     def replicas(self) -> tuple[NodeName, ...]:
@@ -49,11 +53,15 @@ class Configuration(NamedTuple):
 
     def has_lost(self, votes: Mapping[NodeName, bool]) -> bool:
         """Whether a majority of a side says no."""
-        return any(sum(not votes.get(name, True) for name in side) >= majority(len(side)) for side in self.sides)
+        return any(
+            sum(not votes.get(name, True) for name in side) >= majority(len(side)) for side in self.sides
+        )
 
     def to_command(self) -> replication_pb2.ConfigureCommand:
         """As it stands in the log, and in the store."""
-        return replication_pb2.ConfigureCommand(voters=self.voters, outgoing=self.outgoing, learners=self.learners)
+        return replication_pb2.ConfigureCommand(
+            voters=self.voters, outgoing=self.outgoing, learners=self.learners
+        )
 
     @classmethod
     def of(cls, command: replication_pb2.ConfigureCommand) -> Configuration:

@@ -77,14 +77,20 @@ class Raft:
         """`configuration` was in force at the entry `applied`; the log may hold later ones. `term_start` makes the data of a
         leader's first entry. `floor`: where this node's log of the shard ended once, before it gave the shard away: it votes as
         if it had that log still."""
-        self.shard, self.me, self.log, self.floor = shard, me, log, floor
+        self.shard = shard
+        self.me = me
+        self.log = log
+        self.floor = floor
         self.configurations = Configurations(applied, configuration, log.slice(log.first_index, 1 << 62))
         self.configuration = self.configurations.last
         """Who votes, and who only follows: the last one in the log."""
         self.voters = self.configuration.electorate
         """Everybody who votes."""
-        self.settings, self.rng, self.term_start = settings, rng, term_start
-        self.term, self.vote = hard_state.term, hard_state.vote
+        self.settings = settings
+        self.rng = rng
+        self.term_start = term_start
+        self.term = hard_state.term
+        self.vote = hard_state.vote
         self.commit: Index = max(log.offset, min(hard_state.commit, log.last_index))
         self.role = Role.FOLLOWER
         self.leader: NodeName = ""
@@ -178,11 +184,13 @@ class Raft:
         invariant(term >= self.term, f"shard {self.shard}: term goes back from {self.term} to {term}")
         was_leader = self.role is Role.LEADER
         if term > self.term:
-            self.term, self.vote = term, ""
+            self.term = term
+            self.vote = ""
         if leader_name != self.leader:
             leader_history.on_leader_forgotten(self)
             self.leader_node_failed = False
-        self.role, self.leader = Role.FOLLOWER, leader_name
+        self.role = Role.FOLLOWER
+        self.leader = leader_name
         self.votes.clear()
         if was_leader:
             leader_history.on_deposed(self, leader.quorum_heard_at(self, now))
@@ -200,7 +208,9 @@ class Raft:
         if self.voters and self.voters[0] == self.me:
             spread /= 4
         # Not before its own promise to the leader ends (`hears_leader`): a candidate votes for itself.
-        self.deadline = now + settings.election_timeout_min * (1 + settings.clock_drift_max) + self.rng.random() * spread
+        self.deadline = (
+            now + settings.election_timeout_min * (1 + settings.clock_drift_max) + self.rng.random() * spread
+        )
 
     def defer_first_campaign(self) -> None:
         """Give the preferred leader of a new shard time to win the first election. Call this once, before the replica runs.
@@ -243,7 +253,9 @@ class Raft:
                 self._campaigns_skipped = 0
                 candidate.become_pre_candidate(self, now)
                 if now < (usual := self.loyal_until(is_released=False)) and self.role is Role.PRE_CANDIDATE:
-                    follower.campaign_early(self, self.last_leader.name, usual)  # Again, should the others not be released.
+                    follower.campaign_early(
+                        self, self.last_leader.name, usual
+                    )  # Again, should the others not be released.
 
     @property
     def may_campaign(self) -> bool:
@@ -297,16 +309,22 @@ class Raft:
             candidate.become_candidate(self, now, transfer=True)
         return campaigns
 
-    def on_append(self, sender: NodeName, append: replication_pb2.ShardAppend, token: object, now: Seconds) -> None:
+    def on_append(
+        self, sender: NodeName, append: replication_pb2.ShardAppend, token: object, now: Seconds
+    ) -> None:
         """A leader's entries."""
         if append.term < self.term:
             # No index: it says nothing about the logs. Its sender may lead again by now, in the very term answered here.
-            self.out_answers.append(Answer(token, replication_pb2.ShardAppendResult(shard=self.shard, term=self.term)))
+            self.out_answers.append(
+                Answer(token, replication_pb2.ShardAppendResult(shard=self.shard, term=self.term))
+            )
             return
         self._follow(sender, append.term, now)
         follower.on_append(self, append, token)
 
-    def on_append_result(self, sender: NodeName, result: replication_pb2.ShardAppendResult, now: Seconds) -> None:
+    def on_append_result(
+        self, sender: NodeName, result: replication_pb2.ShardAppendResult, now: Seconds
+    ) -> None:
         """A follower's answer to an append."""
         if result.term > self.term:
             self.become_follower(result.term, "", now)
@@ -323,7 +341,12 @@ class Raft:
         return self.term_durable
 
     def on_lead_ack(
-        self, sender: NodeName, ack: failure_detection_pb2.ShardAck, round_: int, sent_at: Seconds, now: Seconds
+        self,
+        sender: NodeName,
+        ack: failure_detection_pb2.ShardAck,
+        round_: int,
+        sent_at: Seconds,
+        now: Seconds,
     ) -> None:
         """A follower's answer to a heartbeat that was sent at `sent_at`."""
         if ack.term > self.term:
@@ -334,7 +357,9 @@ class Raft:
     def on_snapshot_installed(self, index: Index, term: Term, configuration: Configuration) -> None:
         """The store holds a snapshot up to (index, term), durably, and the configuration in force there."""
         self.log.reset(index, term)
-        self.configurations = Configurations(index, configuration, self.log.slice(self.log.first_index, 1 << 62))
+        self.configurations = Configurations(
+            index, configuration, self.log.slice(self.log.first_index, 1 << 62)
+        )
         self._on_configured()
         self.commit = max(self.commit, index)
         self._entries_saved = min(max(self._entries_saved, index), self.log.last_index)
@@ -370,7 +395,9 @@ class Raft:
 
     def _follow(self, sender: NodeName, term: Term, now: Seconds) -> None:
         if term == self.term and (self.role is Role.LEADER or self.leader not in ("", sender)):
-            raise InvariantViolated(f"shard {self.shard}: {sender} and {self.leader} both lead in term {term}")
+            raise InvariantViolated(
+                f"shard {self.shard}: {sender} and {self.leader} both lead in term {term}"
+            )
         if term > self.term or self.role is not Role.FOLLOWER or self.leader != sender:
             self.become_follower(term, sender, now)
             leader_history.on_followed(self, now)

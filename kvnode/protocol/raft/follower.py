@@ -17,21 +17,24 @@ def on_append(r: Raft, append: replication_pb2.ShardAppend, token: object) -> No
     previous = append.previous_index
     log = r.log
     result = replication_pb2.ShardAppendResult()
-    result.shard, result.term = r.shard, r.term
+    result.shard = r.shard
+    result.term = r.term
     # Entries up to the offset are applied and flushed: they match any leader's log (Leader Completeness, section 3.6.3).
     skip = max(0, log.offset - previous)
     matches = skip > 0 or log.term(previous) == append.previous_term
     if not matches:
         hint_index, hint_term = log.conflict_hint(previous, append.previous_term)
         result.index = previous
-        result.hint_index, result.hint_term = max(hint_index, min(r.commit, previous)), hint_term
+        result.hint_index = max(hint_index, min(r.commit, previous))
+        result.hint_term = hint_term
         if result.hint_index != hint_index:
             result.hint_term = log.term(result.hint_index) or 0
     else:
         last = previous + len(append.entries)
         _adopt(r, previous, append, skip)
         on_commit(r, min(append.commit, last))
-        result.success, result.index = True, max(last, min(log.offset, r.commit))
+        result.success = True
+        result.index = max(last, min(log.offset, r.commit))
     r.out_answers.append(Answer(token, result))
 
 

@@ -69,10 +69,14 @@ class Transfer:
 
 def become_leader(r: Raft, now: Seconds) -> None:
     """Wins: an entry of the own term commits what earlier terms left (section 3.6.2)."""
-    r.role, r.leader = Role.LEADER, r.me
+    r.role = Role.LEADER
+    r.leader = r.me
     r.wins += 1
     r.votes.clear()
-    r.led_since, r.transfer, r.successor_told, r.preferred_well_since = now, None, False, None
+    r.led_since = now
+    r.transfer = None
+    r.successor_told = False
+    r.preferred_well_since = None
     r.progress = {}
     _follow_configuration(r, now)
     r.term_start_index = r.log.last_index + 1
@@ -89,7 +93,9 @@ def on_deposed(r: Raft) -> None:
     r.reads.clear()
     r.progress.clear()
     r.append_wanted.clear()
-    r.transfer, r.commit_news_at, r.round_wanted = None, None, False
+    r.transfer = None
+    r.commit_news_at = None
+    r.round_wanted = False
 
 
 def propose(r: Raft, commands: Sequence[bytes], now: Seconds) -> Index:
@@ -109,7 +115,10 @@ def may_configure(r: Raft) -> bool:
 def configure(r: Raft, command: bytes, now: Seconds) -> None:
     """Puts another configuration into the log, which is in force at once. Only where `may_configure`; only for a leader that
     votes in what it ends (others could win no election until this entry has reached them)."""
-    invariant(may_configure(r), f"shard {r.shard}: a second change of its replicas begins before the first has ended")
+    invariant(
+        may_configure(r),
+        f"shard {r.shard}: a second change of its replicas begins before the first has ended",
+    )
     r.append([Entry(r.log.last_index + 1, r.term, ENTRY_CONFIGURATION, command)])
     _follow_configuration(r, now)
     _want_appends(r)
@@ -131,7 +140,8 @@ def reached(r: Raft, own: T, by: Callable[[Progress], T]) -> T:
     """What a majority of the voters has reached: of both sides, while the configuration is joint. Learners do not count."""
     progress = r.progress
     return min(
-        reached_by_majority([own if name == r.me else by(progress[name]) for name in side]) for side in r.configuration.sides
+        reached_by_majority([own if name == r.me else by(progress[name]) for name in side])
+        for side in r.configuration.sides
     )
 
 
@@ -150,11 +160,18 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardA
         r.out_snapshot_to.append(peer)
         return None
     entries: list[Entry] = []
-    if progress.next <= r.log.last_index and progress.next - progress.match <= r.settings.append_ahead_entries_max:
+    if (
+        progress.next <= r.log.last_index
+        and progress.next - progress.match <= r.settings.append_ahead_entries_max
+    ):
         # A peer that is gone is asked again and again, and lacks more each time: one entry tells as much as all of them.
         is_repeated = progress.mode is Mode.PROBE and progress.waiting
         entries = r.log.slice(progress.next, 0 if is_repeated else r.settings.append_size_bytes_max)
-    if progress.mode is Mode.REPLICATE and not entries and progress.commit_sent >= min(r.commit, progress.match):
+    if (
+        progress.mode is Mode.REPLICATE
+        and not entries
+        and progress.commit_sent >= min(r.commit, progress.match)
+    ):
         return None
     previous = progress.next - 1
     append = shard_append(r, previous, entries)
@@ -162,7 +179,8 @@ def next_append(r: Raft, peer: NodeName, now: Seconds) -> replication_pb2.ShardA
     if r.commit_news_at is not None and all(one.commit_sent == r.commit for one in r.progress.values()):
         r.commit_news_at = None
     if progress.mode is Mode.PROBE:
-        progress.waiting, progress.retry_at = True, now + r.settings.probe_retry
+        progress.waiting = True
+        progress.retry_at = now + r.settings.probe_retry
         r.deadline = min(r.deadline, progress.retry_at)
     else:
         progress.next += len(entries)
@@ -183,11 +201,14 @@ def _probe_later(r: Raft, progress: Progress, retry_at: Seconds) -> None:
         progress.probe(progress.match + 1)
     # A probe is asked again where it was: a match of 0 means "not known yet", and probing from there would ask for a
     # snapshot of a follower that was only down, as soon as this log has lost its first entry.
-    progress.waiting, progress.retry_at = True, retry_at
+    progress.waiting = True
+    progress.retry_at = retry_at
     r.deadline = min(r.deadline, retry_at)
 
 
-def on_append_result(r: Raft, peer: NodeName, result: replication_pb2.ShardAppendResult, now: Seconds) -> None:
+def on_append_result(
+    r: Raft, peer: NodeName, result: replication_pb2.ShardAppendResult, now: Seconds
+) -> None:
     """AppendEntries, the leader's rules (figure 3.1)."""
     progress = r.progress[peer]
     progress.applied = max(progress.applied, result.applied)
@@ -250,7 +271,8 @@ def on_snapshot_done(r: Raft, peer: NodeName, index: Index, success: bool, now: 
         r.append_wanted[peer] = None
         maybe_commit(r, now)
     else:
-        progress.waiting, progress.retry_at = True, now + r.settings.probe_retry
+        progress.waiting = True
+        progress.retry_at = now + r.settings.probe_retry
         r.deadline = min(r.deadline, progress.retry_at)
 
 
@@ -415,9 +437,15 @@ def maybe_rebalance(r: Raft, preferred_well: bool, now: Seconds) -> None:
 def is_close(r: Raft, peer: NodeName) -> bool:
     """Whether all that the follower lacks fits into one append: proposals wait for it during a transfer."""
     progress = r.progress.get(peer)
-    if progress is None or progress.mode is not Mode.REPLICATE or r.log.last_index - progress.match >= CLOSE_ENTRIES_MAX:
+    if (
+        progress is None
+        or progress.mode is not Mode.REPLICATE
+        or r.log.last_index - progress.match >= CLOSE_ENTRIES_MAX
+    ):
         return False
-    if progress.match < r.log.offset:  # (Large entries that are sent and not acknowledged yet may be cut already.)
+    if (
+        progress.match < r.log.offset
+    ):  # (Large entries that are sent and not acknowledged yet may be cut already.)
         return False
     missing = r.log.slice(progress.match + 1, r.settings.append_size_bytes_max)
     return progress.match + len(missing) == r.log.last_index

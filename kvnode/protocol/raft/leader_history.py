@@ -60,19 +60,24 @@ def on_leader_forgotten(r: Raft) -> None:
     """A follower is about to follow somebody else, or nobody: what it knows of its leader is kept."""
     last = r.last_leader
     if r.role is Role.FOLLOWER and r.leader:
-        last.name, last.heard_at, last.failed = r.leader, r.leader_heard_at, r.leader_node_failed
+        last.name = r.leader
+        last.heard_at = r.leader_heard_at
+        last.failed = r.leader_node_failed
 
 
 def on_deposed(r: Raft, quorum_heard_at: Seconds) -> None:
     """It led, and could serve: the shard's last leader was this replica, as long as a majority followed."""
     last = r.last_leader
     if r.commit >= r.term_start_index:
-        last.name, last.heard_at, last.failed = r.me, quorum_heard_at, False
+        last.name = r.me
+        last.heard_at = quorum_heard_at
+        last.failed = False
 
 
 def on_handed_over(r: Raft, term: Term, now: Seconds) -> None:
     """This replica, or one that asks for its vote, campaigns for `term` because the leader has just said so."""
-    r.last_leader.transfer_term, r.last_leader.heard_at = term, now
+    r.last_leader.transfer_term = term
+    r.last_leader.heard_at = now
 
 
 def on_node_failed(r: Raft, node: NodeName) -> None:
@@ -94,14 +99,16 @@ def on_followed(r: Raft, now: Seconds) -> None:
 
 def _tell(r: Raft, now: Seconds) -> None:
     last = r.last_leader
-    since, cause = last.heard_at, LEADERSHIP_CAUSE_TIMEOUT
+    since = last.heard_at
+    cause = LEADERSHIP_CAUSE_TIMEOUT
     if last.transfer_term == r.term:
         cause = LEADERSHIP_CAUSE_TRANSFER
     elif not last.name and r.role is Role.LEADER:
         cause = LEADERSHIP_CAUSE_START
     elif not last.name:
         # A follower that has just started: this leader may have led for long.
-        since, cause = now, LEADERSHIP_CAUSE_UNSPECIFIED
+        since = now
+        cause = LEADERSHIP_CAUSE_UNSPECIFIED
     elif last.failed:
         cause = LEADERSHIP_CAUSE_NODE_FAILED
     last.told_term = r.term

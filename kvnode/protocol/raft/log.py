@@ -28,7 +28,8 @@ class RaftLog:
         self.stable = self.last_index
         """Last index known to be on this node's disk. What a log is recovered with is on disk."""
         invariant(
-            not entries or entries[0].index == offset + 1, f"log begins at {entries and entries[0].index}, not behind {offset}"
+            not entries or entries[0].index == offset + 1,
+            f"log begins at {entries and entries[0].index}, not behind {offset}",
         )
 
     @property
@@ -75,7 +76,12 @@ class RaftLog:
     def append(self, entries: Sequence[Entry]) -> None:
         """Adds entries at the end; they are not stable yet."""
         if entries:
-            invariant(entries[0].index == self.last_index + 1, "append at %s behind %s", entries[0].index, self.last_index)
+            invariant(
+                entries[0].index == self.last_index + 1,
+                "append at %s behind %s",
+                entries[0].index,
+                self.last_index,
+            )
             self._extend(entries)
 
     def _extend(self, entries: Sequence[Entry]) -> None:
@@ -117,10 +123,14 @@ class RaftLog:
         if index <= self.offset:
             return
         term = self.term(index)
-        invariant(term is not None and index <= self.stable, f"compaction to {index} of a log stable to {self.stable}")
+        invariant(
+            term is not None and index <= self.stable,
+            f"compaction to {index} of a log stable to {self.stable}",
+        )
         del self._entries[: index - self.offset]
         del self._starts[: index - self.offset]
-        self.offset, self.offset_term = index, term or 0
+        self.offset = index
+        self.offset_term = term or 0
 
     def reset(self, index: Index, term: Term) -> None:
         """A snapshot up to (index, term) replaced the state. Entries behind it stay if they continue it (thesis, ch. 5)."""
@@ -130,7 +140,9 @@ class RaftLog:
             return
         self._entries.clear()
         self._starts.clear()
-        self.offset, self.offset_term, self.stable = index, term, index
+        self.offset = index
+        self.offset_term = term
+        self.stable = index
 
     def is_up_to_date(self, last_index: Index, last_term: Term) -> bool:
         """Whether a candidate's log is at least as up to date as this one (section 3.6.1)."""

@@ -50,17 +50,24 @@ class Progress:
 
     def probe(self, next_index: Index) -> None:
         """Back to finding the match: one append at a time from `next_index`."""
-        self.mode, self.next, self.waiting, self.retry_at = Mode.PROBE, max(next_index, self.match + 1), False, 0.0
+        self.mode = Mode.PROBE
+        self.next = max(next_index, self.match + 1)
+        self.waiting = False
+        self.retry_at = 0.0
 
     def on_success(self, index: Index) -> bool:
         """The logs match up to `index`, durably. True if that is news."""
         news = index > self.match
         self.match = max(self.match, index)
         if self.mode is Mode.PROBE and index == self.match:
-            self.mode, self.next, self.waiting = Mode.REPLICATE, self.match + 1, False
+            self.mode = Mode.REPLICATE
+            self.next = self.match + 1
+            self.waiting = False
         self.next = max(self.next, self.match + 1)
         return news
 
     def on_log_reached(self) -> None:
         """SNAPSHOT: the follower has caught up with what the leader's log still has, by appends that were on their way."""
-        self.mode, self.next, self.waiting = Mode.REPLICATE, self.match + 1, False
+        self.mode = Mode.REPLICATE
+        self.next = self.match + 1
+        self.waiting = False

@@ -36,7 +36,9 @@ def next_configuration(
         return Configuration(known.voters, (), _others((*followers, *serving), known.voters))
     newcomers = _others(goal, known.voters)
     learners = _others((*newcomers, *followers, *serving), known.voters)
-    if any(name not in known.learners for name in learners) or (not newcomers and len(learners) < len(known.learners)):
+    if any(name not in known.learners for name in learners) or (
+        not newcomers and len(learners) < len(known.learners)
+    ):
         return Configuration(known.voters, (), learners)
     if known.voters == goal:
         return None
@@ -48,7 +50,10 @@ def next_configuration(
 
 
 def is_reached(
-    known: Configuration, voters: Sequence[NodeName], followers: Sequence[NodeName], is_close: Callable[[NodeName], bool]
+    known: Configuration,
+    voters: Sequence[NodeName],
+    followers: Sequence[NodeName],
+    is_close: Callable[[NodeName], bool],
 ) -> bool:
     """Whether the shard has the replicas that it shall have, and all of them can serve."""
     return (

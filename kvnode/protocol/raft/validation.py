@@ -45,8 +45,12 @@ def validate_leader(r: Raft, sender: NodeName, term: Term) -> str | None:
 def validate_append(r: Raft, append: replication_pb2.ShardAppend) -> str | None:
     """Why no leader sends such entries; None: one may."""
     # Each field is read once: this is done for every entry on every follower.
-    term, before, previous = append.term, append.previous_term, append.previous_index
-    entries: list[replication_pb2.LogEntry] = append.entries[:]  # (Its own iteration ends by an exception, which is slow.)
+    term = append.term
+    before = append.previous_term
+    previous = append.previous_index
+    entries: list[replication_pb2.LogEntry] = append.entries[
+        :
+    ]  # (Its own iteration ends by an exception, which is slow.)
     if max(previous + len(entries), append.commit) > NUMBER_MAX or before > term or (previous and not before):
         return f"no log has entry {previous} of term {before}, and {append.commit} committed, in term {term}"
     terms: list[Term] = []

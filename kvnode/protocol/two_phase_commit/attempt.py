@@ -10,7 +10,13 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from kvapi.v1 import kv_pb2
-from kvapi.v1.two_phase_commit_pb2 import DecideRequest, DecideResponse, PrepareRequest, PrepareResponse, TransactionPart
+from kvapi.v1.two_phase_commit_pb2 import (
+    DecideRequest,
+    DecideResponse,
+    PrepareRequest,
+    PrepareResponse,
+    TransactionPart,
+)
 from kvnode.errors import DeadlineExpired, InvalidRequest, KvnodeError, OutcomeUnknown, SessionExpired
 from kvnode.protocol.two_phase_commit.coordinator import Action, Coordinator, Decide, Forget, Prepare
 from kvnode.protocol.two_phase_commit.messages import (
@@ -57,7 +63,10 @@ class Attempt:
         self.machine = Coordinator(txn, anchor, list(parts))
         self.outcome: Outcome | None = None
         """What the client hears, once that is known."""
-        self._parts, self._client, self._join, self._turn = parts, client, join, turn
+        self._parts = parts
+        self._client = client
+        self._join = join
+        self._turn = turn
         self._votes: dict[Shard, PrepareResponse] = {}
         self._response = kv_pb2.TxnResponse()
 
@@ -79,7 +88,9 @@ class Attempt:
         self.outcome = outcome or Aborted(why)
         return self._asks(self.machine.on_out_of_time(why))
 
-    def _on_vote(self, shard: Shard, answer: PrepareResponse | KvnodeError | NotSent) -> tuple[ShardRequest, ...]:
+    def _on_vote(
+        self, shard: Shard, answer: PrepareResponse | KvnodeError | NotSent
+    ) -> tuple[ShardRequest, ...]:
         if isinstance(answer, NotSent):
             return self.give_up(f"not all votes came in time: {answer.why}")
         if isinstance(answer, KvnodeError):
@@ -110,7 +121,8 @@ class Attempt:
             return self._lose_decision(
                 f"transaction {txn} was decided too long ago for its anchor to know how; it may or may not have taken effect"
             )
-        committed, why = answer.state == COMMITTED, "another transaction that waited for it had it aborted"
+        committed = answer.state == COMMITTED
+        why = "another transaction that waited for it had it aborted"
         if answer.HasField("expired_clock"):
             self.outcome = SessionExpired(
                 "the request is too old, or from a clock too far ahead, to know whether it was executed before; this "
@@ -119,7 +131,9 @@ class Attempt:
             )
         elif committed or answer.HasField("executed"):
             response = self.outcome = answer.executed if answer.HasField("executed") else self._response
-            response.served.extend(vote.served for shard, vote in self._votes.items() if shard != self.machine.anchor)
+            response.served.extend(
+                vote.served for shard, vote in self._votes.items() if shard != self.machine.anchor
+            )
             # (What the anchor has applied includes the decision.)
             response.served.append(answer.served)
         else:
@@ -134,7 +148,8 @@ class Attempt:
         return tuple(map(self._ask, actions))
 
     def _ask(self, action: Action) -> ShardRequest:
-        txn, anchor = self.machine.txn, self.machine.anchor
+        txn = self.machine.txn
+        anchor = self.machine.anchor
         if isinstance(action, Prepare):
             prepare = PrepareRequest(
                 transaction=id_of(txn),

@@ -83,7 +83,9 @@ class Coordinator:
     def __init__(self, txn: Txn, anchor: Shard, participants: Sequence[Shard]) -> None:
         """`participants`: every shard, the anchor too, each once."""
         invariant(anchor in participants, f"transaction {txn}: the anchor {anchor} is not a participant")
-        self.txn, self.anchor, self.participants = txn, anchor, tuple(participants)
+        self.txn = txn
+        self.anchor = anchor
+        self.participants = tuple(participants)
         self.state = State.INIT
         self.why = ""
         """Why it was aborted, in words."""

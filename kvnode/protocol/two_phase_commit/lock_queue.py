@@ -21,7 +21,10 @@ class Waiter:
 
     def __init__(self, age: Txn, wanted: Locks, me: Txn | None, token: object) -> None:
         """`me`: the transaction that will hold the locks; None: a write, in whose way nobody's may be."""
-        self.age, self.wanted, self.me, self.token = age, wanted, me, token
+        self.age = age
+        self.wanted = wanted
+        self.me = me
+        self.token = token
         self.is_next = False
         """It was told to go on."""
         self.number = 0
@@ -91,7 +94,8 @@ class _Ahead:
 
     def wants(self, locks: Locks) -> bool:
         """Whether these locks exclude any of theirs."""
-        writes, reads = self._writes, self._reads
+        writes = self._writes
+        reads = self._reads
         return (
             any(key in writes or key in reads for key in locks.writes)
             or any(key in writes for key in locks.reads)

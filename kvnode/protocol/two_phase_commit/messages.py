@@ -8,8 +8,10 @@ from kvapi.v1 import replication_pb2, two_phase_commit_pb2
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.types import Hlc, Shard, Txn
 
-COMMITTED, ABORTED = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED, two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
-PREPARED, FAILED = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED, two_phase_commit_pb2.TRANSACTION_STATE_FAILED
+COMMITTED = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED
+ABORTED = two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
+PREPARED = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
+FAILED = two_phase_commit_pb2.TRANSACTION_STATE_FAILED
 STATES: dict[State, two_phase_commit_pb2.TransactionState] = {
     State.INIT: two_phase_commit_pb2.TRANSACTION_STATE_INIT,
     State.PREPARED: PREPARED,

@@ -18,9 +18,13 @@ Steps = Generator[ShardRequest | list[ShardRequest], Any, bool]
 def push(txn: Txn, anchor: Shard, shards: Iterable[Shard]) -> Steps:
     """For a shard that has voted. What does the anchor's log say? It must say something final now, which is ABORT where there
     is not a decision; then these shards are told. Answers whether it is committed."""
-    end = yield ShardRequest(anchor, TransactionStatusRequest(transaction=id_of(txn), anchor=anchor, push=True))
+    end = yield ShardRequest(
+        anchor, TransactionStatusRequest(transaction=id_of(txn), anchor=anchor, push=True)
+    )
     committed: bool = end.state == COMMITTED
-    yield [resolve(txn, shard, committed, end.succeeded, end.committed_at) for shard in shards if shard != anchor]
+    yield [
+        resolve(txn, shard, committed, end.succeeded, end.committed_at) for shard in shards if shard != anchor
+    ]
     return committed
 
 

@@ -45,7 +45,12 @@ def test_directory_is_looked_at_as_the_service_sees_it(open_path: Path) -> None:
     assert (found.level, "nobody may not write there" in found.found) == (Severity.PROBLEM, True)
     os.chown(open_path / "n1", NOBODY, NOBODY)
     (found,) = check_directory(missing)
-    assert found == ("data directory", Severity.OK, f"{open_path}/n1 of user nobody, looked at by root, not in use", "")
+    assert found == (
+        "data directory",
+        Severity.OK,
+        f"{open_path}/n1 of user nobody, looked at by root, not in use",
+        "",
+    )
 
 
 @root_only

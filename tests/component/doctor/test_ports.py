@@ -45,7 +45,10 @@ def subject_at(listen: str, path: Path, pid: int = 0, **settings: str) -> Target
     """A node of its own cluster that listens there."""
     subject = make_subject(path, pid, **settings)
     return replace(
-        subject, config=subject.config.model_copy(update={"node": subject.config.node.model_copy(update={"listen": listen})})
+        subject,
+        config=subject.config.model_copy(
+            update={"node": subject.config.node.model_copy(update={"listen": listen})}
+        ),
     )
 
 
@@ -90,8 +93,16 @@ def test_port_of_a_stranger_is_a_problem_and_names_the_process(taken: str, tmp_p
     [
         (OWN, Severity.OK, f"10.0.0.1:7401 is this node's: kvnode {__version__}, up for 2 h"),
         (OWN._replace(name="n2"), Severity.PROBLEM, "taken by process 5 (x): node n2 of cluster orders"),
-        (OWN._replace(cluster_id="play"), Severity.PROBLEM, "taken by process 5 (x): node n1 of cluster play"),
-        (ProbeFailure("says nothing"), Severity.PROBLEM, "taken by process 5 (x), and no kvnode answers there: says nothing"),
+        (
+            OWN._replace(cluster_id="play"),
+            Severity.PROBLEM,
+            "taken by process 5 (x): node n1 of cluster play",
+        ),
+        (
+            ProbeFailure("says nothing"),
+            Severity.PROBLEM,
+            "taken by process 5 (x), and no kvnode answers there: says nothing",
+        ),
     ],
 )
 def test_port_that_is_held_is_this_nodes_or_somebody_elses(
@@ -112,7 +123,10 @@ def test_port_of_a_node_that_waits_to_be_taken_in_is_its_own(taken: str, tmp_pat
 def test_port_at_an_address_of_another_host_is_a_problem(tmp_path: Path) -> None:
     """192.0.2.0/24 is nobody's (RFC 5737)."""
     found = check_port(subject_at("192.0.2.1:7401", tmp_path), SILENT)
-    assert (found.level, found.found) == (Severity.PROBLEM, "192.0.2.1:7401 is not an address of this host, now")
+    assert (found.level, found.found) == (
+        Severity.PROBLEM,
+        "192.0.2.1:7401 is not an address of this host, now",
+    )
 
 
 def test_port_for_root_only_is_a_problem_for_another_user(tmp_path: Path) -> None:
@@ -128,7 +142,9 @@ async def test_metrics_port_that_serves_this_nodes_metrics_is_fine(tmp_path: Pat
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
-        writer.write(encode(plain("200 OK", "")._replace(body=page("n1~2"))))  # (The member, whose disk was replaced.)
+        writer.write(
+            encode(plain("200 OK", "")._replace(body=page("n1~2")))
+        )  # (The member, whose disk was replaced.)
         writer.close()
 
     server = await asyncio.start_server(serve, "127.0.0.1", 0)
@@ -136,15 +152,25 @@ async def test_metrics_port_that_serves_this_nodes_metrics_is_fine(tmp_path: Pat
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         assert await metrics_of(address) == "n1"
         subject = subject_at(free_address(), tmp_path, metrics__listen=address)
-        assert (await check_ports(subject, SILENT))[1] == ("metrics port", Severity.OK, f"{address} is this node's", "")
+        assert (await check_ports(subject, SILENT))[1] == (
+            "metrics port",
+            Severity.OK,
+            f"{address} is this node's",
+            "",
+        )
         other = replace(
-            subject, config=subject.config.model_copy(update={"node": subject.config.node.model_copy(update={"name": "n2"})})
+            subject,
+            config=subject.config.model_copy(
+                update={"node": subject.config.node.model_copy(update={"name": "n2"})}
+            ),
         )
         found = (await check_ports(other, SILENT))[1]
         assert (found.level, f"{address} is taken by node n1" in found.found) == (Severity.PROBLEM, True)
 
 
-async def test_metrics_port_of_a_stranger_is_a_problem(taken: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_metrics_port_of_a_stranger_is_a_problem(
+    taken: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """One that does not answer is given up in time."""
     monkeypatch.setattr("kvnode.doctor.ports.METRICS_MAX", 0.1)
     _, found = await check_ports(subject_at(free_address(), tmp_path, metrics__listen=taken), SILENT)

@@ -51,13 +51,16 @@ OPERATIONS: list[Callable[[Any], Coroutine[Any, Any, object]]] = [
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("operation", OPERATIONS, ids=["put", "get", "batch", "session", "range", "txn", "transaction"])
+@pytest.mark.parametrize(
+    "operation", OPERATIONS, ids=["put", "get", "batch", "session", "range", "txn", "transaction"]
+)
 async def test_cancel_after_any_number_of_steps_leaves_the_client_usable(
     cluster: FakeCluster, operation: Callable[[Any], Coroutine[Any, Any, object]]
 ) -> None:
     """One victim, cancelled a step later each time until it ends first, on a connected client and on a new one."""
     for is_connected in (True, False):
-        steps, is_done = 0, False
+        steps = 0
+        is_done = False
         kv = kvclient.connect(cluster.uri)
         while not is_done:
             victim = asyncio.ensure_future(operation(kv))
@@ -97,12 +100,14 @@ async def test_cancel_one_of_many_that_coalesce_takes_nobody_along() -> None:
 async def test_cancel_while_queued_is_never_sent() -> None:
     """What is cancelled before it left does not happen."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
-        node, event = cluster.nodes["n1"], asyncio.Event()
+        node = cluster.nodes["n1"]
+        event = asyncio.Event()
         node.faults.extend(Fault(stall=event) for _ in range(2))
         busy = [asyncio.ensure_future(kv.get("b")) for _ in range(2)]
         while node.calls["Get"] < 2:
             await asyncio.sleep(0)
-        victim, other = asyncio.ensure_future(kv.put("victim", "v")), asyncio.ensure_future(kv.put("other", "v"))
+        victim = asyncio.ensure_future(kv.put("victim", "v"))
+        other = asyncio.ensure_future(kv.put("other", "v"))
         for _ in range(3):
             await asyncio.sleep(0)
         victim.cancel()
@@ -112,7 +117,9 @@ async def test_cancel_while_queued_is_never_sent() -> None:
         assert await kv.get("other") is not None
 
 
-async def test_cancel_while_pausing_before_a_retry_ends_at_once(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_cancel_while_pausing_before_a_retry_ends_at_once(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """The pause between attempts is an await like any other."""
     for shard in cluster.shards:
         cluster.elect(shard.number, None)

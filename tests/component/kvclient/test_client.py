@@ -16,7 +16,9 @@ from tests.support.fake_cluster import FakeCluster, running_cluster
 LONE_SURROGATE = "\ud800"
 
 
-async def test_put_and_get_strong_text_and_bytes_round_trip(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_put_and_get_strong_text_and_bytes_round_trip(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Text is UTF-8; the answer says revision, version, and that the leader served."""
     first = await kv.put("schlüssel", "wert")
     second = await kv.put("schlüssel".encode(), b"\x00\xff")
@@ -72,7 +74,9 @@ async def test_delete_says_whether_the_key_existed_and_compares(kv: kvclient.Asy
     assert await kv.get("k") is None
 
 
-async def test_range_more_than_a_page_is_fetched_lazily_in_order(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_range_more_than_a_page_is_fetched_lazily_in_order(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Pages come as the iteration needs them; bounds, limit, keys_only and count agree."""
     batch = kv.batch()
     for number in range(1_200):
@@ -104,7 +108,9 @@ async def test_range_page_token_continues_where_the_page_ended(kv: kvclient.Asyn
     assert {served.shard for served in page.served} == {0, 1, 2, 3}
 
 
-async def test_batch_each_operation_has_its_own_outcome_in_order(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_batch_each_operation_has_its_own_outcome_in_order(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Values and exceptions stand where their operations stood; a node's operations leave in one call."""
     await kv.put("a", "1")
     batch = kv.batch().get("a").put("b", "2").get("none").put("a", "3", if_revision=99).delete("none")
@@ -117,14 +123,19 @@ async def test_batch_each_operation_has_its_own_outcome_in_order(cluster: FakeCl
     assert isinstance(failed, errors.CompareFailed)
     assert failed.revision == got.revision
     assert isinstance(deleted, kvclient.DeleteResult)
-    assert cluster.calls("Batch") + cluster.calls("Get") + cluster.calls("Put") + cluster.calls("Delete") <= 1 + 3
+    assert (
+        cluster.calls("Batch") + cluster.calls("Get") + cluster.calls("Put") + cluster.calls("Delete")
+        <= 1 + 3
+    )
     with pytest.raises(errors.InvalidArgument) as again:
         await batch.run()
     assert again.value.field == "batch"
     assert await kv.batch().run() == []
 
 
-async def test_eventual_write_superseded_is_told_by_its_operation_id(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_eventual_write_superseded_is_told_by_its_operation_id(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """An eventual write waits, a strong one comes first, and the eventual one's fate can be asked for."""
     cluster.holds_eventual = True
     lost = await kv.put("k", "eventual", consistency="eventual", acks=2)
@@ -139,7 +150,9 @@ async def test_eventual_write_superseded_is_told_by_its_operation_id(cluster: Fa
     assert (await kv.operation("n9.1")).state is OperationState.UNKNOWN
 
 
-async def test_eventual_read_may_be_tentative_and_prefers_no_leader(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_eventual_read_may_be_tentative_and_prefers_no_leader(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """A replica shows its waiting write, and says that it is tentative."""
     cluster.holds_eventual = True
     node = next(iter(cluster.nodes.values()))
@@ -151,7 +164,9 @@ async def test_eventual_read_may_be_tentative_and_prefers_no_leader(cluster: Fak
     assert any(value is not None and value.tentative for value in tentative)
 
 
-async def test_bounded_read_needs_a_staleness_and_a_staleness_makes_it_bounded(kv: kvclient.AsyncClient) -> None:
+async def test_bounded_read_needs_a_staleness_and_a_staleness_makes_it_bounded(
+    kv: kvclient.AsyncClient,
+) -> None:
     """`max_staleness` alone is enough."""
     await kv.put("k", "v")
     value = await kv.get("k", max_staleness=1.5)
@@ -162,7 +177,9 @@ async def test_bounded_read_needs_a_staleness_and_a_staleness_makes_it_bounded(k
     assert caught.value.field == "max_staleness"
 
 
-async def test_session_reads_its_writes_from_a_lagging_replica(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_session_reads_its_writes_from_a_lagging_replica(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """All other replicas lag: plain eventual reads miss the write, the session's never do; a handed-over token goes on."""
     leader = cluster.leader_of("k")
     for node in cluster.nodes.values():
@@ -281,7 +298,9 @@ async def test_range_wrong_argument_shows_at_the_call_not_at_the_first_item(kv: 
 async def test_compare_and_set_no_revision_writes_nothing(kv: kvclient.AsyncClient) -> None:
     """None is no way to write unconditionally; the error says what 0 means."""
     await kv.put("k", "mine")
-    with pytest.raises(errors.InvalidArgument, match=r"revision: None .* 0 means that the key must not exist"):
+    with pytest.raises(
+        errors.InvalidArgument, match=r"revision: None .* 0 means that the key must not exist"
+    ):
         await kv.compare_and_set("k", "stolen", None)  # type: ignore[arg-type]
     value = await kv.get("k")
     assert value is not None
@@ -307,14 +326,24 @@ async def test_session_wrong_token_is_an_invalid_argument(kv: kvclient.AsyncClie
         assert caught.value.field == "token"
 
 
-def test_client_in_a_second_event_loop_says_so_and_leaves_no_coroutine(recwarn: pytest.WarningsRecorder) -> None:
+def test_client_in_a_second_event_loop_says_so_and_leaves_no_coroutine(
+    recwarn: pytest.WarningsRecorder,
+) -> None:
     """Operations, sessions, batches and opening on another loop are refused; closing works once the first loop is gone."""
 
     def use_twice(uri: str) -> None:
         kv = kvclient.connect(uri)
         asyncio.run(kv.put("k", "v"))
-        for again in (lambda: kv.get("k"), kv.session().count, kv.batch().get("k").run, kv.open, kv.__aenter__):
-            with pytest.raises(errors.InvalidArgument, match=r"another event loop; make one for each asyncio\.run"):
+        for again in (
+            lambda: kv.get("k"),
+            kv.session().count,
+            kv.batch().get("k").run,
+            kv.open,
+            kv.__aenter__,
+        ):
+            with pytest.raises(
+                errors.InvalidArgument, match=r"another event loop; make one for each asyncio\.run"
+            ):
                 asyncio.run(again())
         asyncio.run(kv.close())
 
@@ -322,10 +351,14 @@ def test_client_in_a_second_event_loop_says_so_and_leaves_no_coroutine(recwarn: 
         use_twice(single.uri)
         gc.collect()
     # (That the first loop left a connection behind is true, and asyncio may say so.)
-    assert not [str(warning.message) for warning in recwarn if not issubclass(warning.category, ResourceWarning)]
+    assert not [
+        str(warning.message) for warning in recwarn if not issubclass(warning.category, ResourceWarning)
+    ]
 
 
-async def test_client_closed_on_another_loop_while_its_own_runs_stays_usable(kv: kvclient.AsyncClient) -> None:
+async def test_client_closed_on_another_loop_while_its_own_runs_stays_usable(
+    kv: kvclient.AsyncClient,
+) -> None:
     """Closing from elsewhere is refused, and changes nothing."""
     await kv.put("k", "v")
     with pytest.raises(errors.InvalidArgument):
@@ -372,7 +405,9 @@ async def test_open_first_address_swallows_everything_the_second_is_asked_soon(c
             await kv.put("k", "v")
 
 
-async def test_client_that_nobody_closed_is_collected_with_a_warning(cluster: FakeCluster, carried_by: None) -> None:
+async def test_client_that_nobody_closed_is_collected_with_a_warning(
+    cluster: FakeCluster, carried_by: None
+) -> None:
     """One client a request, never closed: its connections go with it."""
     kv = kvclient.connect(cluster.uri)
     await kv.put("k", "v")

@@ -13,9 +13,12 @@ from tests.support.fake_cluster import FakeCluster, Fault
 from tests.support.fake_network import on_fake_network
 
 
-async def one_node_busy(cluster: FakeCluster, kv: kvclient.AsyncClient) -> tuple[asyncio.Event, list[asyncio.Task[object]]]:
+async def one_node_busy(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> tuple[asyncio.Event, list[asyncio.Task[object]]]:
     """Both slots of the only node taken by reads that stall until the event."""
-    node, event = cluster.nodes["n1"], asyncio.Event()
+    node = cluster.nodes["n1"]
+    event = asyncio.Event()
     node.faults.extend(Fault(stall=event) for _ in range(2))
     tasks: list[asyncio.Task[object]] = [asyncio.create_task(kv.get(f"busy{number}")) for number in range(2)]
     while node.calls["Get"] < 2:
@@ -100,7 +103,10 @@ async def test_large_values_do_not_share_a_batch_beyond_its_bound() -> None:
 
 async def test_batch_of_more_than_the_limit_leaves_in_several_calls() -> None:
     """The builder takes any number; calls grow with the window, up to the protocol's 1,024."""
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(f"kv://{cluster.endpoints}?timeout=600") as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(f"kv://{cluster.endpoints}?timeout=600") as kv,
+    ):
         batch = kv.batch()
         for number in range(2_500):
             batch.put(f"k{number}", b"")

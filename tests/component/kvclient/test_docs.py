@@ -24,7 +24,9 @@ def test_sdk_page_example_runs(example: Example, tmp_path: Path, monkeypatch: py
         example.run(cluster.uri)
 
 
-def test_sdk_page_tracing_example_writes_what_tools_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sdk_page_tracing_example_writes_what_tools_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With everything sampled: a file of OTLP JSON lines, in which each operation of the application has its stages."""
     monkeypatch.chdir(tmp_path)
     (example,) = [example for example in EXAMPLES if "JsonLinesExporter" in example.code]
@@ -32,7 +34,11 @@ def test_sdk_page_tracing_example_writes_what_tools_read(tmp_path: Path, monkeyp
     with running_cluster() as (cluster, _):
         example._replace(code=code.replace("range(200)", "range(10)")).run(cluster.uri)
     (path,) = tmp_path.iterdir()
-    resources = [one for line in path.read_text(encoding="utf-8").splitlines() for one in json.loads(line)["resourceSpans"]]
+    resources = [
+        one
+        for line in path.read_text(encoding="utf-8").splitlines()
+        for one in json.loads(line)["resourceSpans"]
+    ]
     assert {"key": "service.name", "value": {"stringValue": "shop"}} in resources[0]["resource"]["attributes"]
     spans = [span for one in resources for scope in one["scopeSpans"] for span in scope["spans"]]
     below: dict[str, list[str]] = {span["spanId"]: [] for span in spans if span["name"] == "Put"}
@@ -58,5 +64,7 @@ def _below(kind: type[errors.KvError]) -> Iterator[str]:
 def test_sdk_page_every_exception_is_in_its_table() -> None:
     """What can be raised can be looked up."""
     page = EXAMPLES[0].page
-    table = "".join(line for line in page.read_text(encoding="utf-8").splitlines(keepends=True) if line.startswith("| `"))
+    table = "".join(
+        line for line in page.read_text(encoding="utf-8").splitlines(keepends=True) if line.startswith("| `")
+    )
     assert [name for name in _below(errors.KvError) if f"`{name}`" not in table] == []

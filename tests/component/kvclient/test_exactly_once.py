@@ -50,7 +50,9 @@ every_write = pytest.mark.parametrize("write", WRITES.values(), ids=WRITES.keys(
 def everywhere(cluster: FakeCluster, refusal: Refusal, times: int = 1_000) -> None:
     """All nodes refuse writes."""
     for node in cluster.nodes.values():
-        node.refusals.extend((lambda kind, key: kind in ("put", "delete", "txn"), refusal) for _ in range(times))
+        node.refusals.extend(
+            (lambda kind, key: kind in ("put", "delete", "txn"), refusal) for _ in range(times)
+        )
 
 
 def attempts_at(cluster: FakeCluster) -> int:
@@ -79,7 +81,9 @@ async def test_write_answer_lost_is_sent_again_and_happens_once(
     assert await version_of(kv) == 1
 
 
-async def test_delete_answer_lost_still_says_that_the_key_existed(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_delete_answer_lost_still_says_that_the_key_existed(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """The answer is the first one, not what a second deletion would find."""
     await kv.put("k", "v")
     cluster.leader_of("k").faults.append(Fault(lose_answer=True))
@@ -89,7 +93,8 @@ async def test_delete_answer_lost_still_says_that_the_key_existed(cluster: FakeC
 async def test_write_coalesced_carries_its_own_id() -> None:
     """Each member of a batch that coalescing made has a number of its own; reads and eventual writes have none."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
-        node, event = cluster.nodes["n1"], asyncio.Event()
+        node = cluster.nodes["n1"]
+        event = asyncio.Event()
         node.faults.extend(Fault(stall=event) for _ in range(2))
         busy = [asyncio.ensure_future(kv.get("b")) for _ in range(2)]
         while node.calls["Get"] < 2:
@@ -108,7 +113,9 @@ async def test_write_coalesced_carries_its_own_id() -> None:
         assert cluster.request_ids[-1].acknowledged == 5
 
 
-async def test_write_one_after_the_other_acknowledges_all_before(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_write_one_after_the_other_acknowledges_all_before(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """The servers keep next to nothing of a client without concurrency, failed or cancelled writes included."""
     await kv.put("k", "1")
     with pytest.raises(errors.CompareFailed):
@@ -143,7 +150,9 @@ async def test_write_leader_frozen_takes_a_share_of_the_time_and_happens_once(
     assert await version_of(kv) == 2
 
 
-async def test_write_node_stops_under_it_succeeds_with_the_next_leader(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_write_node_stops_under_it_succeeds_with_the_next_leader(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """A real connection really breaks while the write is under way."""
     leader = cluster.leader_of("k")
     leader.faults.append(Fault(stall=asyncio.Event()))
@@ -157,13 +166,19 @@ async def test_write_node_stops_under_it_succeeds_with_the_next_leader(cluster: 
 
 
 @every_write
-@pytest.mark.parametrize("doubt", [Fault(lose_answer=True), Fault(before=OUTCOME_UNKNOWN)], ids=["lost", "said"])
-@pytest.mark.parametrize("refusal", [NO_LEADER, OVERLOADED, NO_SPACE, CONFLICT], ids=lambda refusal: refusal.reason)
+@pytest.mark.parametrize(
+    "doubt", [Fault(lose_answer=True), Fault(before=OUTCOME_UNKNOWN)], ids=["lost", "said"]
+)
+@pytest.mark.parametrize(
+    "refusal", [NO_LEADER, OVERLOADED, NO_SPACE, CONFLICT], ids=lambda refusal: refusal.reason
+)
 async def test_write_in_doubt_then_definite_error_is_outcome_unknown(
     cluster: FakeCluster, kv: kvclient.AsyncClient, write: Write, doubt: Fault, refusal: Refusal
 ) -> None:
     """What a later attempt says of itself is not true of the first, which may still take effect."""
-    later = replace(refusal, retry_after_ms=60_000)  # A retry would not end in time, so the second attempt is the last.
+    later = replace(
+        refusal, retry_after_ms=60_000
+    )  # A retry would not end in time, so the second attempt is the last.
     for node in cluster.nodes.values():
         node.refusals.append((lambda kind, key: attempts_at(cluster) > 1, later))
     cluster.leader_of("k").faults.append(doubt)
@@ -189,7 +204,9 @@ async def test_write_in_doubt_then_refused_for_a_while_goes_on_and_succeeds(
     assert await version_of(kv) == 1
 
 
-async def test_write_in_doubt_then_compare_failed_is_definite(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_write_in_doubt_then_compare_failed_is_definite(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """The first attempt's comparison failed and was recorded: the retry gets the same, and it is no doubt any more."""
     await kv.put("k", "v")
     cluster.leader_of("k").faults.append(Fault(lose_answer=True))
@@ -203,7 +220,9 @@ async def test_write_in_doubt_then_compare_failed_is_definite(cluster: FakeClust
     assert caught.value.attempts == 2
 
 
-async def test_write_in_doubt_then_invalid_argument_stays_unknown(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_write_in_doubt_then_invalid_argument_stays_unknown(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """What is invalid may depend on the state: a transaction's reads may be too large only because it took effect."""
     invalid = Refusal(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT", {"field": "key"})
     cluster.leader_of("k").faults.append(Fault(before=OUTCOME_UNKNOWN))
@@ -246,7 +265,9 @@ async def test_session_expired_is_renewed_with_the_clock_and_tried_again_at_once
     assert sum(leader.calls[name] for name in ("Put", "Txn")) == 2  # The node was the right one.
 
 
-async def test_session_expired_many_at_once_draw_one_new_session(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_session_expired_many_at_once_draw_one_new_session(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """All that were under way go on under the same new name."""
     for shard in cluster.shards:
         shard.sessions.forget_all(77 << 40)
@@ -254,7 +275,9 @@ async def test_session_expired_many_at_once_draw_one_new_session(cluster: FakeCl
     assert len({one.session for one in cluster.request_ids if one is not None}) == 2
 
 
-async def test_session_expired_again_and_again_is_told(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_session_expired_again_and_again_is_told(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Three renewals, then the error, which is definite."""
     everywhere(cluster, expired(5))
     with pytest.raises(errors.SessionExpired) as caught:

@@ -44,7 +44,9 @@ async def test_put_not_leader_is_redirected_at_once(cluster: FakeCluster, kv: kv
     assert (old.calls["Put"], new.calls["Put"]) == (1, 1)
 
 
-@pytest.mark.parametrize("refusal", [NO_LEADER, OVERLOADED, Refusal(grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE")])
+@pytest.mark.parametrize(
+    "refusal", [NO_LEADER, OVERLOADED, Refusal(grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE")]
+)
 async def test_put_definite_refusal_is_retried_until_it_succeeds(
     cluster: FakeCluster, kv: kvclient.AsyncClient, refusal: Refusal
 ) -> None:
@@ -58,7 +60,9 @@ async def test_put_definite_refusal_is_retried_until_it_succeeds(
     assert cluster.calls("Put") > 1
 
 
-async def test_get_answer_lost_is_read_again_elsewhere(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_get_answer_lost_is_read_again_elsewhere(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Reads change nothing, so a broken connection costs the caller only time."""
     await kv.put("k", "v")
     leader = cluster.leader_of("k")
@@ -70,7 +74,9 @@ async def test_get_answer_lost_is_read_again_elsewhere(cluster: FakeCluster, kv:
 
 
 @on_fake_network
-async def test_put_deadline_passes_in_flight_is_outcome_unknown(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_put_deadline_passes_in_flight_is_outcome_unknown(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """A write that was sent and not answered in time may have happened."""
     event = asyncio.Event()
     for node in cluster.nodes.values():
@@ -82,7 +88,9 @@ async def test_put_deadline_passes_in_flight_is_outcome_unknown(cluster: FakeClu
 
 
 @on_fake_network
-async def test_get_deadline_passes_is_deadline_exceeded(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_get_deadline_passes_is_deadline_exceeded(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """A read that is late is only late."""
     event = asyncio.Event()
     for node in cluster.nodes.values():
@@ -94,7 +102,9 @@ async def test_get_deadline_passes_is_deadline_exceeded(cluster: FakeCluster, kv
 
 
 @on_fake_network
-async def test_get_stalled_node_is_left_after_a_share_of_the_time(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_get_stalled_node_is_left_after_a_share_of_the_time(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """A node that hangs does not eat the whole deadline of a read: another one answers."""
     await kv.put("k", "v")
     event = asyncio.Event()
@@ -108,7 +118,8 @@ async def test_put_leader_down_is_retried_and_succeeds_with_the_next_leader(
 ) -> None:
     """A refused connection is definite: nothing left. The write waits for the new leader and happens once."""
     await kv.put("k", "1")
-    shard, old = cluster.shard_of("k"), cluster.leader_of("k")
+    shard = cluster.shard_of("k")
+    old = cluster.leader_of("k")
     await old.stop()
     await noticed(kv, old.address)
     write = asyncio.create_task(kv.put("k", "2"))
@@ -130,7 +141,9 @@ async def test_client_restarted_node_is_used_again(cluster: FakeCluster, kv: kvc
     leader = cluster.leader_of("k")
     await leader.stop()
     await noticed(kv, leader.address)
-    with pytest.raises(errors.Unavailable) as caught:  # Without a leader, or a connection: as the last node says.
+    with pytest.raises(
+        errors.Unavailable
+    ) as caught:  # Without a leader, or a connection: as the last node says.
         await kv.put("k", "2", timeout=0.5)
     assert caught.value.definite
     assert caught.value.attempts > 1
@@ -142,7 +155,9 @@ async def test_client_restarted_node_is_used_again(cluster: FakeCluster, kv: kvc
         assert asyncio.get_running_loop().time() < deadline
 
 
-async def test_batch_partial_refusal_retries_only_what_was_refused(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_batch_partial_refusal_retries_only_what_was_refused(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """One operation of a batch is refused: it alone is tried again."""
     for node in cluster.nodes.values():
         node.refusals.append((lambda kind, key: key == b"k3", NO_LEADER))
@@ -185,7 +200,9 @@ async def test_close_with_operations_under_way_fails_them_and_does_not_hang(
     assert kinds == [errors.OutcomeUnknown] * 2 + [errors.ClientClosed] * 2
 
 
-async def test_refresh_after_a_failure_is_one_and_nobody_waits_for_it(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_refresh_after_a_failure_is_one_and_nobody_waits_for_it(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Many operations fail at once: one node is asked for its map, once; a map that never comes holds nobody up."""
     before = cluster.calls("Topology")
     for node in cluster.nodes.values():

@@ -10,7 +10,9 @@ from kvclient import Increment, Key, Put, errors
 from tests.support.fake_cluster import FakeCluster, Fault
 
 
-async def test_increment_answers_the_sum_and_tells_whether_a_bound_was_in_the_way(kv: kvclient.AsyncClient) -> None:
+async def test_increment_answers_the_sum_and_tells_whether_a_bound_was_in_the_way(
+    kv: kvclient.AsyncClient,
+) -> None:
     """The result is true if something was added."""
     assert [(await kv.increment("n", by)).value for by in (1, 5, -2)] == [1, 6, 4]
     held = await kv.increment("n", -5, min=0)
@@ -27,7 +29,9 @@ async def test_increment_whose_answer_is_lost_is_sent_again_and_counts_once(
     assert (await kv.get("n")).text == "1"  # type: ignore[union-attr]
 
 
-async def test_increment_eventual_in_doubt_is_not_sent_again(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_increment_eventual_in_doubt_is_not_sent_again(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Unlike a put, a second one would count twice."""
     assert (await kv.increment("n", consistency="eventual")).value is None
     for node in cluster.nodes.values():
@@ -50,7 +54,9 @@ async def test_increment_of_something_else_is_an_error_of_its_own(kv: kvclient.A
     ("arguments", "field"),
     [({"by": 1.5}, "by"), ({"by": 1 << 63}, "by"), ({"min": "0"}, "min"), ({"min": 2, "max": 1}, "min")],
 )
-async def test_increment_wrong_arguments_are_named(kv: kvclient.AsyncClient, arguments: dict[str, int], field: str) -> None:
+async def test_increment_wrong_arguments_are_named(
+    kv: kvclient.AsyncClient, arguments: dict[str, int], field: str
+) -> None:
     """Before anything is sent."""
     with pytest.raises(errors.InvalidArgument) as caught:
         await kv.increment("n", **arguments)
@@ -62,7 +68,9 @@ async def test_increment_wrong_arguments_are_named(kv: kvclient.AsyncClient, arg
 async def test_increments_in_transactions_and_batches(kv: kvclient.AsyncClient) -> None:
     """A bound in `then` is a comparison; numbers are compared as numbers."""
     await kv.put("stock", "10")
-    order = kv.txn().if_(Key("stock").number > 5).then(Increment("stock", -9, min=0), Put("order", "9 pieces"))
+    order = (
+        kv.txn().if_(Key("stock").number > 5).then(Increment("stock", -9, min=0), Put("order", "9 pieces"))
+    )
     assert (await order.run()).results[0].value == 1  # type: ignore[union-attr]
     again = await kv.txn().then(Increment("stock", -9, min=0)).else_(Increment("stock", -1)).run()
     assert (again.succeeded, again.results[0].value) == (False, 0)  # type: ignore[union-attr]

@@ -96,7 +96,11 @@ async def test_get_many_has_every_key_as_it_was_given(cluster: FakeCluster) -> N
     async with kvclient.connect(cluster.uri) as kv:
         await kv.put_many({"a": "1", "b": "2"})
         found = await kv.get_many(["a", b"b", "none", "a"])
-        assert {key: value and value.text for key, value in found.items()} == {"a": "1", b"b": "2", "none": None}
+        assert {key: value and value.text for key, value in found.items()} == {
+            "a": "1",
+            b"b": "2",
+            "none": None,
+        }
         assert await kv.get_many([]) == {}
         with pytest.raises(errors.InvalidArgument, match="one key"):
             await kv.get_many("ab")
@@ -124,7 +128,12 @@ async def test_delete_prefix_deletes_what_begins_with_it_and_counts(cluster: Fak
         assert await kv.delete(prefix="k") == 1_005
         assert await kv.delete(prefix="k") == 0
         assert [item.key async for item in kv.range()] == [b"other"]
-        for wrong in ({"prefix": ""}, {"prefix": "o", "all_keys": True}, {"all_keys": True}, {"prefix": "o", "if_revision": 1}):
+        for wrong in (
+            {"prefix": ""},
+            {"prefix": "o", "all_keys": True},
+            {"all_keys": True},
+            {"prefix": "o", "if_revision": 1},
+        ):
             with pytest.raises(errors.InvalidArgument, match="prefix"):
                 await kv.delete(**wrong)  # type: ignore[call-overload]
         with pytest.raises(errors.InvalidArgument, match="prefix"):
@@ -143,7 +152,11 @@ async def test_json_goes_in_and_comes_out_and_an_error_names_the_key(cluster: Fa
         assert {key: value.json() for key, value in found.items() if value} == documents
         assert {item.key.decode(): item.json() async for item in kv.range()} == documents
         await kv.put("plain", b"\xff{")
-        read = [await kv.get("plain"), (await kv.get_result("plain")).value, (await kv.batch().get("plain").run())[0]]
+        read = [
+            await kv.get("plain"),
+            (await kv.get_result("plain")).value,
+            (await kv.batch().get("plain").run())[0],
+        ]
         read += (await kv.txn().then(kvclient.Get("plain")).run()).results
         for value in read:
             assert isinstance(value, kvclient.Value)
@@ -170,7 +183,10 @@ async def test_range_backwards_goes_over_pages_and_keeps_its_limit(cluster: Fake
 
 def test_blocking_client_has_all_of_it() -> None:
     """The same operations, with plain iterables."""
-    with running_cluster() as (cluster, _), kvclient.connect_sync(f"kv://{cluster.endpoints}?timeout=60") as kv:
+    with (
+        running_cluster() as (cluster, _),
+        kvclient.connect_sync(f"kv://{cluster.endpoints}?timeout=60") as kv,
+    ):
         assert kv.put_many(pairs()) == COUNT
         found = kv.get_many(["k0001", "none"])
         assert [value and value.json() for value in found.values()] == [1, None]

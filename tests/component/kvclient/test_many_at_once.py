@@ -57,10 +57,16 @@ async def test_busy_event_loop_while_many_are_started_costs_them_no_time(cluster
         assert puts.attempts == puts.count == 51
 
 
-def test_blocking_client_patient_caller_looks_for_a_lost_wake_up_and_goes_on_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocking_client_patient_caller_looks_for_a_lost_wake_up_and_goes_on_waiting(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Nothing of it leaves while another operation has the only place."""
     monkeypatch.setattr(sync, "PATIENCE_S", 0.01)
-    with running_cluster() as (cluster, do), kvclient.connect_sync(cluster.uri) as kv, ThreadPoolExecutor() as threads:
+    with (
+        running_cluster() as (cluster, do),
+        kvclient.connect_sync(cluster.uri) as kv,
+        ThreadPoolExecutor() as threads,
+    ):
         kv._admissions._window.limit = 1
         held = asyncio.Event()
         cluster.leader_of("k").faults.append(Fault(stall=held))

@@ -16,7 +16,9 @@ ALLOWED = {"kvclient", "kvcommon", "kvapi", "kvwire", "grpc", "google", "opentel
 def test_sync_twin_is_what_the_generator_makes() -> None:
     """The two clients cannot drift apart."""
     done = subprocess.run(
-        [sys.executable, str(PACKAGE.parent.parent / "tools" / "unasync.py"), "--check"], capture_output=True, text=True
+        [sys.executable, str(PACKAGE.parent.parent / "tools" / "unasync.py"), "--check"],
+        capture_output=True,
+        text=True,
     )
     assert done.returncode == 0, done.stderr
 

@@ -23,12 +23,16 @@ Counts = dict[tuple[str, str], dict[str, int]]
 def counts(statistics: kvclient.Statistics) -> Counts:
     """How often what ended how: (operation, level) -> outcome -> count."""
     return {
-        (one.operation, str(one.consistency or "")): {outcome: durations.count for outcome, durations in one.outcomes.items()}
+        (one.operation, str(one.consistency or "")): {
+            outcome: durations.count for outcome, durations in one.outcomes.items()
+        }
         for one in statistics.operations
     }
 
 
-async def test_statistics_of_operations_of_every_kind_count_each_by_level_and_outcome(cluster: FakeCluster) -> None:
+async def test_statistics_of_operations_of_every_kind_count_each_by_level_and_outcome(
+    cluster: FakeCluster,
+) -> None:
     """Also those of sessions, transactions and batches; what nobody sent, as a wrong argument, is none."""
     async with kvclient.connect(cluster.uri) as kv:
         assert kv.statistics().operations == ()
@@ -63,7 +67,9 @@ async def test_statistics_of_operations_of_every_kind_count_each_by_level_and_ou
     assert put.durations.min_us > 0
 
 
-async def test_statistics_of_retried_operations_count_them_once_and_their_attempts(cluster: FakeCluster) -> None:
+async def test_statistics_of_retried_operations_count_them_once_and_their_attempts(
+    cluster: FakeCluster,
+) -> None:
     """Alone, and in a batch, of which only the refused one is tried again."""
     async with kvclient.connect(cluster.uri) as kv:
         cluster.leader_of("k").refusals.append((lambda kind, key: True, NO_LEADER))
@@ -116,7 +122,10 @@ async def test_statistics_of_a_cancelled_batch_count_what_had_its_outcome_and_wh
     """One node answers and the other does not: all are still waited for."""
     async with FakeCluster(nodes=2, shards=2) as cluster, kvclient.connect(cluster.uri) as kv:
         cluster.elect(0, None)  # Its operations are refused, and pause.
-        keys = [next(f"{shard}/{n}" for n in range(100) if cluster.shard_of(f"{shard}/{n}") == shard) for shard in range(2)]
+        keys = [
+            next(f"{shard}/{n}" for n in range(100) if cluster.shard_of(f"{shard}/{n}") == shard)
+            for shard in range(2)
+        ]
         task = asyncio.create_task(kv.batch().put(keys[0], "v").put(keys[1], "v").run())
         while ("put", "STRONG") not in counts(kv.statistics()):
             await asyncio.sleep(0)
@@ -141,13 +150,18 @@ async def test_statistics_of_a_client_without_a_cluster_count_its_failures() -> 
     assert kv.statistics().operations[0].attempts == 0
 
 
-def test_counters_of_durations_are_microseconds_since_the_caller_began_to_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_counters_of_durations_are_microseconds_since_the_caller_began_to_wait(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """And the time in the queue is counted apart, where there was one."""
-    counters, clock = Counters(), 5_000.0
+    counters = Counters()
+    clock = 5_000.0
     monkeypatch.setattr(_statistics.time, "monotonic", lambda: clock + 1.5)
     for queued_s in (0.0, 0.25):
         call = get_call("k", Consistency.BOUNDED, 2.0)
-        call.started, call.queued_s, call.attempts = clock, queued_s, 3
+        call.started = clock
+        call.queued_s = queued_s
+        call.attempts = 3
         counters.count(call, None)
     (get,) = counters.statistics().operations
     assert (get.operation, get.consistency, get.attempts) == ("get", Consistency.BOUNDED, 6)
@@ -167,13 +181,17 @@ async def test_call_of_a_batch_begins_when_the_batch_runs(cluster: FakeCluster) 
 
 def test_counters_of_many_threads_lose_nothing() -> None:
     """Exact: every thread's every operation."""
-    counters, interval = Counters(), sys.getswitchinterval()
+    counters = Counters()
+    interval = sys.getswitchinterval()
 
     def count(call: Call) -> None:
         for _ in range(5_000):
             counters.count(call, None)
 
-    threads = [threading.Thread(target=count, args=(put_call("k", "v", Consistency.STRONG, None, None),)) for _ in range(4)]
+    threads = [
+        threading.Thread(target=count, args=(put_call("k", "v", Consistency.STRONG, None, None),))
+        for _ in range(4)
+    ]
     sys.setswitchinterval(1e-6)
     try:
         for thread in threads:

@@ -53,12 +53,18 @@ TABLE = [
 
 @pytest.mark.parametrize(("code", "reason", "read", "write", "definite"), TABLE)
 def test_error_from_each_status_gives_its_class_and_says_whether_it_is_definite(
-    code: grpc.StatusCode, reason: str, read: type[errors.KvError], write: type[errors.KvError], definite: bool
+    code: grpc.StatusCode,
+    reason: str,
+    read: type[errors.KvError],
+    write: type[errors.KvError],
+    definite: bool,
 ) -> None:
     """Reads are always definite; a write only with proof, in a call of its own and in a batch alike."""
     trailing = Refusal(code, reason, message="why").trailing() if reason else ()
     of_call = failure_of_call(code, "why", trailing, NODE)
-    of_operation = failure_of_operation(kv_pb2.OperationError(code=code.value[0], message="why", reason=reason))
+    of_operation = failure_of_operation(
+        kv_pb2.OperationError(code=code.value[0], message="why", reason=reason)
+    )
     for failure in (of_call, of_operation):
         as_read = error_from(failure, is_write=False, key=b"k", node=NODE)
         as_write = error_from(failure, is_write=True, key=b"k", node=NODE)
@@ -73,12 +79,16 @@ def test_error_from_each_status_gives_its_class_and_says_whether_it_is_definite(
 SERVER_ERRORS = [
     one
     for one in vars(kvnode.errors).values()
-    if isinstance(one, type) and issubclass(one, kvnode.errors.KvnodeError) and one is not kvnode.errors.KvnodeError
+    if isinstance(one, type)
+    and issubclass(one, kvnode.errors.KvnodeError)
+    and one is not kvnode.errors.KvnodeError
 ]
 
 
 @pytest.mark.parametrize("of_server", SERVER_ERRORS, ids=lambda one: one.__name__)
-def test_error_from_each_error_of_the_server_agrees_with_it_on_definite(of_server: type[kvnode.errors.KvnodeError]) -> None:
+def test_error_from_each_error_of_the_server_agrees_with_it_on_definite(
+    of_server: type[kvnode.errors.KvnodeError],
+) -> None:
     """The server's tree and the SDK's say the same about every reason."""
     code = next(code for code in grpc.StatusCode if code.value[0] == of_server.code)
     error = error_from(Failure(code, "why", of_server.reason, {}, None), is_write=True, key=None, node=None)
@@ -90,9 +100,18 @@ def test_error_from_each_error_of_the_server_agrees_with_it_on_definite(of_serve
     ("message", "proof"),
     [
         (REFUSED, True),
-        ("failed to connect to all addresses; last error: UNAVAILABLE: ipv6:%5B::1%5D:7401: connection timed out", True),
-        (f"failed to connect to all addresses; last error: UNAVAILABLE: {NODE}: Failed to connect to remote host", True),
-        ("failed to connect to all addresses; last error: UNAVAILABLE: ::1:7401: the server does not answer in time", True),
+        (
+            "failed to connect to all addresses; last error: UNAVAILABLE: ipv6:%5B::1%5D:7401: connection timed out",
+            True,
+        ),
+        (
+            f"failed to connect to all addresses; last error: UNAVAILABLE: {NODE}: Failed to connect to remote host",
+            True,
+        ),
+        (
+            "failed to connect to all addresses; last error: UNAVAILABLE: ::1:7401: the server does not answer in time",
+            True,
+        ),
         (
             "failed to connect to all addresses; last error: UNAVAILABLE: 127.0.0.1:7402: Failed to connect to remote host",
             False,
@@ -127,7 +146,9 @@ def test_never_connected_words_with_trailing_metadata_are_no_proof() -> None:
 def test_failure_of_call_rich_details_are_read() -> None:
     """Metadata and retry delay arrive; broken or foreign details count as none."""
     refusal = Refusal(C.FAILED_PRECONDITION, "COMPARE_FAILED", {"revision": "7"}, retry_after_ms=250)
-    error = error_from(failure_of_call(refusal.code, "no", refusal.trailing(), NODE), is_write=True, key=b"k", node=NODE)
+    error = error_from(
+        failure_of_call(refusal.code, "no", refusal.trailing(), NODE), is_write=True, key=b"k", node=NODE
+    )
     assert isinstance(error, errors.CompareFailed)
     assert (error.revision, error.retry_after) == (7, 0.25)
     broken = failure_of_call(C.UNAVAILABLE, REFUSED, (("grpc-status-details-bin", b"\xff\xff"),), NODE)
@@ -157,7 +178,9 @@ def test_kv_error_text_key_in_the_servers_words_is_said_once(key: bytes, shown: 
     """The server names the key too: one mention is left, readable where the key is printable text."""
     message = f"key {key!r} does not exist, not the expected 77"
     text = str(errors.CompareFailed(message, key=key, node=NODE))
-    assert text.startswith(f"key {shown} at node {NODE}: does not exist, not the expected 77 (COMPARE_FAILED). ")
+    assert text.startswith(
+        f"key {shown} at node {NODE}: does not exist, not the expected 77 (COMPARE_FAILED). "
+    )
     assert text.count(shown) == 1
     inside = str(errors.Corrupt(f"the record of {key!r} is damaged.", key=key, node=NODE))
     assert inside.startswith(f"node {NODE}: the record of {shown} is damaged (CORRUPT). ")
@@ -168,12 +191,24 @@ def test_kv_error_text_key_in_the_servers_words_is_said_once(key: bytes, shown: 
     ("code", "message", "words"),
     [
         (C.UNAVAILABLE, REFUSED, f"no connection could be made (gRPC: {REFUSED})"),
-        (C.UNAVAILABLE, STRANGER, f"the other side closed the connection, or does not speak gRPC (gRPC: {STRANGER})"),
+        (
+            C.UNAVAILABLE,
+            STRANGER,
+            f"the other side closed the connection, or does not speak gRPC (gRPC: {STRANGER})",
+        ),
         (C.UNAVAILABLE, "Socket closed", "the connection broke (gRPC: Socket closed)"),
-        (C.UNKNOWN, "Stream removed (Deadline Exceeded)", "no answer in time (gRPC: Stream removed (Deadline Exceeded))"),
+        (
+            C.UNKNOWN,
+            "Stream removed (Deadline Exceeded)",
+            "no answer in time (gRPC: Stream removed (Deadline Exceeded))",
+        ),
         (C.DEADLINE_EXCEEDED, "Deadline Exceeded", "no answer in time"),
         (C.DEADLINE_EXCEEDED, "", "no answer in time"),
-        (C.UNIMPLEMENTED, "Method not found!", "the server does not know this operation (gRPC: Method not found!)"),
+        (
+            C.UNIMPLEMENTED,
+            "Method not found!",
+            "the server does not know this operation (gRPC: Method not found!)",
+        ),
         (C.UNKNOWN, "", "the call failed"),
     ],
 )
@@ -191,7 +226,9 @@ def test_failure_of_call_grpcs_own_words_come_last(code: grpc.StatusCode, messag
 @pytest.mark.parametrize(("hint", "leader"), [(NODE, NODE), ("", None)])
 def test_not_leader_names_the_leader_if_the_node_knew_it(hint: str, leader: str | None) -> None:
     """A node without a leader sends an empty hint."""
-    refusal = kv_pb2.OperationError(code=C.FAILED_PRECONDITION.value[0], reason="NOT_LEADER", metadata={"leader": hint})
+    refusal = kv_pb2.OperationError(
+        code=C.FAILED_PRECONDITION.value[0], reason="NOT_LEADER", metadata={"leader": hint}
+    )
     error = error_from(failure_of_operation(refusal), is_write=True, key=b"k", node=NODE)
     assert isinstance(error, errors.NotLeader)
     assert error.leader == leader

@@ -205,7 +205,9 @@ def test_sync_client_leader_down_writes_continue_with_the_next_one() -> None:
         kv.put("k", "1")
         old = cluster.leader_of("k")
         do(old.stop())
-        cluster.elect(cluster.shard_of("k"), next(node.name for node in cluster.nodes.values() if node is not old))
+        cluster.elect(
+            cluster.shard_of("k"), next(node.name for node in cluster.nodes.values() if node is not old)
+        )
         assert kv.put("k", "2").served.node != old.name
 
 
@@ -229,7 +231,9 @@ def interrupted_at(line: int, operate: Callable[[], Any]) -> bool:
         nonlocal left
         if "/kvclient/" not in frame.f_code.co_filename:
             return None
-        if event == "line" and "with self._mutex" not in linecache.getline(frame.f_code.co_filename, frame.f_lineno):
+        if event == "line" and "with self._mutex" not in linecache.getline(
+            frame.f_code.co_filename, frame.f_lineno
+        ):
             left -= 1
             if left == 0:
                 raise TimeLimit

@@ -29,7 +29,8 @@ class Trace:
     """What was recorded: spans by name, and who is below whom."""
 
     def __init__(self) -> None:
-        self.provider, self._exporter = TracerProvider(), InMemorySpanExporter()
+        self.provider = TracerProvider()
+        self._exporter = InMemorySpanExporter()
         self.provider.add_span_processor(SimpleSpanProcessor(self._exporter))
 
     def spans(self, name: str) -> list[ReadableSpan]:
@@ -39,7 +40,9 @@ class Trace:
     def below(self, parent: ReadableSpan) -> list[ReadableSpan]:
         """Its children, in the order in which they began."""
         wanted = parent.context.span_id if parent.context else 0
-        children = [one for one in self._exporter.get_finished_spans() if one.parent and one.parent.span_id == wanted]
+        children = [
+            one for one in self._exporter.get_finished_spans() if one.parent and one.parent.span_id == wanted
+        ]
         return sorted(children, key=_start)
 
     def stages(self, operation: ReadableSpan) -> list[ReadableSpan]:
@@ -88,9 +91,12 @@ def application(*, sampled: bool) -> Iterator[str]:
         yield f"00-{0xABC:032x}-{0xDEF:016x}-0{context.trace_flags}"
 
 
-async def _busy(cluster: FakeCluster, kv: kvclient.AsyncClient) -> tuple[asyncio.Event, list[asyncio.Task[Any]]]:
+async def _busy(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> tuple[asyncio.Event, list[asyncio.Task[Any]]]:
     """Both slots of the only node taken by reads that stall until the event."""
-    node, event = cluster.nodes["n1"], asyncio.Event()
+    node = cluster.nodes["n1"]
+    event = asyncio.Event()
     node.faults.extend(Fault(stall=event) for _ in range(2))
     tasks: list[asyncio.Task[Any]] = [asyncio.create_task(kv.get("busy")) for _ in range(2)]
     while node.calls["Get"] < 2:
@@ -128,7 +134,9 @@ async def test_span_of_an_operation_has_the_conventional_attributes(cluster: Fak
     }
 
 
-async def test_stages_of_an_operation_cover_it_and_the_node_goes_on_from_its_call(cluster: FakeCluster) -> None:
+async def test_stages_of_an_operation_cover_it_and_the_node_goes_on_from_its_call(
+    cluster: FakeCluster,
+) -> None:
     """Queue, then call; what the server gets is the context of the call."""
     traced = Trace()
     async with kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
@@ -183,7 +191,13 @@ async def test_stages_of_a_retried_operation_show_every_attempt(cluster: FakeClu
     stages = traced.stages(span)
     assert _names(stages) == ["client.queue", "client.call", "client.pause", "client.queue", "client.call"]
     assert [_facts(stage)["kvnode.attempt"] for stage in stages] == [1, 1, 1, 2, 2]
-    assert [_facts(stage).get("error.type") for stage in stages] == [None, "NO_LEADER", "NO_LEADER", None, None]
+    assert [_facts(stage).get("error.type") for stage in stages] == [
+        None,
+        "NO_LEADER",
+        "NO_LEADER",
+        None,
+        None,
+    ]
     codes = [stage.status.status_code for stage in stages]
     assert codes == [StatusCode.UNSET, StatusCode.ERROR, *([StatusCode.UNSET] * 3)]
     assert _facts(span)["kvnode.attempts"] == 2
@@ -198,7 +212,9 @@ async def test_stages_of_a_redirected_operation_have_no_pause(cluster: FakeClust
     cluster.forwards = False
     async with kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
         old = cluster.leader_of("k")
-        cluster.elect(cluster.shard_of("k"), next(node.name for node in cluster.nodes.values() if node is not old))
+        cluster.elect(
+            cluster.shard_of("k"), next(node.name for node in cluster.nodes.values() if node is not old)
+        )
         await kv.put("k", "v")
     (span,) = traced.spans("Put")
     stages = traced.stages(span)
@@ -242,7 +258,10 @@ async def _range(kv: Any) -> None:
     ids=["delete", "range", "count", "session", "txn", "txn-read-only", "operation", "locate"],
 )
 async def test_span_of_every_kind_of_operation_has_its_level_and_its_stages(
-    cluster: FakeCluster, operation: Callable[[Any], Coroutine[Any, Any, object]], name: str, consistency: str | None
+    cluster: FakeCluster,
+    operation: Callable[[Any], Coroutine[Any, Any, object]],
+    name: str,
+    consistency: str | None,
 ) -> None:
     """Also of those that never share a call: the node goes on from the call."""
     traced = Trace()
@@ -256,7 +275,9 @@ async def test_span_of_every_kind_of_operation_has_its_level_and_its_stages(
     assert [one for node in cluster.nodes.values() for one in _sent_to(node)] == [_traceparent(call)]
 
 
-async def test_spans_of_an_optimistic_transaction_are_those_of_its_reads_and_its_commit(cluster: FakeCluster) -> None:
+async def test_spans_of_an_optimistic_transaction_are_those_of_its_reads_and_its_commit(
+    cluster: FakeCluster,
+) -> None:
     """Each an operation."""
     traced = Trace()
     async with kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv, kv.transaction() as t:
@@ -268,7 +289,10 @@ async def test_spans_of_an_optimistic_transaction_are_those_of_its_reads_and_its
 async def test_batch_of_recorded_and_other_operations_names_each_of_the_former() -> None:
     """Five operations leave together, three of them recorded: those are linked, and the node goes on from each one's call."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         with application(sampled=False):
             event, busy = await _busy(cluster, kv)
         tasks: list[asyncio.Task[Any]] = []
@@ -279,7 +303,8 @@ async def test_batch_of_recorded_and_other_operations_names_each_of_the_former()
         event.set()
         await asyncio.gather(*busy, *tasks)
     node = cluster.nodes["n1"]
-    operations, (batch,) = traced.spans("Put"), traced.spans("Batch")
+    operations = traced.spans("Put")
+    (batch,) = traced.spans("Batch")
     assert len(operations) == 3
     assert [link.context for link in batch.links] == [span.context for span in operations]
     assert batch.kind is SpanKind.CLIENT
@@ -304,9 +329,15 @@ async def test_batch_of_recorded_and_other_operations_names_each_of_the_former()
         queue, call, resume = traced.stages(operation)
         assert [queue.name, call.name, resume.name] == ["client.queue", "client.call", "client.resume"]
         assert sent[index] == _traceparent(call)
-        assert (call.start_time, call.end_time) == pytest.approx((batch.start_time, batch.end_time), abs=1_000_000)
+        assert (call.start_time, call.end_time) == pytest.approx(
+            (batch.start_time, batch.end_time), abs=1_000_000
+        )
         facts = _facts(call)
-        assert (facts["kvnode.batch.id"], facts["kvnode.batch.size"], facts["kvnode.batch.index"]) == (batch_id, 5, index)
+        assert (facts["kvnode.batch.id"], facts["kvnode.batch.size"], facts["kvnode.batch.index"]) == (
+            batch_id,
+            5,
+            index,
+        )
     assert (sent[1], sent[3]) == ("", "")
     assert _sent_to(node)[-1] == _traceparent(batch)
 
@@ -314,7 +345,10 @@ async def test_batch_of_recorded_and_other_operations_names_each_of_the_former()
 async def test_batch_of_more_recorded_operations_than_links_says_how_many_are_left_out() -> None:
     """The links that SDKs keep; the rest are found by the batch's id."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         event, busy = await _busy(cluster, kv)
         tasks = [asyncio.create_task(kv.put(f"k{number}", "v")) for number in range(LINKS_MAX + 2)]
         await _steps()
@@ -332,7 +366,10 @@ async def test_batch_of_more_recorded_operations_than_links_says_how_many_are_le
 async def test_batch_without_recorded_operations_carries_no_context() -> None:
     """Nothing of anybody's trace."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         with application(sampled=False):
             event, busy = await _busy(cluster, kv)
             tasks = [asyncio.create_task(kv.put(f"k{number}", "v")) for number in range(3)]
@@ -348,10 +385,15 @@ async def test_batch_without_recorded_operations_carries_no_context() -> None:
 async def test_batch_that_breaks_off_fails_its_span_and_every_call_in_it() -> None:
     """The answer is lost: the RPC's span says so, and those of its operations."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         event, busy = await _busy(cluster, kv)
         cluster.nodes["n1"].faults.append(Fault(lose_answer=True))
-        tasks = [asyncio.create_task(kv.put(f"k{number}", "v", consistency="eventual")) for number in range(2)]
+        tasks = [
+            asyncio.create_task(kv.put(f"k{number}", "v", consistency="eventual")) for number in range(2)
+        ]
         await _steps()
         event.set()
         await asyncio.gather(*busy)
@@ -367,9 +409,14 @@ async def test_batch_that_breaks_off_fails_its_span_and_every_call_in_it() -> No
 async def test_batch_in_which_one_operation_fails_marks_that_one() -> None:
     """Each call has its own operation's outcome, the Batch that of the RPC."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         event, busy = await _busy(cluster, kv)
-        tasks = [asyncio.create_task(kv.put(f"k{number}", "v", if_revision=99 * number)) for number in range(2)]
+        tasks = [
+            asyncio.create_task(kv.put(f"k{number}", "v", if_revision=99 * number)) for number in range(2)
+        ]
         await _steps()
         event.set()
         await asyncio.gather(*busy, tasks[0])
@@ -383,7 +430,10 @@ async def test_batch_in_which_one_operation_fails_marks_that_one() -> None:
 async def test_queued_operation_that_leaves_alone_is_no_batch() -> None:
     """It waited, and then had a call of its own."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         event, busy = await _busy(cluster, kv)
         task = asyncio.create_task(kv.put("k", "v"))
         await _steps()
@@ -400,7 +450,10 @@ async def test_queued_operation_that_leaves_alone_is_no_batch() -> None:
 async def test_cancelled_operation_ends_its_stage_and_itself() -> None:
     """While it is queued, while it is under way in a batch, and while it is under way alone; late answers add nothing."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         event, busy = await _busy(cluster, kv)
         held = asyncio.Event()
         cluster.nodes["n1"].faults.extend(Fault(stall=held) for _ in range(2))
@@ -431,7 +484,10 @@ async def test_cancelled_operation_ends_its_stage_and_itself() -> None:
 async def test_cancelled_operation_that_pauses_ends_its_pause() -> None:
     """What it waited for was another attempt."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         cluster.elect(cluster.shard_of("k"), None)
         task = asyncio.create_task(kv.put("k", "v"))
         while not cluster.calls("Put"):
@@ -449,9 +505,14 @@ async def test_cancelled_operation_that_pauses_ends_its_pause() -> None:
 async def test_cancelled_at_any_moment_every_operation_is_covered_by_its_stages() -> None:
     """Among operations that share batches, every third is cancelled, a step later each time; one of them is a batch."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         for steps in range(24):
-            running: list[asyncio.Task[Any]] = [asyncio.create_task(kv.put(f"k{number}", "v")) for number in range(8)]
+            running: list[asyncio.Task[Any]] = [
+                asyncio.create_task(kv.put(f"k{number}", "v")) for number in range(8)
+            ]
             running.append(asyncio.create_task(kv.batch().get("a").get("b").run()))
             await _steps(steps)
             for task in running[2::3]:
@@ -465,14 +526,19 @@ async def test_cancelled_at_any_moment_every_operation_is_covered_by_its_stages(
         traced.stages(span)
         outcomes.add(_facts(span).get("error.type"))
     assert outcomes == {None, "CancelledError"}
-    assert len(traced.spans("Put")) == 24 * 8 - 2  # Two were cancelled before their first step: they never began.
+    assert (
+        len(traced.spans("Put")) == 24 * 8 - 2
+    )  # Two were cancelled before their first step: they never began.
 
 
 @on_fake_network
 async def test_operation_that_runs_out_of_time_says_where() -> None:
     """In the queue it never left; under way it is the call that took too long."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         event, busy = await _busy(cluster, kv)
         with pytest.raises(errors.DeadlineExceeded):
             await kv.put("queued", "v", consistency="eventual", timeout=0.01)
@@ -498,7 +564,8 @@ def test_recording_an_answer_that_comes_too_late_changes_nothing(caplog: pytest.
     call = _requests.put_call("k", "v", Consistency.STRONG, None, None)
     recorded = Tracing(traced.provider).start(call)
     assert recorded is not None
-    place, late = ServerAttributes("n1.example:7401"), errors.DeadlineExceeded("no answer in time")
+    place = ServerAttributes("n1.example:7401")
+    late = errors.DeadlineExceeded("no answer in time")
     recorded.begin(1, None)
     first = recorded.leave(call.started + 1, place, {})
     recorded.settle(late)
@@ -512,7 +579,9 @@ def test_recording_an_answer_that_comes_too_late_changes_nothing(caplog: pytest.
     assert [_facts(span).get("error.type") for span in calls] == ["DEADLINE_EXCEEDED", None]
     assert (calls[1].end_time or 0) - (calls[1].start_time or 0) == pytest.approx(2e9, abs=1_000)
     (span,) = traced.spans("Put")
-    assert {name: _facts(span).get(name) for name in ("server.address", "server.port", "network.peer.address")} == {
+    assert {
+        name: _facts(span).get(name) for name in ("server.address", "server.port", "network.peer.address")
+    } == {
         "server.address": "n1.example",
         "server.port": 7401,
         "network.peer.address": None,
@@ -531,7 +600,11 @@ async def test_span_of_a_users_batch_has_the_calls_that_carried_it(cluster: Fake
         await batch.run()
     (mine,) = [span for span in traced.spans("Batch") if span.parent is None]
     facts = _facts(mine)
-    assert (facts["db.operation.batch.size"], facts["kvnode.batch.failed"], facts["kvnode.attempts"]) == (13, 1, 1)
+    assert (facts["db.operation.batch.size"], facts["kvnode.batch.failed"], facts["kvnode.attempts"]) == (
+        13,
+        1,
+        1,
+    )
     assert (facts["kvnode.consistency"], facts["rpc.response.status_code"]) == ("strong", "OK")
     assert mine.status.status_code is StatusCode.UNSET
     calls = {_traceparent(span): span for span in traced.below(mine) if span.name == "client.call"}
@@ -545,14 +618,25 @@ async def test_span_of_a_users_batch_has_the_calls_that_carried_it(cluster: Fake
             sent += len(request.operations)
     assert sent == 13
     assert len(calls) == sum(len(node.batches) for node in cluster.nodes.values()) == 3
-    assert all(link.context == mine.context for span in traced.spans("Batch") if span is not mine for link in span.links)
-    assert all(mine.start_time <= (call.start_time or 0) < (call.end_time or 0) <= mine.end_time for call in calls.values())  # type: ignore[operator]
+    assert all(
+        link.context == mine.context
+        for span in traced.spans("Batch")
+        if span is not mine
+        for link in span.links
+    )
+    assert all(
+        mine.start_time <= (call.start_time or 0) < (call.end_time or 0) <= mine.end_time
+        for call in calls.values()
+    )  # type: ignore[operator]
 
 
 async def test_stages_of_a_users_batch_on_one_node_cover_it_over_its_attempts() -> None:
     """Queue, call, resume, pause, and again for what is tried again; levels that differ are not named."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         cluster.nodes["n1"].refusals.append((lambda kind, key: key == b"a", NO_LEADER))
         await kv.batch().put("a", "1").get("b", consistency="eventual").run()
     (mine,) = [span for span in traced.spans("Batch") if span.parent is None]
@@ -567,13 +651,17 @@ async def test_stages_of_a_users_batch_on_one_node_cover_it_over_its_attempts() 
 async def test_span_of_a_users_batch_that_leaves_in_several_calls_has_a_queue_for_each() -> None:
     """The third waits for a slot from the beginning, not from the first one's answer."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         batch = kv.batch()
         for number in range(5):
             batch.put(f"k{number}", bytes(VALUE_SIZE_BYTES_MAX))
         await batch.run(timeout=60)
     (mine,) = [span for span in traced.spans("Batch") if span.parent is None]
-    queues, calls = traced.spans("client.queue"), traced.spans("client.call")
+    queues = traced.spans("client.queue")
+    calls = traced.spans("client.call")
     assert [queue.start_time for queue in queues] == [mine.start_time] * 3
     assert sorted(queue.end_time or 0 for queue in queues) == [call.start_time for call in calls]
     assert [_facts(call).get("kvnode.batch.size") for call in calls] == [2, 2, None]
@@ -583,7 +671,10 @@ async def test_span_of_a_users_batch_that_leaves_in_several_calls_has_a_queue_fo
 async def test_span_of_a_users_batch_that_is_cancelled_ends_with_its_calls() -> None:
     """Also one of which a part was under way."""
     traced = Trace()
-    async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv:
+    async with (
+        FakeCluster(nodes=1) as cluster,
+        kvclient.connect(cluster.uri, tracer_provider=traced.provider) as kv,
+    ):
         held = asyncio.Event()
         cluster.nodes["n1"].faults.append(Fault(stall=held))
         task = asyncio.create_task(kv.batch().put("a", "1").put("b", "1").run())
@@ -659,7 +750,9 @@ def test_sync_client_spans_of_threads_that_share_batches_have_their_own_calls() 
     node = cluster.nodes["n1"]
     operations = [*traced.spans("Put"), *traced.spans("Get"), *traced.spans("Txn")]
     assert len(operations) == 81
-    calls = [next(stage for stage in traced.stages(span) if stage.name == "client.call") for span in operations]
+    calls = [
+        next(stage for stage in traced.stages(span) if stage.name == "client.call") for span in operations
+    ]
     batches = [span for span in traced.spans("Batch") if span.parent is not None]
     (mine,) = [span for span in traced.spans("Batch") if span.parent is None]
     calls += [span for span in traced.stages(mine) if span.name == "client.call"]

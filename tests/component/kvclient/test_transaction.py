@@ -20,7 +20,9 @@ async def text_of(kv: kvclient.AsyncClient, key: str) -> str | None:
     return value.text if value is not None else None
 
 
-async def test_transaction_commits_all_writes_at_its_end_in_one_txn(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_transaction_commits_all_writes_at_its_end_in_one_txn(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Nothing is visible before; the result tells what was committed."""
     await kv.put("a", "1")
     await kv.put("c", "x")
@@ -38,7 +40,9 @@ async def test_transaction_commits_all_writes_at_its_end_in_one_txn(cluster: Fak
     assert cluster.calls("Txn") == 1
 
 
-async def test_transaction_sees_its_own_writes_and_reads_a_key_once(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_transaction_sees_its_own_writes_and_reads_a_key_once(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """The last write of a key counts; reads of a key that overlap have one answer."""
     async with kv.transaction() as t:
         t.put("w", "1")
@@ -54,9 +58,12 @@ async def test_transaction_sees_its_own_writes_and_reads_a_key_once(cluster: Fak
     assert await text_of(kv, "w") == "3"
 
 
-async def test_transaction_reads_that_overlap_have_one_answer(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_transaction_reads_that_overlap_have_one_answer(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """The first to end is everybody's, although the other one saw something newer."""
-    event, leader = asyncio.Event(), cluster.leader_of("r")
+    event = asyncio.Event()
+    leader = cluster.leader_of("r")
     leader.faults.append(Fault(stall=event))
 
     async def lose() -> None:
@@ -73,7 +80,9 @@ async def test_transaction_reads_that_overlap_have_one_answer(cluster: FakeClust
         await lose()
 
 
-async def test_transaction_read_again_after_a_change_is_the_first_answer_and_a_conflict(kv: kvclient.AsyncClient) -> None:
+async def test_transaction_read_again_after_a_change_is_the_first_answer_and_a_conflict(
+    kv: kvclient.AsyncClient,
+) -> None:
     """One state as far as the body can see; that it was not the last one shows at the commit."""
     await kv.put("r", "1")
 
@@ -113,7 +122,9 @@ async def test_transaction_something_read_was_changed_is_a_conflict_and_writes_n
     assert not t.result.succeeded
 
 
-async def test_transaction_that_only_read_verifies_without_writing(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_transaction_that_only_read_verifies_without_writing(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Its reads were one state, or it is a conflict; a read-only transaction finds out."""
     await kv.put("a", "1")
     async with kv.transaction() as t:
@@ -134,7 +145,9 @@ async def test_transaction_that_only_read_verifies_without_writing(cluster: Fake
     assert (cluster.calls("Txn"), t.result) == (2, None)
 
 
-async def test_transaction_body_raises_nothing_is_sent(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_transaction_body_raises_nothing_is_sent(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Any exception passes, a cancellation too."""
 
     async def fail(error: BaseException) -> None:
@@ -184,7 +197,9 @@ async def test_transaction_wrong_argument_shows_where_it_is_written(kv: kvclient
             await t.get("")
 
 
-async def test_transaction_commit_answer_lost_is_committed_once(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_transaction_commit_answer_lost_is_committed_once(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Although its own write changed what it had read: the retry is recognised."""
     await kv.put("a", "1")
     async with kv.transaction() as t:
@@ -193,7 +208,9 @@ async def test_transaction_commit_answer_lost_is_committed_once(cluster: FakeClu
     assert await text_of(kv, "a") == "2"
 
 
-async def test_transaction_of_a_session_is_seen_by_its_reads(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_transaction_of_a_session_is_seen_by_its_reads(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Sessions have it too."""
     for node in cluster.nodes.values():
         node.lag = {shard.number: 0 for shard in cluster.shards if cluster.leaders[shard.number] != node.name}
@@ -247,17 +264,23 @@ async def test_run_in_transaction_conflict_of_the_server_is_run_again_after_grow
 
 
 @on_fake_network
-async def test_run_in_transaction_time_is_up_raises_the_last_conflict(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_run_in_transaction_time_is_up_raises_the_last_conflict(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """Within the time given, for all of it together, and never much longer."""
     cluster.leader_of("n").refusals.extend((lambda kind, key: kind == "txn", CONFLICT) for _ in range(1_000))
     started = asyncio.get_running_loop().time()
     with pytest.raises(errors.Conflict) as caught:
-        await kv.run_in_transaction(increment, timeout=1.0)  # Attempts until 0.6 s; the next pause would be as long.
+        await kv.run_in_transaction(
+            increment, timeout=1.0
+        )  # Attempts until 0.6 s; the next pause would be as long.
     assert asyncio.get_running_loop().time() - started < 1.02
     assert caught.value.reason == "CONFLICT"
     assert cluster.calls("Txn") > 1
     cluster.leader_of("n").refusals.clear()
-    cluster.leader_of("n").refusals.append((lambda kind, key: kind == "txn", replace(CONFLICT, retry_after_ms=60_000)))
+    cluster.leader_of("n").refusals.append(
+        (lambda kind, key: kind == "txn", replace(CONFLICT, retry_after_ms=60_000))
+    )
     with pytest.raises(errors.Conflict):
         await kv.run_in_transaction(increment)  # At once: the pause that is asked for would outlast the time.
 

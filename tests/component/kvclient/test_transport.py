@@ -28,16 +28,22 @@ def carriers(cluster: FakeCluster) -> set[str]:
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_connect_transport_in_the_address_carries_all_calls(cluster: FakeCluster, transport: str) -> None:
+async def test_connect_transport_in_the_address_carries_all_calls(
+    cluster: FakeCluster, transport: str
+) -> None:
     """The first question for the map as well as operations and batches."""
     async with kvclient.connect(f"{cluster.uri}&transport={transport}") as kv:
         await kv.put("k", "v")
-        assert not [one for one in await kv.batch().get("k").get("j").run() if isinstance(one, errors.KvError)]
+        assert not [
+            one for one in await kv.batch().get("k").get("j").run() if isinstance(one, errors.KvError)
+        ]
     assert carriers(cluster) == {transport}
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_connect_sync_transport_in_the_address_carries_all_calls(cluster: FakeCluster, transport: str) -> None:
+async def test_connect_sync_transport_in_the_address_carries_all_calls(
+    cluster: FakeCluster, transport: str
+) -> None:
     """One address serves both kinds of clients."""
 
     def put() -> None:
@@ -61,14 +67,18 @@ def _proxies(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("_proxies")
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_connect_with_a_proxy_in_the_environment_goes_straight_to_the_node(cluster: FakeCluster, transport: str) -> None:
+async def test_connect_with_a_proxy_in_the_environment_goes_straight_to_the_node(
+    cluster: FakeCluster, transport: str
+) -> None:
     """A proxy is for the web, and seldom lets anybody back into the private network where the nodes are."""
     async with kvclient.connect(f"{cluster.uri}&transport={transport}") as kv:
         await kv.put("k", "v")
 
 
 @pytest.mark.usefixtures("_proxies")
-async def test_connect_sync_with_a_proxy_in_the_environment_goes_straight_to_the_node(cluster: FakeCluster) -> None:
+async def test_connect_sync_with_a_proxy_in_the_environment_goes_straight_to_the_node(
+    cluster: FakeCluster,
+) -> None:
     """The same on threads."""
 
     def put() -> None:
@@ -79,9 +89,14 @@ async def test_connect_sync_with_a_proxy_in_the_environment_goes_straight_to_the
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_put_nobody_listening_certainly_did_not_happen(transport: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_put_nobody_listening_certainly_did_not_happen(
+    transport: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The transport's own word that it could not connect makes a failed write definite."""
-    async with FakeCluster(nodes=2) as cluster, kvclient.connect(f"{cluster.uri}&transport={transport}") as kv:
+    async with (
+        FakeCluster(nodes=2) as cluster,
+        kvclient.connect(f"{cluster.uri}&transport={transport}") as kv,
+    ):
         await kv.put("k", "1", consistency="eventual")
         for node in cluster.nodes.values():
             await node.stop()
@@ -99,16 +114,21 @@ async def test_put_nobody_listening_certainly_did_not_happen(transport: str, mon
 
 def test_connect_sync_under_eventlet_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     """The event loops of two channels cannot share one native thread. The test stands in for eventlet's one function."""
-    monkeypatch.setitem(sys.modules, "eventlet.patcher", SimpleNamespace(is_monkey_patched=lambda module: module == "thread"))
+    monkeypatch.setitem(
+        sys.modules, "eventlet.patcher", SimpleNamespace(is_monkey_patched=lambda module: module == "thread")
+    )
     with pytest.raises(errors.InvalidArgument, match="eventlet has patched this process"):
         kvclient.connect_sync("kv://127.0.0.1:1").open()
 
 
 @pytest.mark.parametrize("transport", TRANSPORTS)
-async def test_cancel_scope_absorbs_the_cancellation_of_its_call(cluster: FakeCluster, transport: str) -> None:
+async def test_cancel_scope_absorbs_the_cancellation_of_its_call(
+    cluster: FakeCluster, transport: str
+) -> None:
     """grpcio 1.86.1 replaces a cancellation by a new one, which anyio 4.16.0 lets escape from its scope."""
     async with kvclient.connect(f"{cluster.uri}&transport={transport}") as kv:
-        node, stall = cluster.leader_of("k"), asyncio.Event()
+        node = cluster.leader_of("k")
+        stall = asyncio.Event()
         await kv.get("k")
         node.faults.append(Fault(stall=stall))
 
@@ -133,6 +153,8 @@ async def test_exception_of_a_signal_handler_in_a_codec_reaches_the_caller(clust
         raise TimeoutError
 
     with closing(sync.open_channel(cluster.leader_of("k").address, "grpcio", PLAIN)) as channel:
-        method = channel.unary_unary("/kvapi.v1.Cluster/Topology", request_serializer=bytes, response_deserializer=interrupt)
+        method = channel.unary_unary(
+            "/kvapi.v1.Cluster/Topology", request_serializer=bytes, response_deserializer=interrupt
+        )
         with pytest.raises(TimeoutError):
             await asyncio.to_thread(method, b"", timeout=30)

@@ -17,8 +17,14 @@ async def test_txn_comparisons_hold_takes_then_and_answers_in_order(kv: kvclient
     """Each kind of result stands where its operation stood; reads see the state before the writes."""
     written = await kv.put("stock/1", "3")
     await kv.put("old", "x")
-    txn = kv.txn().if_(Key("stock/1").value == "3", Key("order/1").absent()).if_(Key("stock/1").revision == written.revision)
-    txn.then(Put("stock/1", "2"), Get("stock/1")).then(Delete("old"), Get("none"), Range(prefix="stock/")).else_(Get("old"))
+    txn = (
+        kv.txn()
+        .if_(Key("stock/1").value == "3", Key("order/1").absent())
+        .if_(Key("stock/1").revision == written.revision)
+    )
+    txn.then(Put("stock/1", "2"), Get("stock/1")).then(
+        Delete("old"), Get("none"), Range(prefix="stock/")
+    ).else_(Get("old"))
     result = await txn.run()
     assert result.succeeded is True
     put, got, deleted, missing, page = result.results
@@ -40,7 +46,13 @@ async def test_txn_comparisons_hold_takes_then_and_answers_in_order(kv: kvclient
 
 async def test_txn_a_comparison_fails_takes_else(kv: kvclient.AsyncClient) -> None:
     """That is a result, not an error."""
-    result = await kv.txn().if_(Key("a").exists(), Key("b").absent()).then(Put("a", "1")).else_(Put("b", "1"), Get("a")).run()
+    result = (
+        await kv.txn()
+        .if_(Key("a").exists(), Key("b").absent())
+        .then(Put("a", "1"))
+        .else_(Put("b", "1"), Get("a"))
+        .run()
+    )
     assert result.succeeded is False
     assert len(result.results) == 2
     assert await kv.get("a") is None
@@ -48,16 +60,26 @@ async def test_txn_a_comparison_fails_takes_else(kv: kvclient.AsyncClient) -> No
 
 
 @pytest.mark.parametrize("name", [f"key-{number}" for number in range(8)])
-async def test_txn_goes_to_the_leader_of_its_anchor(cluster: FakeCluster, kv: kvclient.AsyncClient, name: str) -> None:
+async def test_txn_goes_to_the_leader_of_its_anchor(
+    cluster: FakeCluster, kv: kvclient.AsyncClient, name: str
+) -> None:
     """Without forwarding it still arrives, with one call."""
     cluster.forwards = False
-    await kv.txn().if_(Key("compared").absent()).then(Get("read"), Put(name, "v")).else_(Put("other", "v")).run()
+    await (
+        kv.txn()
+        .if_(Key("compared").absent())
+        .then(Get("read"), Put(name, "v"))
+        .else_(Put("other", "v"))
+        .run()
+    )
     assert cluster.calls("Txn") == 1
     (request,) = cluster.leader_of(name).transactions
     assert anchor_key(request) == name.encode()
 
 
-async def test_txn_read_only_carries_no_id_and_is_repeated_like_a_read(cluster: FakeCluster, kv: kvclient.AsyncClient) -> None:
+async def test_txn_read_only_carries_no_id_and_is_repeated_like_a_read(
+    cluster: FakeCluster, kv: kvclient.AsyncClient
+) -> None:
     """It has nothing to execute once: a lost answer costs only time; a write in a branch that is not taken makes it a write."""
     cluster.leader_of("a").faults.append(Fault(lose_answer=True))
     result = await kv.txn().if_(Key("a").absent()).then(Get("a")).else_(Range(prefix="a")).run()
@@ -89,7 +111,8 @@ async def test_txn_no_leader_is_retried(cluster: FakeCluster, kv: kvclient.Async
 async def test_txn_never_leaves_in_a_batch() -> None:
     """While both slots of the node are taken, a transaction goes out by itself."""
     async with FakeCluster(nodes=1) as cluster, kvclient.connect(cluster.uri) as kv:
-        node, event = cluster.nodes["n1"], asyncio.Event()
+        node = cluster.nodes["n1"]
+        event = asyncio.Event()
         node.faults.extend(Fault(stall=event) for _ in range(2))
         busy = [asyncio.ensure_future(kv.get("b")) for _ in range(2)]
         while node.calls["Get"] < 2:
@@ -127,9 +150,17 @@ async def test_txn_too_large_or_writing_a_key_twice_is_refused_before_it_is_sent
     largest.then(*(Put(f"k{number}", "") for number in range(64)))
     assert (await largest.run()).succeeded
     with pytest.raises(errors.InvalidArgument) as caught:
-        await kv.txn().then(*(Get(f"k{number}") for number in range(100))).else_(*(Get("k") for _ in range(29))).run()
+        await (
+            kv.txn()
+            .then(*(Get(f"k{number}") for number in range(100)))
+            .else_(*(Get("k") for _ in range(29)))
+            .run()
+        )
     assert caught.value.field == "txn"
-    twice = {"then": kv.txn().then(Put("k", "1"), Delete("k")), "else": kv.txn().else_(Put("k", "1"), Put("k", "2"))}
+    twice = {
+        "then": kv.txn().then(Put("k", "1"), Delete("k")),
+        "else": kv.txn().else_(Put("k", "1"), Put("k", "2")),
+    }
     for branch, txn in twice.items():
         with pytest.raises(errors.InvalidArgument) as caught:
             await txn.run()

@@ -28,7 +28,9 @@ async def test_put_many_keeps_the_last_value_when_a_write_is_retried(
     assert (await kv.get("k")).text == "new"
 
 
-async def test_put_many_position_is_the_first_item_of_the_key_that_failed(cluster: FakeCluster, kv: AsyncClient) -> None:
+async def test_put_many_position_is_the_first_item_of_the_key_that_failed(
+    cluster: FakeCluster, kv: AsyncClient
+) -> None:
     """The earlier value of that key was not written either. Resuming at the position gives the last values."""
     items = [("a", "1"), ("a", "2"), ("b", "1"), ("c", "1"), ("a", "3"), ("b", "2")]
     refuse_once(cluster, b"b", NO_SPACE)
@@ -39,10 +41,14 @@ async def test_put_many_position_is_the_first_item_of_the_key_that_failed(cluste
     assert [item.text async for item in kv.range()] == ["3", "2", "1"]
 
 
-async def test_batch_applies_the_writes_of_a_key_in_order_when_one_is_retried(cluster: FakeCluster, kv: AsyncClient) -> None:
+async def test_batch_applies_the_writes_of_a_key_in_order_when_one_is_retried(
+    cluster: FakeCluster, kv: AsyncClient
+) -> None:
     """A failed comparison does not stop the later writes."""
     refuse_once(cluster, b"k", NO_LEADER)
-    batch = kv.batch().put("k", "5").increment(b"k").put("k", "0", if_revision=0).delete("k").increment("k", 2)
+    batch = (
+        kv.batch().put("k", "5").increment(b"k").put("k", "0", if_revision=0).delete("k").increment("k", 2)
+    )
     _, added, compared, deleted, last = await batch.run()
     assert (added.value, type(compared), deleted.found, last.value) == (6, errors.CompareFailed, True, 2)
 

@@ -38,7 +38,9 @@ class AdminNode(FakeNode):
     async def Members(self, request: cluster_pb2.MembersRequest, context: Any) -> Any:
         """All members."""
         members = self.cluster.topology().members
-        return await self._serve("Members", context, lambda: cluster_pb2.MembersResponse(members=members, epoch=1))
+        return await self._serve(
+            "Members", context, lambda: cluster_pb2.MembersResponse(members=members, epoch=1)
+        )
 
     async def Superseded(self, request: cluster_pb2.SupersededRequest, context: Any) -> Any:
         """Superseded writes of one shard, or all."""
@@ -46,7 +48,9 @@ class AdminNode(FakeNode):
 
     async def Events(self, request: cluster_pb2.EventsRequest, context: Any) -> Any:
         """One event, as if this node had seen n3 fail."""
-        event = cluster_pb2.NodeEvent(node="n3", to=message_pb2.NODE_STATE_FAILED, at_ms=1_700_000_000_000, why="silent")
+        event = cluster_pb2.NodeEvent(
+            node="n3", to=message_pb2.NODE_STATE_FAILED, at_ms=1_700_000_000_000, why="silent"
+        )
         return await self._serve("Events", context, lambda: cluster_pb2.EventsResponse(events=[event]))
 
     async def Stats(self, request: observability_pb2.StatsRequest, context: Any) -> Any:
@@ -72,7 +76,9 @@ class AdminNode(FakeNode):
                 term = self.cluster.shards[request.shard].term
                 return cluster_pb2.TransferLeadershipResponse(leader=request.to, term=term)
             self.cluster.elect(request.shard, request.to)
-            return cluster_pb2.TransferLeadershipResponse(leader=request.to, term=self.cluster.shards[request.shard].term)
+            return cluster_pb2.TransferLeadershipResponse(
+                leader=request.to, term=self.cluster.shards[request.shard].term
+            )
 
         return await self._serve("TransferLeadership", context, transfer)
 
@@ -86,7 +92,11 @@ class AdminNode(FakeNode):
         def resolve() -> cluster_pb2.ResolveTransactionResponse:
             if self.refuses_to_resolve:
                 raise Refusal(grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE")
-            known = [info for node in self.cluster.nodes.values() for info in getattr(node, "transaction_infos", ())]
+            known = [
+                info
+                for node in self.cluster.nodes.values()
+                for info in getattr(node, "transaction_infos", ())
+            ]
             states = {info.state for info in known if info.transaction_id == request.transaction_id}
             decided = states & {pb.TRANSACTION_STATE_COMMITTING, pb.TRANSACTION_STATE_COMMITTED}
             state = pb.TRANSACTION_STATE_COMMITTED if decided else pb.TRANSACTION_STATE_ABORTED
@@ -110,7 +120,9 @@ class AdminNode(FakeNode):
             raise Refusal(grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE")
         return answer
 
-    def known_transactions(self, request: cluster_pb2.TransactionsRequest) -> cluster_pb2.TransactionsResponse:
+    def known_transactions(
+        self, request: cluster_pb2.TransactionsRequest
+    ) -> cluster_pb2.TransactionsResponse:
         """Without the network."""
         ended = (pb.TRANSACTION_STATE_COMMITTED, pb.TRANSACTION_STATE_ABORTED)
         return cluster_pb2.TransactionsResponse(

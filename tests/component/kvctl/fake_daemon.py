@@ -21,9 +21,12 @@ class FakeDaemon(cluster_pb2_grpc.ClusterServicer):
     """What the configuration says, as a cluster of which n1 leads everything."""
 
     def __init__(self, config: dict[str, Any]) -> None:
-        self.name, self.cluster = config["node"]["name"], config["cluster"]
+        self.name = config["node"]["name"]
+        self.cluster = config["cluster"]
 
-    def Topology(self, request: cluster_pb2.TopologyRequest, context: grpc.ServicerContext) -> cluster_pb2.TopologyResponse:
+    def Topology(
+        self, request: cluster_pb2.TopologyRequest, context: grpc.ServicerContext
+    ) -> cluster_pb2.TopologyResponse:
         """All shards, led by n1."""
         replicas = list(self.cluster["members"])
         shards = [
@@ -32,7 +35,9 @@ class FakeDaemon(cluster_pb2_grpc.ClusterServicer):
         ]
         return cluster_pb2.TopologyResponse(cluster_id=self.cluster["id"], shards=shards)
 
-    def Status(self, request: cluster_pb2.StatusRequest, context: grpc.ServicerContext) -> cluster_pb2.StatusResponse:
+    def Status(
+        self, request: cluster_pb2.StatusRequest, context: grpc.ServicerContext
+    ) -> cluster_pb2.StatusResponse:
         """Everything applied."""
         role = kv_pb2.ROLE_LEADER if self.name == "n1" else kv_pb2.ROLE_FOLLOWER
         shards = [

@@ -34,7 +34,8 @@ class FaultyNode(AdminNode, fault_pb2_grpc.FaultServicer):
             if self.refuses:
                 raise Refusal(grpc.StatusCode.INVALID_ARGUMENT, "INVALID_ARGUMENT", message=self.refuses)
             fault = request.fault
-            fault.id, fault.remaining_ms = str(len(self.injected) + 1), fault.duration_ms
+            fault.id = str(len(self.injected) + 1)
+            fault.remaining_ms = fault.duration_ms
             self.injected[fault.id] = fault
             return fault_pb2.InjectFaultResponse(fault=fault)
 
@@ -42,7 +43,9 @@ class FaultyNode(AdminNode, fault_pb2_grpc.FaultServicer):
 
     async def ListFaults(self, request: fault_pb2.ListFaultsRequest, context: Any) -> Any:
         """All of them."""
-        return await self._serve("ListFaults", context, lambda: fault_pb2.ListFaultsResponse(faults=self.injected.values()))
+        return await self._serve(
+            "ListFaults", context, lambda: fault_pb2.ListFaultsResponse(faults=self.injected.values())
+        )
 
     async def Heal(self, request: fault_pb2.HealRequest, context: Any) -> Any:
         """One, or all."""

@@ -38,7 +38,9 @@ def test_status_shows_every_node_also_those_that_do_not_answer(run: Run, cluster
     assert plain["shards"][0]["role"] in ("leader", "follower")
 
 
-def test_status_with_a_dead_node_still_answers(run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_with_a_dead_node_still_answers(
+    run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The first endpoint being dead is not an obstacle either."""
     monkeypatch.setattr(cluster.nodes["n1"], "port", 9)  # Nobody listens there.
     nodes = run("status", "-o", "json", "-e", cluster.endpoints).json["nodes"]
@@ -68,9 +70,19 @@ def test_status_fits_80_columns_and_wide_has_the_rest() -> None:
     node = cluster_pb2.Member(state=message_pb2.NODE_STATE_RECOVERING)
     size = 1023 << 20
     answer = cluster_pb2.StatusResponse(
-        node=node, shards=shards, uptime_ms=47 * 3_600_000, memory_bytes=size, free_bytes=size, log_size_bytes=size
+        node=node,
+        shards=shards,
+        uptime_ms=47 * 3_600_000,
+        memory_bytes=size,
+        free_bytes=size,
+        log_size_bytes=size,
     )
-    table = nodes_table({("n1", "192.168.100.100:7401"): answer, ("n2", "192.168.100.101:7401"): CliError(ExitCode.OK, "", "")})
+    table = nodes_table(
+        {
+            ("n1", "192.168.100.100:7401"): answer,
+            ("n2", "192.168.100.101:7401"): CliError(ExitCode.OK, "", ""),
+        }
+    )
     lines, _ = layout(table)
     assert max(map(len, lines)) <= 80
     assert "TRANSPORT" not in lines[0]
@@ -80,7 +92,9 @@ def test_status_fits_80_columns_and_wide_has_the_rest() -> None:
 def test_long_names_do_not_break_the_status() -> None:
     """A name of a cloud's kind is cut where the terminal is narrow, and its end still tells the nodes apart."""
     name = "kv-production-eu-central-1a-{}.storage.example.com"
-    nodes = {(name.format(i), f"{name.format(i)}:7401"): cluster_pb2.StatusResponse(uptime_ms=1) for i in (1, 2)}
+    nodes = {
+        (name.format(i), f"{name.format(i)}:7401"): cluster_pb2.StatusResponse(uptime_ms=1) for i in (1, 2)
+    }
     lines, _ = layout(nodes_table(nodes), 80)
     assert (len(lines), max(map(cell_len, lines)) <= 80) == (3, True)
     assert len(layout(nodes_table(nodes)).lines[1]) > 100
@@ -150,10 +164,15 @@ def test_filters_by_a_node_or_shard_that_does_not_exist_are_refused(run: Run, cl
     result = run("events", "--node", "n9")
     assert (result.code, result.err) == (2, "error: there is no node n9\nhint: the nodes are n1, n2, n3\n")
     result = run("superseded", "--shard", "99")
-    assert (result.code, result.err.startswith("error: there is no shard 99\nhint: the shards are 0 to ")) == (2, True)
+    assert (
+        result.code,
+        result.err.startswith("error: there is no shard 99\nhint: the shards are 0 to "),
+    ) == (2, True)
 
 
-def test_events_without_a_nodes_own_record_say_so(run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_events_without_a_nodes_own_record_say_so(
+    run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """What only it saw is missing."""
     monkeypatch.setattr(cluster.nodes["n2"], "port", 9)  # Nobody listens there.
     result = run("events", "-e", cluster.endpoints)
@@ -165,7 +184,11 @@ def test_events_say_who_saw_what(run: Run, cluster: AdminCluster) -> None:
     """Every node's record, with the observer."""
     events = run("events", "-o", "json").json["events"]
     assert [event["observer"] for event in events] == ["n1", "n2", "n3"]
-    assert (events[0]["node"], events[0]["to"], events[0]["time"]) == ("n3", "FAILED", "2023-11-14T22:13:20.000Z")
+    assert (events[0]["node"], events[0]["to"], events[0]["time"]) == (
+        "n3",
+        "FAILED",
+        "2023-11-14T22:13:20.000Z",
+    )
     assert "silent" in run("events").out
 
 

@@ -47,7 +47,9 @@ def test_start_records_the_process_for_other_objects_to_see(make: Make) -> None:
     """A second Playground on the same directory, as in another kvctl, sees the pids of the first."""
     playground = make()
     assert spawn_all(playground) == ["n1", "n2"]
-    assert [node.pid for node in Playground(playground.directory).nodes] == [node.pid for node in playground.nodes]
+    assert [node.pid for node in Playground(playground.directory).nodes] == [
+        node.pid for node in playground.nodes
+    ]
     assert {node.state for node in playground.nodes} == {"running"}
 
 
@@ -146,15 +148,22 @@ def test_port_that_is_taken_is_named_before_anything_starts(make: Make) -> None:
     assert playground.node("n1").state == "stopped"
 
 
-def test_identity_in_the_environment_does_not_reach_the_daemons(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_identity_in_the_environment_does_not_reach_the_daemons(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """KVNODE_NODE__NAME in the shell would otherwise give every node the same name; other settings pass."""
     monkeypatch.setenv("KVNODE_NODE__NAME", "intruder")
     monkeypatch.setenv("KVNODE_LOG__LEVEL", "debug")
-    playground = make(["/bin/sh", "-c", "echo name=$KVNODE_NODE__NAME level=$KVNODE_LOG__LEVEL.; exec sleep 60"], nodes=1)
+    playground = make(
+        ["/bin/sh", "-c", "echo name=$KVNODE_NODE__NAME level=$KVNODE_LOG__LEVEL.; exec sleep 60"], nodes=1
+    )
     spawn_all(playground)
     wait_log(playground, "name= level=debug.")
 
 
 def wait_log(playground: Playground, text: str) -> None:
     """Wait until every node has written a text: the program is up."""
-    until(lambda: all(text in playground.log_tail(node.name) for node in playground.nodes), what=f"{text!r} in every log")
+    until(
+        lambda: all(text in playground.log_tail(node.name) for node in playground.nodes),
+        what=f"{text!r} in every log",
+    )

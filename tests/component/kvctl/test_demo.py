@@ -19,7 +19,9 @@ from tests.support.fake_network import run_on_fake_network
 @pytest.fixture(autouse=True)
 def virtual_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Give the load the clock of the event loop."""
-    monkeypatch.setattr("kvctl.demo.load.time", SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time()))
+    monkeypatch.setattr(
+        "kvctl.demo.load.time", SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
+    )
 
 
 async def run_load(cluster: FakeCluster, operations: int = 60, timeout_s: float = 5.0) -> Load:
@@ -40,7 +42,9 @@ def test_load_records_every_operation_and_every_promise() -> None:
             assert sum(row.operations for row in load.latencies.rows()) == load.issued
             assert not load.ledger.failures
             assert not load.ledger.stale_strong_reads
-            stored = {key: record.value for shard in cluster.shards for key, record in shard.tables[-1].items()}
+            stored = {
+                key: record.value for shard in cluster.shards for key, record in shard.tables[-1].items()
+            }
             assert stored == load.ledger.strong | load.ledger.eventual
             busy = {ack.shard for ack in load.ledger.acks if ack.busy}
             assert len(busy) == 1
@@ -92,7 +96,9 @@ def test_latencies_say_what_was_recorded() -> None:
     (row,) = latencies.rows()
     assert (row.operation, row.consistency, row.operations, row.failed) == ("put", "eventual", 100, 1)
     assert row.average_ms == pytest.approx(50.5)
-    assert [row.min_ms, row.p50_ms, row.p95_ms, row.p99_ms, row.max_ms] == pytest.approx([1, 50, 95, 99, 100], rel=1e-2)
+    assert [row.min_ms, row.p50_ms, row.p95_ms, row.p99_ms, row.max_ms] == pytest.approx(
+        [1, 50, 95, 99, 100], rel=1e-2
+    )
 
 
 @pytest.mark.parametrize(

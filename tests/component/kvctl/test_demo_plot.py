@@ -25,8 +25,11 @@ class FakePlayground:
     """
 
     def __init__(self, cluster: AdminCluster, do: Callable[[Any], Any]) -> None:
-        self.cluster, self._do = cluster, do
-        self.names, self.shards, self.uri = list(cluster.nodes), len(cluster.shards), f"kv://{cluster.endpoints}"
+        self.cluster = cluster
+        self._do = do
+        self.names = list(cluster.nodes)
+        self.shards = len(cluster.shards)
+        self.uri = f"kv://{cluster.endpoints}"
         self._away: set[str] = set()
 
     @property
@@ -124,7 +127,9 @@ def test_demo_on_a_cluster_that_keeps_its_promises_tells_the_whole_story(playgro
     }
 
 
-def test_demo_reports_no_gap_for_the_survivors_if_the_killed_node_led_every_shard(playground: FakePlayground) -> None:
+def test_demo_reports_no_gap_for_the_survivors_if_the_killed_node_led_every_shard(
+    playground: FakePlayground,
+) -> None:
     """An empty group of shards acknowledges nothing, which must not be reported as an outage."""
     for shard in playground.cluster.shards:
         playground.cluster.elect(shard.number, playground.names[0])
@@ -134,7 +139,9 @@ def test_demo_reports_no_gap_for_the_survivors_if_the_killed_node_led_every_shar
     assert "survivors led" not in text
 
 
-def test_demo_on_a_cluster_that_loses_a_write_fails(playground: FakePlayground, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demo_on_a_cluster_that_loses_a_write_fails(
+    playground: FakePlayground, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An acknowledged write that is gone is named, and the demo does not hold."""
     verify = Demo.verify
 
@@ -151,7 +158,9 @@ def test_demo_on_a_cluster_that_loses_a_write_fails(playground: FakePlayground, 
     assert demo.figures.values["strong_lost"] == 1
 
 
-def test_demo_on_a_cluster_that_does_not_converge_fails(playground: FakePlayground, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demo_on_a_cluster_that_does_not_converge_fails(
+    playground: FakePlayground, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """An eventual write that stays pending is a broken claim, after a bounded wait."""
     monkeypatch.setattr("kvctl.demo.checks.CONVERGENCE_TIMEOUT_S", 0.1)
     monkeypatch.setattr(playground.cluster, "settle", lambda: None)
@@ -160,7 +169,9 @@ def test_demo_on_a_cluster_that_does_not_converge_fails(playground: FakePlaygrou
     assert demo.figures.values["island_state"] == "PENDING"
 
 
-def test_demo_on_a_cluster_that_moves_money_by_half_fails(playground: FakePlayground, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_demo_on_a_cluster_that_moves_money_by_half_fails(
+    playground: FakePlayground, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A sum that is wrong, and a transfer that reports no success, are broken claims that say how."""
     audit = Demo.audit
 

@@ -19,16 +19,23 @@ from tests.support.fake_network import run_on_fake_network
 @pytest.fixture(autouse=True)
 def in_a_hurry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shorten the pauses between transfers, and give them the clock of the event loop."""
-    monkeypatch.setattr("kvctl.demo.transfers.time", SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time()))
+    monkeypatch.setattr(
+        "kvctl.demo.transfers.time", SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
+    )
     monkeypatch.setattr("kvctl.demo.transfers.TELLER_PAUSE_S", 0.001)
     monkeypatch.setattr("kvctl.demo.transfers.AUDITOR_PAUSE_S", 0.001)
 
 
-def play(disturb: Callable[[FakeCluster, Transfers], Awaitable[None]], timeout_s: float = 5.0) -> tuple[Transfers, bool]:
+def play(
+    disturb: Callable[[FakeCluster, Transfers], Awaitable[None]], timeout_s: float = 5.0
+) -> tuple[Transfers, bool]:
     """Transfers for a while, disturbed in their middle: what they saw, and whether the book is right in the end."""
 
     async def scenario() -> tuple[Transfers, bool]:
-        async with FakeCluster() as cluster, kvclient.connect(f"kv://{cluster.endpoints}?timeout={timeout_s}") as client:
+        async with (
+            FakeCluster() as cluster,
+            kvclient.connect(f"kv://{cluster.endpoints}?timeout={timeout_s}") as client,
+        ):
             transfers = Transfers(client)
             await transfers.open()
             running = asyncio.create_task(transfers.run())
@@ -59,7 +66,8 @@ def test_transfers_between_two_shards_keep_the_sum() -> None:
     transfers, balanced = play(nothing)
     assert len(transfers.pairs) == len({pair.keys for pair in transfers.pairs}) == TELLERS
     assert all(
-        shard_of(first.encode(), 4) != shard_of(second.encode(), 4) for first, second in (p.keys for p in transfers.pairs)
+        shard_of(first.encode(), 4) != shard_of(second.encode(), 4)
+        for first, second in (p.keys for p in transfers.pairs)
     )
     assert transfers.audits
     assert (transfers.wrong_sums, reports(transfers), balanced) == ([], {SUCCESS}, True)
@@ -72,7 +80,9 @@ def test_volley_that_waited_too_long_waits_again(monkeypatch: pytest.MonkeyPatch
         async with FakeCluster() as cluster, kvclient.connect(cluster.uri) as client:
             transfers = Transfers(client)
             await transfers.open()
-            transfers.book += [Transfer(0.0, 2.0, SUCCESS)] * TELLERS  # Far slower than what comes: a third of it is too long.
+            transfers.book += [
+                Transfer(0.0, 2.0, SUCCESS)
+            ] * TELLERS  # Far slower than what comes: a third of it is too long.
             running = asyncio.create_task(transfers.run())
             await transfers.volley()
             called = len(transfers.book)

@@ -21,7 +21,11 @@ def test_export_writes_a_line_a_key_in_their_order(run: Run, cluster: AdminClust
     """Text as text, bytes as base64; with a prefix only its keys. To standard output nothing else goes there."""
     for key, value in (("62", "ff"), ("6131", "c3a4"), ("6132", "0a")):
         run("put", key, value, "--hex")
-    lines = ['{"key": "a1", "value": "\\u00e4"}', '{"key": "a2", "value": "\\n"}', '{"key": "b", "value_base64": "/w=="}']
+    lines = [
+        '{"key": "a1", "value": "\\u00e4"}',
+        '{"key": "a2", "value": "\\n"}',
+        '{"key": "b", "value_base64": "/w=="}',
+    ]
     assert run("export").out.splitlines() == lines
     assert run("export", "a", "-", "-o", "json").out.splitlines() == lines[:2]
     file = tmp_path / "all.jsonl"
@@ -30,7 +34,9 @@ def test_export_writes_a_line_a_key_in_their_order(run: Run, cluster: AdminClust
     assert run("export", "a", str(file), "-o", "json").json == {"keys": 2, "left_out": 0, "file": str(file)}
 
 
-def test_export_that_fails_leaves_the_file_that_was_there(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+def test_export_that_fails_leaves_the_file_that_was_there(
+    run: Run, cluster: AdminCluster, tmp_path: Path
+) -> None:
     """No half of a new one, and no draft beside it."""
     file = tmp_path / "all.jsonl"
     file.write_text("yesterday's\n")
@@ -47,7 +53,13 @@ class MalformedBackupStub:
     def __init__(self, channel: object) -> None:
         ones = [1, 1]
         chunk = backup_pb2.BackupChunk(
-            keys=[b"a", b"b"], values=[b"", b""], revisions=ones, create_revisions=ones, versions=ones, hlcs=ones, ttls_ms=ones
+            keys=[b"a", b"b"],
+            values=[b"", b""],
+            revisions=ones,
+            create_revisions=ones,
+            versions=ones,
+            hlcs=ones,
+            ttls_ms=ones,
         )
         chunk.leases.append(7)
         read: Future[backup_pb2.ReadBackupResponse] = Future()
@@ -69,10 +81,13 @@ def test_malformed_chunk_fails_the_command_and_leaves_no_file(
     assert not (tmp_path / "file").exists()
 
 
-def test_export_to_a_pipe_or_a_link_leaves_it_what_it_is(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+def test_export_to_a_pipe_or_a_link_leaves_it_what_it_is(
+    run: Run, cluster: AdminCluster, tmp_path: Path
+) -> None:
     """A device is not renamed away, and a link leads where it led."""
     run("put", "k", "v")
-    pipe, link = tmp_path / "pipe", tmp_path / "link"
+    pipe = tmp_path / "pipe"
+    link = tmp_path / "link"
     os.mkfifo(pipe)
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
     assert run("export", "", str(pipe)).code == 0
@@ -92,17 +107,23 @@ def test_export_of_a_prefix_that_looks_like_a_file_says_so(run: Run, cluster: Ad
 
 
 @pytest.mark.parametrize("is_resumed", [False, True])
-def test_import_writes_what_export_wrote(run: Run, cluster: AdminCluster, tmp_path: Path, is_resumed: bool) -> None:
+def test_import_writes_what_export_wrote(
+    run: Run, cluster: AdminCluster, tmp_path: Path, is_resumed: bool
+) -> None:
     """Also from a later line on."""
     file = tmp_path / "all.jsonl"
-    file.write_text('{"key": "a", "value": "1"}\n\n{"key": "b", "value_base64": "/w=="}\n{"key": "c", "json": {"d": 1}}\n')
+    file.write_text(
+        '{"key": "a", "value": "1"}\n\n{"key": "b", "value_base64": "/w=="}\n{"key": "c", "json": {"d": 1}}\n'
+    )
     result = run("import", str(file), *(("--from-line", "2") if is_resumed else ()))
     assert (result.code, result.out.partition(" in ")[0]) == (0, f"imported  {3 - is_resumed} keys")
     assert run("range", "--keys-only").out.split() == ["a", "b", "c"][is_resumed:]
     assert run("get", "c").out == '{"d":1}\n'
 
 
-def test_import_from_a_line_behind_the_end_is_an_error(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+def test_import_from_a_line_behind_the_end_is_an_error(
+    run: Run, cluster: AdminCluster, tmp_path: Path
+) -> None:
     """It is another file. Right behind the last line there is only nothing left to do."""
     file = tmp_path / "all.jsonl"
     file.write_text('{"key": "a", "value": "1"}\n{"key": "b", "value": "2"}')
@@ -111,7 +132,9 @@ def test_import_from_a_line_behind_the_end_is_an_error(run: Run, cluster: AdminC
     assert run("range", "--count").out == "0\n"
 
 
-def test_import_stops_at_a_wrong_line_and_says_where_to_go_on(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+def test_import_stops_at_a_wrong_line_and_says_where_to_go_on(
+    run: Run, cluster: AdminCluster, tmp_path: Path
+) -> None:
     """What came before is written, nothing behind it is, and the numbers are those of the file."""
     file = tmp_path / "all.jsonl"
     file.write_text('{"key": "a", "value": "1"}\n\n{"key": "b", "value": 2}\n{"key": "c", "value": "3"}\n')
@@ -122,7 +145,9 @@ def test_import_stops_at_a_wrong_line_and_says_where_to_go_on(run: Run, cluster:
     assert run("range", "--keys-only").out.split() == ["a"]
 
 
-def test_import_that_the_cluster_refuses_names_the_line_and_the_key(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+def test_import_that_the_cluster_refuses_names_the_line_and_the_key(
+    run: Run, cluster: AdminCluster, tmp_path: Path
+) -> None:
     """With the exit code of the reason; programs get the line as a field."""
     file = tmp_path / "all.jsonl"
     file.write_text("\n" + "".join(f'{{"key": "k{number}", "value": ""}}\n' for number in range(5)))
@@ -130,7 +155,11 @@ def test_import_that_the_cluster_refuses_names_the_line_and_the_key(run: Run, cl
     for node in cluster.nodes.values():
         node.refusals.append((lambda kind, key: key == b"k2", full))
     result = run("import", str(file), "-o", "json")
-    assert (result.code, result.error["reason"], result.error["metadata"]["from_line"]) == (6, "NO_SPACE", "4")
+    assert (result.code, result.error["reason"], result.error["metadata"]["from_line"]) == (
+        6,
+        "NO_SPACE",
+        "4",
+    )
     assert result.error["message"].startswith("line 4: key 'k2'")
     file.write_text(f'{{"key": "{"k" * 401}", "value": ""}}\n')
     result = run("import", str(file), "-o", "json")
@@ -157,7 +186,9 @@ def test_import_that_is_interrupted_says_where_to_go_on(
     assert run("range", "--keys-only").out.split()[:4] == ["k0", "k1", "k2", "k3"]
 
 
-def test_import_keeps_the_last_line_of_a_key_when_a_write_is_retried(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+def test_import_keeps_the_last_line_of_a_key_when_a_write_is_retried(
+    run: Run, cluster: AdminCluster, tmp_path: Path
+) -> None:
     """The key may be spelled as text in one line and as base64 in another."""
     file = tmp_path / "all.jsonl"
     file.write_text('{"key": "k", "value": "old"}\n{"key_base64": "aw==", "value": "new"}\n')

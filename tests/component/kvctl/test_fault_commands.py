@@ -15,7 +15,9 @@ from tests.component.kvctl.admin_cluster import serving
 from tests.component.kvctl.fault_cluster import FaultyCluster
 from tests.support.kvctl_runner import Run
 
-OUT, IN, BOTH = fault_pb2.LINK_DIRECTION_OUT, fault_pb2.LINK_DIRECTION_IN, fault_pb2.LINK_DIRECTION_BOTH
+OUT = fault_pb2.LINK_DIRECTION_OUT
+IN = fault_pb2.LINK_DIRECTION_IN
+BOTH = fault_pb2.LINK_DIRECTION_BOTH
 
 
 @contextmanager
@@ -45,7 +47,9 @@ def links(cluster: FaultyCluster) -> dict[str, list[tuple[str, int, float]]]:
 
 def test_link_both_ways_hurts_at_each_end_what_it_sends(run: Run, cluster: FaultyCluster) -> None:
     """So that a forwarded request is hurt too, and none is hurt twice."""
-    result = run("fault", "link", "n1", "n2", "--loss", "0.25", "--delay", "50", "--jitter", "10", "--for", "30")
+    result = run(
+        "fault", "link", "n1", "n2", "--loss", "0.25", "--delay", "50", "--jitter", "10", "--for", "30"
+    )
     assert result.code == 0
     assert links(cluster) == {"n1": [("n2", OUT, 0.25)], "n2": [("n1", OUT, 0.25)]}
     (fault,) = cluster.injected["n1"]
@@ -76,7 +80,11 @@ def test_link_to_a_node_that_does_not_answer_is_hurt_at_one_end(run: Run, cluste
 def test_partition_cuts_every_link_between_the_sides_at_both_ends(run: Run, cluster: FaultyCluster) -> None:
     """And none within a side; the other side is everybody else where it is not given."""
     assert run("fault", "partition", "n1,n2", "n3", "--for", "5").code == 0
-    expected = {"n1": [("n3", OUT, 1.0)], "n2": [("n3", OUT, 1.0)], "n3": [("n1", OUT, 1.0), ("n2", OUT, 1.0)]}
+    expected = {
+        "n1": [("n3", OUT, 1.0)],
+        "n2": [("n3", OUT, 1.0)],
+        "n3": [("n1", OUT, 1.0), ("n2", OUT, 1.0)],
+    }
     assert links(cluster) == expected
     run("fault", "heal")
     assert run("fault", "partition", "n3").code == 0
@@ -123,7 +131,11 @@ def test_disk_and_clock_faults_are_one_nodes(run: Run, cluster: FaultyCluster) -
         (200, False, False),
         (0, True, True),
     ]
-    assert (plain["node"], plain["kind"], plain["clock"]) == ("n3", "clock", {"offset_ms": -5000, "rate": 1.01})
+    assert (plain["node"], plain["kind"], plain["clock"]) == (
+        "n3",
+        "clock",
+        {"offset_ms": -5000, "rate": 1.01},
+    )
     assert plain["duration_ms"] == 60_000
 
 
@@ -143,7 +155,9 @@ def test_list_shows_all_nodes_and_heal_ends_what_is_named(run: Run, cluster: Fau
     shown = [line.split()[:2] for line in run("fault", "list").out.splitlines()]
     assert shown == [["NODE", "ID"], ["n1", "1"], ["n1", "2"], ["n2", "1"]]
     assert len(run("fault", "list", "-o", "json").json["faults"]) == 3
-    assert run("fault", "heal", "n1", "--id", "2").out == "healed  n1  2  disk: each write and sync 5 ms late\n"
+    assert (
+        run("fault", "heal", "n1", "--id", "2").out == "healed  n1  2  disk: each write and sync 5 ms late\n"
+    )
     assert run("fault", "heal", "n1").out == "healed  n1  1  disk: full\n"
     assert list(cluster.injected) == ["n2"]
     assert run("fault", "heal", "-o", "json").json["healed"][0]["node"] == "n2"
@@ -152,7 +166,9 @@ def test_list_shows_all_nodes_and_heal_ends_what_is_named(run: Run, cluster: Fau
     assert run("fault", "heal").out == "there was nothing to heal where somebody answered\n"
 
 
-def test_cluster_without_fault_injection_says_how_to_enable_it(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_without_fault_injection_says_how_to_enable_it(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Exit code 6, the setting's name, and the playground's command."""
     with started(monkeypatch, without=("n1", "n2", "n3")):
         for arguments in (("list",), ("heal",), ("partition", "n1"), ("disk", "n1", "--full")):
@@ -162,7 +178,9 @@ def test_cluster_without_fault_injection_says_how_to_enable_it(run: Run, monkeyp
         assert run("fault", "list", "-o", "json").error["reason"] == DISABLED
 
 
-def test_node_without_fault_injection_stops_a_partition_before_it_begins(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_without_fault_injection_stops_a_partition_before_it_begins(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Half a partition would be a surprise; list still shows what the others have."""
     with started(monkeypatch, without=("n3",)) as cluster:
         result = run("fault", "partition", "n1", "-o", "json")
@@ -178,7 +196,11 @@ def test_node_without_fault_injection_stops_a_partition_before_it_begins(run: Ru
 def test_node_that_does_not_answer_fails_a_fault_of_its_own(run: Run, cluster: FaultyCluster) -> None:
     """Exit code 4; list and heal go on without it."""
     cluster.stop("n3")
-    for arguments in (("disk", "n3", "--full"), ("heal", "n3"), ("link", "n3", "--cut", "--direction", "out")):
+    for arguments in (
+        ("disk", "n3", "--full"),
+        ("heal", "n3"),
+        ("link", "n3", "--cut", "--direction", "out"),
+    ):
         assert run("fault", *arguments).code == ExitCode.UNAVAILABLE
     assert run("fault", "list", "-o", "json").json["not_asked"] == {"n3": "does not answer"}
     assert run("fault", "heal").code == 0
@@ -191,7 +213,10 @@ def test_node_that_does_not_answer_fails_a_fault_of_its_own(run: Run, cluster: F
         (cut(direction="in"), "what comes from all nodes: cut"),
         (link_fault("n2", delay_ms=50, direction="out"), "requests to n2: 50 ms late"),
         (link_fault("n2", jitter_ms=5), "link with n2: 0 to 5 ms late"),
-        (disk_fault(delay_ms=3, full=True, fail=True), "disk: each write and sync 3 ms late, full, the next sync fails"),
+        (
+            disk_fault(delay_ms=3, full=True, fail=True),
+            "disk: each write and sync 3 ms late, full, the next sync fails",
+        ),
         (clock_fault(offset_ms=-5), "clock: 5 ms behind"),
         (clock_fault(offset_ms=5, rate=1.01), "clock: 5 ms ahead, runs at 1.01"),
         (fault_pb2.InjectedFault(), "unknown to this kvctl"),

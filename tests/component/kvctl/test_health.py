@@ -50,7 +50,14 @@ def test_health_of_nodes_that_are_all_active_and_caught_up_has_no_problems() -> 
     """A few entries on their way are no lag."""
     found = judge(shape(), statuses(lag=LAG_ENTRIES_MAX))
     assert found.problems == []
-    assert found.nodes[2] == {"name": "n3", "address": "n3:7401", "state": "ACTIVE", "leads": 0, "shards": 2, "behind": 1_000}
+    assert found.nodes[2] == {
+        "name": "n3",
+        "address": "n3:7401",
+        "state": "ACTIVE",
+        "leads": 0,
+        "shards": 2,
+        "behind": 1_000,
+    }
 
 
 @pytest.mark.parametrize("state", ["RECOVERING", "INACTIVE"])
@@ -89,8 +96,10 @@ def test_health_believes_the_leader_of_the_later_term() -> None:
     answers = statuses(lag=LAG_ENTRIES_MAX + 1)
     forgotten = answers["n3"]
     assert isinstance(forgotten, cluster_pb2.StatusResponse)
-    forgotten.shards[0].role, forgotten.shards[0].term = kv_pb2.ROLE_LEADER, 2
-    forgotten.shards[0].leader, forgotten.shards[0].lag["n3"] = "n3", 0
+    forgotten.shards[0].role = kv_pb2.ROLE_LEADER
+    forgotten.shards[0].term = 2
+    forgotten.shards[0].leader = "n3"
+    forgotten.shards[0].lag["n3"] = 0
     assert judge(shape(), answers).problems == [
         "n3 does not follow the leader of shard 0",
         "n3 is 1,001 entries behind the leader of shard 0",
@@ -109,7 +118,9 @@ def test_health_with_a_node_that_is_cut_off_names_it_although_nobody_is_behind()
 
 
 @pytest.mark.parametrize(("replicas", "can_spare"), [(3, True), (2, False), (1, False)])
-def test_health_with_few_replicas_does_not_say_that_a_node_may_be_stopped(replicas: int, can_spare: bool) -> None:
+def test_health_with_few_replicas_does_not_say_that_a_node_may_be_stopped(
+    replicas: int, can_spare: bool
+) -> None:
     """Of two replicas both are needed, on however many nodes."""
     found = judge(shape(replicas), statuses())
     assert found.problems == []
@@ -139,7 +150,10 @@ def test_health_does_not_advise_deletes_for_a_node_that_cannot_apply_them() -> N
 def test_health_command_answers_scripts_with_its_exit_code(run: Run, cluster: AdminCluster) -> None:
     """0 and a sentence; 4 with what is wrong, in a table and in JSON; --wait gives up when its time is over."""
     healthy = run("health")
-    assert (healthy.code, healthy.out.splitlines()[-1]) == (0, "healthy: one node may be stopped without an outage")
+    assert (healthy.code, healthy.out.splitlines()[-1]) == (
+        0,
+        "healthy: one node may be stopped without an outage",
+    )
     cluster.leaders[1] = None
     for arguments in (("health",), ("health", "--wait", "0.3")):
         ill = run(*arguments)
@@ -157,9 +171,13 @@ def test_health_of_a_cluster_that_is_not_there_is_a_finding(run: Run) -> None:
 
 
 @pytest.mark.parametrize("command", ["status", "health"])
-def test_node_that_alone_denies_access_is_shown_as_such(run: Run, cluster: AdminCluster, command: str) -> None:
+def test_node_that_alone_denies_access_is_shown_as_such(
+    run: Run, cluster: AdminCluster, command: str
+) -> None:
     """A node with outdated rules does not hide the answers of the others."""
-    denial = Refusal(grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED", message="user ann may not do this")
+    denial = Refusal(
+        grpc.StatusCode.PERMISSION_DENIED, "PERMISSION_DENIED", message="user ann may not do this"
+    )
     cluster.nodes["n3"].faults.append(Fault(before=denial))
     result = run(command)
     assert result.out.count("ACTIVE") == 2

@@ -42,14 +42,18 @@ def test_get_as_json_tells_what_was_served(run: Run, cluster: AdminCluster) -> N
     assert answer["served"]["shard"] == cluster.shard_of("k")
 
 
-def test_value_from_standard_input_is_taken_as_it_is(run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_value_from_standard_input_is_taken_as_it_is(
+    run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """`-` reads bytes, newline and all; --raw writes them back unchanged."""
     monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"two\nlines\n")))
     run("put", "k", "-")
     assert run("get", "k", "--raw").out == "two\nlines\n"
 
 
-@pytest.mark.parametrize(("option", "key", "value"), [("--hex", "00ff", "c0ffee"), ("--base64", "AP8=", "wP/u")])
+@pytest.mark.parametrize(
+    ("option", "key", "value"), [("--hex", "00ff", "c0ffee"), ("--base64", "AP8=", "wP/u")]
+)
 def test_bytes_go_in_and_out_in_the_encoding_asked_for(
     run: Run, cluster: AdminCluster, option: str, key: str, value: str
 ) -> None:
@@ -60,7 +64,9 @@ def test_bytes_go_in_and_out_in_the_encoding_asked_for(
     assert cluster.shards[cluster.shard_of(b"\x00\xff")].tables[-1][b"\x00\xff"].value == b"\xc0\xff\xee"
 
 
-def test_value_that_is_no_text_is_escaped_or_base64(run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_value_that_is_no_text_is_escaped_or_base64(
+    run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Without an encoding a person sees escapes, a pipe gets the bytes, and JSON base64 under another name."""
     run("put", "6b", "ff41", "--hex")
     assert run("get", "k", "-o", "json").json["value_base64"] == "/0E="
@@ -88,7 +94,10 @@ def test_control_characters_never_reach_a_terminal_or_a_table(
     assert run("locate", HOSTILE.encode().hex(), "--hex").code == 0
     assert escaped in run("locate", HOSTILE).out
     assert escaped in run("cas", HOSTILE, "x", "--absent").err
-    for is_terminal, expected in ((True, r"a\x1b[2J\x07\x00\x7f\x9b1m\r" + "\n\tb" + r"\u202e"), (False, HOSTILE)):
+    for is_terminal, expected in (
+        (True, r"a\x1b[2J\x07\x00\x7f\x9b1m\r" + "\n\tb" + r"\u202e"),
+        (False, HOSTILE),
+    ):
         screen = Screen(is_terminal=is_terminal)
         with monkeypatch.context() as patch:
             patch.setattr(sys, "stdout", screen)
@@ -96,9 +105,12 @@ def test_control_characters_never_reach_a_terminal_or_a_table(
         assert screen.shown == expected.encode() + b"\n"
 
 
-def test_range_cuts_long_values_on_a_terminal_only(run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_range_cuts_long_values_on_a_terminal_only(
+    run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A pipe gets every value whole; a terminal gets a line a key, unless everything is asked for."""
-    key, value = "k" * 200, "ä" * 2048
+    key = "k" * 200
+    value = "ä" * 2048
     run("put", key, value)
     assert value in run("range").out
     assert run("range", "--keys-only").out == key + "\n"
@@ -113,7 +125,9 @@ def test_range_cuts_long_values_on_a_terminal_only(run: Run, cluster: AdminClust
 
 
 @pytest.mark.parametrize(("option", "text"), [("--hex", "xyz"), ("--base64", "*")])
-def test_bytes_that_do_not_decode_are_a_usage_error(run: Run, cluster: AdminCluster, option: str, text: str) -> None:
+def test_bytes_that_do_not_decode_are_a_usage_error(
+    run: Run, cluster: AdminCluster, option: str, text: str
+) -> None:
     """The error names the argument and its encoding."""
     result = run("put", text, "00", option)
     assert result.code == 2
@@ -180,7 +194,12 @@ def test_delete_that_fails_halfway_says_how_far_it_was(
 
 def test_delete_takes_either_a_key_or_a_prefix(run: Run, cluster: AdminCluster) -> None:
     """Neither and both are usage errors, and so is what is meant for one key."""
-    for arguments in ((), ("k", "--prefix", "k"), ("--prefix", "k", "--if-revision", "1"), ("--prefix", "k", "-c", "eventual")):
+    for arguments in (
+        (),
+        ("k", "--prefix", "k"),
+        ("--prefix", "k", "--if-revision", "1"),
+        ("--prefix", "k", "-c", "eventual"),
+    ):
         assert run("del", *arguments, "--yes").code == 2
 
 
@@ -218,7 +237,9 @@ def test_incr_adds_and_prints_the_sum(run: Run, cluster: AdminCluster) -> None:
     assert (answer["key"], answer["number"], answer["revision"]) == ("k", 41, 4)
 
 
-def test_incr_that_a_bound_forbids_exits_with_3_and_says_what_the_key_holds(run: Run, cluster: AdminCluster) -> None:
+def test_incr_that_a_bound_forbids_exits_with_3_and_says_what_the_key_holds(
+    run: Run, cluster: AdminCluster
+) -> None:
     """As cas; and nothing was added."""
     run("put", "stock", "2")
     result = run("incr", "stock", "-3", "--min", "0")
@@ -247,7 +268,9 @@ def test_incr_on_one_replica_prints_the_operation(run: Run, cluster: AdminCluste
     assert run("get", "k").out == "5\n"
 
 
-def test_eventual_put_prints_the_operation_and_operation_tells_its_fate(run: Run, cluster: AdminCluster) -> None:
+def test_eventual_put_prints_the_operation_and_operation_tells_its_fate(
+    run: Run, cluster: AdminCluster
+) -> None:
     """The id that put prints is what operation takes: pending first, applied in the end."""
     cluster.holds_eventual = True
     accepted = run("put", "k", "v", "-c", "eventual", "-o", "json").json
@@ -292,7 +315,11 @@ def test_range_lists_pages_and_counts(run: Run, cluster: AdminCluster) -> None:
     assert rest.out.split() == ["a2", "a3", "a4"]
     page = run("range", "a", "--limit", "2", "--reverse", "-o", "json").json
     assert [item["key"] for item in page["items"]] == ["a4", "a3"]
-    assert run("range", "a", "-r", "--page", page["next_page"], "--keys-only").out.split() == ["a2", "a1", "a0"]
+    assert run("range", "a", "-r", "--page", page["next_page"], "--keys-only").out.split() == [
+        "a2",
+        "a1",
+        "a0",
+    ]
     assert "--page" in run("range", "--limit", "1").err
     assert run("range", "--start", "a4", "--keys-only", "--all").out.split() == ["a4", "b"]
     table = run("range", "a4").out.splitlines()
@@ -300,7 +327,9 @@ def test_range_lists_pages_and_counts(run: Run, cluster: AdminCluster) -> None:
     assert table[1].split()[:2] == ["a4", "4"]
 
 
-def test_session_is_carried_from_call_to_call_in_a_file(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+def test_session_is_carried_from_call_to_call_in_a_file(
+    run: Run, cluster: AdminCluster, tmp_path: Path
+) -> None:
     """A session read sees the session's own write even at a replica that lags behind."""
     for node in cluster.nodes.values():
         node.lag = dict.fromkeys(range(4), 0) if node is not cluster.leader_of("k") else {}
@@ -360,7 +389,9 @@ def test_get_where_nobody_listens_exits_with_4(run: Run, monkeypatch: pytest.Mon
     assert "kvctl cluster up" in result.err
 
 
-def test_session_file_that_cannot_be_written_is_one_line(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+def test_session_file_that_cannot_be_written_is_one_line(
+    run: Run, cluster: AdminCluster, tmp_path: Path
+) -> None:
     """A wrong path is the user's error, not a defect with a trace."""
     result = run("put", "k", "v", "--session", str(tmp_path / "no" / "file"))
     assert result.code == 2

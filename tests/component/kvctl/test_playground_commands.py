@@ -36,17 +36,22 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]
 
 def test_playground_life_from_up_to_purge(run: Run, directory: Path) -> None:
     """Up prints the endpoints once the cluster serves; nodes end and start as told; down keeps the data, purge does not."""
-    port, where = free_base_port(2), ("--dir", str(directory))
+    port = free_base_port(2)
+    where = ("--dir", str(directory))
     endpoints = f"127.0.0.1:{port},127.0.0.1:{port + 1}"
     up = run("cluster", "up", "--nodes", "2", "--base-port", str(port), "--shards", "3", *where)
     assert (up.code, up.out) == (0, endpoints + "\n"), up.err
     again = run("cluster", "up", *where, "-o", "json").json
     assert (again["started"], again["endpoints"]) == ([], endpoints.split(","))
-    assert len(run("topology", "-o", "json").json["shards"]) == 3  # the playground last started is the default cluster
+    assert (
+        len(run("topology", "-o", "json").json["shards"]) == 3
+    )  # the playground last started is the default cluster
 
     assert "n2 killed" in run("cluster", "kill", "n2", *where).out
     assert "n1 paused" in run("cluster", "pause", "n1", *where).out
-    states = {node["name"]: node["state"] for node in run("cluster", "status", *where, "-o", "json").json["nodes"]}
+    states = {
+        node["name"]: node["state"] for node in run("cluster", "status", *where, "-o", "json").json["nodes"]
+    }
     assert states == {"n1": "paused", "n2": "stopped"}
     assert run("cluster", "resume", "n1", *where).code == 0
     assert "n2 runs" in run("cluster", "start", "n2", *where).out
@@ -65,7 +70,8 @@ def test_playground_life_from_up_to_purge(run: Run, directory: Path) -> None:
 def test_up_after_down_is_the_same_cluster(directory: Path) -> None:
     """The identity survives, and so does a caught-up node's wait; a playground used in a with statement is down afterwards."""
     with Playground.create(directory, 1, free_base_port(1), shards=2) as playground:
-        identity, pid = playground.cluster_id, playground.node("n1").pid
+        identity = playground.cluster_id
+        pid = playground.node("n1").pid
         assert playground.wait_caught_up("n1", 5.0) < 5.0
     assert playground.node("n1").state == "stopped"
     with Playground(directory) as playground:
@@ -73,7 +79,9 @@ def test_up_after_down_is_the_same_cluster(directory: Path) -> None:
         assert playground.node("n1").pid != pid
 
 
-def test_up_that_does_not_serve_in_time_says_what_is_missing(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_up_that_does_not_serve_in_time_says_what_is_missing(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A daemon that runs and never answers is named, and where to look."""
     monkeypatch.setattr(daemons, "DAEMON", ("/bin/sleep", "60"))
     with pytest.raises(PlaygroundError, match="n1 does not answer") as caught:
@@ -81,20 +89,35 @@ def test_up_that_does_not_serve_in_time_says_what_is_missing(directory: Path, mo
     assert "log.jsonl" in caught.value.hint
 
 
-def test_daemon_that_dies_at_start_shows_its_log(run: Run, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_daemon_that_dies_at_start_shows_its_log(
+    run: Run, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Exit code 8, and the daemon's last words where one looks first."""
     monkeypatch.setattr(daemons, "DAEMON", ("/bin/sh", "-c", "echo no such setting; exit 1"))
-    arguments = ("cluster", "up", "--nodes", "1", "--base-port", str(free_base_port(1)), "--dir", str(directory))
+    arguments = (
+        "cluster",
+        "up",
+        "--nodes",
+        "1",
+        "--base-port",
+        str(free_base_port(1)),
+        "--dir",
+        str(directory),
+    )
     result = run(*arguments)
     assert result.code == 8
     assert "n1" in result.err
     assert "| no such setting" in result.err
-    assert json.loads(run(*arguments, "-o", "json").err)["error"]["log_tail"].splitlines()[-1] == "no such setting"
+    assert (
+        json.loads(run(*arguments, "-o", "json").err)["error"]["log_tail"].splitlines()[-1]
+        == "no such setting"
+    )
 
 
 def test_up_that_fails_does_not_block_its_own_retry(run: Run, directory: Path) -> None:
     """A port that somebody has is named; nothing of the try is left, and the next one may ask for other ports."""
-    port, where = free_base_port(3), ("--dir", str(directory))
+    port = free_base_port(3)
+    where = ("--dir", str(directory))
     with socket.create_server(("127.0.0.1", port + 1)):
         result = run("cluster", "up", "--nodes", "2", "--base-port", str(port), *where)
     assert result.code == 8
@@ -106,29 +129,37 @@ def test_up_that_fails_does_not_block_its_own_retry(run: Run, directory: Path) -
 
 def test_up_that_fails_leaves_a_cluster_with_data_alone(run: Run, directory: Path) -> None:
     """Only what this up began ends."""
-    port, where = free_base_port(2), ("--dir", str(directory))
+    port = free_base_port(2)
+    where = ("--dir", str(directory))
     assert run("cluster", "up", "--nodes", "2", "--base-port", str(port), *where).code == 0
     run("cluster", "kill", "n2", *where)
     with socket.create_server(("127.0.0.1", port + 1)):
         assert run("cluster", "up", *where).code == 8
-    states = {node["name"]: node["state"] for node in run("cluster", "status", *where, "-o", "json").json["nodes"]}
+    states = {
+        node["name"]: node["state"] for node in run("cluster", "status", *where, "-o", "json").json["nodes"]
+    }
     assert states == {"n1": "running", "n2": "stopped"}
 
 
 @pytest.mark.slow
 def test_restart_is_a_new_process_that_serves(run: Run, directory: Path) -> None:
     """Of those named, else of all, one after the other."""
-    port, where = free_base_port(2), ("--dir", str(directory))
+    port = free_base_port(2)
+    where = ("--dir", str(directory))
     run("cluster", "up", "--nodes", "2", "--base-port", str(port), *where)
     before = {node.name: node.pid for node in Playground(directory).nodes}
     assert run("cluster", "restart", "n1", *where).out.startswith("n1 runs again (pid ")
     between = {node.name: node.pid for node in Playground(directory).nodes}
     assert (between["n1"] != before["n1"], between["n2"]) == (True, before["n2"])
-    assert [node["state"] for node in run("cluster", "restart", "-o", "json", *where).json["nodes"]] == ["running"] * 2
+    assert [node["state"] for node in run("cluster", "restart", "-o", "json", *where).json["nodes"]] == [
+        "running"
+    ] * 2
     assert not {node.pid for node in Playground(directory).nodes} & set(between.values())
 
 
-def test_logs_come_in_the_order_of_time_and_go_on(run: Run, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_logs_come_in_the_order_of_time_and_go_on(
+    run: Run, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Of all nodes together; lines are as they were written, and one that is not finished waits."""
     playground = Playground.create(directory, 2, free_base_port(2))
 
@@ -193,7 +224,9 @@ def test_nodes_are_named_several_at_once(run: Run, directory: Path) -> None:
     assert run("cluster", "kill", "n1", "n3", "n1", *where).out == "n1 killed\nn3 was not running\n"
     stopped = run("cluster", "stop", "n1", "n2", *where).out.splitlines()
     assert (stopped[0], stopped[1][:13]) == ("n1 was not running", "n2 stopped in")
-    assert run("cluster", "kill", "n2", "-o", "json", *where).json["state"] == "stopped"  # a single one is not a list
+    assert (
+        run("cluster", "kill", "n2", "-o", "json", *where).json["state"] == "stopped"
+    )  # a single one is not a list
 
 
 def test_node_names_are_completed(directory: Path) -> None:
@@ -205,7 +238,9 @@ def test_node_names_are_completed(directory: Path) -> None:
     assert complete_daemon(context, "n") == ["n2", "n3"]
 
 
-def test_nodes_and_shards_of_any_cluster_are_completed(cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_and_shards_of_any_cluster_are_completed(
+    cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A node tells them where there is no playground; nobody's answer is no words, and no error."""
     context = typer.Context(get_command(app))
     assert complete_node(context, "") == ["n1", "n2", "n3"]

@@ -86,7 +86,10 @@ def test_pid_from_before_a_reboot_is_never_signalled(spawn: Spawn) -> None:
 def test_process_whose_first_thread_is_dead_is_not_gone(spawn: Spawn, tmp_path: Path) -> None:
     """It looks like a zombie, but its other threads still hold its files and ports: a restart would find them taken."""
     started = spawn(f"exec {sys.executable} -S {Path(__file__).with_name('headless.py')}")
-    until(lambda: psutil.Process(started.pid).status() == psutil.STATUS_ZOMBIE, what="the end of the first thread")
+    until(
+        lambda: psutil.Process(started.pid).status() == psutil.STATUS_ZOMBIE,
+        what="the end of the first thread",
+    )
     assert process.state_of(started) is ProcessState.RUNNING
     assert not process.wait_gone(started, 0.02)
     assert process.send_signal(started, signal.SIGKILL)
@@ -98,7 +101,9 @@ def test_wait_gone_returns_false_when_the_time_is_up(spawn: Spawn) -> None:
     assert not process.wait_gone(spawn("exec sleep 3600"), 0.02)
 
 
-def test_process_is_signalled_by_a_python_without_pidfds(spawn: Spawn, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_is_signalled_by_a_python_without_pidfds(
+    spawn: Spawn, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """conda-forge's Python 3.15 has neither function, and no Python has them outside Linux."""
     monkeypatch.delattr(os, "pidfd_open", raising=False)
     monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
@@ -107,7 +112,9 @@ def test_process_is_signalled_by_a_python_without_pidfds(spawn: Spawn, monkeypat
     assert process.wait_gone(started, 60.0)
 
 
-def test_process_is_still_recognized_after_the_system_clock_was_set(spawn: Spawn, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_process_is_still_recognized_after_the_system_clock_was_set(
+    spawn: Spawn, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Setting the clock moves the boot time that Linux reports, and with it psutil's `create_time` of every process."""
     started = spawn("exec sleep 60")
     created_at = psutil.Process(started.pid).create_time()

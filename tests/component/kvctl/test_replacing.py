@@ -42,7 +42,9 @@ def test_replaced_file_keeps_its_mode_and_owner(target: Path, mode: int) -> None
     assert (link.is_symlink(), target.read_bytes(), len(os.listdir(target.parent))) == (True, b"new", 2)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create a file of a group that the writer is not in")
+@pytest.mark.skipif(
+    os.geteuid() != 0, reason="only root can create a file of a group that the writer is not in"
+)
 def test_group_that_cannot_be_kept_loses_its_access(target: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The writer's own group must not gain the access that the old group had."""
     os.chown(target, 0, 5678)
@@ -58,8 +60,14 @@ def test_group_that_cannot_be_kept_loses_its_access(target: Path, monkeypatch: p
 
 def test_replaced_file_keeps_its_access_control_list(target: Path) -> None:
     """With an ACL the group bits are a mask, so the mode alone would open the file to its group."""
-    owner, user, group, mask, other = (1, 6, -1), (2, 4, 1234), (4, 0, -1), (16, 4, -1), (32, 0, -1)
-    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in (owner, user, group, mask, other))
+    owner = (1, 6, -1)
+    user = (2, 4, 1234)
+    group = (4, 0, -1)
+    mask = (16, 4, -1)
+    other = (32, 0, -1)
+    acl = struct.pack("<I", 2) + b"".join(
+        struct.pack("<HHi", *entry) for entry in (owner, user, group, mask, other)
+    )
     try:
         os.setxattr(target, ACL, acl)
     except (AttributeError, OSError):

@@ -71,12 +71,15 @@ process_start_time_seconds {started}
 def latency(puts_ms: Iterable[float]) -> LatencyResponse:
     """How long its strong puts took, as a node tells that has counted for a minute."""
     answer = LatencyResponse(incarnation=1, at_ms=61_000, since_ms=1_000)
-    whole, stage = Histogram(), Histogram()
+    whole = Histogram()
+    stage = Histogram()
     for value_ms in puts_ms:
         whole.record(round(value_ms * 1000))
         stage.record(9_000_000)
     answer.series.add(operation="put", consistency=CONSISTENCY_STRONG, histogram=whole.to_pb())
-    answer.series.add(operation="put", consistency=CONSISTENCY_STRONG, stage="quorum", histogram=stage.to_pb())
+    answer.series.add(
+        operation="put", consistency=CONSISTENCY_STRONG, stage="quorum", histogram=stage.to_pb()
+    )
     return answer
 
 
@@ -122,7 +125,8 @@ def test_stats_count_as_unanswered_what_availability_does(run: Run, cluster: Adm
     """A comparison that failed is an answer, and who gave up is not counted."""
     outcomes = {"OK": 6, "COMPARE_FAILED": 1, "NOT_LEADER": 1, "CANCELLED": 92}
     samples = "".join(
-        f'kvnode_requests_total{{operation="put",outcome="{outcome}"}} {count}\n' for outcome, count in outcomes.items()
+        f'kvnode_requests_total{{operation="put",outcome="{outcome}"}} {count}\n'
+        for outcome, count in outcomes.items()
     )
     cluster.nodes["n1"].metrics = f"# TYPE kvnode_requests counter\n{samples}# EOF\n"
     assert rows(run("stats").out)["unanswered"][0] == "12.50 %"
@@ -181,7 +185,10 @@ def test_stats_as_json_have_every_sample(run: Run, cluster: AdminCluster) -> Non
         "labels": {"operation": "put", "consistency": "strong", "outcome": "OK"},
         "value": 1000.0,
     }
-    assert next(family for family in node["metrics"] if family["name"] == "kvnode_disk_free_bytes")["unit"] == "bytes"
+    assert (
+        next(family for family in node["metrics"] if family["name"] == "kvnode_disk_free_bytes")["unit"]
+        == "bytes"
+    )
 
 
 def test_stats_raw_are_the_text_of_one_node(run: Run, cluster: AdminCluster) -> None:

@@ -34,8 +34,12 @@ def shell(command: str, environment: Mapping[str, str] | None = None) -> subproc
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("where", "why"), [("> /dev/full", "no space left on device"), (">&-", "bad file descriptor")])
-def test_answer_that_cannot_be_written_is_one_line_and_a_code_of_its_own(cluster: AdminCluster, where: str, why: str) -> None:
+@pytest.mark.parametrize(
+    ("where", "why"), [("> /dev/full", "no space left on device"), (">&-", "bad file descriptor")]
+)
+def test_answer_that_cannot_be_written_is_one_line_and_a_code_of_its_own(
+    cluster: AdminCluster, where: str, why: str
+) -> None:
     """The write itself is done: the code says neither that it failed nor that nobody knows."""
     result = shell(f"kvctl put k v {where}")
     assert result.returncode == 9
@@ -66,13 +70,17 @@ def test_closed_standard_input_is_no_empty_value(cluster: AdminCluster) -> None:
     assert shell("kvctl get k").returncode == 1
 
 
-@pytest.mark.parametrize(("encoding", "shown"), [("ascii", r"caf\u00e9"), ("latin-1", "café"), ("utf-8", "café")])
+@pytest.mark.parametrize(
+    ("encoding", "shown"), [("ascii", r"caf\u00e9"), ("latin-1", "café"), ("utf-8", "café")]
+)
 def test_any_locale_gets_an_answer(monkeypatch: pytest.MonkeyPatch, encoding: str, shown: str) -> None:
     """What it cannot say is escaped, signs of ours become similar ones, and columns stay columns."""
     screen = Screen(is_terminal=False)
     monkeypatch.setattr(sys, "stdout", screen)
     screen.reconfigure(encoding=encoding, errors="kvctl")
-    show(Result(parts=[Table(["key", "revision"], [["café", 1], ["→ …", 2]], right="revision")]), Output.TABLE)
+    show(
+        Result(parts=[Table(["key", "revision"], [["café", 1], ["→ …", 2]], right="revision")]), Output.TABLE
+    )
     lines = screen.shown.decode(encoding).splitlines()
     assert lines[1].split() == [shown, "1"]
     assert len({len(line) for line in lines}) == 1
@@ -94,7 +102,9 @@ def test_colours_are_for_terminals_that_have_them(
     assert not has_colours(Screen(is_terminal=False))
 
 
-def test_user_without_a_home_can_do_without(run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_without_a_home_can_do_without(
+    run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Neither HOME nor an entry in passwd, as in a container: keys are read and written, and a playground needs a directory."""
 
     def nobody() -> Path:

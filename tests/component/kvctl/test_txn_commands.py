@@ -41,7 +41,9 @@ def sale(tmp_path: Path) -> str:
     return str(tmp_path / "sale.txn")
 
 
-def test_run_takes_then_where_all_comparisons_hold_and_else_where_not(run: Run, cluster: AdminCluster, sale: str) -> None:
+def test_run_takes_then_where_all_comparisons_hold_and_else_where_not(
+    run: Run, cluster: AdminCluster, sale: str
+) -> None:
     """The branch, and a line for each operation; all reads see the state before the writes. Both outcomes are a success."""
     for key, value in (("stock/1", "3"), ("user/7", "ada"), ("other", "x")):
         run("put", key, value)
@@ -83,7 +85,10 @@ def test_run_as_json_has_a_result_for_each_operation(run: Run, cluster: AdminClu
     assert (order["key"], cart["found"], user["found"]) == ("order/9", False, True)
     assert (stock["found"], stock["value"], absent["found"]) == (True, "3", False)
     assert (users["prefix"], users["items"][0]["value"], users["more"]) == ("user/", "ada", False)
-    assert {served["shard"] for served in answer["served"]} >= {cluster.shard_of("stock/1"), cluster.shard_of("order/9")}
+    assert {served["shard"] for served in answer["served"]} >= {
+        cluster.shard_of("stock/1"),
+        cluster.shard_of("order/9"),
+    }
     names = run("txn", "run", sale, "-o", "json").json["results"][1]["items"][0]
     assert names["key"] == "order/9"
     assert "value" not in names
@@ -102,15 +107,27 @@ def test_run_without_an_else_exits_with_3_where_a_comparison_fails(
 def test_run_adds_to_numbers_and_compares_them(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
     """The sum of each increment. A bound of `then` is a comparison; in `else` nothing is added then, and it says so."""
     file = tmp_path / "sell"
-    file.write_text("if number sold < 2\nthen increment stock -1 min 0\nthen increment sold\nelse increment stock -1 min 0")
+    file.write_text(
+        "if number sold < 2\nthen increment stock -1 min 0\nthen increment sold\nelse increment stock -1 min 0"
+    )
     run("put", "stock", "1")
-    assert run("txn", str(file)).out == "then\nincrement stock  0  revision 2\nincrement sold   1  revision 1\n"
+    assert (
+        run("txn", str(file)).out == "then\nincrement stock  0  revision 2\nincrement sold   1  revision 1\n"
+    )
     assert run("txn", str(file)).out == "else\nincrement stock  0  out of bounds\n"
     (result,) = run("txn", str(file), "-o", "json").json["results"]
-    assert result == {"operation": "increment", "key": "stock", "number": 0, "out_of_bounds": True, "revision": 2}
+    assert result == {
+        "operation": "increment",
+        "key": "stock",
+        "number": 0,
+        "out_of_bounds": True,
+        "revision": 2,
+    }
 
 
-def test_run_that_fails_for_a_key_names_it_as_people_do(run: Run, cluster: AdminCluster, tmp_path: Path) -> None:
+def test_run_that_fails_for_a_key_names_it_as_people_do(
+    run: Run, cluster: AdminCluster, tmp_path: Path
+) -> None:
     """Not as the nodes, which say b'word'."""
     refusal = Refusal(grpc.StatusCode.FAILED_PRECONDITION, "NOT_A_NUMBER", message="key b'word' holds 'many'")
     for node in cluster.nodes.values():
@@ -120,7 +137,9 @@ def test_run_that_fails_for_a_key_names_it_as_people_do(run: Run, cluster: Admin
     assert (result.code, "key 'word' holds 'many'" in result.err) == (2, True)
 
 
-def test_run_of_a_file_that_is_named_like_no_command_needs_no_run(run: Run, cluster: AdminCluster, sale: str) -> None:
+def test_run_of_a_file_that_is_named_like_no_command_needs_no_run(
+    run: Run, cluster: AdminCluster, sale: str
+) -> None:
     """`kvctl txn FILE`; what is neither a command nor a file is an error that names it."""
     assert run("txn", sale).out.startswith("else\n")
     assert "no such command 'lsit'" in run("txn", "lsit").err
@@ -132,7 +151,9 @@ def test_run_in_an_encoding_takes_and_shows_bytes(run: Run, cluster: AdminCluste
     (tmp_path / "hex").write_text("then put 00ff c0ffee\nthen get 00ff")
     assert run("txn", "run", str(tmp_path / "hex"), "--hex").out.splitlines()[1] == "put 00ff  ok  revision 1"
     (tmp_path / "raw").write_bytes(b"if exists \0\xff\nthen get \0\xff")
-    assert run("txn", "run", str(tmp_path / "raw")).out == "then\nget \\x00\\xff  \\xc0\\xff\\xee  revision 1\n"
+    assert (
+        run("txn", "run", str(tmp_path / "raw")).out == "then\nget \\x00\\xff  \\xc0\\xff\\xee  revision 1\n"
+    )
 
 
 @pytest.mark.parametrize(
@@ -153,7 +174,9 @@ def test_run_of_what_is_no_transaction_exits_with_2(
     assert message in result.err
 
 
-def test_run_that_loses_against_another_transaction_exits_with_6(run: Run, cluster: AdminCluster, sale: str) -> None:
+def test_run_that_loses_against_another_transaction_exits_with_6(
+    run: Run, cluster: AdminCluster, sale: str
+) -> None:
     """A conflict is a refusal: nothing was done, try again."""
     for node in cluster.nodes.values():
         node.faults.extend([Fault(before=Refusal(grpc.StatusCode.ABORTED, "CONFLICT"))] * 50)
@@ -162,17 +185,23 @@ def test_run_that_loses_against_another_transaction_exits_with_6(run: Run, clust
 
 
 STARTED = 1_700_000_000_000 << 16
-UNDER_WAY, ENDED = f"{STARTED}.aa", f"{STARTED - 1}.bb"
+UNDER_WAY = f"{STARTED}.aa"
+ENDED = f"{STARTED - 1}.bb"
 
 
-def know(cluster: AdminCluster, name: str, shard: int, state: pb.TransactionState, nodes: str = "n1 n2 n3") -> None:
+def know(
+    cluster: AdminCluster, name: str, shard: int, state: pb.TransactionState, nodes: str = "n1 n2 n3"
+) -> None:
     """Let the shard's replicas on these nodes know a transaction over the shards 1 and 2."""
     for node in nodes.split():
         info = cluster_pb2.TransactionInfo(transaction_id=name, shard=shard, state=state)
         info.leader = cluster.leaders[shard] == node
         if state in (pb.TRANSACTION_STATE_PREPARED, pb.TRANSACTION_STATE_COMMITTING):
-            info.anchor, info.participants[:], info.index = 1, [1, 2], 17
-            info.age_ms, info.unresolved[:] = 3_200, [2]
+            info.anchor = 1
+            info.participants[:] = [1, 2]
+            info.index = 17
+            info.age_ms = 3_200
+            info.unresolved[:] = [2]
             info.write_keys.extend([b"stock/1", b"a\x1b", b"\xff"])
             info.read_prefixes.append(b"user/")
         cluster.nodes[node].transaction_infos.append(info)
@@ -193,15 +222,22 @@ def test_list_shows_each_transaction_once_a_shard_as_the_leader_has_it(run: Run,
     """A follower that is behind does not confuse anybody; nothing in a key commands the terminal."""
     rows = [line.split() for line in run("txn", "list", "-o", "wide").out.splitlines()]
     assert rows[0] == ["ID", "SHARD", "STATE", "ANCHOR", "PARTICIPANTS", "AGE", "KEYS"]
-    assert [row[:4] for row in rows[1:]] == [[UNDER_WAY, "1", "COMMITTING", "1"], [UNDER_WAY, "2", "PREPARED", "1"]]
+    assert [row[:4] for row in rows[1:]] == [
+        [UNDER_WAY, "1", "COMMITTING", "1"],
+        [UNDER_WAY, "2", "PREPARED", "1"],
+    ]
     assert " ".join(rows[1][4:]) == r"1, 2 3.2 s stock/1, a\x1b, \xff and 1 more"
 
 
-def test_list_narrows_to_a_shard_and_widens_to_ended_ones_and_all_replicas(run: Run, busy: AdminCluster) -> None:
+def test_list_narrows_to_a_shard_and_widens_to_ended_ones_and_all_replicas(
+    run: Run, busy: AdminCluster
+) -> None:
     """--shard, --ended and --all-replicas do what they say."""
     assert [line.split()[1] for line in run("txn", "list", "--shard", "2").out.splitlines()[1:]] == ["2"]
     assert run("txn", "list", "--ended").out.splitlines()[3].split() == [ENDED, "1", "ABORTED"]
-    rows = [line.split() for line in run("txn", "list", "--all-replicas", "--shard", "1").out.splitlines()[1:]]
+    rows = [
+        line.split() for line in run("txn", "list", "--all-replicas", "--shard", "1").out.splitlines()[1:]
+    ]
     assert [row[2:4] for row in rows] == [["n2", "COMMITTING"], ["n1", "PREPARED"], ["n3", "COMMITTING"]]
 
 
@@ -211,9 +247,15 @@ def test_list_as_json_is_complete_and_exact(run: Run, busy: AdminCluster) -> Non
     anchor = answer["transactions"][0]
     assert (anchor["transaction_id"], anchor["node"], anchor["state"]) == (UNDER_WAY, "n2", "COMMITTING")
     assert anchor["write_keys"] == [{"key": "stock/1"}, {"key": "a\x1b"}, {"key_base64": "/w=="}]
-    assert (anchor["read_keys"], anchor["read_prefixes"], anchor["unresolved"]) == ([], [{"prefix": "user/"}], [2])
+    assert (anchor["read_keys"], anchor["read_prefixes"], anchor["unresolved"]) == (
+        [],
+        [{"prefix": "user/"}],
+        [2],
+    )
     assert answer["no_answer"] == []
-    assert run("txn", "list", "-o", "json", "--hex").json["transactions"][0]["write_keys"][2] == {"key_hex": "ff"}
+    assert run("txn", "list", "-o", "json", "--hex").json["transactions"][0]["write_keys"][2] == {
+        "key_hex": "ff"
+    }
 
 
 def test_list_shows_the_keys_that_most_wait_for_first(run: Run, busy: AdminCluster) -> None:
@@ -222,7 +264,10 @@ def test_list_shows_the_keys_that_most_wait_for_first(run: Run, busy: AdminClust
     busy.nodes["n1"].hot_keys.append(cluster_pb2.HotKey(shard=1, key=b"a", for_locks=2))
     busy.nodes["n3"].hot_keys.append(cluster_pb2.HotKey(shard=2, key=b"stock/1", in_line=7, turn_ms=12))
     lines = run("txn", "list").out.partition("Keys that transactions wait for")[2].splitlines()
-    assert [line.split() for line in lines if line][1:] == [["stock/1", "2", "7", "12", "ms", "0"], ["a", "1", "0", "2"]]
+    assert [line.split() for line in lines if line][1:] == [
+        ["stock/1", "2", "7", "12", "ms", "0"],
+        ["a", "1", "0", "2"],
+    ]
     first = run("txn", "list", "-o", "json").json["hot_keys"][0]
     assert (first["key"], first["in_line"], first["turn_ms"]) == ("stock/1", 7, 12)
 
@@ -231,7 +276,10 @@ def test_list_where_a_node_is_silent_shows_the_others_and_says_so(run: Run, busy
     """Of a shard whose leader is silent a follower is heard."""
     busy.nodes["n2"].faults.append(Fault(before=Refusal(grpc.StatusCode.UNAVAILABLE, "UNAVAILABLE")))
     result = run("txn", "list", "-e", busy.nodes["n1"].address)
-    assert [line.split()[1:3] for line in result.out.splitlines()[1:]] == [["1", "COMMITTING"], ["2", "PREPARED"]]
+    assert [line.split()[1:3] for line in result.out.splitlines()[1:]] == [
+        ["1", "COMMITTING"],
+        ["2", "PREPARED"],
+    ]
     assert result.err == "no answer from n2: what only they know is missing\n"
 
 
@@ -242,7 +290,9 @@ def test_list_of_nodes_that_do_not_know_transactions_is_an_error(run: Run, busy:
     assert run("txn", "list", "-o", "json").error["reason"] == "UNIMPLEMENTED"
 
 
-def test_show_tells_all_that_is_known_and_what_the_transaction_waits_for(run: Run, busy: AdminCluster) -> None:
+def test_show_tells_all_that_is_known_and_what_the_transaction_waits_for(
+    run: Run, busy: AdminCluster
+) -> None:
     """A sentence, and every replica's word."""
     result = run("txn", "show", UNDER_WAY)
     lines = result.out.splitlines()
@@ -274,7 +324,10 @@ def test_resolve_asks_the_leader_of_the_anchor_and_prints_what_it_said(run: Run,
     assert run("txn", "resolve", UNDER_WAY).out == "committed\n"
     assert [node.calls["ResolveTransaction"] for node in busy.nodes.values()] == [0, 1, 0]
     know(busy, "5.dd", 2, pb.TRANSACTION_STATE_PREPARED)
-    assert run("txn", "resolve", "5.dd", "-o", "json").json == {"transaction_id": "5.dd", "outcome": "aborted"}
+    assert run("txn", "resolve", "5.dd", "-o", "json").json == {
+        "transaction_id": "5.dd",
+        "outcome": "aborted",
+    }
 
 
 def test_resolve_goes_on_to_another_node_where_the_first_is_silent(run: Run, busy: AdminCluster) -> None:

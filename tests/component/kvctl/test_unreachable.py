@@ -72,7 +72,10 @@ def says_nothing(connection: socket.socket) -> None:
 @pytest.mark.parametrize(
     ("answer", "said"),
     [
-        (says(b"HTTP/1.1 200 OK\r\n\r\n# TYPE kvnode_node info\nkvnode_node_info 1\n"), connection_errors.METRICS),
+        (
+            says(b"HTTP/1.1 200 OK\r\n\r\n# TYPE kvnode_node info\nkvnode_node_info 1\n"),
+            connection_errors.METRICS,
+        ),
         (says(b"HTTP/1.0 404 Not Found\r\n\r\n"), connection_errors.HTTP),
         (says(b"-ERR unknown command\r\n"), connection_errors.STRANGER),
         (shakes_hands, connection_errors.TLS),
@@ -111,7 +114,9 @@ def test_addresses_that_fail_differently_are_told_apart() -> None:
     )
     with listener(says(b"HTTP/1.1 400 Bad Request\r\n\r\n")) as address:
         failure = nobody_answers(["127.0.0.1:9", address], "?")
-    assert failure.message == (f"no node answers: at 127.0.0.1:9 connection refused; at {address} it speaks HTTP/1, not gRPC")
+    assert failure.message == (
+        f"no node answers: at 127.0.0.1:9 connection refused; at {address} it speaks HTTP/1, not gRPC"
+    )
     assert "node.listen" in failure.hint
 
 

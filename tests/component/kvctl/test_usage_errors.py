@@ -51,7 +51,12 @@ def test_no_arguments_show_the_help(run: Run) -> None:
 
 @pytest.mark.parametrize(
     ("arguments", "expected"),
-    [([], False), (["-o", "json"], True), (["-o", "json", "-o", "table"], False), (["put", "--", "-o", "json"], False)],
+    [
+        ([], False),
+        (["-o", "json"], True),
+        (["-o", "json", "-o", "table"], False),
+        (["put", "--", "-o", "json"], False),
+    ],
 )
 def test_wants_json_follows_the_last_output_option(arguments: list[str], expected: bool) -> None:
     """Behind a double dash an option is an argument."""
@@ -85,7 +90,8 @@ def test_words_of_other_stores_are_understood(run: Run, cluster: AdminCluster) -
 
 
 @pytest.mark.parametrize(
-    ("word", "meant"), [("sett", "set"), ("up", "cluster up"), ("logs", "cluster logs"), ("topologie", "topology")]
+    ("word", "meant"),
+    [("sett", "set"), ("up", "cluster up"), ("logs", "cluster logs"), ("topologie", "topology")],
 )
 def test_unknown_command_names_the_nearest(run: Run, word: str, meant: str) -> None:
     """Also one of a group."""

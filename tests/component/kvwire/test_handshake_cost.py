@@ -16,7 +16,8 @@ async def test_handshake_that_has_ended_tells_the_pace_its_processor_time() -> N
     server = kvwire.server()
     port = server.add_secure_port("127.0.0.1:0", kvwire.ssl_server_credentials([authority().server]))
     await server.start()
-    trust, options = kvwire.ssl_channel_credentials(authority().root), [("grpc.ssl_target_name_override", "localhost")]
+    trust = kvwire.ssl_channel_credentials(authority().root)
+    options = [("grpc.ssl_target_name_override", "localhost")]
     try:
         with patch.object(Handshakes, "on_computed") as told, patch("time.thread_time", count().__next__):
             async with kvwire.secure_channel(f"127.0.0.1:{port}", trust, options) as channel:

@@ -89,7 +89,10 @@ async def test_prompt_that_declines_or_hands_over_leaves_the_call_to_its_handler
         one = channel.unary_unary("/a.B/One")
         assert await soon(one(b"no")) == b"no by the handler"
         assert await soon(one(b"late")) == b"late by the handler"
-        assert await soon(one(b"packed" * 100, compression=grpc.Compression.Gzip)) == b"packed" * 100 + b" by the handler"
+        assert (
+            await soon(one(b"packed" * 100, compression=grpc.Compression.Gzip))
+            == b"packed" * 100 + b" by the handler"
+        )
 
 
 async def test_stream_of_prompts_keeps_its_order_and_its_windows() -> None:
@@ -103,7 +106,8 @@ async def test_stream_of_prompts_keeps_its_order_and_its_windows() -> None:
     async with served(prompt) as channel:
         call = channel.stream_stream("/a.B/Many")()
         assert isinstance(call, kvwire.StreamStreamCall)
-        ended, complete = asyncio.Event(), asyncio.Event()
+        ended = asyncio.Event()
+        complete = asyncio.Event()
 
         def listen(answer: bytes) -> None:
             seen.append(answer)
@@ -137,7 +141,10 @@ async def test_stream_that_breaks_tells_its_listener_why() -> None:
         call.post(b"x")
         await soon(ended.wait())
         assert call.failure is not None
-        assert (call.failure.code(), call.failure.details()) == (grpc.StatusCode.FAILED_PRECONDITION, "enough")
+        assert (call.failure.code(), call.failure.details()) == (
+            grpc.StatusCode.FAILED_PRECONDITION,
+            "enough",
+        )
 
 
 async def test_stream_that_is_open_ends_with_its_channel() -> None:
@@ -153,12 +160,16 @@ async def test_stream_that_is_open_ends_with_its_channel() -> None:
 @pytest.mark.parametrize("client", [kvwire, grpc.aio], ids=["kvwire", "grpcio"])
 async def test_flood_is_shed_by_its_headers_for_as_long_as_that_is_wanted(client: Any) -> None:
     """What is refused reaches nobody, however large; other methods are served meanwhile, and the connection lives on."""
-    ending, seen, wanted = kvwire.trailers(8, "too much", (("why", "load"),)), [], [True]
+    ending = kvwire.trailers(8, "too much", (("why", "load"),))
+    seen = []
+    wanted = [True]
 
     def prompt(call: kvwire.ServerCall, message: bytes) -> bool:
         seen.append((message, call.connection))
         if message == b"first":
-            call.connection.received_at += 10 * WAIT_S  # (A busy machine may take more than a second for the next.)
+            call.connection.received_at += (
+                10 * WAIT_S
+            )  # (A busy machine may take more than a second for the next.)
             call.shed_alike(ending, lambda now: wanted[0])
         call.respond(message)
         return True
@@ -172,7 +183,10 @@ async def test_flood_is_shed_by_its_headers_for_as_long_as_that_is_wanted(client
             assert await soon(channel.stream_unary("/a.B/Many")(iter([b"other"]))) == b"other"
             with pytest.raises(grpc.aio.AioRpcError) as shed:
                 await soon(one(bytes(size)))
-            assert (shed.value.code(), shed.value.details()) == (grpc.StatusCode.RESOURCE_EXHAUSTED, "too much")
+            assert (shed.value.code(), shed.value.details()) == (
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                "too much",
+            )
             assert shed.value.trailing_metadata()["why"] == "load"
         wanted[0] = False
         assert await soon(one(b"last")) == b"last"

@@ -146,7 +146,10 @@ async def test_server_counts_calls_that_are_one_too_many() -> None:
         await release.wait()
         return request
 
-    async with serving(wait, maximum_concurrent_rpcs=1) as (server, address), kvwire.insecure_channel(address) as channel:
+    async with (
+        serving(wait, maximum_concurrent_rpcs=1) as (server, address),
+        kvwire.insecure_channel(address) as channel,
+    ):
         first = channel.unary_unary("/s/m")(b"first")
         await begun.wait()
         with pytest.raises(grpc.aio.AioRpcError, match="Concurrent RPC limit exceeded"):

@@ -40,7 +40,8 @@ class Loop:
 
     def run(self) -> None:
         """Runs what waits."""
-        waiting, self.waiting = self.waiting, []
+        waiting = self.waiting
+        self.waiting = []
         for callback in waiting:
             callback()
 
@@ -67,7 +68,8 @@ class Served:
     def __init__(self, values: Values, loop: Loop, listen: str = "127.0.0.1:0") -> None:
         metrics: Any = values
         node_loop: Any = loop
-        self.values, self.loop = values, loop
+        self.values = values
+        self.loop = loop
         self.server = MetricsServer(listen, metrics, node_loop)
         self.address = ""
 
@@ -119,9 +121,7 @@ async def test_metrics_asked_for_come_as_prometheus_text() -> None:
 async def test_metrics_asked_for_as_openmetrics_and_compressed_come_so() -> None:
     """What Prometheus asks for by its Accept headers."""
     async with served() as one:
-        request = (
-            b"GET /metrics HTTP/1.1\r\nAccept: application/openmetrics-text;version=1.0.0\r\nAccept-Encoding: gzip\r\n\r\n"
-        )
+        request = b"GET /metrics HTTP/1.1\r\nAccept: application/openmetrics-text;version=1.0.0\r\nAccept-Encoding: gzip\r\n\r\n"
         status, headers, body = split(await one.ask(request))
         assert status == 200
         assert headers["content-type"].startswith("application/openmetrics-text; version=1.0.0")
@@ -142,7 +142,9 @@ async def test_metrics_asked_for_by_name_come_alone() -> None:
     """`name[]`, as Prometheus's library has it."""
     async with served() as one:
         _, _, body = split(await one.ask(b"GET /metrics?name[]=kvnode_peer_phi HTTP/1.1\r\n\r\n"))
-        assert [line for line in body.splitlines() if not line.startswith(b"#")] == [b'kvnode_peer_phi{peer="n2"} 0.5']
+        assert [line for line in body.splitlines() if not line.startswith(b"#")] == [
+            b'kvnode_peer_phi{peer="n2"} 0.5'
+        ]
 
 
 @pytest.mark.parametrize(
@@ -157,7 +159,9 @@ async def test_metrics_asked_for_by_name_come_alone() -> None:
         (b"GET /metrics HTTP/2.0\r\n\r\n", 400, b"not an HTTP request"),
     ],
 )
-async def test_request_of_another_kind_is_answered_without_reading_the_node(request_: bytes, status: int, word: bytes) -> None:
+async def test_request_of_another_kind_is_answered_without_reading_the_node(
+    request_: bytes, status: int, word: bytes
+) -> None:
     """Only GET of /metrics reads anything."""
     async with served() as one:
         answer = split(await one.ask(request_))
@@ -207,7 +211,9 @@ async def test_scrapes_beyond_a_few_at_once_are_503() -> None:
         assert [split(await one.ask())[0] for _ in range(SCRAPES_MAX + 1)] == [200] * (SCRAPES_MAX + 1)
 
 
-async def test_connections_beyond_the_bound_are_closed_and_others_served(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_connections_beyond_the_bound_are_closed_and_others_served(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Whoever opens many and says nothing keeps no memory beyond the bound; when they go, there is room again."""
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 2)
     async with served() as one:
@@ -226,7 +232,9 @@ async def test_connections_beyond_the_bound_are_closed_and_others_served(monkeyp
 
 
 @pytest.mark.parametrize("sent", [b"", b"GET /met", b"x" * 100_000])
-async def test_request_that_never_ends_is_closed_in_time(sent: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_request_that_never_ends_is_closed_in_time(
+    sent: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Too slow, or too long: closed without an answer."""
     monkeypatch.setattr(server, "CONNECTION_TIME_MAX", 0.05)
     async with served() as one:

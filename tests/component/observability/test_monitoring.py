@@ -17,12 +17,22 @@ from kvnode.observability.metrics.definitions import FAMILIES
 from tools import dashboard, metrics_table
 
 ROOT = Path(__file__).resolve().parents[3]
-ALERTS, SCRAPES = ROOT / "monitoring/prometheus/alerts.yml", ROOT / "monitoring/prometheus/prometheus.yml"
+ALERTS = ROOT / "monitoring/prometheus/alerts.yml"
+SCRAPES = ROOT / "monitoring/prometheus/prometheus.yml"
 DASHBOARD = ROOT / "monitoring/grafana/kvnode.json"
 LIBRARYS = {
-    *("process_cpu_seconds_total", "process_resident_memory_bytes", "process_virtual_memory_bytes", "process_open_fds"),
+    *(
+        "process_cpu_seconds_total",
+        "process_resident_memory_bytes",
+        "process_virtual_memory_bytes",
+        "process_open_fds",
+    ),
     *("process_max_fds", "process_start_time_seconds", "up"),
-    *("python_gc_collections_total", "python_gc_objects_collected_total", "python_gc_objects_uncollectable_total"),
+    *(
+        "python_gc_collections_total",
+        "python_gc_objects_collected_total",
+        "python_gc_objects_uncollectable_total",
+    ),
 }
 """What Prometheus and its library add."""
 NAME = re.compile(r"(?<![\w:])(?:kvnode|process|python)_[a-z_]+|(?<![\w:])up(?=\{)")
@@ -32,7 +42,9 @@ def names_of_samples() -> set[str]:
     """What queries may ask for."""
     found = set(LIBRARYS)
     for family in FAMILIES:
-        suffixes = {"counter": ["_total"], "info": ["_info"], "histogram": ["_bucket", "_count", "_sum"]}.get(family.kind, [""])
+        suffixes = {"counter": ["_total"], "info": ["_info"], "histogram": ["_bucket", "_count", "_sum"]}.get(
+            family.kind, [""]
+        )
         found.update(family.name + suffix for suffix in suffixes)
     return found
 
@@ -41,7 +53,12 @@ def labels_of(name: str) -> set[str]:
     """Of a sample, those that scraping adds too."""
     bare = re.sub(r"_(total|info|bucket|count|sum)$", "", name)
     family = next((family for family in FAMILIES if bare == family.name or name == family.name), None)
-    return {"job", "instance", *(family.labels if family else ()), *(("le",) if name.endswith("_bucket") else ())}
+    return {
+        "job",
+        "instance",
+        *(family.labels if family else ()),
+        *(("le",) if name.endswith("_bucket") else ()),
+    }
 
 
 def rules() -> list[dict[str, Any]]:
@@ -68,7 +85,8 @@ def expressions() -> Iterator[tuple[str, str]]:
 
 def test_expressions_in_alerts_and_dashboard_name_metrics_that_exist() -> None:
     """Each name is one of the catalogue's, or of Prometheus's own; and there are some in each."""
-    known, recorded = names_of_samples(), {rule["record"] for rule in rules() if "record" in rule}
+    known = names_of_samples()
+    recorded = {rule["record"] for rule in rules() if "record" in rule}
     for where, expression in expressions():
         for name in NAME.findall(expression):
             assert name in known, f"{where}: {name}"
@@ -112,7 +130,11 @@ def test_dashboard_loads_where_its_source_and_nodes_can_be_chosen() -> None:
     taken: set[tuple[int, int]] = set()
     for panel in whole["panels"]:
         place = panel["gridPos"]
-        cells = {(x, y) for x in range(place["x"], place["x"] + place["w"]) for y in range(place["y"], place["y"] + place["h"])}
+        cells = {
+            (x, y)
+            for x in range(place["x"], place["x"] + place["w"])
+            for y in range(place["y"], place["y"] + place["h"])
+        }
         assert not cells & taken, panel["title"]
         assert max(x for x, _ in cells) < 24
         taken |= cells
@@ -121,7 +143,9 @@ def test_dashboard_loads_where_its_source_and_nodes_can_be_chosen() -> None:
         assert panel["description"]
         assert panel["datasource"]["uid"] == "${datasource}"
         assert panel["targets"]
-        assert all(target["datasource"]["uid"] == "${datasource}" and target["refId"] for target in panel["targets"])
+        assert all(
+            target["datasource"]["uid"] == "${datasource}" and target["refId"] for target in panel["targets"]
+        )
     assert len({panel["id"] for panel in whole["panels"]}) == len(whole["panels"])
 
 

@@ -38,5 +38,7 @@ SDK = "import kvclient"
 )
 def test_program_started_loads_only_what_it_uses(code: str, never: str) -> None:
     """A late import has its place in the function that needs it, or its user pays at every start."""
-    done = subprocess.run([sys.executable, "-c", f"import sys\n{code}\n{LIST}"], capture_output=True, text=True, check=True)
+    done = subprocess.run(
+        [sys.executable, "-c", f"import sys\n{code}\n{LIST}"], capture_output=True, text=True, check=True
+    )
     assert set(done.stdout.split()) & set(never.split()) == set()

@@ -25,8 +25,14 @@ UNKNOWN = socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 @pytest.mark.parametrize(
     ("error", "words"),
     [
-        (OSError(errno.EADDRINUSE, "x"), "the address is already in use: stop that process, or change node.listen"),
-        (OSError(errno.EADDRNOTAVAIL, "x"), "it is not an address of this host, now: correct node.listen, or start"),
+        (
+            OSError(errno.EADDRINUSE, "x"),
+            "the address is already in use: stop that process, or change node.listen",
+        ),
+        (
+            OSError(errno.EADDRNOTAVAIL, "x"),
+            "it is not an address of this host, now: correct node.listen, or start",
+        ),
         (PermissionError(errno.EACCES, "x"), "give the unit CAP_NET_BIND_SERVICE"),
         (OSError(errno.EMFILE, "x"), "too many open files: raise the limit of open files (LimitNOFILE=65536"),
         (UNKNOWN, "the name does not resolve (Name or service not known): correct node.listen"),
@@ -51,17 +57,24 @@ def test_address_that_is_taken_is_told_through_the_transport() -> None:
 def test_start_that_fails_says_where_to_look_further() -> None:
     """Its own words first; the way on where the system's words have none."""
     full = cannot_start(OutOfSpace("no space for the next log segment; nothing was written"))
-    assert full.startswith("no space for the next log segment; nothing was written. Free space on that file system")
+    assert full.startswith(
+        "no space for the next log segment; nothing was written. Free space on that file system"
+    )
     files = cannot_start(OSError(errno.EMFILE, "Too many open files"))
     assert "raise the limit of open files" in files
-    assert all(said.endswith(DOCTOR) for said in (full, files, cannot_start(OSError("what it says.")), cannot_start(UNKNOWN)))
+    assert all(
+        said.endswith(DOCTOR)
+        for said in (full, files, cannot_start(OSError("what it says.")), cannot_start(UNKNOWN))
+    )
     assert cannot_start(OSError("what it says.")) == f"what it says. {DOCTOR}"
 
 
 def test_file_for_spans_that_cannot_be_written_is_named(tmp_path: Path) -> None:
     """With the setting that names it."""
     settings = TracingSettings(file=str(tmp_path / "missing" / "spans.jsonl"))
-    with pytest.raises(OSError, match=r"cannot write spans to .*/missing/spans.jsonl: No such file.*correct tracing.file"):
+    with pytest.raises(
+        OSError, match=r"cannot write spans to .*/missing/spans.jsonl: No such file.*correct tracing.file"
+    ):
         Tracing(settings, "n1", "127.0.0.1:7401")
 
 
@@ -72,7 +85,9 @@ def test_store_whose_map_does_not_fit_is_no_fault_of_the_disk(tmp_path: Path) ->
     def bound() -> None:
         resource.setrlimit(resource.RLIMIT_AS, (4 << 30, 4 << 30))
 
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, preexec_fn=bound)
+    done = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=False, preexec_fn=bound
+    )
     assert "OSError: the map of 35184372088832 bytes" in done.stderr, done.stderr
     assert "lower storage.store_size_bytes_max" in done.stderr
 

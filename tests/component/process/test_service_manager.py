@@ -91,7 +91,9 @@ def test_abstract_address_is_heard() -> None:
     listener.socket.close()
 
 
-@pytest.mark.parametrize("environ", [{}, {"NOTIFY_SOCKET": ""}, {"NOTIFY_SOCKET": "vsock:2:1234", "WATCHDOG_USEC": "1000"}])
+@pytest.mark.parametrize(
+    "environ", [{}, {"NOTIFY_SOCKET": ""}, {"NOTIFY_SOCKET": "vsock:2:1234", "WATCHDOG_USEC": "1000"}]
+)
 def test_manager_without_a_socket_is_silent(environ: dict[str, str]) -> None:
     """Nobody asked to be told, or by means that Unix sockets are not."""
     manager = SystemdNotifier(environ)
@@ -114,9 +116,13 @@ def test_manager_that_is_gone_or_deaf_holds_nothing_up(listener: Listener, tmp_p
 
 
 @pytest.mark.parametrize(
-    ("process", "timeout"), [("", 30.0), (str(os.getpid()), 30.0), (str(os.getppid()), 0.0)], ids=["any", "me", "another"]
+    ("process", "timeout"),
+    [("", 30.0), (str(os.getpid()), 30.0), (str(os.getppid()), 0.0)],
+    ids=["any", "me", "another"],
 )
-def test_watchdog_meant_for_another_process_is_not_ours(listener: Listener, process: str, timeout: float) -> None:
+def test_watchdog_meant_for_another_process_is_not_ours(
+    listener: Listener, process: str, timeout: float
+) -> None:
     """WATCHDOG_PID says who is watched; children inherit the variable."""
     manager = manager_of(listener, WATCHDOG_USEC="30000000", WATCHDOG_PID=process)
     assert manager.watchdog_timeout == timeout

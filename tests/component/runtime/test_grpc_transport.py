@@ -29,7 +29,9 @@ SERVERS: dict[str, Any] = {"kvwire": kvwire.server, "grpcio": grpc.aio.server}
 PAIRS = list(itertools.product(TRANSPORTS, SERVERS))
 
 
-class Peer(fd_grpc.FailureDetectionServicer, replication_pb2_grpc.ReplicationServicer, kv_pb2_grpc.KVServicer):
+class Peer(
+    fd_grpc.FailureDetectionServicer, replication_pb2_grpc.ReplicationServicer, kv_pb2_grpc.KVServicer
+):
     """Answers, refuses, or says nothing, as told."""
 
     def __init__(self) -> None:
@@ -58,7 +60,9 @@ class Peer(fd_grpc.FailureDetectionServicer, replication_pb2_grpc.ReplicationSer
     async def InstallSnapshot(
         self, requests: AsyncIterator[replication_pb2.InstallSnapshotRequest], context: Any
     ) -> replication_pb2.InstallSnapshotResponse:
-        return replication_pb2.InstallSnapshotResponse(success=[each.shard async for each in requests] == [0, 1, 2])
+        return replication_pb2.InstallSnapshotResponse(
+            success=[each.shard async for each in requests] == [0, 1, 2]
+        )
 
     async def Get(self, request: kv_pb2.GetRequest, context: Any) -> kv_pb2.GetResponse:
         self.metadata = dict(context.invocation_metadata())
@@ -66,7 +70,9 @@ class Peer(fd_grpc.FailureDetectionServicer, replication_pb2_grpc.ReplicationSer
             await asyncio.Event().wait()
         return kv_pb2.GetResponse(value=request.key)
 
-    async def Watch(self, requests: AsyncIterator[kv_pb2.WatchRequest], context: Any) -> AsyncIterator[kv_pb2.WatchResponse]:
+    async def Watch(
+        self, requests: AsyncIterator[kv_pb2.WatchRequest], context: Any
+    ) -> AsyncIterator[kv_pb2.WatchResponse]:
         async for request in requests:
             yield kv_pb2.WatchResponse(watch=request.watch)
 
@@ -75,7 +81,9 @@ class World:
     """One peer, and a transport to it."""
 
     def __init__(self, carrier: str, server: str) -> None:
-        self.peer, self._server, self._port = Peer(), server, 0
+        self.peer = Peer()
+        self._server = server
+        self._port = 0
         self._carrier = carrier
 
     async def start(self) -> None:
@@ -115,9 +123,13 @@ async def test_peer_that_answers_is_heard_in_every_kind_of_call(pair: tuple[str,
     """A call, a stream with its order, a snapshot in parts, and a client's request with its metadata."""
     async with world(pair) as (it, transport):
         assert (await transport.call("n2", fd.ProbeRequest(target="n3"), 60)).incarnation == 7
-        rounds = await asyncio.gather(*(transport.call("n2", fd.HeartbeatRequest(round=n), 60) for n in range(50)))
+        rounds = await asyncio.gather(
+            *(transport.call("n2", fd.HeartbeatRequest(round=n), 60) for n in range(50))
+        )
         assert [answer.round for answer in rounds] == list(range(50))
-        parts = Pacer(float, int, 1).on_loop(replication_pb2.InstallSnapshotRequest(shard=n) for n in range(3))
+        parts = Pacer(float, int, 1).on_loop(
+            replication_pb2.InstallSnapshotRequest(shard=n) for n in range(3)
+        )
         assert (await transport.install_snapshot("n2", parts, 5)).success
         assert (await transport.forward("n2", kv_pb2.GetRequest(key=b"k"), 5, hops=1)).value == b"k"
         assert it.peer.metadata[HOPS] == "1"
@@ -185,7 +197,8 @@ async def test_peer_behind_a_slow_network_is_reached(pair: tuple[str, str]) -> N
     """A quarter of a second there and back, as around the world, or on a machine that has much to do."""
     made = World(*pair)
     await made.start()
-    port, made._port = made._port, 0
+    port = made._port
+    made._port = 0
     loop = asyncio.get_running_loop()
 
     async def carry(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
@@ -266,7 +279,9 @@ async def test_peer_that_is_just_back_is_reached_by_an_introduction(pair: tuple[
 
 
 @pytest.mark.parametrize("ended_by", ["caller", "peer"])
-async def test_watch_carries_responses_in_order_and_reports_its_end(pair: tuple[str, str], ended_by: str) -> None:
+async def test_watch_carries_responses_in_order_and_reports_its_end(
+    pair: tuple[str, str], ended_by: str
+) -> None:
     """A node relays a watch of a shard that it does not hold over such a stream."""
     async with world(pair) as (it, transport):
         received: asyncio.Queue[Any] = asyncio.Queue()

@@ -130,12 +130,16 @@ async def test_node_refuses_other_issuers_under_the_root(anchors: str, server: s
 
 @pytest.mark.parametrize("client", TRANSPORTS)
 @pytest.mark.parametrize("issuer", [BILLING, NEXT_ORDERS, ROOT], ids=["sibling", "namesake", "root"])
-async def test_client_does_not_call_a_node_of_another_cluster(issuer: Issued, client: str, tmp_path: Path) -> None:
+async def test_client_does_not_call_a_node_of_another_cluster(
+    issuer: Issued, client: str, tmp_path: Path
+) -> None:
     """A client without a certificate knows its cluster only by the intermediate in ca.crt."""
     async with serving(config_of(Issued("n1", issuer).write(tmp_path, ROOT))) as node:
         for own in (Issued("admin", ORDERS).credentials(ROOT), Credentials(bundle(ROOT, ORDERS))):
             assert "a shared root is not enough" in await call(node, own, client)
-        assert "a shared root is not enough" in await call(node, Issued("n2", ORDERS).credentials(ROOT), client, "n1")
+        assert "a shared root is not enough" in await call(
+            node, Issued("n2", ORDERS).credentials(ROOT), client, "n1"
+        )
 
 
 async def test_root_two_levels_above_the_intermediate_does_not_count(tmp_path: Path) -> None:
@@ -147,7 +151,9 @@ async def test_root_two_levels_above_the_intermediate_does_not_count(tmp_path: P
         assert await verdict(node, Issued("admin", orders)) == "user admin"
         assert FOREIGN in await verdict(node, Issued("admin", ROOT))
     async with serving(config_of(Issued("n1", BILLING).write(tmp_path / "billing", ROOT))) as node:
-        assert "a shared root is not enough" in await call(node, Issued("admin", orders).credentials(orders, ROOT))
+        assert "a shared root is not enough" in await call(
+            node, Issued("admin", orders).credentials(orders, ROOT)
+        )
     (tmp_path / "tls.crt").write_bytes(own.pem)
     assert any("beside an intermediate" in one.found for one in check_certificates(look(config, "", None)))
 
@@ -167,7 +173,9 @@ async def test_cluster_directly_under_the_root_refuses_one_under_an_intermediate
 
 
 @pytest.mark.parametrize("client", TRANSPORTS)
-async def test_client_with_only_the_root_and_no_certificate_still_connects(client: str, tmp_path: Path) -> None:
+async def test_client_with_only_the_root_and_no_certificate_still_connects(
+    client: str, tmp_path: Path
+) -> None:
     """An expired intermediate that was left in its ca.crt changes nothing."""
     expired = Issued("former", ROOT, begins=-9 * DAY, ends=-DAY, is_intermediate=True)
     async with serving(config_of(Issued("n1", ORDERS).write(tmp_path))) as node:
@@ -184,7 +192,10 @@ async def test_intermediate_is_rotated_by_listing_both(tmp_path: Path) -> None:
             node.certificates.configure(config)
             assert await answer(old) == "user admin"
             for issuer in (ORDERS, NEXT_ORDERS):
-                assert await call(node, Issued("n2", issuer).credentials(ROOT, ORDERS, NEXT_ORDERS), name="n1") == "node n2"
+                assert (
+                    await call(node, Issued("n2", issuer).credentials(ROOT, ORDERS, NEXT_ORDERS), name="n1")
+                    == "node n2"
+                )
         own.write(tmp_path, ROOT, NEXT_ORDERS)
         node.certificates.configure(config)
         assert FOREIGN in await answer(old)
@@ -208,10 +219,15 @@ async def test_trust_domain_separates_clusters_of_one_authority(transport: str, 
     directory = Issued("n1", ROOT, trust_domain="orders").write(tmp_path)
     async with serving(config_of(directory, transport, trust_domain="orders")) as node:
         for issuer in (ROOT, NEXT_ORDERS):
-            assert await call(node, Issued("admin", issuer, trust_domain="orders").credentials(ROOT), transport) == "user admin"
+            assert (
+                await call(node, Issued("admin", issuer, trust_domain="orders").credentials(ROOT), transport)
+                == "user admin"
+            )
         assert await call(node, node.certificates.for_peers, transport, "n1") == "node n1"
         assert "names no trust domain" in await verdict(node, Issued("admin", ROOT))
-        assert "names the trust domain 'billing'" in await verdict(node, Issued("n2", ROOT, trust_domain="billing"))
+        assert "names the trust domain 'billing'" in await verdict(
+            node, Issued("n2", ROOT, trust_domain="billing")
+        )
         billing = Issued("n1", ROOT, trust_domain="billing").write(tmp_path / "billing")
         (billing / "trust_domain").write_text("billing\n")
         for foreign in (
@@ -222,13 +238,17 @@ async def test_trust_domain_separates_clusters_of_one_authority(transport: str, 
             assert "expected node in the trust domain billing" in await call(node, foreign, transport)
         (billing / "trust_domain").unlink()
         async with serving(config_of(billing, trust_domain="billing")) as peer:
-            assert "in the trust domain billing" in await call(node, peer.certificates.for_peers, transport, "n1")
+            assert "in the trust domain billing" in await call(
+                node, peer.certificates.for_peers, transport, "n1"
+            )
 
 
 async def test_node_without_a_trust_domain_refuses_certificates_that_name_one(tmp_path: Path) -> None:
     """The other cluster's migration is enough to keep its certificates out."""
     async with serving(config_of(Issued("n1", ROOT).write(tmp_path))) as node:
-        assert "has no security.trust_domain" in await verdict(node, Issued("admin", ROOT, trust_domain="billing"))
+        assert "has no security.trust_domain" in await verdict(
+            node, Issued("admin", ROOT, trust_domain="billing")
+        )
 
 
 async def test_trust_domain_is_adopted_without_refusing_a_member(tmp_path: Path) -> None:
@@ -282,7 +302,12 @@ async def test_open_connection_ends_with_its_issuer(tmp_path: Path) -> None:
         ((ROOT, ORDERS), "orders", {"trust_domain": "orders"}, "every authority below it can issue"),
         ((ORDERS, BILLING), "", {}, "another intermediate authority, 'CN=billing'"),
         ((ORDERS,), "orders", {}, "certificates that name none also count"),
-        ((ORDERS,), "", {"trust_domain": "orders", "trust_domain_required": "false"}, "no trust domain still count"),
+        (
+            (ORDERS,),
+            "",
+            {"trust_domain": "orders", "trust_domain_required": "false"},
+            "no trust domain still count",
+        ),
         ((ORDERS,), "billing", {"trust_domain": "orders"}, "does not fit the trust domain orders"),
     ],
 )

@@ -13,7 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, NoEncryption, PrivateFormat
+from cryptography.hazmat.primitives.serialization import (
+    BestAvailableEncryption,
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+)
 
 import kvclient
 import kvwire
@@ -30,7 +35,9 @@ AUTHORITY = Issued("authority")
 NODE = Issued("n1", AUTHORITY)
 P_256_PARAMETERS = b"-----BEGIN EC PARAMETERS-----\nBggqhkjOPQMBBw==\n-----END EC PARAMETERS-----\n"
 FORMS: dict[str, Callable[[bytes], bytes]] = {
-    "bag attributes": lambda text: "Bag Attributes\n    friendlyName: Főtanúsítvány\n".encode() + text + b"# \xe9nd\n",
+    "bag attributes": lambda text: (
+        "Bag Attributes\n    friendlyName: Főtanúsítvány\n".encode() + text + b"# \xe9nd\n"
+    ),
     "CRLF": lambda text: text.replace(b"\n", b"\r\n"),
     "BOM": lambda text: codecs.BOM_UTF8 + text,
     "UTF-16": lambda text: text.decode().encode("utf-16"),
@@ -86,17 +93,38 @@ def test_trusted_certificate_counts_only_if_it_is_trusted_for_tls() -> None:
     ("name", "content", "words"),
     [
         *(
-            ("tls.key", NODE.key.private_bytes(Encoding.PEM, form, BestAvailableEncryption(b"x")), "tls.key is encrypted")
+            (
+                "tls.key",
+                NODE.key.private_bytes(Encoding.PEM, form, BestAvailableEncryption(b"x")),
+                "tls.key is encrypted",
+            )
             for form in (PrivateFormat.PKCS8, PrivateFormat.TraditionalOpenSSL)
         ),
-        ("tls.key", NODE.key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()), "format OPENSSH PRIVATE KEY"),
+        (
+            "tls.key",
+            NODE.key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()),
+            "format OPENSSH PRIVATE KEY",
+        ),
         ("tls.key", NODE.pem, "tls.key contains no PEM private key"),
         ("tls.key", Issued("n1", AUTHORITY, "Ed25519").key_pem, "tls.key is not the key of tls.crt"),
         ("tls.crt", NODE.certificate.public_bytes(Encoding.DER), "tls.crt contains no PEM certificate"),
-        ("tls.crt", NODE.key_pem.replace(b"PRIVATE KEY", b"CERTIFICATE"), "tls.crt contains a damaged certificate"),
+        (
+            "tls.crt",
+            NODE.key_pem.replace(b"PRIVATE KEY", b"CERTIFICATE"),
+            "tls.crt contains a damaged certificate",
+        ),
         ("ca.crt", AUTHORITY.pem + AUTHORITY.pem[:200], "ca.crt is truncated"),
     ],
-    ids=["encrypted", "encrypted traditional", "OpenSSH", "no key", "other type", "DER", "damaged", "truncated"],
+    ids=[
+        "encrypted",
+        "encrypted traditional",
+        "OpenSSH",
+        "no key",
+        "other type",
+        "DER",
+        "damaged",
+        "truncated",
+    ],
 )
 def test_unusable_file_is_named_with_its_fault(name: str, content: bytes, words: str, tmp_path: Path) -> None:
     """The SDK and the doctor say the same."""
@@ -144,9 +172,15 @@ def test_key_that_grpcio_lacks_is_rejected_only_where_grpcio_is_chosen(key_type:
     else:
         Issued("n1", AUTHORITY, key_type).write(tmp_path)
     Tls(config_with(tmp_path))
-    assert diagnosis(tmp_path).startswith(f"warning: tls.crt has a key of type {key_type}: clients and nodes that use grpcio")
+    assert diagnosis(tmp_path).startswith(
+        f"warning: tls.crt has a key of type {key_type}: clients and nodes that use grpcio"
+    )
     with pytest.raises(ConfigError, match=f"{key_type}, which the transport grpcio"):
-        Tls(Config.load(None, {"security.credentials": str(tmp_path), "node.transport": "grpcio"}, {}, "local"))
+        Tls(
+            Config.load(
+                None, {"security.credentials": str(tmp_path), "node.transport": "grpcio"}, {}, "local"
+            )
+        )
     for connect in (kvclient.connect, kvclient.connect_sync):
         with pytest.raises(InvalidArgument, match=f"{key_type}, which the transport grpcio"):
             connect(f"kv://127.0.0.1:9?transport=grpcio&credentials={tmp_path}")
@@ -154,7 +188,9 @@ def test_key_that_grpcio_lacks_is_rejected_only_where_grpcio_is_chosen(key_type:
 
 def test_grpcio_node_rejects_an_authority_whose_key_grpcio_lacks(tmp_path: Path) -> None:
     """grpcio verifies certificates that Ed25519 has signed, but not those of Ed448."""
-    config = Config.load(None, {"security.credentials": str(tmp_path), "node.transport": "grpcio"}, {}, "local")
+    config = Config.load(
+        None, {"security.credentials": str(tmp_path), "node.transport": "grpcio"}, {}, "local"
+    )
     Issued("n1", Issued("authority", key_type="Ed25519")).write(tmp_path)
     Tls(config)
     Issued("n1", Issued("authority", key_type="Ed448")).write(tmp_path)
@@ -165,12 +201,16 @@ def test_grpcio_node_rejects_an_authority_whose_key_grpcio_lacks(tmp_path: Path)
 
 def test_authority_with_a_small_rsa_key_is_rejected_by_name(tmp_path: Path) -> None:
     """OpenSSL itself reports only an internal error."""
-    assert "key of type RSA-1024" in diagnosis(Issued("n1", Issued("authority", key_type="RSA-1024")).write(tmp_path))
+    assert "key of type RSA-1024" in diagnosis(
+        Issued("n1", Issued("authority", key_type="RSA-1024")).write(tmp_path)
+    )
 
 
 def open_channel(credentials: Credentials, transport: str = "kvwire") -> Any:
     """Open a channel that follows the directory. It makes no connection."""
-    return _auth_channel.authenticated(partial(async_channel, transport, "127.0.0.1:9", ()), "127.0.0.1:9", credentials)
+    return _auth_channel.authenticated(
+        partial(async_channel, transport, "127.0.0.1:9", ()), "127.0.0.1:9", credentials
+    )
 
 
 def in_use(channel: Any) -> Credentials:
@@ -197,7 +237,9 @@ async def test_client_keeps_its_valid_certificate_until_the_new_one_is_valid(
     (tmp_path / "token").write_text(TOKEN, encoding="utf-8-sig")
     later = open_channel(first)
     assert (in_use(later).certificate, in_use(later).token) == (valid.pem, TOKEN)
-    monkeypatch.setattr(x509, "datetime", type("Later", (datetime,), {"now": lambda zone: datetime.now(UTC) + 2 * DAY}))
+    monkeypatch.setattr(
+        x509, "datetime", type("Later", (datetime,), {"now": lambda zone: datetime.now(UTC) + 2 * DAY})
+    )
     assert in_use(channel).certificate == early.pem
     await channel.close()
     await later.close()

@@ -32,19 +32,39 @@ USER = Issued("admin", AUTHORITY)
 EXPIRED: dict[str, Any] = {"begins": -9 * DAY, "ends": -DAY}
 
 FAILURES = {
-    "client expired": (NODE, Issued("admin", AUTHORITY, **EXPIRED).credentials(), "client's certificate has expired at 20"),
-    "client early": (NODE, Issued("admin", AUTHORITY, begins=DAY).credentials(), "client's certificate is not yet valid"),
+    "client expired": (
+        NODE,
+        Issued("admin", AUTHORITY, **EXPIRED).credentials(),
+        "client's certificate has expired at 20",
+    ),
+    "client early": (
+        NODE,
+        Issued("admin", AUTHORITY, begins=DAY).credentials(),
+        "client's certificate is not yet valid",
+    ),
     "client foreign": (
         NODE,
         Issued("admin", OTHER_AUTHORITY).credentials(AUTHORITY),
         "does not trust the authority that issued",
     ),
-    "client of a namesake": (NODE, Issued("admin", Issued("authority")).credentials(AUTHORITY), "authority that issued"),
+    "client of a namesake": (
+        NODE,
+        Issued("admin", Issued("authority")).credentials(AUTHORITY),
+        "authority that issued",
+    ),
     "client anonymous": (NODE, Credentials(AUTHORITY.pem), "requires a client certificate"),
     "client plain": (NODE, PLAIN, "if the node requires TLS, give credentials"),
     "server untrusted": (NODE, USER.credentials(OTHER_AUTHORITY), "node's certificate is not trusted"),
-    "server expired": (Issued("n1", AUTHORITY, **EXPIRED), USER.credentials(), "that of its authority, has expired"),
-    "server early": (Issued("n1", AUTHORITY, begins=DAY), USER.credentials(), "that of its authority, is not yet valid"),
+    "server expired": (
+        Issued("n1", AUTHORITY, **EXPIRED),
+        USER.credentials(),
+        "that of its authority, has expired",
+    ),
+    "server early": (
+        Issued("n1", AUTHORITY, begins=DAY),
+        USER.credentials(),
+        "that of its authority, is not yet valid",
+    ),
     "server no node": (USER, USER.credentials(), "not that of the expected node"),
     "server plain": (None, USER.credentials(), "does not speak TLS"),
 }
@@ -72,20 +92,26 @@ async def serving(transport: str, own: Issued | None) -> AsyncIterator[str]:
 async def error_of_write(transport: str, address: str, credentials: Credentials) -> KvError:
     """Return the SDK's error for one attempt. Its reason is UNIMPLEMENTED if the connection succeeds."""
     channel = authenticated(
-        partial(async_channel, transport, address, [("grpc.use_local_subchannel_pool", 1)]), address, credentials
+        partial(async_channel, transport, address, [("grpc.use_local_subchannel_pool", 1)]),
+        address,
+        credentials,
     )
     try:
         with pytest.raises(grpc.RpcError) as caught:
             await channel.unary_unary("/no.Service/Method")(b"", timeout=30)
     finally:
         await channel.close()
-    return error_from(failure_of_rpc_error(caught.value, address, channel), is_write=True, key=None, node=address)
+    return error_from(
+        failure_of_rpc_error(caught.value, address, channel), is_write=True, key=None, node=address
+    )
 
 
 @pytest.mark.parametrize("server", TRANSPORTS)
 @pytest.mark.parametrize("client", TRANSPORTS)
 @pytest.mark.parametrize("case", FAILURES)
-async def test_failed_handshake_is_a_definite_error_that_names_its_cause(case: str, client: str, server: str) -> None:
+async def test_failed_handshake_is_a_definite_error_that_names_its_cause(
+    case: str, client: str, server: str
+) -> None:
     """Its advice replaces the general one, which is to check that the nodes run."""
     own, credentials, words = FAILURES[case]
     async with serving(server, own) as address:
@@ -118,7 +144,8 @@ async def test_rejected_client_can_still_write_and_then_read_the_alert() -> None
 
     def call(address: str) -> None:
         with context.wrap_socket(
-            socket.create_connection(("127.0.0.1", int(address.rpartition(":")[2])), 30), server_hostname=ANY_NODE
+            socket.create_connection(("127.0.0.1", int(address.rpartition(":")[2])), 30),
+            server_hostname=ANY_NODE,
         ) as secure:
             select.select([secure], [], [], 30)
             secure.sendall(bytes(1 << 20))
@@ -140,7 +167,9 @@ async def test_server_logs_each_reason_for_a_failed_handshake_once(caplog: pytes
     warnings = sorted(record.getMessage() for record in caplog.records if record.levelno == logging.WARNING)
     # Newer versions of OpenSSL add a remark about the clock.
     warnings = [warning.removesuffix(" or the system clock is incorrect") for warning in warnings]
-    assert [warning.removeprefix("the TLS handshake with 127.0.0.1 failed: the client") for warning in warnings] == [
+    assert [
+        warning.removeprefix("the TLS handshake with 127.0.0.1 failed: the client") for warning in warnings
+    ] == [
         " ended it, probably because it does not accept this server's certificate (TLSV1_ALERT_UNKNOWN_CA)",
         "'s certificate is refused: certificate has expired",
         "'s certificate is refused: certificate is not yet valid",

@@ -61,7 +61,9 @@ def as_nobody(act: Callable[[], object]) -> str:
     return said
 
 
-def test_directory_that_is_missing_is_created_for_its_user_alone(tmp_path: Path, taken: Callable[[Path], None]) -> None:
+def test_directory_that_is_missing_is_created_for_its_user_alone(
+    tmp_path: Path, taken: Callable[[Path], None]
+) -> None:
     """With those above it; nobody else may look into it; it says its format."""
     path = tmp_path / "above" / "n1"
     taken(path)
@@ -86,7 +88,9 @@ def test_directory_taken_twice_is_refused(tmp_path: Path, taken: Callable[[Path]
     taken(tmp_path / "n1")
 
 
-def test_directory_of_an_unknown_format_is_given_back_untouched(tmp_path: Path, taken: Callable[[Path], None]) -> None:
+def test_directory_of_an_unknown_format_is_given_back_untouched(
+    tmp_path: Path, taken: Callable[[Path], None]
+) -> None:
     """The refusal leaves the directory free for the release that can read it."""
     (tmp_path / "FORMAT").write_text("kvnode data format 9\n")
     with pytest.raises(UnknownFormat, match=f"{tmp_path} has data format 9"):
@@ -96,7 +100,9 @@ def test_directory_of_an_unknown_format_is_given_back_untouched(tmp_path: Path, 
     taken(tmp_path)
 
 
-def test_directory_with_things_of_others_beside_is_taken(tmp_path: Path, taken: Callable[[Path], None]) -> None:
+def test_directory_with_things_of_others_beside_is_taken(
+    tmp_path: Path, taken: Callable[[Path], None]
+) -> None:
     """`lost+found` of a file system of its own is not an obstacle."""
     (tmp_path / "lost+found").mkdir(mode=0)
     taken(tmp_path)
@@ -131,7 +137,9 @@ def test_directory_that_is_none_is_refused(tmp_path: Path, make: Callable[[Path]
 def test_directory_below_a_file_is_refused(tmp_path: Path) -> None:
     """It cannot be created: the message has the reason and the whole path."""
     _file(tmp_path / "f")
-    with pytest.raises(UnusableDirectory, match=rf"{tmp_path}/f/n1 cannot be created or reached: .*Not a directory"):
+    with pytest.raises(
+        UnusableDirectory, match=rf"{tmp_path}/f/n1 cannot be created or reached: .*Not a directory"
+    ):
         take(tmp_path / "f" / "n1")
 
 
@@ -147,10 +155,14 @@ def test_directory_below_a_file_is_refused(tmp_path: Path) -> None:
         ("snapshot-3", _socket, "kvnode needs a regular file with that name"),
     ],
 )
-def test_file_in_the_way_is_refused_by_its_name(tmp_path: Path, name: str, make: Callable[[Path], None], words: str) -> None:
+def test_file_in_the_way_is_refused_by_its_name(
+    tmp_path: Path, name: str, make: Callable[[Path], None], words: str
+) -> None:
     """Where a node's own file should be is something else: that is said, nothing is opened, and nothing is made beside it."""
     make(tmp_path / name)
-    with pytest.raises(UnusableDirectory, match=f"{tmp_path}/{name} is in the way: {words}; move it elsewhere"):
+    with pytest.raises(
+        UnusableDirectory, match=f"{tmp_path}/{name} is in the way: {words}; move it elsewhere"
+    ):
         take(tmp_path)
     assert [entry.name for entry in tmp_path.iterdir()] == [name]
 
@@ -160,7 +172,8 @@ def test_directory_of_another_user_is_refused_to_root(tmp_path: Path) -> None:
     """Root could use it, and would leave files that its owner cannot use."""
     os.chown(tmp_path, NOBODY, NOBODY)
     with pytest.raises(
-        UnusableDirectory, match="belongs to nobody, who could not use what root makes in it: run kvnode as nobody"
+        UnusableDirectory,
+        match="belongs to nobody, who could not use what root makes in it: run kvnode as nobody",
     ):
         take(tmp_path)
     assert not list(tmp_path.iterdir())
@@ -212,13 +225,16 @@ def test_file_of_another_user_is_refused_by_its_name(open_path: Path, name: str)
     for one in (path, path / "store"):
         os.chown(one, NOBODY, NOBODY)
     said = as_nobody(lambda: take(path))
-    assert f"{path}/{name} belongs to root, and nobody may not write it: as root: chown -R nobody {path}" in said
+    assert (
+        f"{path}/{name} belongs to root, and nobody may not write it: as root: chown -R nobody {path}" in said
+    )
 
 
 @root_only
 def test_directory_of_the_service_is_taken_by_the_service(open_path: Path) -> None:
     """The check refuses nobody who is in the right place; a group's directory that the user may write is fine, too."""
-    own, shared = open_path / "n1", open_path / "n2"
+    own = open_path / "n1"
+    shared = open_path / "n2"
     for path in (own, shared):
         path.mkdir(mode=0o700)
     os.chown(own, NOBODY, NOBODY)

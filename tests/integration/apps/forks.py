@@ -38,8 +38,11 @@ def raises(error, operation):
 
 def blocking(uri):
     """Check that children reconnect with ids of their own, and leave the parent's lock, lease and watch alone."""
-    kv, key = kvclient.connect_sync(uri), f"fork/{os.getpid()}"
-    session, lock, lease = kv.session(), kv.lock(key), kv.lease(60)
+    kv = kvclient.connect_sync(uri)
+    key = f"fork/{os.getpid()}"
+    session = kv.session()
+    lock = kv.lock(key)
+    lease = kv.lease(60)
     session.increment(key)
     lock.acquire()
     kv.put(f"{key}/leased", "", lease=lease)
@@ -64,9 +67,12 @@ def blocking(uri):
 
 def busy(uri):
     """Check that a child resubscribes its mirror, also if other threads were inside the client at the fork."""
-    kv, key = kvclient.connect_sync(uri), f"fork/{os.getpid()}"
+    kv = kvclient.connect_sync(uri)
+    key = f"fork/{os.getpid()}"
     kv.put(key, "0")
-    mirror, watch, session = kv.mirror(key).open(), kv.watch(f"{key}/watched").open(), kv.session()
+    mirror = kv.mirror(key).open()
+    watch = kv.watch(f"{key}/watched").open()
+    session = kv.session()
     stop = threading.Event()
 
     def load():
@@ -96,7 +102,8 @@ def busy(uri):
 
 def with_asyncio(uri):
     """Check the same for the asyncio client, whose mirror must be opened again."""
-    kv, key = kvclient.connect(uri), f"fork/{os.getpid()}"
+    kv = kvclient.connect(uri)
+    key = f"fork/{os.getpid()}"
 
     async def parent():
         await kv.increment(key)
@@ -107,7 +114,11 @@ def with_asyncio(uri):
 
     async def child(lock, mirror):
         value = (await kv.increment(key)).value
-        assert (lock.owned(), await lock.locked(), raises(errors.ClientClosed, mirror.copy)) == (False, True, True)
+        assert (lock.owned(), await lock.locked(), raises(errors.ClientClosed, mirror.copy)) == (
+            False,
+            True,
+            True,
+        )
         await mirror.open()
         assert int(mirror[key].text) >= value
         await kv.close()

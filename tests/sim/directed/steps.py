@@ -19,7 +19,9 @@ async def remove(cluster: SimulatedCluster, name: str) -> None:
     """Remove a member, and wait until every remaining node has the final map."""
     request = cluster_pb2.ChangeMembersRequest(remove=cluster_pb2.RemoveNode(name=name))
     assert await Operators(cluster, lambda: True).ask(request)
-    await cluster.until(lambda: all(name not in cluster.node(sim.name).shard_map.members for sim in cluster.live()))
+    await cluster.until(
+        lambda: all(name not in cluster.node(sim.name).shard_map.members for sim in cluster.live())
+    )
 
 
 KEY = PREFIX + b"password"

@@ -22,7 +22,10 @@ def table(quarries: Sequence[MutantRun]) -> str:
         by = f"{one.caught.scenario} {one.caught.number}" if one.caught else "nothing"
         rows.append((one.mutant.name, by, str(one.tried), one.rule or "-", f"{one.seconds:.0f}"))
     widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
-    lines = ["| " + " | ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) + " |" for row in rows]
+    lines = [
+        "| " + " | ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)) + " |"
+        for row in rows
+    ]
     lines.insert(1, "|" + "|".join("-" * (width + 2) for width in widths) + "|")
     return "\n".join(lines)
 
@@ -34,14 +37,18 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=1000, help="at most so many for each mutant")
     parser.add_argument("--first", type=int, default=1, help="the number of the first seed")
     parser.add_argument("--jobs", type=int, default=2, help="processes at once")
-    parser.add_argument("--fresh", action="store_true", help="do not begin with the seeds that caught them last")
+    parser.add_argument(
+        "--fresh", action="store_true", help="do not begin with the seeds that caught them last"
+    )
     arguments = parser.parse_args()
     try:
         mutants = [find(name) for name in arguments.only] if arguments.only else MUTANTS
     except KeyError as error:
         parser.error(error.args[0])
     known = seeds.load()
-    hunt = MutantRunner(mutants, {} if arguments.fresh else known, seeds=arguments.seeds, first=arguments.first)
+    hunt = MutantRunner(
+        mutants, {} if arguments.fresh else known, seeds=arguments.seeds, first=arguments.first
+    )
     try:
         asyncio.run(hunt.run(arguments.jobs))
     except KeyboardInterrupt:
@@ -53,7 +60,9 @@ def main() -> int:
     found = {one.mutant.name: one.caught for one in hunt.quarries if one.caught is not None}
     news = {name: seed for name, seed in found.items() if known.get(name) != seed}
     if news:
-        seeds.save({name: seed for name, seed in {**known, **news}.items() if name in {m.name for m in MUTANTS}})
+        seeds.save(
+            {name: seed for name, seed in {**known, **news}.items() if name in {m.name for m in MUTANTS}}
+        )
         print(f"{seeds.FILE.relative_to(seeds.ROOT)}: {len(news)} seeds are new")
     share = len(found) / len(hunt.quarries)
     print(f"{len(found)} of {len(hunt.quarries)} ({100 * share:.1f} %) caught")

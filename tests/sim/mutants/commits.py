@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-TRANSACTIONS, EVALUATE = "kvnode.shard.transaction_table", "kvnode.shard.evaluate"
-COORDINATORS, REQUESTS, PUSHES = (
-    "kvnode.transactions.coordinators",
-    "kvnode.shard.transaction_requests",
-    "kvnode.transactions.pushes",
-)
-LOCKS, PROTOCOL = "kvnode.concurrency.lock_wait_queue", "kvnode.protocol.two_phase_commit"
+TRANSACTIONS = "kvnode.shard.transaction_table"
+EVALUATE = "kvnode.shard.evaluate"
+COORDINATORS = "kvnode.transactions.coordinators"
+REQUESTS = "kvnode.shard.transaction_requests"
+PUSHES = "kvnode.transactions.pushes"
+LOCKS = "kvnode.concurrency.lock_wait_queue"
+PROTOCOL = "kvnode.protocol.two_phase_commit"
 
 MUTANTS = (
     Mutant(
@@ -216,7 +216,11 @@ MUTANTS = (
                 "",
             ),
             # (What is remembered of ended transactions is made little, so that it is soon forgotten.)
-            Change("kvnode.limits", "TRANSACTIONS_ENDED_PER_SHARD_MAX = 16_384\n", "TRANSACTIONS_ENDED_PER_SHARD_MAX = 0\n"),
+            Change(
+                "kvnode.limits",
+                "TRANSACTIONS_ENDED_PER_SHARD_MAX = 16_384\n",
+                "TRANSACTIONS_ENDED_PER_SHARD_MAX = 0\n",
+            ),
         ),
     ),
     Mutant(

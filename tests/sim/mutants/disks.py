@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-LOG, FLUSHER, RECOVERY = "kvnode.storage.wal", "kvnode.runtime.flusher", "kvnode.runtime.wal_replay"
+LOG = "kvnode.storage.wal"
+FLUSHER = "kvnode.runtime.flusher"
+RECOVERY = "kvnode.runtime.wal_replay"
 HOLDINGS = "kvnode.membership.replica_manager"
 
 MUTANTS = (

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-CANDIDATE, CORE, LEADER = "kvnode.protocol.raft.candidate", "kvnode.protocol.raft.core", "kvnode.protocol.raft.leader"
+CANDIDATE = "kvnode.protocol.raft.candidate"
+CORE = "kvnode.protocol.raft.core"
+LEADER = "kvnode.protocol.raft.leader"
 
 MUTANTS = (
     Mutant(

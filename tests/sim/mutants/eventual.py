@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-HOLDER, MACHINE, VERDICT = "kvnode.protocol.eventual.pending", "kvnode.shard.state_machine", "kvnode.protocol.eventual.conflict"
+HOLDER = "kvnode.protocol.eventual.pending"
+MACHINE = "kvnode.shard.state_machine"
+VERDICT = "kvnode.protocol.eventual.conflict"
 
 MUTANTS = (
     Mutant(
@@ -144,7 +146,13 @@ MUTANTS = (
         "stamps-compared-by-milliseconds",
         "Stamps lose their precision on the way, and of two in one millisecond the later arrival wins (gocql issue 800).",
         ("calm", "mixed", "clocks"),
-        (Change(VERDICT, "    if stamp.is_before(current.stamp):\n", "    if stamp.hlc >> 16 < current.stamp.hlc >> 16:\n"),),
+        (
+            Change(
+                VERDICT,
+                "    if stamp.is_before(current.stamp):\n",
+                "    if stamp.hlc >> 16 < current.stamp.hlc >> 16:\n",
+            ),
+        ),
     ),
     Mutant(
         "earlier-write-wins",
@@ -205,7 +213,13 @@ MUTANTS = (
         "increments-share-a-revision",
         "One log entry applies several eventual increments of a key.",
         ("counters", "hot"),
-        (Change("kvnode.protocol.eventual.pending", "or write.key in keys:", "or (write.key in keys and not write.adds):"),),
+        (
+            Change(
+                "kvnode.protocol.eventual.pending",
+                "or write.key in keys:",
+                "or (write.key in keys and not write.adds):",
+            ),
+        ),
     ),
     Mutant(
         "released-writes-share-a-revision",

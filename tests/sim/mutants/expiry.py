@@ -41,7 +41,11 @@ MUTANTS = (
         "        return sequential_key(key, revision % 16)\n",
     ),
     _mutant(
-        "expiry-ignores-locks", "A key expires while a transaction rests on it.", EXPIRY, "if not is_locked(key):", "if True:"
+        "expiry-ignores-locks",
+        "A key expires while a transaction rests on it.",
+        EXPIRY,
+        "if not is_locked(key):",
+        "if True:",
     ),
     _mutant(
         "age-from-wall-clock",

@@ -5,9 +5,13 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-LEADER, CANDIDATE = "kvnode.protocol.raft.leader", "kvnode.protocol.raft.candidate"
-CONFIGURATION, MOVES = "kvnode.protocol.raft.configuration", "kvnode.membership.replica_mover"
-HOLDINGS, NEWCOMER, ENVELOPE = "kvnode.membership.replica_manager", "kvnode.membership.bootstrap", "kvnode.peer.header"
+LEADER = "kvnode.protocol.raft.leader"
+CANDIDATE = "kvnode.protocol.raft.candidate"
+CONFIGURATION = "kvnode.protocol.raft.configuration"
+MOVES = "kvnode.membership.replica_mover"
+HOLDINGS = "kvnode.membership.replica_manager"
+NEWCOMER = "kvnode.membership.bootstrap"
+ENVELOPE = "kvnode.peer.header"
 KEEPER = "kvnode.membership.controller"
 
 MUTANTS = (
@@ -25,7 +29,9 @@ MUTANTS = (
         ("members",),
         (
             Change(
-                LEADER, "    return r.transfer is None and has_committed_in_term(r) and ", "    return r.transfer is None and "
+                LEADER,
+                "    return r.transfer is None and has_committed_in_term(r) and ",
+                "    return r.transfer is None and ",
             ),
         ),
     ),
@@ -89,7 +95,11 @@ MUTANTS = (
         "A leader that leaves the shard ends the change itself instead of handing over first: if it alone has that entry, it "
         "cannot lead, and outvotes everybody who could (openraft issue 2091).",
         ("members",),
-        (Change(MOVES, "        if known.outgoing and raft.me not in known.voters:\n", "        if False:\n"),),
+        (
+            Change(
+                MOVES, "        if known.outgoing and raft.me not in known.voters:\n", "        if False:\n"
+            ),
+        ),
     ),
     Mutant(
         "joint-state-left-behind",
@@ -114,7 +124,9 @@ MUTANTS = (
         ("members",),
         (
             Change(
-                HOLDINGS, "        promised = self._hard_states.get(shard, HardState())\n", "        promised = HardState()\n"
+                HOLDINGS,
+                "        promised = self._hard_states.get(shard, HardState())\n",
+                "        promised = HardState()\n",
             ),
         ),
     ),
@@ -123,7 +135,13 @@ MUTANTS = (
         "A shard comes back, and the replica does not know how far its log went: it votes for a candidate that lacks what it "
         "had a part in committing.",
         ("members",),
-        (Change(HOLDINGS, "            floor=self._floors.get(shard, (0, 0)),\n", "            floor=(0, 0),\n"),),
+        (
+            Change(
+                HOLDINGS,
+                "            floor=self._floors.get(shard, (0, 0)),\n",
+                "            floor=(0, 0),\n",
+            ),
+        ),
     ),
     Mutant(
         "eventual-writes-not-handed-on",
@@ -184,7 +202,11 @@ MUTANTS = (
         "that has the data (hashicorp/raft issue 122).",
         ("founding",),
         (
-            Change(NEWCOMER, "        elif silent:\n", "        elif len(there) + 1 <= (len(answers) + 1) // 2:\n"),
+            Change(
+                NEWCOMER,
+                "        elif silent:\n",
+                "        elif len(there) + 1 <= (len(answers) + 1) // 2:\n",
+            ),
             Change(
                 NEWCOMER,
                 "        elif self._name == min(self._config.cluster.members):\n",

@@ -64,7 +64,9 @@ class Mutant:
 def path_of(module: str) -> Path:
     """Where a module's source is."""
     return (
-        (ROOT / "client" if module.startswith(("kvclient", "kvctl")) else ROOT).joinpath(*module.split(".")).with_suffix(".py")
+        (ROOT / "client" if module.startswith(("kvclient", "kvctl")) else ROOT)
+        .joinpath(*module.split("."))
+        .with_suffix(".py")
     )
 
 
@@ -84,7 +86,9 @@ class Installed(MetaPathFinder):
     def __init__(self, mutant: Mutant) -> None:
         imported = [module for module in mutant.modules() if module in sys.modules]
         if imported:
-            raise RuntimeError(f"mutant {mutant.name} comes too late: {', '.join(imported)} is imported already")
+            raise RuntimeError(
+                f"mutant {mutant.name} comes too late: {', '.join(imported)} is imported already"
+            )
         self._mutant = mutant
         self.loaded: dict[str, None] = {}
         sys.meta_path.insert(0, self)

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-CORE, FOLLOWER, LEADER = "kvnode.protocol.raft.core", "kvnode.protocol.raft.follower", "kvnode.protocol.raft.leader"
-LOG, SNAPSHOTS, REPLICA = "kvnode.protocol.raft.log", "kvnode.peer.snapshots", "kvnode.shard.replica"
+CORE = "kvnode.protocol.raft.core"
+FOLLOWER = "kvnode.protocol.raft.follower"
+LEADER = "kvnode.protocol.raft.leader"
+LOG = "kvnode.protocol.raft.log"
+SNAPSHOTS = "kvnode.peer.snapshots"
+REPLICA = "kvnode.shard.replica"
 
 MUTANTS = (
     Mutant(
@@ -42,7 +46,13 @@ MUTANTS = (
         "old-term-committed",
         "An entry of an earlier term is committed because a majority holds it (Raft, figure 8).",
         ("crashes", "mixed", "partitions"),
-        (Change(LEADER, "    if held > r.commit and r.log.term(held) == r.term:\n", "    if held > r.commit:\n"),),
+        (
+            Change(
+                LEADER,
+                "    if held > r.commit and r.log.term(held) == r.term:\n",
+                "    if held > r.commit:\n",
+            ),
+        ),
     ),
     Mutant(
         "previous-term-not-compared",

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-SESSIONS, MACHINE, LOCAL = "kvnode.shard.client_sessions", "kvnode.shard.state_machine", "kvnode.routing.local_replicas"
+SESSIONS = "kvnode.shard.client_sessions"
+MACHINE = "kvnode.shard.state_machine"
+LOCAL = "kvnode.routing.local_replicas"
 
 MUTANTS = (
     Mutant(
@@ -60,7 +62,11 @@ MUTANTS = (
         "Each replica decides by its own clock, not by the entry's stamp, whom it forgets.",
         ("transactions", "mixed", "clocks"),
         (
-            Change(SESSIONS, "from collections import OrderedDict\n", "import asyncio\nfrom collections import OrderedDict\n"),
+            Change(
+                SESSIONS,
+                "from collections import OrderedDict\n",
+                "import asyncio\nfrom collections import OrderedDict\n",
+            ),
             Change(
                 SESSIONS,
                 "        self.time = max(self.time, now)\n",
@@ -85,7 +91,13 @@ MUTANTS = (
         "lost-forward-called-failure",
         "A write that was forwarded to a node that was lost then is called refused.",
         ("crashes", "partitions", "mixed"),
-        (Change("kvnode.routing.router", "            if is_write and not error.refused:\n", "            if False:\n"),),
+        (
+            Change(
+                "kvnode.routing.router",
+                "            if is_write and not error.refused:\n",
+                "            if False:\n",
+            ),
+        ),
     ),
     Mutant(
         "forwarded-write-sent-again",

@@ -12,7 +12,11 @@ MUTANTS = (
         "restore-continues-at-the-cut",
         "The restored logs continue where the backup ends, so the revisions of the lost time are given out again.",
         ("restore",),
-        (Change(GENERATION, "return max(now_ms * 1000, last_known + lost_max + 1)", "return last_known + 1"),),
+        (
+            Change(
+                GENERATION, "return max(now_ms * 1000, last_known + lost_max + 1)", "return last_known + 1"
+            ),
+        ),
     ),
     Mutant(
         "restore-drops-ttls",
@@ -39,7 +43,13 @@ MUTANTS = (
         "lost-sessions-checked-by-shard",
         "A session token of the lost cluster is recognized only where it names a shard that the node holds.",
         ("restore", "import"),
-        (Change("kvnode.routing.local_replicas", "if session.is_of_other_generation(decoded, self.map):", "if False:"),),
+        (
+            Change(
+                "kvnode.routing.local_replicas",
+                "if session.is_of_other_generation(decoded, self.map):",
+                "if False:",
+            ),
+        ),
     ),
     Mutant(
         "verify-ignores-the-trailer",

@@ -66,11 +66,19 @@ class MutantRunner:
     """All of them."""
 
     def __init__(
-        self, mutants: Sequence[Mutant], kept: Mapping[str, Seed], *, seeds: int, first: int, workers: Workers | None = None
+        self,
+        mutants: Sequence[Mutant],
+        kept: Mapping[str, Seed],
+        *,
+        seeds: int,
+        first: int,
+        workers: Workers | None = None,
     ) -> None:
         """`seeds` for each at most, numbered from `first` on. `workers` runs them: processes, but for tests."""
         self.quarries = [MutantRun(mutant, kept.get(mutant.name)) for mutant in mutants]
-        self._seeds, self._first, self._open = seeds, first, workers or process
+        self._seeds = seeds
+        self._first = first
+        self._open = workers or process
         self._waiting = deque(self.quarries)
         self._running = 0
         self._started = time.perf_counter()
@@ -103,13 +111,16 @@ class MutantRunner:
                 quarry.tried += 1
                 violations = await ask(seed)
                 if violations is None:
-                    quarry.notes.append(f"{seed.scenario} {seed.number}: the run did not end, or its process did")
+                    quarry.notes.append(
+                        f"{seed.scenario} {seed.number}: the run did not end, or its process did"
+                    )
                     break
                 if nonsense := verdict.doubtful(violations):
                     quarry.notes.append(f"{seed.scenario} {seed.number}: {nonsense[:600]}")
                 rule = verdict.caught_by(violations)
                 if rule and await self._passes_without(seed):
-                    quarry.caught, quarry.rule = seed, rule
+                    quarry.caught = seed
+                    quarry.rule = rule
                     break
                 if rule:
                     quarry.notes.append(f"{seed.scenario} {seed.number}: fails without the mutant, too")
@@ -124,8 +135,13 @@ class MutantRunner:
     def _show(self, quarry: MutantRun) -> None:
         caught = sum(one.caught is not None for one in self.quarries)
         seconds = time.perf_counter() - self._started
-        what = f"caught after {quarry.tried}: {quarry.rule}" if quarry.caught else f"lives after {quarry.tried}"
-        print(f"{seconds:7.0f} s  {caught} of {len(self.quarries)} caught  {quarry.mutant.name} {what}", file=sys.stderr)
+        what = (
+            f"caught after {quarry.tried}: {quarry.rule}" if quarry.caught else f"lives after {quarry.tried}"
+        )
+        print(
+            f"{seconds:7.0f} s  {caught} of {len(self.quarries)} caught  {quarry.mutant.name} {what}",
+            file=sys.stderr,
+        )
 
 
 @asynccontextmanager
@@ -146,7 +162,8 @@ async def process(name: str) -> AsyncIterator[Ask]:
         )
         assert worker.stdin is not None
         assert worker.stdout is not None
-        to_worker, from_worker = worker.stdin, worker.stdout
+        to_worker = worker.stdin
+        from_worker = worker.stdout
 
         async def ask(seed: Seed) -> list[verdict.Found] | None:
             try:

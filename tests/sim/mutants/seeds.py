@@ -8,7 +8,9 @@ from typing import NamedTuple
 from .mutant import ROOT
 
 FILE = ROOT / "tests" / "seeds" / "mutants.txt"
-HEAD = "# Which seed caught which mutant last: name, scenario, seed. Written by `python -m tests.sim.mutants`.\n"
+HEAD = (
+    "# Which seed caught which mutant last: name, scenario, seed. Written by `python -m tests.sim.mutants`.\n"
+)
 
 
 class Seed(NamedTuple):

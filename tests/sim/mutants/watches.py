@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from .mutant import Change, Mutant
 
-AUDIENCE, CURSOR, SCAN = "kvnode.watch.watcher_group", "kvnode.watch.watcher", "kvnode.watch.scan"
+AUDIENCE = "kvnode.watch.watcher_group"
+CURSOR = "kvnode.watch.watcher"
+SCAN = "kvnode.watch.scan"
 
 
 def _mutant(name: str, story: str, module: str, old: str, new: str) -> Mutant:

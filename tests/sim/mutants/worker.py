@@ -26,7 +26,10 @@ def main(name: str) -> None:
     for line in sys.stdin:
         scenario, seed = line.split()
         result = simulate(seed, scenario, tail=0)
-        found = [(violation.rule, violation.message[:MESSAGE_MAX]) for violation in result.violations[:VIOLATIONS_MAX]]
+        found = [
+            (violation.rule, violation.message[:MESSAGE_MAX])
+            for violation in result.violations[:VIOLATIONS_MAX]
+        ]
         print(json.dumps({"violations": found, "real_s": result.real_s}), flush=True)
 
 

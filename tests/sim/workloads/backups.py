@@ -18,7 +18,15 @@ import grpc
 from kvapi.v1 import backup_pb2, backup_pb2_grpc, kv_pb2
 from kvcommon.backup_format import BackupFile, encoded
 from kvnode.errors import KvnodeError
-from tests.sim.backup_files import RESTORES, damaged, exported, rows_of, verifies, why_not_exported, why_not_restored
+from tests.sim.backup_files import (
+    RESTORES,
+    damaged,
+    exported,
+    rows_of,
+    verifies,
+    why_not_exported,
+    why_not_restored,
+)
 from tests.sim.client import Client
 from tests.sim.faults import WRONG_DATE_MS
 from tests.sim.machine import SimNode
@@ -37,7 +45,9 @@ CLOCK_STROBE_MS_MAX = 60_000
 
 def backup_stub(world: World, node: str) -> Any:
     """`Backup` of one node."""
-    channel: Any = SimulatedChannel(world.network, world.network.endpoint("backup"), node, world.config.cluster.members[node])
+    channel: Any = SimulatedChannel(
+        world.network, world.network.endpoint("backup"), node, world.config.cluster.members[node]
+    )
     return backup_pb2_grpc.BackupStub(channel)
 
 
@@ -64,7 +74,9 @@ async def _read_bytes(stub: Any, begun: backup_pb2.BeginBackupResponse) -> bytes
 
 def contents(chunks: Iterable[backup_pb2.BackupChunk]) -> dict[bytes, Seen]:
     """By key."""
-    columns = (zip(chunk.keys, chunk.values, chunk.revisions, chunk.versions, strict=True) for chunk in chunks)
+    columns = (
+        zip(chunk.keys, chunk.values, chunk.revisions, chunk.versions, strict=True) for chunk in chunks
+    )
     return {key: Seen(*rest) for rows in columns for key, *rest in rows}
 
 
@@ -72,9 +84,12 @@ class Backups:
     """Of one run."""
 
     def __init__(self, world: World, transactions: TransactionWorkload, pause_s_mean: float) -> None:
-        self._world, self._transactions, self._rng = world, transactions, world.loop.random("backups")
+        self._world = world
+        self._transactions = transactions
+        self._rng = world.loop.random("backups")
         self._tasks: list[asyncio.Task[None]] = []
-        self._running, self._acknowledged = True, 0
+        self._running = True
+        self._acknowledged = 0
         self._pause_s_mean = pause_s_mean
         self._chain = world.namespace + CHAIN
         self.files: list[bytes] = []
@@ -102,7 +117,9 @@ class Backups:
         client = Client(self._world, "chain", self._rng)
         for attempt in itertools.takewhile(lambda _: self._running, itertools.count()):
             try:
-                request = kv_pb2.PutRequest(key=self._chain + b"%d" % self._acknowledged, value=b"link %d" % attempt)
+                request = kv_pb2.PutRequest(
+                    key=self._chain + b"%d" % self._acknowledged, value=b"link %d" % attempt
+                )
                 # The first attempt may be refused for its request id, which only a second attempt renews.
                 self.session_token = (await client.write(request, 0.5, 2)).served.session
                 self._acknowledged += 1
@@ -138,22 +155,35 @@ class Backups:
         before = self._acknowledged
         clocks = [machine.wall_ms() for machine in self._world.nodes.values()]
         jumps = {machine: len(machine.dates_around_jumps) for machine in self._world.nodes.values()}
-        begun = await stub.BeginBackup(backup_pb2.BeginBackupRequest(hold_ms=self._rng.choice((5, 50, 300))), timeout=5)
+        begun = await stub.BeginBackup(
+            backup_pb2.BeginBackupRequest(hold_ms=self._rng.choice((5, 50, 300))), timeout=5
+        )
         after = self._acknowledged + 1
         clocks += [machine.wall_ms() for machine in self._world.nodes.values()]
         clocks += [date for machine, count in jumps.items() for date in machine.dates_around_jumps[count:]]
-        if not min(clocks) - CLOCK_STROBE_MS_MAX <= begun.header.taken_ms <= max(clocks) + CLOCK_STROBE_MS_MAX:
-            self._world.violate("a backup has a wall clock's date", f"{begun.header.taken_ms}, while clocks showed {clocks}")
+        if (
+            not min(clocks) - CLOCK_STROBE_MS_MAX
+            <= begun.header.taken_ms
+            <= max(clocks) + CLOCK_STROBE_MS_MAX
+        ):
+            self._world.violate(
+                "a backup has a wall clock's date", f"{begun.header.taken_ms}, while clocks showed {clocks}"
+            )
         await self._world.sleep(0.6 * (self._rng.random() < 0.03))
         data = await _read_bytes(stub, begun)
         found = contents(BackupFile(io.BytesIO(data)))
         chain = sorted(int(key.removeprefix(self._chain)) for key in found if key.startswith(self._chain))
         if chain != list(range(len(chain))) or not before <= len(chain) <= after:
-            self._world.violate("a backup is one moment", f"{len(chain)} links, the last {chain[-5:]}; not {before} to {after}")
+            self._world.violate(
+                "a backup is one moment",
+                f"{len(chain)} links, the last {chain[-5:]}; not {before} to {after}",
+            )
         for invariant in self._transactions.invariants:
             if any(key in found for key in invariant.keys):
                 if broken := invariant.broken({key: found.get(key, Seen(None, 0)) for key in invariant.keys}):
-                    self._world.violate("a backup has transactions whole", f"{type(invariant).__name__}: {broken}")
+                    self._world.violate(
+                        "a backup has transactions whole", f"{type(invariant).__name__}: {broken}"
+                    )
         if self._world.loop.now >= self._restore_at:
             self._restore_at = self._world.loop.now + RESTORE_INTERVAL_S
             self._check_file(data)

@@ -33,14 +33,25 @@ TRIED_S = 1.0
 class Founding:
     """The phases of one run."""
 
-    def __init__(self, loop: SimulatedLoop, trace: Trace, scenario: str, without: Collection[str] = ()) -> None:
+    def __init__(
+        self, loop: SimulatedLoop, trace: Trace, scenario: str, without: Collection[str] = ()
+    ) -> None:
         rng = loop.random("shape")
         nodes, factor = rng.choice(((2, 3), (3, 3), (3, 3), (3, 3), (4, 3), (5, 3), (5, 5)))
         self.world = World(
-            loop, trace, nodes=nodes, shards=rng.choice((1, 2)), replication_factor=factor, leader_lease=False, is_founded=False
+            loop,
+            trace,
+            nodes=nodes,
+            shards=rng.choice((1, 2)),
+            replication_factor=factor,
+            leader_lease=False,
+            is_founded=False,
         )
-        self.rng, self.loop = rng, loop
-        self.faults = Faults(self.world, scenario, without=without, interval_s_mean=rng.choice((0.3, 1.0, 2.0)))
+        self.rng = rng
+        self.loop = loop
+        self.faults = Faults(
+            self.world, scenario, without=without, interval_s_mean=rng.choice((0.3, 1.0, 2.0))
+        )
         self.workload = Workload(self.world, clients=rng.choice((2, 4)), pause_s_mean=0.1)
         self.workload.eventual_share = 0.0
         config = self.world.config
@@ -93,17 +104,24 @@ class Founding:
     def _originals(self, known: ClusterMap, dead: Sequence[NodeName]) -> list[NodeName]:
         """Members that live, and have the data directory that they were members with."""
         nodes = self.world.nodes
-        uids = {name: f"{name}-disk{sim.disks}" for name, sim in nodes.items() if name not in dead and not sim.lost}
+        uids = {
+            name: f"{name}-disk{sim.disks}"
+            for name, sim in nodes.items()
+            if name not in dead and not sim.lost
+        }
         return [member.name for member in known.members if uids.get(member.name) == member.uid]
 
     async def _demand(self, dead: Sequence[NodeName]) -> None:
         """A majority of the original directories goes on within the bound; less than that decides nothing."""
-        world, until = self.world, self.loop.now + self.bound
+        world = self.world
+        until = self.loop.now + self.bound
         while (known := self._map()) is None and self.loop.now < until:
             await world.sleep(0.1)
         if known is None:
             if not dead:
-                world.violate("a cluster is founded when all of its nodes are there", f"{self.bound} s after they came")
+                world.violate(
+                    "a cluster is founded when all of its nodes are there", f"{self.bound} s after they came"
+                )
             return
         world.counts["clusters founded"] += 1
         originals = self._originals(known, dead)
@@ -117,8 +135,11 @@ class Founding:
             if not has_majority:
                 await self._demand_silence(shard, originals, known.shards[shard].now.voters)
 
-    async def _demand_silence(self, shard: Shard, originals: Sequence[NodeName], voters: Sequence[NodeName]) -> None:
-        endpoint, request = self.world.network.endpoint("minority"), write_to(shard, self.world.config.cluster.shards)
+    async def _demand_silence(
+        self, shard: Shard, originals: Sequence[NodeName], voters: Sequence[NodeName]
+    ) -> None:
+        endpoint = self.world.network.endpoint("minority")
+        request = write_to(shard, self.world.config.cluster.shards)
         for name in self.world.nodes:
             try:
                 answer = await endpoint.forward(name, request, TRIED_S, 0)
@@ -127,19 +148,25 @@ class Founding:
             # (Whoever was to stay dead may have been about to start.)
             living = [name for name, sim in self.world.nodes.items() if sim.up and not sim.lost]
             if not _is_majority(living, voters):
-                self.world.violate("a minority decides nothing", f"{originals} took a write of shard {shard}: {answer}")
+                self.world.violate(
+                    "a minority decides nothing", f"{originals} took a write of shard {shard}: {answer}"
+                )
 
     # ---- the end ----------------------------------------------------------------------------------------------------
 
     async def _settle(self) -> None:
         """Who can agree does, and no old copy goes on."""
-        world, until, known = self.world, self.loop.now + self.bound, self._map()
+        world = self.world
+        until = self.loop.now + self.bound
+        known = self._map()
         originals = self._originals(known, ()) if known is not None else []
         for name, sim in world.nodes.items():
             sim.lost = sim.lost or name not in originals
         while self.loop.now < until and not world.violations:
             going_on = [name for name, sim in world.nodes.items() if sim.is_copy and sim.up]
-            stuck = known is None or not all(_is_majority(originals, shard.now.voters) for shard in known.shards)
+            stuck = known is None or not all(
+                _is_majority(originals, shard.now.voters) for shard in known.shards
+            )
             different = "" if stuck else disagreement(world)
             if not going_on and not different:
                 return
@@ -150,11 +177,18 @@ class Founding:
             world.violate("agreement once all are healed", different)
 
     def _check_end(self) -> None:
-        world, operations = self.world, self.workload.history.operations
+        world = self.world
+        operations = self.workload.history.operations
         found: list[Violation] = check_revision_order(operations)
         for shard in range(world.config.cluster.shards):
-            applied = [writes for _, entry in sorted(world.witness.applied.get(shard, {}).items()) for writes in entry]
-            found += check_acknowledged_applied((o for o in operations if o.shard == shard and o.outcome == "ok"), applied)
+            applied = [
+                writes
+                for _, entry in sorted(world.witness.applied.get(shard, {}).items())
+                for writes in entry
+            ]
+            found += check_acknowledged_applied(
+                (o for o in operations if o.shard == shard and o.outcome == "ok"), applied
+            )
         if not found:
             report = check_linearizability(operations)
             world.counts["operations in linearizations"] += sum(key.operations for key in report.keys)

@@ -18,7 +18,8 @@ from kvnode.peer.transport import PeerUnreachable
 from tests.sim.client import Client
 from tests.sim.world import World
 
-STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
+STRONG = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 PLACES = 31
 """Powers of four in a number of 63 bits."""
 KEYS_AT_ONCE = 2
@@ -48,7 +49,9 @@ class SumWorkload:
         self.world = world
         self.additions: list[Addition] = []
         self._rng = world.loop.random("sums")
-        self._clients, self._running, self._tasks = clients, True, 0
+        self._clients = clients
+        self._running = True
+        self._tasks = 0
         self._next: dict[int, tuple[int, int]] = dict.fromkeys(range(KEYS_AT_ONCE), (0, 0))
         """For each counter in use: which one it is, and the next place in it."""
 
@@ -57,7 +60,9 @@ class SumWorkload:
         for number in range(self._clients):
             self._tasks += 1
             name = f"a{number + 1}"
-            task = self.world.loop.create_task(self._run(Client(self.world, name, self.world.loop.random(f"client {name}"))))
+            task = self.world.loop.create_task(
+                self._run(Client(self.world, name, self.world.loop.random(f"client {name}")))
+            )
             task.add_done_callback(self._on_done)
 
     def _on_done(self, _: object) -> None:
@@ -81,7 +86,8 @@ class SumWorkload:
             await self.world.sleep(self.world.think_time_factor * rng.expovariate(1 / 0.1))
             if rng.random() < 0.3:
                 client.move()
-            what, timeout = rng.random(), rng.choice((0.05, 0.5, 2.0))
+            what = rng.random()
+            timeout = rng.choice((0.05, 0.5, 2.0))
             if what < 0.4:
                 one = self._new(rng.randrange(KEYS_AT_ONCE), "strong")
                 request = kv_pb2.IncrementRequest(key=one.key, by=one.by)

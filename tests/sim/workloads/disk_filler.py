@@ -48,7 +48,11 @@ class Hoarder:
         """Write until a store is full, and return the keys."""
         client = self._client
         keys: list[bytes] = []
-        while self._is_running and len(keys) < KEYS_MAX and self._world.nodes[client.home].disk.capacity_bytes < 2**40:
+        while (
+            self._is_running
+            and len(keys) < KEYS_MAX
+            and self._world.nodes[client.home].disk.capacity_bytes < 2**40
+        ):
             keys.append(b"hoard/%d" % len(keys))
             value = (b"%d" % next(self._numbers)).ljust(client.rng.randint(4, 12) * KIB)
             try:

@@ -25,7 +25,9 @@ REJECTIONS = 20
 class Filling:
     """The phases of one run."""
 
-    def __init__(self, loop: SimulatedLoop, trace: Trace, scenario: str, without: Collection[str] = ()) -> None:
+    def __init__(
+        self, loop: SimulatedLoop, trace: Trace, scenario: str, without: Collection[str] = ()
+    ) -> None:
         self.loop = loop
         self.rng = rng = loop.random("shape")
         nodes = rng.choice((3, 3, 4, 5))
@@ -34,7 +36,9 @@ class Filling:
         self.workload = Workload(self.world, clients=0, pause_s_mean=1.0)
         config = self.world.config
         fixed_bytes = 2 * config.storage.segment_size_bytes + config.storage.ballast_size_bytes
-        self._capacities = {name: fixed_bytes + rng.choice((400, 600, 600, 1200)) * KIB for name in self.world.nodes}
+        self._capacities = {
+            name: fixed_bytes + rng.choice((400, 600, 600, 1200)) * KIB for name in self.world.nodes
+        }
         detection_s = config.failure_detection.silence_ms_max / 1000
         self._bound = 20.0 + KEEPALIVE_S + 4 * config.election.timeout_ms_max / 1000 + detection_s
         self._endpoint = self.world.network.endpoint("filler")

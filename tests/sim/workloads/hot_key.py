@@ -12,7 +12,9 @@ from kvnode.errors import KvnodeError
 from tests.sim.sdk_client import SdkClient
 from tests.sim.world import World
 
-CLIENTS, TIME_S, TIMEOUT_S = 5, 2.0, 5.0
+CLIENTS = 5
+TIME_S = 2.0
+TIMEOUT_S = 5.0
 SHARE_MIN = 0.8
 """Of the luckiest client's transactions, what the unluckiest one has at least."""
 KEY = b"hot"
@@ -33,7 +35,8 @@ async def check_hot_key(world: World) -> None:
 
 async def _count(world: World, name: str) -> int:
     client = SdkClient(world, name, world.loop.random(f"client {name}"))
-    count, until = 0, world.loop.time() + TIME_S
+    count = 0
+    until = world.loop.time() + TIME_S
 
     async def body(t: AsyncTransaction) -> None:
         number = int(await t.get(KEY) or 0)
@@ -42,7 +45,9 @@ async def _count(world: World, name: str) -> int:
 
     while world.loop.time() < until and not world.violations:
         try:
-            await client.told(client.kv.run_in_transaction(body, timeout=TIMEOUT_S), TIMEOUT_S, "run_in_transaction")
+            await client.told(
+                client.kv.run_in_transaction(body, timeout=TIMEOUT_S), TIMEOUT_S, "run_in_transaction"
+            )
             count += 1
         except KvnodeError as error:
             world.violate("transactions of a hot key succeed", f"{name}, after {count}: {error}")

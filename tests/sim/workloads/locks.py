@@ -31,7 +31,9 @@ class Holders:
 
     def __init__(self, world: World, clients: int) -> None:
         """`clients`: how many live at a time."""
-        self._world, self._clients, self._rng = world, clients, world.loop.random("holders")
+        self._world = world
+        self._clients = clients
+        self._rng = world.loop.random("holders")
         self._numbers = itertools.count(1)
         self._groups: list[Group] = []
         self._inside: dict[AsyncLock, tuple[str, Group]] = {}
@@ -65,7 +67,8 @@ class Holders:
         self._troubling.cancel()
         for group in self._groups:
             self._kill(group)
-        world, until = self._world, self._world.loop.now + TTL_S + within
+        world = self._world
+        until = self._world.loop.now + TTL_S + within
         while left := [
             (sim.name, key)
             for sim in world.live()
@@ -81,8 +84,10 @@ class Holders:
     # ---- processes --------------------------------------------------------------------------------------------------
 
     def _process(self) -> Group:
-        world, name = self._world, f"h{next(self._numbers)}"
-        group, client = world.loop.group(name, *world.monotonic_clock(name)), SdkClient(world, name, world.loop.random(name))
+        world = self._world
+        name = f"h{next(self._numbers)}"
+        group = world.loop.group(name, *world.monotonic_clock(name))
+        client = SdkClient(world, name, world.loop.random(name))
         for step in (self._lock, self._lock, self._lease, self._put):
             group.create_task(self._repeat(client, step), name=f"{name} {step.__name__}")
         return group
@@ -92,10 +97,13 @@ class Holders:
         self._world.network.crash(group.name)
 
     async def _trouble(self) -> None:
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         while True:
             await world.sleep(rng.expovariate(1 / 3.0))
-            at, what, lasts = rng.randrange(self._clients), rng.random(), rng.uniform(1.0, 8.0)
+            at = rng.randrange(self._clients)
+            what = rng.random()
+            lasts = rng.uniform(1.0, 8.0)
             group = self._groups[at]
             if what < 0.2:
                 self._kill(group)
@@ -121,7 +129,8 @@ class Holders:
                     self._world.violate("a lock's waiter outlasts the history of its watch", repr(error))
 
     def _value(self, lease: AsyncLease | None = None, ttl: float = 0.0) -> bytes:
-        value, world = b"%sh%d" % (self._world.namespace, next(self._numbers)), self._world
+        value = b"%sh%d" % (self._world.namespace, next(self._numbers))
+        world = self._world
         if lease is not None:
             self._leases[value] = lease, current_group()
         elif ttl:
@@ -131,10 +140,17 @@ class Holders:
     # ---- what they do -----------------------------------------------------------------------------------------------
 
     async def _lock(self, client: SdkClient) -> None:
-        kv, rng, name, value = client.kv, client.rng, client.rng.choice(list(LIMITS)), self._value()
-        lock = kv.lock(name, ttl=TTL_S, limit=LIMITS[name], value=value, timeout=rng.choice((None, None, 0, 1.0)))
+        kv = client.kv
+        rng = client.rng
+        name = client.rng.choice(list(LIMITS))
+        value = self._value()
+        lock = kv.lock(
+            name, ttl=TTL_S, limit=LIMITS[name], value=value, timeout=rng.choice((None, None, 0, 1.0))
+        )
         self._leases[value] = lock, current_group()
-        is_contended = sum(of == name and not group.killed for of, group in self._inside.values()) >= LIMITS[name]
+        is_contended = (
+            sum(of == name and not group.killed for of, group in self._inside.values()) >= LIMITS[name]
+        )
         async with lock:
             self._world.counts["contended locks acquired"] += is_contended
             self._on_acquired(name, lock)
@@ -148,19 +164,34 @@ class Holders:
                 del self._inside[lock]
 
     async def _lease(self, client: SdkClient) -> None:
-        kv, rng = client.kv, client.rng
+        kv = client.kv
+        rng = client.rng
         async with kv.lease(TTL_S) as lease:
             keys = [f"ttl/{number}" for number in rng.sample(range(60), 5)]
-            await kv.txn().then(*[Put(key, self._value(lease), lease=await lease.id_for(key)) for key in keys]).run()
+            await (
+                kv.txn()
+                .then(*[Put(key, self._value(lease), lease=await lease.id_for(key)) for key in keys])
+                .run()
+            )
             await lease.lost.wait(rng.choice((0.001, 1.0, 10.0)))
 
     async def _put(self, client: SdkClient) -> None:
-        kv, rng, ttl = client.kv, client.rng, client.rng.choice((None, 0.1, 0.1, 0.3, 1.0, 3.0))
+        kv = client.kv
+        rng = client.rng
+        ttl = client.rng.choice((None, 0.1, 0.1, 0.3, 1.0, 3.0))
         first, second = (f"ttl/{number}" for number in rng.sample(range(20), 2))
         if rng.random() < 0.6:
-            await kv.put(first, self._value(ttl=ttl), ttl=ttl, consistency=rng.choice(("strong", "eventual")), timeout=1)
+            await kv.put(
+                first,
+                self._value(ttl=ttl),
+                ttl=ttl,
+                consistency=rng.choice(("strong", "eventual")),
+                timeout=1,
+            )
         else:
-            others = [Key(f"ttl/{number}").value != "" for number in range(20)]  # (They are locked meanwhile.)
+            others = [
+                Key(f"ttl/{number}").value != "" for number in range(20)
+            ]  # (They are locked meanwhile.)
             puts = [Put(key, self._value(ttl=ttl), ttl=ttl) for key in (first, second)]
             await kv.txn().if_(*others).then(*puts).run(timeout=1)
 
@@ -169,7 +200,11 @@ class Holders:
     def _on_acquired(self, name: str, lock: AsyncLock) -> None:
         world = self._world
         world.counts["locks acquired"] += 1
-        sure = [other.token for other, (of, group) in self._inside.items() if of == name and _is_sure(other, group)]
+        sure = [
+            other.token
+            for other, (of, group) in self._inside.items()
+            if of == name and _is_sure(other, group)
+        ]
         if len(sure) >= LIMITS[name] or lock.held().key in self._thrown_out:
             world.violate(TWO_HOLDERS, f"{name}: {lock.token} beside {sure}")
         if name == "mutex":
@@ -179,15 +214,22 @@ class Holders:
         self._inside[lock] = name, current_group()
 
     def _on_written(self, written: Written, cause: int) -> None:
-        world, before = self._world, written.before or b""
+        world = self._world
+        before = written.before or b""
         if written.key == self._fenced_key:
             if int(written.value) < self._fence:
                 world.violate("a former holder writes nothing", f"{written} after {self._fence}")
             self._fence = int(written.value)
-        elif cause == kv_pb2.EVENT_CAUSE_TRANSACTION and written.key.startswith(b"lock/") and written.kind == "delete":
+        elif (
+            cause == kv_pb2.EVENT_CAUSE_TRANSACTION
+            and written.key.startswith(b"lock/")
+            and written.kind == "delete"
+        ):
             self._thrown_out.add(written.key)
         elif cause in (kv_pb2.EVENT_CAUSE_EXPIRED, kv_pb2.EVENT_CAUSE_REVOKED):
-            world.counts[f"keys {'of leases ' * (before in self._leases)}{kv_pb2.EventCause.Name(cause)[12:].lower()}"] += 1
+            world.counts[
+                f"keys {'of leases ' * (before in self._leases)}{kv_pb2.EventCause.Name(cause)[12:].lower()}"
+            ] += 1
             if self._is_early(written.key, before):
                 world.violate(NEVER_EARLY, f"{written}, due at {self._not_before.get(before)}")
 
@@ -199,12 +241,21 @@ class Holders:
         return _is_sure(holder, group) and (not isinstance(holder, AsyncLock) or holder.held().key == key)
 
     def _watch_age(self, replica: Replica) -> None:
-        read, last = replica.lease_clock.read, dict[Term, int]()
+        read = replica.lease_clock.read
+        last = dict[Term, int]()
 
         def read_and_check(term: Term) -> int:
-            age_ms, applied = read(term), replica.machine.expiry.age_ms
-            if age_ms and replica.is_leader and not applied <= age_ms <= last.get(term, applied) + STEP_MS_MAX:
-                self._world.violate("the age goes on, and does not leap", f"{age_ms} after {last.get(term)}, applied {applied}")
+            age_ms = read(term)
+            applied = replica.machine.expiry.age_ms
+            if (
+                age_ms
+                and replica.is_leader
+                and not applied <= age_ms <= last.get(term, applied) + STEP_MS_MAX
+            ):
+                self._world.violate(
+                    "the age goes on, and does not leap",
+                    f"{age_ms} after {last.get(term)}, applied {applied}",
+                )
             if age_ms:
                 last[term] = age_ms
             return age_ms
@@ -214,4 +265,6 @@ class Holders:
 
 def _is_sure(held: AsyncLock | AsyncLease, group: Group) -> bool:
     """Whether its process would pass `check`, if it ran now."""
-    return not group.killed and group.run(held.owned if isinstance(held, AsyncLock) else lambda: not held.lost)
+    return not group.killed and group.run(
+        held.owned if isinstance(held, AsyncLock) else lambda: not held.lost
+    )

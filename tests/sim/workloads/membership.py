@@ -34,7 +34,8 @@ class Operators:
 
     def __init__(self, world: World, is_running: Callable[[], bool]) -> None:
         """`is_running`: whether things still go wrong."""
-        self.world, self._is_running = world, is_running
+        self.world = world
+        self._is_running = is_running
         self._rng = world.loop.random("operators")
 
     def actions(self) -> dict[str, Callable[[SimNode], Awaitable[None]]]:
@@ -50,14 +51,21 @@ class Operators:
     async def ask(self, request: cluster_pb2.ChangeMembersRequest) -> bool:
         """Whether the cluster has decided it; no answer, or a refusal, is an answer, too."""
         world = self.world
-        asked = [sim for sim in world.live() if sim.node is not None and sim.group is not None and not sim.group.paused]
+        asked = [
+            sim
+            for sim in world.live()
+            if sim.node is not None and sim.group is not None and not sim.group.paused
+        ]
         if not asked:
             return False
         sim = self._rng.choice(asked)
         assert sim.node is not None
         assert sim.group is not None
-        wish, clock = members_pb2.ChangeRequest(wish=request), sim.node.clock
-        task = sim.group.create_task(sim.node.keeper.leaders.ask(0, wish, world.loop.now + 1e9), name="an operator asks")
+        wish = members_pb2.ChangeRequest(wish=request)
+        clock = sim.node.clock
+        task = sim.group.create_task(
+            sim.node.keeper.leaders.ask(0, wish, world.loop.now + 1e9), name="an operator asks"
+        )
         waited = 0.0
         while not task.done() and waited < ASK_S:
             await world.sleep(0.05)
@@ -85,7 +93,9 @@ class Operators:
         address = self.world.config.cluster.members[sim.name]
         if self._rng.random() < 0.5:
             sim.start()  # (Before it is invited, or afterwards.)
-        if await self.ask(cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name=sim.name, address=address))):
+        if await self.ask(
+            cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name=sim.name, address=address))
+        ):
             sim.start()
 
     def _members(self) -> list[members_pb2.MapMember]:
@@ -150,11 +160,13 @@ class Operators:
     async def break_off_a_change(self) -> list[NodeName]:
         """All is well, but for a slow network, and members change; in the middle of it somebody is cut off, and the shard's
         leader dies. Answers who stays dead: the others must go on without him, whatever they know of the change."""
-        world, rng = self.world, self._rng
+        world = self.world
+        rng = self._rng
         world.network.set_quality(LinkQuality(latency_s_mean=rng.choice((4e-4, 2e-2))))
         begun: list[tuple[SimNode, Replica, NodeName]] = []
         steps, what = rng.choice((1, 1, 2)), rng.random()
-        is_joint, is_whole = what < 0.5, what > 0.75
+        is_joint = what < 0.5
+        is_whole = what > 0.75
         if is_whole:  # Nothing is broken off: those who lead leave, and the next leader goes on while every answer takes long.
             world.network.set_quality(LinkQuality(latency_s_mean=2e-2))
 
@@ -175,7 +187,9 @@ class Operators:
                 break
             if tenths % 20 == 0:
                 sims = [sim for sim in world.nodes.values() if sim.belongs and not sim.lost]
-                leaders = [sim for sim in sims if any(sim.name == name for name, _ in world.witness.leading.values())]
+                leaders = [
+                    sim for sim in sims if any(sim.name == name for name, _ in world.witness.leading.values())
+                ]
                 sim = rng.choice(leaders if is_whole and leaders else sims)
                 await rng.choice((self._join, self._drain, self._leave))(sim)
             await world.sleep(0.1)

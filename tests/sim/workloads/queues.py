@@ -42,7 +42,9 @@ class Queues:
             await self._world.sleep(client.rng.expovariate(1 / 0.2))
             if not self.is_waiting:
                 with contextlib.suppress(KvError):
-                    await client.kv.put(client.rng.choice(QUEUES), self._tag + b"%d" % number, sequential=True, timeout=1)
+                    await client.kv.put(
+                        client.rng.choice(QUEUES), self._tag + b"%d" % number, sequential=True, timeout=1
+                    )
         for queue in QUEUES:  # An import may have ended only just now.
             with contextlib.suppress(KvError):
                 await client.kv.put(queue, self._tag + b"last", sequential=True, timeout=1)

@@ -61,14 +61,18 @@ class Admin:
     def channel(self, node: str, client: str = "admin") -> Any:
         """Return a new channel from a client to a node."""
         network = self._world.network
-        return SimulatedChannel(network, network.endpoint(client), node, self._world.config.cluster.members[node])
+        return SimulatedChannel(
+            network, network.endpoint(client), node, self._world.config.cluster.members[node]
+        )
 
     async def change(self, **change: Any) -> list[str]:
         """Make one change, and return the nodes that have not confirmed it."""
         channel = self.channel(self.node)
         try:
             stub: Any = access_pb2_grpc.AccessStub(channel)
-            return list((await stub.ChangeAccess(access_pb2.ChangeAccessRequest(**change), timeout=10)).untold)
+            return list(
+                (await stub.ChangeAccess(access_pb2.ChangeAccessRequest(**change), timeout=10)).untold
+            )
         finally:
             await channel.close()
 
@@ -84,7 +88,9 @@ class Admin:
         secret = _secret(token_id)
         expires_ms = self._world.epoch_ms + int((self._world.loop.now + lifetime_s) * 1000)
         digest = hashlib.sha256(secret.encode()).digest()
-        await self.change(add_token={"id": token_id, "user": user, "sha256": digest, "expires_ms": expires_ms})
+        await self.change(
+            add_token={"id": token_id, "user": user, "sha256": digest, "expires_ms": expires_ms}
+        )
         return Token(token_id, (("authorization", f"Bearer {secret}"),))
 
 
@@ -111,7 +117,9 @@ class Revocations:
 
     def start(self) -> None:
         """Begin to issue and revoke tokens."""
-        self._stubs = {name: kv_pb2_grpc.KVStub(self._admin.channel(name, "holder")) for name in self._world.nodes}
+        self._stubs = {
+            name: kv_pb2_grpc.KVStub(self._admin.channel(name, "holder")) for name in self._world.nodes
+        }
         self._tasks = [self._world.loop.create_task(self._run()) for _ in range(3)]
 
     async def stop(self) -> None:
@@ -153,7 +161,9 @@ class Revocations:
         session = session_ahead(written.served.session, self._rng.choice((3, 10, 30, 100)))
         waiting = kv_pb2.GetRequest(key=key, consistency=SESSION, session=session)
         untold = list(self._stubs)
-        reads = [self._world.loop.create_task(self._read(name, waiting, token, untold)) for name in self._stubs]
+        reads = [
+            self._world.loop.create_task(self._read(name, waiting, token, untold)) for name in self._stubs
+        ]
         try:
             with self._maybe_cut_link():
                 untold[:] = await self._admin.change(revoke_token=token.id)
@@ -164,9 +174,14 @@ class Revocations:
                 await writer.Put(kv_pb2.PutRequest(key=key, value=b"secret " + key), timeout=2)
                 # A strong read consults a majority of its shard, so an informed node takes part unless too many are uninformed.
                 config = self._world.config
-                is_promised = 2 * len(uninformed) < config.cluster.replication_factor and not config.election.leader_lease
+                is_promised = (
+                    2 * len(uninformed) < config.cluster.replication_factor
+                    and not config.election.leader_lease
+                )
                 strong = kv_pb2.GetRequest(key=key)
-                await asyncio.gather(*(self._read(name, strong, token, []) for name in uninformed if is_promised))
+                await asyncio.gather(
+                    *(self._read(name, strong, token, []) for name in uninformed if is_promised)
+                )
         finally:
             await asyncio.gather(*reads)
 

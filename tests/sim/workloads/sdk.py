@@ -40,7 +40,9 @@ class SdkWorkload:
         leave_out: bool = False,
     ) -> None:
         rng = world.loop.random("sdk")
-        self.world, self._workload, self._faults = world, workload, faults
+        self.world = world
+        self._workload = workload
+        self._faults = faults
         self._clients: list[SdkClient] = []
         self._recorded: list[SdkRecordedClient] = []
         self._running = True
@@ -49,7 +51,9 @@ class SdkWorkload:
             return
         count = max(1, workload.clients // 2)
         workload.clients -= count
-        self._clients = [SdkClient(world, name := f"k{n + 1}", world.loop.random(f"client {name}")) for n in range(count)]
+        self._clients = [
+            SdkClient(world, name := f"k{n + 1}", world.loop.random(f"client {name}")) for n in range(count)
+        ]
 
         def make(*arguments: Any) -> RecordedClient:
             self._recorded.append(SdkRecordedClient(world, *arguments))
@@ -68,18 +72,22 @@ class SdkWorkload:
 
     async def _break_links(self) -> None:
         """What is between the clients and the nodes fails too, as long as anything does: most of all, answers get lost."""
-        world, rng = self.world, self.world.loop.random("links of SDK clients")
+        world = self.world
+        rng = self.world.loop.random("links of SDK clients")
         names = [client.name for client in [*self._clients, *self._recorded]]
         while self._faults.running:
             await world.sleep(rng.expovariate(1 / 0.5))
-            name, node = rng.choice(names), rng.choice(list(world.nodes.values()))
+            name = rng.choice(names)
+            node = rng.choice(list(world.nodes.values()))
             if rng.random() < 0.5 and self._faults.running:
                 connections = node.server.connections if node.server is not None else ()
                 for connection in [each for each in connections if each.source == name]:
                     world.network.faults["connection reset"] += 1
                     connection.reset()
             elif self._faults.running:
-                ways = rng.choice((((node.name, name),), ((name, node.name),), ((node.name, name), (name, node.name))))
+                ways = rng.choice(
+                    (((node.name, name),), ((name, node.name),), ((node.name, name), (name, node.name)))
+                )
                 for source, target in ways:
                     world.network.cut(source, target)
                     world.outside(rng.uniform(0.05, 3.0), world.network.heal, source, target)
@@ -97,30 +105,43 @@ class SdkWorkload:
 
     async def _demand_progress(self, client: SdkClient, bound: float) -> None:
         """The cluster is well: whatever the SDK has seen, it must find its way. Its client ends with that."""
-        started, last = self.world.loop.time(), ""
-        router, nodes = client.kv._router, self.world.config.cluster.members.items()
-        alive = [address for name, address in nodes if self.world.nodes[name].belongs and not self.world.nodes[name].lost]
+        started = self.world.loop.time()
+        last = ""
+        router = client.kv._router
+        nodes = self.world.config.cluster.members.items()
+        alive = [
+            address
+            for name, address in nodes
+            if self.world.nodes[name].belongs and not self.world.nodes[name].lost
+        ]
         has_moved = self.world.faults["nodes move"]
         if (router.map is None or has_moved) and not any(address in alive for address in router.nodes):
             await client.kv.close()  # It was told of nobody else.
             return
         while self.world.loop.time() - started < bound:
             try:
-                await client.write(kv_pb2.PutRequest(key=b"progress " + client.name.encode(), value=b"x"), 5.0)
+                await client.write(
+                    kv_pb2.PutRequest(key=b"progress " + client.name.encode(), value=b"x"), 5.0
+                )
                 break
             except KvnodeError as error:
                 last = str(error)
         else:
-            self.world.violate("progress", f"nothing reaches the cluster through the SDK of {client.name}: {last}")
+            self.world.violate(
+                "progress", f"nothing reaches the cluster through the SDK of {client.name}: {last}"
+            )
         await client.kv.close()
 
     # ---- one client -------------------------------------------------------------------------------------------------
 
     async def _run(self, client: SdkClient) -> None:
-        rng, workload, session = client.rng, self._workload, Session()
+        rng = client.rng
+        workload = self._workload
+        session = Session()
         while self._running:
             await workload.pause(rng)
-            what, timeout = rng.random(), rng.choice(TIMEOUTS_S)
+            what = rng.random()
+            timeout = rng.choice(TIMEOUTS_S)
             if what < 0.6:
                 await workload.step(client, session)
             elif what < 0.75:
@@ -130,14 +151,19 @@ class SdkWorkload:
             elif what < 0.9:
                 await self._pages(client, timeout)
             elif workload.eventual_share:
-                places = (workload.in_session(client, timeout, session, place) for place in range(SESSION_KEYS))
+                places = (
+                    workload.in_session(client, timeout, session, place) for place in range(SESSION_KEYS)
+                )
                 await asyncio.gather(*places)
 
     async def _burst(self, client: SdkClient, timeout: float) -> None:
         """Many at once, which leave together; now and then some callers leave, or the client is closed under them."""
-        rng, loop = client.rng, self.world.loop
+        rng = client.rng
+        loop = self.world.loop
         operations = [self._workload.strong(client, timeout) for _ in range(rng.choice((2, 4, 12)))]
-        tasks = [loop.create_task(operation, name=f"{client.name}: {n}") for n, operation in enumerate(operations)]
+        tasks = [
+            loop.create_task(operation, name=f"{client.name}: {n}") for n, operation in enumerate(operations)
+        ]
         what = rng.random()
         if what < 0.2:
             await self.world.sleep(rng.expovariate(1 / 0.005))
@@ -155,10 +181,13 @@ class SdkWorkload:
 
     async def _batch(self, client: SdkClient, timeout: float) -> None:
         """Independent operations, sent together."""
-        rng, workload, batch = client.rng, self._workload, client.kv.batch()
+        rng = client.rng
+        workload = self._workload
+        batch = client.kv.batch()
         begun: list[tuple[Operation, Callable[[Any], Any]]] = []
         for _ in range(rng.choice((1, 3, 10))):
-            key, what = rng.choice(workload.strong_keys), rng.random()
+            key = rng.choice(workload.strong_keys)
+            what = rng.random()
             if what < 0.4:
                 batch.get(key)
                 begun.append((workload.history.invoke(client.name, Kind.GET, key), _got))
@@ -180,13 +209,17 @@ class SdkWorkload:
 
     async def _pages(self, client: SdkClient, timeout: float) -> None:
         """A range, page by page: to each key a strong read, by which nothing is left out, and nothing comes twice."""
-        rng, workload = client.rng, self._workload
+        rng = client.rng
+        workload = self._workload
         prefix, keys = rng.choice(((b"s", workload.strong_keys), (b"m", workload.mixed_keys)))
         prefix = self.world.namespace + prefix
         open_reads = {key: workload.history.invoke(client.name, Kind.GET, key) for key in sorted(keys)}
-        token, last = b"", b""
+        token = b""
+        last = b""
         while open_reads:
-            request = client.kv.range_page(prefix=prefix, limit=rng.choice((1, 2, 500)), page_token=token, timeout=timeout)
+            request = client.kv.range_page(
+                prefix=prefix, limit=rng.choice((1, 2, 500)), page_token=token, timeout=timeout
+            )
             try:
                 page = await client.told(request, timeout, "a page")
             except KvnodeError as error:
@@ -196,7 +229,9 @@ class SdkWorkload:
             token = page.next_page_token
             for item in page.items:
                 if item.key <= last or item.key not in open_reads:
-                    self.world.violate("a range is in order, each key once", f"{client.name}: {item.key!r} after {last!r}")
+                    self.world.violate(
+                        "a range is in order, each key once", f"{client.name}: {item.key!r} after {last!r}"
+                    )
                     return
                 last = item.key
             found = {item.key: item for item in page.items}
@@ -204,7 +239,9 @@ class SdkWorkload:
                 item = found.get(key)
                 response = kv_pb2.GetResponse(found=item is not None)
                 if item is not None:
-                    response.value, response.revision, response.tentative = item.value, item.revision, item.tentative
+                    response.value = item.value
+                    response.revision = item.revision
+                    response.tentative = item.tentative
                 workload.conclude(open_reads.pop(key), response)
 
 
@@ -255,7 +292,8 @@ class SdkRecordedClient(SdkClient, RecordedClient):
         amounts: list[int] = []
 
         async def body(t: AsyncTransaction) -> dict[bytes, bytes] | None:
-            has, taken = _number(await t.get(giver)), _number(await t.get(taker))
+            has = _number(await t.get(giver))
+            taken = _number(await t.get(taker))
             if has <= 0:
                 return None
             amounts.append(self.rng.randint(1, has))

@@ -59,7 +59,9 @@ class Tenants:
     def start(self) -> None:
         """Start the rounds."""
         self._world.witness.on_written.append(self._on_written)
-        self._stubs = {name: kv_pb2_grpc.KVStub(self._admin.channel(name, USER)) for name in self._world.nodes}
+        self._stubs = {
+            name: kv_pb2_grpc.KVStub(self._admin.channel(name, USER)) for name in self._world.nodes
+        }
         self._task = self._world.loop.create_task(self._run(), name="tenants")
 
     async def stop(self) -> None:
@@ -122,7 +124,9 @@ class Tenants:
                 return
             method, request, operations = self._request()
             try:
-                await getattr(self._stubs[self._any_node()], method)(request, metadata=token.metadata, timeout=0.5)
+                await getattr(self._stubs[self._any_node()], method)(
+                    request, metadata=token.metadata, timeout=0.5
+                )
             except grpc.RpcError as error:
                 if error.code() in REFUSALS:
                     self._on_refused([one.put.value for one in operations if one.HasField("put")])
@@ -140,9 +144,15 @@ class Tenants:
         if kind < 0.35:
             other = self._operation()
             compare = kv_pb2.Compare(key=self._key(), exists=rng.random() < 0.5)
-            return "Txn", kv_pb2.TxnRequest(compare=[compare], then=[first], otherwise=[other]), [first, other]
+            return (
+                "Txn",
+                kv_pb2.TxnRequest(compare=[compare], then=[first], otherwise=[other]),
+                [first, other],
+            )
         if first.HasField("put"):
-            first.put.consistency = rng.choice((kv_pb2.CONSISTENCY_STRONG,) * 3 + (kv_pb2.CONSISTENCY_EVENTUAL,))
+            first.put.consistency = rng.choice(
+                (kv_pb2.CONSISTENCY_STRONG,) * 3 + (kv_pb2.CONSISTENCY_EVENTUAL,)
+            )
             return "Put", first.put, [first]
         if kind < 0.45:
             first.get.consistency = kv_pb2.CONSISTENCY_SESSION
@@ -156,7 +166,9 @@ class Tenants:
         return put(key, self._value(b"allowed" if key.startswith(OWN) else b"forbidden"))
 
     def _key(self) -> bytes:
-        return self._rng.choice((OWN, OWN, OWN, OWN, SHARED, SHARED, FOREIGN)) + b"%d" % self._rng.randrange(4)
+        return self._rng.choice((OWN, OWN, OWN, OWN, SHARED, SHARED, FOREIGN)) + b"%d" % self._rng.randrange(
+            4
+        )
 
     def _value(self, kind: bytes) -> bytes:
         return b"%s %s.%d" % (kind, self._world.namespace, next(self._numbers))

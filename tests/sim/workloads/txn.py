@@ -15,7 +15,17 @@ from typing import NamedTuple
 from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shard_of
 from tests.sim.history import Outcome
-from tests.sim.recorded import GREATER, LESS, NOT_EQUAL, RecordedClient, all_with, at_revision, delete, get, put
+from tests.sim.recorded import (
+    GREATER,
+    LESS,
+    NOT_EQUAL,
+    RecordedClient,
+    all_with,
+    at_revision,
+    delete,
+    get,
+    put,
+)
 from tests.sim.serializability import Seen, Transaction
 
 State = Mapping[bytes, Seen]
@@ -30,7 +40,11 @@ def number_in(seen: Seen) -> int:
 def spread(prefix: bytes, count: int, shards: int) -> list[bytes]:
     """Keys of which each is in the shard after that of the one before it."""
     return [
-        next(key for n in range(100_000) if shard_of(key := b"%s%d.%d" % (prefix, place, n), shards) == place % shards)
+        next(
+            key
+            for n in range(100_000)
+            if shard_of(key := b"%s%d.%d" % (prefix, place, n), shards) == place % shards
+        )
         for place in range(count)
     ]
 
@@ -58,7 +72,9 @@ class Invariant(ABC):
     async def look(self, client: RecordedClient) -> None:
         """Reads all keys in one transaction: their state must be whole."""
         by_range = client.rng.random() < 0.3
-        record = await client.txn([], [all_with(self.prefix)] if by_range else [get(key) for key in self.keys])
+        record = await client.txn(
+            [], [all_with(self.prefix)] if by_range else [get(key) for key in self.keys]
+        )
         if record.outcome is Outcome.OK:
             absent = Seen(None, 0)
             broken = self.broken({key: record.reads.get(key, absent) for key in self.keys})
@@ -82,7 +98,8 @@ class Invariant(ABC):
 class Ring(Invariant):
     """Each key names the next, in one ring; a transaction lets two neighbours change their places (FoundationDB's Cycle)."""
 
-    prefix, count = b"ring", (3, 5, 8)
+    prefix = b"ring"
+    count = (3, 5, 8)
 
     def numbers(self) -> list[int]:
         """A ring in the order of the keys."""
@@ -93,7 +110,8 @@ class Ring(Invariant):
         if client.rng.random() < 0.25:
             await self.look(client)
             return
-        places, compare = [client.rng.randrange(len(self.keys))], []
+        places = [client.rng.randrange(len(self.keys))]
+        compare = []
         for _ in range(3):
             key = self.keys[places[-1]]
             read = await client.get(key)
@@ -104,11 +122,14 @@ class Ring(Invariant):
         first, second, third, fourth = places
         # Three reads are not a snapshot: a ring that others changed between them must not be changed by them.
         following = {first: third, third: second, second: fourth}
-        await client.txn(compare, [put(self.keys[place], client.value(number)) for place, number in following.items()])
+        await client.txn(
+            compare, [put(self.keys[place], client.value(number)) for place, number in following.items()]
+        )
 
     def broken(self, state: State) -> str:
         """Whether it is one ring of all."""
-        place, visited = 0, []
+        place = 0
+        visited = []
         while place not in visited and 0 <= place < len(self.keys):
             visited.append(place)
             place = number_in(state[self.keys[place]])
@@ -129,7 +150,9 @@ class Transfer(NamedTuple):
 class Bank(Invariant):
     """Money moves between accounts; each transfer leaves a marker of its own."""
 
-    prefix, count, initial = b"account", (2, 4, 6), 100
+    prefix = b"account"
+    count = (2, 4, 6)
+    initial = 100
 
     def __init__(self, rng: random.Random, shards: int, namespace: bytes = b"") -> None:
         super().__init__(rng, shards, namespace)
@@ -152,10 +175,15 @@ class Bank(Invariant):
             return
         amount = client.rng.randint(1, number_in(read.reads[giver]))
         marker = self.new_marker()
-        balances = {giver: number_in(read.reads[giver]) - amount, taker: number_in(read.reads[taker]) + amount}
+        balances = {
+            giver: number_in(read.reads[giver]) - amount,
+            taker: number_in(read.reads[taker]) + amount,
+        }
         compare = [at_revision(key, read.reads[key].revision) for key in balances]
         writes = [put(key, client.value(balance)) for key, balance in balances.items()]
-        record = await client.txn(compare, [*writes, put(marker, client.value(amount))], [get(giver), get(taker)])
+        record = await client.txn(
+            compare, [*writes, put(marker, client.value(amount))], [get(giver), get(taker)]
+        )
         self.transfers.append(Transfer(marker, giver, taker, amount, record))
 
     def broken(self, state: State) -> str:
@@ -173,7 +201,8 @@ class Bank(Invariant):
         yield from super().check(final)
         balances = dict.fromkeys(self.keys, self.initial)
         for transfer in self.transfers:
-            marker, record = final[transfer.marker], transfer.record
+            marker = final[transfer.marker]
+            record = transfer.record
             executed = record.outcome is Outcome.OK and record.succeeded
             if executed and not marker.revision:
                 yield f"an acknowledged transfer is lost: {transfer}"
@@ -192,7 +221,9 @@ class Bank(Invariant):
 class OnCall(Invariant):
     """Of each pair of doctors one is on call; either may leave while the other one is (write skew)."""
 
-    prefix, count, initial = b"doctor", (2, 4), 1
+    prefix = b"doctor"
+    count = (2, 4)
+    initial = 1
 
     def __init__(self, rng: random.Random, shards: int, namespace: bytes = b"") -> None:
         super().__init__(rng, shards, namespace)
@@ -231,7 +262,9 @@ class OnCall(Invariant):
 class Counters(Invariant):
     """Two counters in two shards count the same: how often somebody counted."""
 
-    prefix, count, initial = b"counter", (2,), 0
+    prefix = b"counter"
+    count = (2,)
+    initial = 0
 
     def __init__(self, rng: random.Random, shards: int, namespace: bytes = b"") -> None:
         super().__init__(rng, shards, namespace)
@@ -250,7 +283,9 @@ class Counters(Invariant):
         compare = [at_revision(key, read.reads[key].revision)]
         if client.rng.random() < 0.3:
             compare = [kv_pb2.Compare(key=key, value=read.reads[key].value)]
-        self.increments.append(await client.txn(compare, [put(each, client.value(following)) for each in self.keys]))
+        self.increments.append(
+            await client.txn(compare, [put(each, client.value(following)) for each in self.keys])
+        )
 
     def broken(self, state: State) -> str:
         """Whether they differ."""
@@ -268,7 +303,8 @@ class Counters(Invariant):
 class Versions(Invariant):
     """Puts and compare-and-sets of single keys: a key's version says how often it was written."""
 
-    prefix, count = b"version", (2, 4)
+    prefix = b"version"
+    count = (2, 4)
 
     def __init__(self, rng: random.Random, shards: int, namespace: bytes = b"") -> None:
         super().__init__(rng, shards, namespace)
@@ -276,7 +312,8 @@ class Versions(Invariant):
 
     async def step(self, client: RecordedClient) -> None:
         """Writes a key."""
-        key, expected = client.rng.choice(self.keys), None
+        key = client.rng.choice(self.keys)
+        expected = None
         if client.rng.random() < 0.5:
             read = await client.get(key)
             if read.outcome is not Outcome.OK:
@@ -296,7 +333,9 @@ class Rows(Invariant):
     """Several rows in one shard and one in another, always written together: who reads those of the one shard alone, which
     needs neither locks nor a second look at the other, sees one number, too."""
 
-    prefix, count, initial = b"rows", (3, 5), 0
+    prefix = b"rows"
+    count = (3, 5)
+    initial = 0
 
     def __init__(self, rng: random.Random, shards: int, namespace: bytes = b"") -> None:
         super().__init__(rng, shards, namespace)
@@ -316,7 +355,9 @@ class Rows(Invariant):
             await self.look(client)
         else:
             by_range = client.rng.random() < 0.5
-            record = await client.txn([], [all_with(self.prefix + b"{near}")] if by_range else [get(key) for key in self.near])
+            record = await client.txn(
+                [], [all_with(self.prefix + b"{near}")] if by_range else [get(key) for key in self.near]
+            )
             numbers = [number_in(record.reads.get(key, Seen(None, 0))) for key in self.near]
             if record.outcome is Outcome.OK and len(dict.fromkeys(numbers)) > 1:
                 client.world.violate("Rows: the rows of one shard are whole", f"{numbers}: {record}")
@@ -331,9 +372,12 @@ class Registers(Invariant):
     """Anything with a few keys: branches, deletions, ranges, eventual writes and strong operations on one key. What must hold
     is left to the checks of histories."""
 
-    prefix, count = b"register", (2, 4, 6)
+    prefix = b"register"
+    count = (2, 4, 6)
 
-    def __init__(self, rng: random.Random, shards: int, put_eventually: PutEventually, namespace: bytes = b"") -> None:
+    def __init__(
+        self, rng: random.Random, shards: int, put_eventually: PutEventually, namespace: bytes = b""
+    ) -> None:
         super().__init__(rng, shards, namespace)
         self._put_eventually = put_eventually
         self._known: dict[bytes, Seen] = {}
@@ -341,7 +385,8 @@ class Registers(Invariant):
 
     async def step(self, client: RecordedClient) -> None:
         """One of everything that there is."""
-        rng, key = client.rng, client.rng.choice(self.keys)
+        rng = client.rng
+        key = client.rng.choice(self.keys)
         what = rng.random()
         if what < 0.4:
             record = await self._txn(client)
@@ -364,7 +409,8 @@ class Registers(Invariant):
     async def _txn(self, client: RecordedClient) -> Transaction:
         rng = client.rng
         compare = [self._compare(rng, key) for key in rng.sample(self.keys, rng.choice((0, 1, 1, 2)))]
-        then, otherwise = self._branch(client, compare), self._branch(client, compare)
+        then = self._branch(client, compare)
+        otherwise = self._branch(client, compare)
         return await client.txn(compare, then or [get(self.keys[0])], otherwise)
 
     def _compare(self, rng: random.Random, key: bytes) -> kv_pb2.Compare:
@@ -372,12 +418,16 @@ class Registers(Invariant):
         operator = rng.choice((0, 0, 0, NOT_EQUAL, GREATER, LESS))
         what = rng.random()
         if what < 0.2:
-            return kv_pb2.Compare(key=key, operator=operator if operator < GREATER else 0, exists=rng.random() < 0.7)
+            return kv_pb2.Compare(
+                key=key, operator=operator if operator < GREATER else 0, exists=rng.random() < 0.7
+            )
         if what < 0.4 and seen.value is not None:
             return kv_pb2.Compare(key=key, operator=operator, value=seen.value)
         return kv_pb2.Compare(key=key, operator=operator, revision=seen.revision)
 
-    def _branch(self, client: RecordedClient, compare: Sequence[kv_pb2.Compare]) -> list[kv_pb2.BatchOperation]:
+    def _branch(
+        self, client: RecordedClient, compare: Sequence[kv_pb2.Compare]
+    ) -> list[kv_pb2.BatchOperation]:
         rng = client.rng
         operations = [get(one.key) for one in compare] if rng.random() < 0.5 else []
         for key in rng.sample(self.keys, rng.choice((0, 1, 2, 2))):

@@ -29,7 +29,9 @@ class Releases:
     """Of one run."""
 
     def __init__(self, world: World, operators: Operators) -> None:
-        self._world, self._operators, self._rng = world, operators, world.loop.random("releases")
+        self._world = world
+        self._operators = operators
+        self._rng = world.loop.random("releases")
         self._newest = dict.fromkeys(world.nodes, cluster_version.MAX_SUPPORTED)
         self._tasks: list[asyncio.Task[None]] = []
         self._is_running = False
@@ -37,13 +39,18 @@ class Releases:
     def installed(self) -> AbstractContextManager[object]:
         """Within, each node understands what its machine's release does."""
         return patch.object(
-            cluster_version, "newest", lambda: self._newest.get(group.name, NEXT) if (group := current_group()) else NEXT
+            cluster_version,
+            "newest",
+            lambda: self._newest.get(group.name, NEXT) if (group := current_group()) else NEXT,
         )
 
     def start(self) -> None:
         """One person restarts nodes; another wants to end the upgrade, and does not ask the first."""
         self._is_running = True
-        self._tasks = [self._world.loop.create_task(run(), name="releases") for run in (self._roll, self._hurry, self._watch)]
+        self._tasks = [
+            self._world.loop.create_task(run(), name="releases")
+            for run in (self._roll, self._hurry, self._watch)
+        ]
 
     async def stop(self) -> None:
         """Both leave it as it is."""
@@ -60,7 +67,9 @@ class Releases:
         until = world.loop.now + within
         while self._level < NEXT and not world.violations:
             if world.loop.now > until:
-                world.violate("an upgrade can be finished", f"all have the next release, the level is {self._level}")
+                world.violate(
+                    "an upgrade can be finished", f"all have the next release, the level is {self._level}"
+                )
             await self._operators.ask(FINISH)
             await world.sleep(0.1)
 
@@ -76,7 +85,9 @@ class Releases:
             if (old := self._old()) and self._rng.random() < 0.85:
                 await self._restart(self._rng.choice(old), NEXT)
             else:
-                await self._restart(self._rng.choice(list(self._world.nodes.values())), cluster_version.MAX_SUPPORTED)
+                await self._restart(
+                    self._rng.choice(list(self._world.nodes.values())), cluster_version.MAX_SUPPORTED
+                )
             await self._world.sleep(self._rng.expovariate(1 / 0.7))
 
     async def _restart(self, sim: SimNode, newest: int) -> None:
@@ -100,5 +111,7 @@ class Releases:
     async def _watch(self) -> None:
         while self._is_running and not self._world.violations:
             if self._level == NEXT and (old := self._old()):
-                self._world.violate("all members understand the cluster's level", f"{old[0].name} has the release before")
+                self._world.violate(
+                    "all members understand the cluster's level", f"{old[0].name} has the release before"
+                )
             await self._world.sleep(0.02)

@@ -52,8 +52,10 @@ class Consumer:
 
     def __init__(self, world: World, client: SdkClient) -> None:
         rng = client.rng
-        self._world, self._name = world, client.name
-        self._key, self._prefix = rng.choice((None, None, None, b"s0", b"m1")), rng.choice(PREFIXES)
+        self._world = world
+        self._name = client.name
+        self._key = rng.choice((None, None, None, b"s0", b"m1"))
+        self._prefix = rng.choice(PREFIXES)
         self.options: dict[str, Any] = {"key": self._key} if self._key else {"prefix": self._prefix}
         self.options |= {name: rng.random() < 0.5 for name in ("snapshot", "superseded")}
         self.options |= {"consistency": rng.choice(("strong", "strong", "eventual")), "previous": True}
@@ -70,7 +72,9 @@ class Consumer:
     def _wants(self, one: Written) -> bool:
         if one.kind == "superseded":
             return self._has(one.key) and (self._is_eventual or self.options["superseded"])
-        return self._has(one.key) and (one.kind == "put" or one.before is not None or (self._is_eventual and one.is_eventual))
+        return self._has(one.key) and (
+            one.kind == "put" or one.before is not None or (self._is_eventual and one.is_eventual)
+        )
 
     def _state(self, shard: Shard, at: At) -> dict[bytes, bytes]:
         return {key: value for key, value in state_at(self._world, shard, at).items() if self._has(key)}
@@ -84,15 +88,20 @@ class Consumer:
         if told is not None:
             self._take(told)
         for position in kv_pb2.SessionToken.FromString(token).positions:
-            shard, at, is_syncing = (
-                position.shard,
-                (position.revision, position.ordinal or math.inf),
-                position.HasField("synced"),
-            )
+            shard = position.shard
+            at = (position.revision, position.ordinal or math.inf)
+            is_syncing = position.HasField("synced")
             mine = told if told is not None and told.shard == shard else None
             if shard not in self.at:
-                self._demand(at[0] >= self._least.get(shard, 0), "a strong watch begins behind what was answered", position)
-                self.at[shard], self._views[shard] = at, {} if self.options["snapshot"] else self._state(shard, at)
+                self._demand(
+                    at[0] >= self._least.get(shard, 0),
+                    "a strong watch begins behind what was answered",
+                    position,
+                )
+                self.at[shard], self._views[shard] = (
+                    at,
+                    {} if self.options["snapshot"] else self._state(shard, at),
+                )
             self._demand(at >= self.at[shard], "a watch never goes back", (position, self.at[shard]))
             if not is_syncing and not isinstance(mine, Resync):
                 self._check_told(shard, at, mine)
@@ -108,24 +117,45 @@ class Consumer:
         due = [one for one in between(self._world, shard, self.at[shard], at) if self._wants(one)]
         told = []
         if change is not None and change.place:
-            told.append((change.place, change.kind, change.key, change.value, change.previous and change.previous.value))
-            rest = [one for one in between(self._world, shard, at, (change.place, math.inf)) if self._wants(one)]
+            told.append(
+                (
+                    change.place,
+                    change.kind,
+                    change.key,
+                    change.value,
+                    change.previous and change.previous.value,
+                )
+            )
+            rest = [
+                one for one in between(self._world, shard, at, (change.place, math.inf)) if self._wants(one)
+            ]
             self._demand(change.more == bool(rest), "an entry's events come together", change)
-        self._demand(told == [(one.place, *one[2:6]) for one in due], ONCE, f"shard {shard} up to {at}: {told}, not {due}")
+        self._demand(
+            told == [(one.place, *one[2:6]) for one in due],
+            ONCE,
+            f"shard {shard} up to {at}: {told}, not {due}",
+        )
 
     def _take(self, told: Change | Resync) -> None:
-        world, view = self._world, self._views[told.shard]
+        world = self._world
+        view = self._views[told.shard]
         if isinstance(told, Resync):
             world.counts["watch resyncs"] += 1
             self._views[told.shard] = {key: value for key, value in view.items() if not told.is_gone(key)}
             return
         world.counts["watch events, tentative" if told.item.tentative else f"watch events, {told.cause}"] += 1
         if told.item.tentative:
-            self._demand(told.operation_id not in self._operations, "a tentative write comes once, before its fate", told)
+            self._demand(
+                told.operation_id not in self._operations,
+                "a tentative write comes once, before its fate",
+                told,
+            )
             shard, origin, sequence = parse_operation_id(told.operation_id)
             disks = [disk for sim in world.nodes.values() for disk in sim.all_durable]
             is_durable = any(sequence in disk.shard(shard).eventual.get(origin, {}) for disk in disks)
-            self._demand(is_durable or told.operation_id in world.witness.stamps, "a tentative event is durable", told)
+            self._demand(
+                is_durable or told.operation_id in world.witness.stamps, "a tentative event is durable", told
+            )
         elif told.kind == "put":
             view[told.key] = told.value
         elif told.kind == "delete":
@@ -138,7 +168,8 @@ class Watchers:
 
     def __init__(self, world: World, clients: int) -> None:
         """`clients`: how many; the first has a mirror."""
-        self._world, self._clients = world, clients
+        self._world = world
+        self._clients = clients
         self._tasks: list[asyncio.Task[None]] = []
         self._writer: asyncio.Task[None] | None = None
         self._writes = True
@@ -154,12 +185,15 @@ class Watchers:
         for number in range(self._clients):
             name = f"w{number + 1}"
             client = SdkClient(self._world, name, self._world.loop.random(f"client {name}"))
-            self._tasks.append(self._world.loop.create_task((self._watch if number else self._mirror)(client), name=name))
+            self._tasks.append(
+                self._world.loop.create_task((self._watch if number else self._mirror)(client), name=name)
+            )
 
     async def _write(self, client: SdkClient) -> None:
         """Besides the other workloads: many keys that change all the time, so that snapshots are overtaken."""
         await self._anew(client)
-        rng, numbers = client.rng, itertools.count()
+        rng = client.rng
+        numbers = itertools.count()
         while self._writes:
             tag = rng.randrange(3)
             keys = [f"w{number}{{{tag}}}" for number in rng.sample(range(20), rng.randint(1, 4))]
@@ -183,7 +217,9 @@ class Watchers:
             for task in done:
                 task.result()
             if late:
-                self._world.violate("watches catch up", f"{sorted(task.get_name() for task in late)} are not at {self._goal}")
+                self._world.violate(
+                    "watches catch up", f"{sorted(task.get_name() for task in late)} are not at {self._goal}"
+                )
 
     async def _anew(self, client: SdkClient) -> None:
         """Another SDK client, which knows all machines; some watch anywhere, as through a load balancer."""
@@ -195,23 +231,29 @@ class Watchers:
             client.kv._streams.feeds._nodes_of = lambda shard: anywhere
 
     async def _watch(self, client: SdkClient) -> None:
-        consumer, token, is_done = Consumer(self._world, client), b"", False
+        consumer = Consumer(self._world, client)
+        token = b""
+        is_done = False
         while not is_done:
             await self._anew(client)
             if client.rng.random() < 0.5 and self._goal is None:
-                consumer, token = Consumer(self._world, client), b""
+                consumer = Consumer(self._world, client)
+                token = b""
             try:
                 watch = await client.kv.watch(**consumer.options, resume=token).open()
             except KvError as error:
                 client.translated(error, consumer.options)
                 continue
-            is_done, token = await self._consume(client, consumer, watch), watch.token
+            is_done = await self._consume(client, consumer, watch)
+            token = watch.token
         await client.kv.close()
 
     async def _consume(self, client: SdkClient, consumer: Consumer, watch: AsyncWatch) -> bool:
         """For a while; True: to the end."""
-        rng, loop = client.rng, self._world.loop
-        until, naps = loop.now + rng.choice((0.1, 0.3, 1.0, 3.0, 10.0, math.inf)), rng.choice((0.0, 0.0, 0.01, 0.1))
+        rng = client.rng
+        loop = self._world.loop
+        until = loop.now + rng.choice((0.1, 0.3, 1.0, 3.0, 10.0, math.inf))
+        naps = rng.choice((0.0, 0.0, 0.01, 0.1))
         consumer.on_step(None, watch.token)
         while (
             self._goal is None
@@ -224,7 +266,9 @@ class Watchers:
                 continue
             if isinstance(change, Change) and change.place and change.kind == "put" and rng.random() < 0.02:
                 await self._read_behind(client, change, watch.token)
-            if loop.now > until or (isinstance(change, Change) and change.more and until < math.inf and rng.random() < 0.1):
+            if loop.now > until or (
+                isinstance(change, Change) and change.more and until < math.inf and rng.random() < 0.1
+            ):
                 return False
             if rng.random() < naps:
                 await self._world.sleep(rng.expovariate(1 / 0.5))
@@ -253,12 +297,21 @@ class Watchers:
 
     def _check_mirror(self, mirror: AsyncMirror, prefix: bytes) -> bool:
         """Each shard of it is the state at one entry. True: at the last."""
-        world, is_done = self._world, self._goal is not None
+        world = self._world
+        is_done = self._goal is not None
         for shard, feed in mirror._feeds.items():
             (at,) = kv_pb2.SessionToken.FromString(feed.token).positions
             index = at.synced if at.HasField("synced") else at.revision - bool(at.ordinal)
-            due = {key: value for key, value in state_at(world, shard, (index, math.inf)).items() if key.startswith(prefix)}
-            has = {key: item.value for key, item in mirror.items() if shard_of(key, world.config.cluster.shards) == shard}
+            due = {
+                key: value
+                for key, value in state_at(world, shard, (index, math.inf)).items()
+                if key.startswith(prefix)
+            }
+            has = {
+                key: item.value
+                for key, item in mirror.items()
+                if shard_of(key, world.config.cluster.shards) == shard
+            }
             if has != due:
                 world.violate(STATE, f"mirror at {at}: {str(sorted(has.items() ^ due.items()))[:900]}")
             is_done = is_done and index >= (self._goal or {}).get(shard, 0)

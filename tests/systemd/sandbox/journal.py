@@ -10,7 +10,11 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Any
 
-CRITICAL, ERROR, WARNING, INFO, DEBUG = 2, 3, 4, 6, 7
+CRITICAL = 2
+ERROR = 3
+WARNING = 4
+INFO = 6
+DEBUG = 7
 """Priorities of syslog: the smaller, the more urgent."""
 
 
@@ -51,6 +55,12 @@ def _entry(raw: dict[str, Any]) -> Entry:
     if isinstance(message, list):  # (Bytes that are not text.)
         message = bytes(message).decode(errors="replace")
     time = int(raw.get("_SOURCE_REALTIME_TIMESTAMP", raw["__REALTIME_TIMESTAMP"])) / 1e6
-    entry = Entry(time, message, int(raw.get("PRIORITY", INFO)), int(raw.get("_PID", 0)), raw.get("_TRANSPORT") == "stdout")
+    entry = Entry(
+        time,
+        message,
+        int(raw.get("PRIORITY", INFO)),
+        int(raw.get("_PID", 0)),
+        raw.get("_TRANSPORT") == "stdout",
+    )
     stamp = entry.fields.get("timestamp")
     return replace(entry, time=datetime.fromisoformat(stamp).timestamp()) if stamp else entry

@@ -70,20 +70,29 @@ class Machine:
                 said = self._console.read_text(errors="replace")[-2000:]
                 raise RuntimeError(f"systemd did not boot (exit code {self._process.poll()}): {said}")
             self.pid = self.pid or self._find_systemd()
-            if self.pid and self.run("systemctl", "is-system-running", check=False).stdout.strip() in ("running", "degraded"):
+            if self.pid and self.run("systemctl", "is-system-running", check=False).stdout.strip() in (
+                "running",
+                "degraded",
+            ):
                 return
             time.sleep(POLL_INTERVAL_S)
 
     def _find_systemd(self) -> int:
         try:
-            children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
-            return next((int(pid) for pid in children if Path(f"/proc/{pid}/comm").read_text() == "systemd\n"), 0)
+            children = (
+                Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children").read_text().split()
+            )
+            return next(
+                (int(pid) for pid in children if Path(f"/proc/{pid}/comm").read_text() == "systemd\n"), 0
+            )
         except FileNotFoundError:  # (It ended between two looks.)
             return 0
 
     # ---- what a test asks --------------------------------------------------------------------------------------------
 
-    def run(self, *command: str, check: bool = True, timeout_s: float = 60.0) -> subprocess.CompletedProcess[str]:
+    def run(
+        self, *command: str, check: bool = True, timeout_s: float = 60.0
+    ) -> subprocess.CompletedProcess[str]:
         """Run a command in the machine, as its root. Raises AssertionError when it fails, unless `check` is False."""
         return namespaces.run(["nsenter", "--target", str(self.pid), "--all", *command], timeout_s, check)
 
@@ -120,7 +129,9 @@ class Machine:
     def mark(self) -> str:
         """A place in the journal: its present end."""
         self.run("journalctl", "--sync")
-        return self.run("journalctl", "--lines=0", "--show-cursor").stdout.strip().rpartition("-- cursor: ")[2]
+        return (
+            self.run("journalctl", "--lines=0", "--show-cursor").stdout.strip().rpartition("-- cursor: ")[2]
+        )
 
     def journal(self, unit: str, *options: str, since: str = "") -> list[Entry]:
         """What the journal has of a unit, oldest first: what its processes said, and what systemd said of it; `since` a mark.
@@ -130,7 +141,9 @@ class Machine:
         self.run("journalctl", "--sync")
         # (Together with a unit, --after-cursor leaves out one entry too many.)
         begin = (f"--cursor={since}",) if since else ()
-        return parse(self.run("journalctl", f"--unit={unit}", "--output=json", "--all", *begin, *options).stdout, since)
+        return parse(
+            self.run("journalctl", f"--unit={unit}", "--output=json", "--all", *begin, *options).stdout, since
+        )
 
     def until(self, probe: Callable[[], Answer], what: str, timeout_s: float = TIMEOUT_S) -> Answer:
         """The first true answer of `probe`. Blocks."""
@@ -180,7 +193,9 @@ def control_groups_of(maker: int) -> list[str]:
 @contextmanager
 def _mounted_groups() -> Iterator[list[Path]]:
     """The control groups of all machines, wherever this host has control groups mounted, or has not."""
-    shell = 'mount -t cgroup2 cgroup2 "$1"; echo "$1$(sed -n s/^0:://p /proc/self/cgroup)"; exec sleep infinity'
+    shell = (
+        'mount -t cgroup2 cgroup2 "$1"; echo "$1$(sed -n s/^0:://p /proc/self/cgroup)"; exec sleep infinity'
+    )
     with tempfile.TemporaryDirectory(prefix="kvnode-lab-") as directory:
         command = ["sh", "-euc", shell, "sh", directory]
         holder = namespaces.spawn(("--mount", "--propagation", "private"), command, subprocess.PIPE)

@@ -21,12 +21,24 @@ ENVIRONMENT = {
     "SYSTEMD_COLORS": "0",
 }
 """Of all commands of the lab; nothing of the caller's environment reaches them."""
-OF_A_MACHINE = ("--pid", "--fork", "--kill-child", "--mount", "--uts", "--ipc", "--net", "--propagation", "private")
+OF_A_MACHINE = (
+    "--pid",
+    "--fork",
+    "--kill-child",
+    "--mount",
+    "--uts",
+    "--ipc",
+    "--net",
+    "--propagation",
+    "private",
+)
 """The new namespaces of a machine, for `unshare`; its control groups are for boot.sh."""
 _CLONE_NEWNET = 0x40000000
 
 
-def spawn(namespaces: Sequence[str], command: Sequence[str], output: IO[bytes] | int) -> subprocess.Popen[bytes]:
+def spawn(
+    namespaces: Sequence[str], command: Sequence[str], output: IO[bytes] | int
+) -> subprocess.Popen[bytes]:
     """A process in new namespaces. It ends with this one, also where that is killed, and whatever it started ends with it."""
     return subprocess.Popen(
         ["setpriv", "--pdeathsig", "KILL", "unshare", *namespaces, *command],
@@ -38,7 +50,9 @@ def spawn(namespaces: Sequence[str], command: Sequence[str], output: IO[bytes] |
     )
 
 
-def run(command: Sequence[str], timeout_s: float = 60.0, check: bool = True) -> subprocess.CompletedProcess[str]:
+def run(
+    command: Sequence[str], timeout_s: float = 60.0, check: bool = True
+) -> subprocess.CompletedProcess[str]:
     """Run a command to its end. Raises AssertionError with all it said when it fails, unless `check` is False."""
     done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=timeout_s)
     if check and done.returncode:

@@ -27,7 +27,9 @@ class Network:
     """10.0.0.0/24. A context manager."""
 
     def __init__(self) -> None:
-        self._process = namespaces.spawn(("--net",), ["sh", "-c", "echo; exec sleep infinity"], subprocess.PIPE)
+        self._process = namespaces.spawn(
+            ("--net",), ["sh", "-c", "echo; exec sleep infinity"], subprocess.PIPE
+        )
         assert self._process.stdout is not None
         self._process.stdout.readline()  # The namespace is there.
         self._ip("link", "set", "lo", "up")
@@ -44,7 +46,8 @@ class Network:
 
     def attach(self, machine: Machine, number: int) -> str:
         """Give a machine its cable and the address 10.0.0.`number`, which is returned."""
-        address, cable = f"{PREFIX}.{number}", f"machine{number}"
+        address = f"{PREFIX}.{number}"
+        cable = f"machine{number}"
         self._ip("link", "add", cable, "type", "veth", "peer", "name", "eth0", "netns", str(machine.pid))
         self._ip("link", "set", cable, "master", "bridge", "up")
         _ip(machine.pid, "address", "add", f"{address}/24", "dev", "eth0")
@@ -83,5 +86,7 @@ def _ip(pid: int, *arguments: str) -> None:
 
 
 def _forget_quickly(pid: int, device: str) -> None:
-    settings = [f"echo {value} > /proc/sys/net/ipv4/neigh/{device}/{name}" for name, value in NEIGHBOURS.items()]
+    settings = [
+        f"echo {value} > /proc/sys/net/ipv4/neigh/{device}/{name}" for name, value in NEIGHBOURS.items()
+    ]
     namespaces.run(["nsenter", "--target", str(pid), "--net", "sh", "-ec", "; ".join(settings)])

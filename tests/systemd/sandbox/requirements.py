@@ -14,7 +14,14 @@ from pathlib import Path
 from tests.systemd.sandbox.namespaces import ENVIRONMENT, OF_A_MACHINE
 
 PROGRAMS = {
-    "systemd": ("/lib/systemd/systemd", "systemctl", "journalctl", "systemd-analyze", "systemd-sysusers", "systemd-tmpfiles"),
+    "systemd": (
+        "/lib/systemd/systemd",
+        "systemctl",
+        "journalctl",
+        "systemd-analyze",
+        "systemd-sysusers",
+        "systemd-tmpfiles",
+    ),
     "util-linux": ("unshare", "nsenter", "setpriv", "mount"),
     "iproute2": ("ip",),
     "procps": ("kill",),

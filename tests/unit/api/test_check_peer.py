@@ -32,9 +32,21 @@ U64 = 2**64 - 1
 
 def checks() -> PeerValidator:
     """Of n1, which holds shard 0 alone."""
-    raft, table = follower(leader="n3"), Table(0, MemoryStore())
+    raft = follower(leader="n3")
+    table = Table(0, MemoryStore())
     replica = Replica(
-        0, Origin("n1", 1), raft.voters, table, raft.log, HardState(), raft.settings, 1.0, 0.0, raft.rng, int, 0.0
+        0,
+        Origin("n1", 1),
+        raft.voters,
+        table,
+        raft.log,
+        HardState(),
+        raft.settings,
+        1.0,
+        0.0,
+        raft.rng,
+        int,
+        0.0,
     )
     replica.raft = raft
     return PeerValidator("n1", MAP, {0: replica})
@@ -44,7 +56,9 @@ def eventual(batch: dict[str, Any] | None = None, **write: Any) -> replication_p
     """A write of n2 to shard 0, with other fields."""
     fields = {"node": "n2", "incarnation": 1, "sequence": 1, "key": KEY, "hlc": 5, **write}
     one = {"shard": 0, "node": "n2", "incarnation": 1, **(batch or {})}
-    return replication_pb2.ReplicateEventualRequest(batches=[{**one, "writes": [replication_pb2.EventualWrite(**fields)]}])
+    return replication_pb2.ReplicateEventualRequest(
+        batches=[{**one, "writes": [replication_pb2.EventualWrite(**fields)]}]
+    )
 
 
 def prepare(key: bytes = KEY, **fields: Any) -> two_phase_commit_pb2.PrepareRequest:
@@ -63,7 +77,13 @@ def of(sender: str, request: Any) -> Any:
 
 def introduction(**fields: Any) -> members_pb2.IntroduceRequest:
     """Return an introduction with a valid map, in which `fields` are replaced."""
-    valid = {"epoch": 1, "history": 1, "copies": 1, "members": [{"name": "n1"}], "shards": [{"now": {"voters": ["n1"]}}] * 2}
+    valid = {
+        "epoch": 1,
+        "history": 1,
+        "copies": 1,
+        "members": [{"name": "n1"}],
+        "shards": [{"now": {"voters": ["n1"]}}] * 2,
+    }
     return members_pb2.IntroduceRequest(map=valid | fields)
 
 
@@ -80,7 +100,12 @@ REFUSED = {
     "batches[0].writes[0].key": [eventual(key=b""), eventual(key=b"k" * 401), eventual(key=FOREIGN)],
     "batches[0].node": [eventual({"node": "n1"}), eventual({"node": "x" * 300}), eventual({"node": ""})],
     "batches[0].writes[0].node": [eventual(node="n3"), eventual(incarnation=2)],
-    "batches[0].writes[0].sequence": [eventual(sequence=0), eventual(sequence=U64), eventual(hlc=U64), eventual(base=U64)],
+    "batches[0].writes[0].sequence": [
+        eventual(sequence=0),
+        eventual(sequence=U64),
+        eventual(hlc=U64),
+        eventual(base=U64),
+    ],
     "batches[0].sequenced": [eventual({"sequenced": U64})],
     "participants": [prepare(participants=[1]), prepare(participants=[0, 0, 1]), prepare(participants=[])],
     "transaction.start": [prepare(transaction=two_phase_commit_pb2.TransactionId(start=U64, id=b"i" * 16))],
@@ -88,9 +113,12 @@ REFUSED = {
     "part.then[0].key": [prepare(FOREIGN)],
     "part.then[0]": [prepare(part=two_phase_commit_pb2.TransactionPart(then=[kv_pb2.BatchOperation()]))],
     "committed_at": [two_phase_commit_pb2.ResolveRequest(committed_at=U64)],
-    "request.session": [two_phase_commit_pb2.DecideRequest(request=kv_pb2.RequestId(session=b"s" * 600, sequence=1))],
+    "request.session": [
+        two_phase_commit_pb2.DecideRequest(request=kv_pb2.RequestId(session=b"s" * 600, sequence=1))
+    ],
     "leads[0].term": [
-        of("n2", failure_detection_pb2.HeartbeatRequest(leads=[{"shard": 0, "term": term}])) for term in (3, U64)
+        of("n2", failure_detection_pb2.HeartbeatRequest(leads=[{"shard": 0, "term": term}]))
+        for term in (3, U64)
     ],
     "appends[0].term": [of("n2", replication_pb2.AppendRequest(appends=[append((3, 2))]))],
     "appends[0].entries": [of("n3", replication_pb2.AppendRequest(appends=[append((1, 1), 3)]))],
@@ -98,7 +126,9 @@ REFUSED = {
 }
 
 
-@pytest.mark.parametrize(("field", "request_"), [(field, one) for field, ones in REFUSED.items() for one in ones])
+@pytest.mark.parametrize(
+    ("field", "request_"), [(field, one) for field, ones in REFUSED.items() for one in ones]
+)
 def test_peers_request_that_is_malformed_is_refused_with_its_field(field: str, request_: Any) -> None:
     """None of these may reach a log, or the state of a replica."""
     with pytest.raises(InvalidRequest) as refused:
@@ -107,7 +137,13 @@ def test_peers_request_that_is_malformed_is_refused_with_its_field(field: str, r
 
 
 @pytest.mark.parametrize(
-    "one", [eventual(), prepare(), introduction(), of("n3", replication_pb2.AppendRequest(appends=[append((3, 2), 3)]))]
+    "one",
+    [
+        eventual(),
+        prepare(),
+        introduction(),
+        of("n3", replication_pb2.AppendRequest(appends=[append((3, 2), 3)])),
+    ],
 )
 def test_peers_request_that_is_well_formed_is_taken(one: Any) -> None:
     """The same requests, as peers send them."""

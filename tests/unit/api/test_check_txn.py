@@ -12,12 +12,21 @@ from kvnode.api.validation import kv
 from kvnode.api.validation.txn import check_txn, show_text
 from kvnode.errors import InvalidRequest
 
-Compare, Operation, Txn, RequestId = kv_pb2.Compare, kv_pb2.BatchOperation, kv_pb2.TxnRequest, kv_pb2.RequestId
-Put, Get, Delete, Range = kv_pb2.PutRequest, kv_pb2.GetRequest, kv_pb2.DeleteRequest, kv_pb2.RangeRequest
-STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
-GREATER, LESS = kv_pb2.COMPARE_OPERATOR_GREATER, kv_pb2.COMPARE_OPERATOR_LESS
+Compare = kv_pb2.Compare
+Operation = kv_pb2.BatchOperation
+Txn = kv_pb2.TxnRequest
+RequestId = kv_pb2.RequestId
+Put = kv_pb2.PutRequest
+Get = kv_pb2.GetRequest
+Delete = kv_pb2.DeleteRequest
+Range = kv_pb2.RangeRequest
+STRONG = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
+GREATER = kv_pb2.COMPARE_OPERATOR_GREATER
+LESS = kv_pb2.COMPARE_OPERATOR_LESS
 NAME = RequestId(session=bytes(16), sequence=2, acknowledged=1)
-LONG_KEY, LARGE_VALUE = bytes(limits.KEY_SIZE_BYTES_MAX + 1), bytes(limits.VALUE_SIZE_BYTES_MAX + 1)
+LONG_KEY = bytes(limits.KEY_SIZE_BYTES_MAX + 1)
+LARGE_VALUE = bytes(limits.VALUE_SIZE_BYTES_MAX + 1)
 
 
 def put(**fields: Any) -> Operation:
@@ -53,20 +62,32 @@ BAD: dict[str, tuple[Txn, str]] = {
         txn(*[get()] * 43, otherwise=[get()] * 43, compare=[Compare(key=b"k", revision=0)] * 43),
         "then",
     ),
-    "too large": (txn(*[put(key=b"%d" % n, value=bytes(limits.VALUE_SIZE_BYTES_MAX)) for n in range(5)]), "then"),
+    "too large": (
+        txn(*[put(key=b"%d" % n, value=bytes(limits.VALUE_SIZE_BYTES_MAX)) for n in range(5)]),
+        "then",
+    ),
     # comparisons
     "compare with nothing": (txn(compare=[Compare(key=b"k")]), "compare[0]"),
-    "second compare with nothing": (txn(compare=[Compare(key=b"k", exists=True), Compare(key=b"k")]), "compare[1]"),
+    "second compare with nothing": (
+        txn(compare=[Compare(key=b"k", exists=True), Compare(key=b"k")]),
+        "compare[1]",
+    ),
     "compare without a key": (txn(compare=[Compare(exists=True)]), "compare[0].key"),
     "compare of a long key": (txn(compare=[Compare(key=LONG_KEY, exists=True)]), "compare[0].key"),
-    "compare with key and text": (txn(compare=[Compare(key=b"k", key_text="k", exists=True)]), "compare[0].key_text"),
+    "compare with key and text": (
+        txn(compare=[Compare(key=b"k", key_text="k", exists=True)]),
+        "compare[0].key_text",
+    ),
     "compare with a large value": (txn(compare=[Compare(key=b"k", value=LARGE_VALUE)]), "compare[0].value"),
     "compare with a large text": (
         txn(compare=[Compare(key=b"k", value_text="v" * (limits.VALUE_SIZE_BYTES_MAX + 1))]),
         "compare[0].value",
     ),
     "unknown operator": (txn(compare=[Compare(key=b"k", revision=1, operator=99)]), "compare[0].operator"),  # type: ignore[arg-type]
-    "existence above": (txn(compare=[Compare(key=b"k", exists=True, operator=GREATER)]), "compare[0].operator"),
+    "existence above": (
+        txn(compare=[Compare(key=b"k", exists=True, operator=GREATER)]),
+        "compare[0].operator",
+    ),
     "existence below": (txn(compare=[Compare(key=b"k", exists=False, operator=LESS)]), "compare[0].operator"),
     # operations
     "operation of nothing": (txn(Operation()), "then[0]"),
@@ -80,7 +101,10 @@ BAD: dict[str, tuple[Txn, str]] = {
     "put of value and text": (txn(put(value=b"v", value_text="v")), "then[0].put.value_text"),
     "put of a large value": (txn(put(value=LARGE_VALUE)), "then[0].put.value"),
     "range without a prefix": (txn(ranged(prefix=b"")), "then[0].range.prefix"),
-    "range of a long prefix": (txn(ranged(prefix=bytes(limits.KEY_SIZE_BYTES_MAX + 2))), "then[0].range.prefix"),
+    "range of a long prefix": (
+        txn(ranged(prefix=bytes(limits.KEY_SIZE_BYTES_MAX + 2))),
+        "then[0].range.prefix",
+    ),
     "range of prefix and text": (txn(ranged(prefix_text="p")), "then[0].range.prefix_text"),
     "range of a large page": (txn(ranged(limit=limits.RANGE_LIMIT_MAX + 1)), "then[0].range.limit"),
     "range that counts": (txn(ranged(count_only=True)), "then[0].range.count_only"),
@@ -135,7 +159,10 @@ GOOD = {
     "a large page of keys": txn(ranged(limit=limits.RANGE_LIMIT_MAX, keys_only=True)),
     "a name and a session": txn(put(), request=NAME, session=kv_pb2.SessionToken().SerializeToString()),
     "values in order": txn(
-        compare=[Compare(key=b"k", value=b"v", operator=GREATER), Compare(key=b"k", revision=1, operator=LESS)]
+        compare=[
+            Compare(key=b"k", value=b"v", operator=GREATER),
+            Compare(key=b"k", revision=1, operator=LESS),
+        ]
     ),
 }
 
@@ -175,7 +202,9 @@ def test_text_shown_in_a_transactions_answer_is_that_of_its_reads() -> None:
     response = kv_pb2.TxnResponse(succeeded=False, results=results)
     show_text(request, response)
     assert (response.results[0].get.key_text, response.results[0].get.value_text) == ("g", "v")
-    assert [(item.key_text, item.value_text) for item in response.results[1].range.items] == [("p1", "\ufffd")]
+    assert [(item.key_text, item.value_text) for item in response.results[1].range.items] == [
+        ("p1", "\ufffd")
+    ]
     assert response.results[2] == results[2]
 
 
@@ -187,7 +216,10 @@ BAD_NAMES = {
     "a long session": (RequestId(session=bytes(17), sequence=1), "request.session"),
     "no sequence": (RequestId(session=bytes(16)), "request.acknowledged"),
     "itself acknowledged": (RequestId(session=bytes(16), sequence=3, acknowledged=3), "request.acknowledged"),
-    "later ones acknowledged": (RequestId(session=bytes(16), sequence=3, acknowledged=4), "request.acknowledged"),
+    "later ones acknowledged": (
+        RequestId(session=bytes(16), sequence=3, acknowledged=4),
+        "request.acknowledged",
+    ),
 }
 
 

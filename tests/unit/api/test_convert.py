@@ -12,12 +12,19 @@ from kvnode import limits
 from kvnode.api.validation import kv
 from kvnode.errors import InvalidRequest
 
-STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
-SESSION, BOUNDED = kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_BOUNDED
-LONG_KEY, LONG_TOKEN = bytes(limits.KEY_SIZE_BYTES_MAX + 1), bytes(limits.SESSION_TOKEN_SIZE_BYTES_MAX + 1)
+STRONG = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
+SESSION = kv_pb2.CONSISTENCY_SESSION
+BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
+LONG_KEY = bytes(limits.KEY_SIZE_BYTES_MAX + 1)
+LONG_TOKEN = bytes(limits.SESSION_TOKEN_SIZE_BYTES_MAX + 1)
 
-Put, Get, Delete, Range = kv_pb2.PutRequest, kv_pb2.GetRequest, kv_pb2.DeleteRequest, kv_pb2.RangeRequest
-Increment, Watch = kv_pb2.IncrementRequest, kv_pb2.WatchRequest
+Put = kv_pb2.PutRequest
+Get = kv_pb2.GetRequest
+Delete = kv_pb2.DeleteRequest
+Range = kv_pb2.RangeRequest
+Increment = kv_pb2.IncrementRequest
+Watch = kv_pb2.WatchRequest
 SINGLE: dict[type, Callable[[Any], None]] = {
     Put: kv.check_put,
     Get: kv.check_get,
@@ -65,8 +72,14 @@ BAD: dict[str, tuple[Any, str]] = {
     "token of nonsense with a range": (Range(session=b"\xff\xff"), "session"),
     "eventual increment with a bound": (Increment(key=b"k", consistency=EVENTUAL, max=5), "min"),
     "bounds in the wrong order": (Increment(key=b"k", min=2, max=1), "min"),
-    "turn of an eventual read": (Get(key=b"k", consistency=EVENTUAL, turn={"transaction": bytes(16)}), "turn"),
-    "turn with a short id": (Get(key=b"k", consistency=STRONG, turn={"transaction": b"t"}), "turn.transaction"),
+    "turn of an eventual read": (
+        Get(key=b"k", consistency=EVENTUAL, turn={"transaction": bytes(16)}),
+        "turn",
+    ),
+    "turn with a short id": (
+        Get(key=b"k", consistency=STRONG, turn={"transaction": b"t"}),
+        "turn.transaction",
+    ),
     "watch of a key and a prefix": (Watch(key=b"k", prefix=b"p"), "key"),
     "eventual watch with a bound": (Watch(consistency=EVENTUAL, max_staleness_ms=60_000), "max_staleness_ms"),
     "watch of an unknown kind": (Watch(only=[77]), "only"),  # type: ignore[list-item]
@@ -84,7 +97,8 @@ BAD: dict[str, tuple[Any, str]] = {
     ),
     "heavy batch": (
         kv_pb2.BatchRequest(
-            operations=[kv_pb2.BatchOperation(put=Put(key=b"k", value=bytes(limits.VALUE_SIZE_BYTES_MAX)))] * 5
+            operations=[kv_pb2.BatchOperation(put=Put(key=b"k", value=bytes(limits.VALUE_SIZE_BYTES_MAX)))]
+            * 5
         ),
         "operations",
     ),
@@ -125,7 +139,12 @@ def test_text_fields_checked_become_bytes() -> None:
     """Afterwards there is one key, one value, one level."""
     request = Put(key_text="schlüssel", value_text="wert")
     kv.check_put(request)
-    assert (request.key, request.value, request.key_text, request.value_text) == ("schlüssel".encode(), b"wert", "", "")
+    assert (request.key, request.value, request.key_text, request.value_text) == (
+        "schlüssel".encode(),
+        b"wert",
+        "",
+        "",
+    )
     assert request.consistency == STRONG
     ranged = Range(prefix_text="a", start_text="ab", end_text="b")
     kv.check_range(ranged, 8)

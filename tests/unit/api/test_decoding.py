@@ -12,7 +12,9 @@ from kvnode.api.validation.malformed import DecodingServer, MalformedRequest
 def test_server_that_ignores_registered_handlers_gets_safe_generic_ones() -> None:
     """The asyncio server of grpcio 1.81 is such a server."""
     handlers: list[Any] = []
-    server = SimpleNamespace(add_generic_rpc_handlers=handlers.extend, add_registered_method_handlers=lambda *_: None)
+    server = SimpleNamespace(
+        add_generic_rpc_handlers=handlers.extend, add_registered_method_handlers=lambda *_: None
+    )
     decoding: Any = DecodingServer(server)
     kv_pb2_grpc.add_KVServicer_to_server(kv_pb2_grpc.KVServicer(), decoding)  # type: ignore[abstract]
     (generic,) = handlers

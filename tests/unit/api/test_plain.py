@@ -24,7 +24,10 @@ from tests.support.hypothesis_profile import fuzz
 NAME = RequestId(session=bytes(16), sequence=300, acknowledged=2, started=(1 << 64) - 2)
 EDGES = [0, *((1 << bits) + off for bits in range(1, 64) for off in (-1, 0)), (1 << 64) - 1]
 SAMPLES: list[tuple[Callable[[bytes], Any], Any]] = [
-    (kv.decode_put, PutRequest(key=b"k", value=b"value", consistency="CONSISTENCY_EVENTUAL", session=b"s", request=NAME)),
+    (
+        kv.decode_put,
+        PutRequest(key=b"k", value=b"value", consistency="CONSISTENCY_EVENTUAL", session=b"s", request=NAME),
+    ),
     (kv.decode_get, GetRequest(key=b"key", consistency="CONSISTENCY_STRONG", session=b"s")),
     (kv.decode_command, Command(hlc=1 << 63, put={"key": b"k", "value": b"v"}, request=NAME, age_ms=70_000)),
 ]
@@ -34,10 +37,14 @@ def agree(read: Callable[[bytes], Any], kind: Any, data: bytes) -> bool:
     """Whether the bytes are plain; then the library must find the same, and nothing more."""
     if (ours := read(data)) is None:
         return False
-    name = ours.request and {field.name: getattr(ours.request, field.name) for field in RequestId.DESCRIPTOR.fields}
+    name = ours.request and {
+        field.name: getattr(ours.request, field.name) for field in RequestId.DESCRIPTOR.fields
+    }
     theirs = kind.FromString(data)
     if kind is Command:
-        assert theirs == Command(hlc=ours.hlc, put={"key": ours.key, "value": ours.value}, request=name, age_ms=ours.age_ms)
+        assert theirs == Command(
+            hlc=ours.hlc, put={"key": ours.key, "value": ours.value}, request=name, age_ms=ours.age_ms
+        )
     else:
         theirs.consistency = theirs.consistency or kv.STRONG
         more = {"value": ours.value, "request": name} if kind is PutRequest else {}
@@ -53,11 +60,15 @@ def neighbours(data: bytes) -> Iterator[bytes]:
             yield from (data[:at] + bytes([byte]) + data[at + gone :] for gone in (0, 1))
     for at, byte in enumerate(data):
         for last in (0, 1, 127):
-            yield from (data[:at] + bytes([byte | 128, *[128] * more, last]) + data[at + 1 :] for more in range(11))
+            yield from (
+                data[:at] + bytes([byte | 128, *[128] * more, last]) + data[at + 1 :] for more in range(11)
+            )
 
 
 @pytest.mark.parametrize(("read", "sample"), SAMPLES, ids=["put", "get", "command"])
-def test_whatever_is_read_as_plain_is_the_same_to_the_library(read: Callable[[bytes], Any], sample: Any) -> None:
+def test_whatever_is_read_as_plain_is_the_same_to_the_library(
+    read: Callable[[bytes], Any], sample: Any
+) -> None:
     """Else the door would judge another key than is served, or replicas apply different things."""
     data = sample.SerializeToString()
     assert agree(read, type(sample), data)
@@ -66,13 +77,23 @@ def test_whatever_is_read_as_plain_is_the_same_to_the_library(read: Callable[[by
 
 @pytest.mark.slow
 @fuzz(100)
-@given(st.binary(max_size=200), st.binary(max_size=200), st.sampled_from(EDGES), st.text(max_size=3), st.booleans())
-def test_entries_that_we_encode_are_the_librarys(key: bytes, value: bytes, number: int, text: str, is_named: bool) -> None:
+@given(
+    st.binary(max_size=200),
+    st.binary(max_size=200),
+    st.sampled_from(EDGES),
+    st.text(max_size=3),
+    st.booleans(),
+)
+def test_entries_that_we_encode_are_the_librarys(
+    key: bytes, value: bytes, number: int, text: str, is_named: bool
+) -> None:
     """Byte for byte."""
     name = NAME if is_named else None
     request = kv.decode_put(PutRequest(key=key, value=value, request=name).SerializeToString())
     assert request is not None
-    command = Command(hlc=number, put={"key": key, "value": value}, request=name, traceparent=text, age_ms=number // 2)
+    command = Command(
+        hlc=number, put={"key": key, "value": value}, request=name, traceparent=text, age_ms=number // 2
+    )
     assert kv.encode_command(request, number, text, number // 2) == command.SerializeToString()
     assert agree(kv.decode_command, Command, command.SerializeToString()) == (not text)
     for change, field in (
@@ -83,14 +104,24 @@ def test_entries_that_we_encode_are_the_librarys(key: bytes, value: bytes, numbe
         for parent in ("", text):
             ours = Write(Origin(text, 1), 2, number, 3, key, change, parent, number)
             theirs = EventualWrite(
-                node=text, incarnation=1, sequence=2, hlc=number, base=3, key=key, traceparent=parent, ttl_ms=number, **field
+                node=text,
+                incarnation=1,
+                sequence=2,
+                hlc=number,
+                base=3,
+                key=key,
+                traceparent=parent,
+                ttl_ms=number,
+                **field,
             )
             entry = Command(hlc=number, sequence={"writes": [theirs, theirs]}, age_ms=7)
             assert Sequencing(number, [ours, ours], 7).encode() == entry.SerializeToString()
             assert decode_write(ours.encode()) == write_of(theirs) == ours
 
 
-@pytest.mark.parametrize(("change", "field", "keep_ttl"), [(b"v", {"value": b"v"}, True), (1, {"increment": 1}, False)])
+@pytest.mark.parametrize(
+    ("change", "field", "keep_ttl"), [(b"v", {"value": b"v"}, True), (1, {"increment": 1}, False)]
+)
 def test_eventual_write_encodes_keep_ttl_as_the_library_does(change: Any, field: Any, keep_ttl: bool) -> None:
     """The field is present only where it differs from the default of a put or an increment."""
     ours = Write(Origin("n1", 1), 2, 3, 4, b"k", change, "", 500, keep_ttl)
@@ -104,7 +135,8 @@ def test_eventual_write_encodes_keep_ttl_as_the_library_does(change: Any, field:
 def test_eventual_writes_of_an_entry_are_those_that_the_library_finds() -> None:
     """Whatever is done to its bytes."""
     assert len(EventualWrite.DESCRIPTOR.fields) == 12, "`Write` would lose the new field"
-    write, read = Write(Origin("n1", 1), 2, 1 << 56, 300, b"k", b"v", "", 9), 0
+    write = Write(Origin("n1", 1), 2, 1 << 56, 300, b"k", b"v", "", 9)
+    read = 0
     for data in neighbours(Sequencing(5, [write, write], 7).encode()):
         try:
             ours = decode_sequencing(data)
@@ -113,7 +145,8 @@ def test_eventual_writes_of_an_entry_are_those_that_the_library_finds() -> None:
                 Command.FromString(data)
             continue
         if ours is not None:
-            theirs, read = Command.FromString(data), read + 1
+            theirs = Command.FromString(data)
+            read = read + 1
             assert theirs == Command(hlc=ours.hlc, sequence=theirs.sequence, age_ms=ours.age_ms)
             assert ours.writes == [write_of(each) for each in theirs.sequence.writes]
     assert read > 1_000
@@ -128,7 +161,9 @@ def test_numbers_of_any_size_keep_their_bytes_on_wire_and_disk() -> None:
         protobuf.write_varint(out, 7, number, optional=True)
         assert out.getvalue() == Served(revision=number, hlc=number, staleness_ms=number).SerializeToString()
         version = Version(number, 2, 3, number ^ 1, 5, "n", 6, b"v", 0, number | 1)
-        assert row_of(version) == struct.pack(">B6QBcQc", 4, number, 2, 3, number ^ 1, 5, 6, 1, b"n", number | 1, b"v")
+        assert row_of(version) == struct.pack(
+            ">B6QBcQc", 4, number, 2, 3, number ^ 1, 5, 6, 1, b"n", number | 1, b"v"
+        )
         assert decode_version(row_of(version)) == version
         parts: list[bytes] = []
         records.encode_into(parts, [records.EntryRecord(515, number, number ^ 1, 2, b"d")])

@@ -51,7 +51,8 @@ async def test_check_tells_the_state_of_a_service_and_knows_no_others() -> None:
 
 async def test_watch_tells_each_change_once() -> None:
     """Also of a service that comes later; what changes nothing is not told."""
-    health, told = HealthService(), []
+    health = HealthService()
+    told = []
     watching = asyncio.create_task(watch(health, "kv", told))
     for states in ({"": True}, {"kv": True}, {"kv": True}, {"kv": False, "": False}):
         await turns()
@@ -63,7 +64,8 @@ async def test_watch_tells_each_change_once() -> None:
 
 async def test_watch_that_ends_has_told_the_last_state() -> None:
     """Though both came in the same moment: who watches must not think that the node serves. One that begins later ends, too."""
-    health, told = HealthService(), []
+    health = HealthService()
+    told = []
     health.set({"": True})
     watching = asyncio.create_task(watch(health, "", told))
     await turns()
@@ -78,7 +80,8 @@ async def test_watch_that_ends_has_told_the_last_state() -> None:
 
 async def test_caller_that_does_not_read_keeps_nobody_waiting() -> None:
     """The node sets its health, and others hear it."""
-    health, told = HealthService(), []
+    health = HealthService()
+    told = []
     health.set({"": True})
     stuck = health.Watch(health_pb2.HealthCheckRequest(), Context())
     await anext(stuck)  # (Whoever does not ask for the next one leaves the handler where it is.)

@@ -18,15 +18,23 @@ from tests.support.state_machine import eventual, get, part, put, ranged, txn
 from tests.support.two_phase_harness import TwoPhaseHarness, simulated, turns
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
-ONE, TWO, THREE = txn(1, 10), txn(2, 20), txn(3, 30)
-COMMITTED, ABORTED = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED, two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
-PREPARED, COMMITTING = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED, two_phase_commit_pb2.TRANSACTION_STATE_COMMITTING
+ONE = txn(1, 10)
+TWO = txn(2, 20)
+THREE = txn(3, 30)
+COMMITTED = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED
+ABORTED = two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
+PREPARED = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
+COMMITTING = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTING
 
 
 def admin(harness: TwoPhaseHarness) -> TransactionAdmin:
     """Build the service of a node from the harness's parts."""
     node: Any = SimpleNamespace(
-        shard_map=harness.map, replicas=harness.replicas, local=harness.local, two_phase=harness.two_phase, me=Origin("1", 1)
+        shard_map=harness.map,
+        replicas=harness.replicas,
+        local=harness.local,
+        two_phase=harness.two_phase,
+        me=Origin("1", 1),
     )
     return TransactionAdmin(node)
 
@@ -47,7 +55,23 @@ def test_transactions_name_parsed_is_itself(start: int, name: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", "1", "1.", ".0f", "x.0f", "1.0", "1.xx", "1.0F", "01.0f", "+1.0f", "1.0f.0f", "1. 0f", " 1.0f", "1_0.0f"]
+    "text",
+    [
+        "",
+        "1",
+        "1.",
+        ".0f",
+        "x.0f",
+        "1.0",
+        "1.xx",
+        "1.0F",
+        "01.0f",
+        "+1.0f",
+        "1.0f.0f",
+        "1. 0f",
+        " 1.0f",
+        "1_0.0f",
+    ],
 )
 def test_text_that_names_no_transaction_is_refused(text: str) -> None:
     """With the field's name, and what a name looks like."""
@@ -66,7 +90,11 @@ async def test_transactions_under_way_are_listed_the_oldest_first(harness: TwoPh
     await harness.lock(THREE, put(b"b"))
     await harness.prepare(ONE, part(put(b"c")), shard=1)
     await harness.decide(THREE)
-    assert await listed(harness) == [(str(ONE), 1, PREPARED), (str(TWO), 0, PREPARED), (str(THREE), 0, COMMITTING)]
+    assert await listed(harness) == [
+        (str(ONE), 1, PREPARED),
+        (str(TWO), 0, PREPARED),
+        (str(THREE), 0, COMMITTING),
+    ]
     assert await listed(harness, shard=1) == [(str(ONE), 1, PREPARED)]
     assert await listed(harness, transaction_id=str(THREE)) == [(str(THREE), 0, COMMITTING)]
 
@@ -75,7 +103,9 @@ async def test_transactions_under_way_are_listed_the_oldest_first(harness: TwoPh
 async def test_prepared_transaction_is_listed_with_what_it_holds(harness: TwoPhaseHarness) -> None:
     """Its keys, up to a number, its prefixes, the eventual writes that wait for it, and for how long it has been known."""
     await harness.prepare(ONE, part(put(b"w"), get(b"r"), ranged(b"p")), anchor=1)
-    await harness.propose(sequence=replication_pb2.SequenceCommand(writes=[eventual(1, b"w"), eventual(2, b"r")]))
+    await harness.propose(
+        sequence=replication_pb2.SequenceCommand(writes=[eventual(1, b"w"), eventual(2, b"r")])
+    )
     harness.recovers = True
     harness.two_phase.pushes.push = lambda shard, one: None  # type: ignore[method-assign]
     harness.two_phase.pushes.step()
@@ -92,10 +122,13 @@ async def test_prepared_transaction_is_listed_with_what_it_holds(harness: TwoPha
 @simulated
 async def test_keys_that_others_wait_for_are_listed(harness: TwoPhaseHarness) -> None:
     """For their locks, and in line to read them."""
-    key, other = harness.key(0), harness.key(0, b"other")
+    key = harness.key(0)
+    other = harness.key(0, b"other")
     await harness.lock(TWO, put(key))
     writing = [
-        asyncio.ensure_future(harness.router.put(kv_pb2.PutRequest(key=key, consistency=STRONG), harness.context()))
+        asyncio.ensure_future(
+            harness.router.put(kv_pb2.PutRequest(key=key, consistency=STRONG), harness.context())
+        )
         for _ in range(2)
     ]
     turn = kv_pb2.Turn(transaction=bytes(16), wait=True)

@@ -11,7 +11,9 @@ from kvcommon.backup_format import BackupFile, InvalidBackup, encoded
 
 HEADER = BackupHeader(cluster_id="orders", cut=[7])
 CHUNKS = [
-    BackupChunk(keys=[key], values=[b"v"], revisions=[2], create_revisions=[2], versions=[1], hlcs=[9], ttls_ms=[0])
+    BackupChunk(
+        keys=[key], values=[b"v"], revisions=[2], create_revisions=[2], versions=[1], hlcs=[9], ttls_ms=[0]
+    )
     for key in (b"a", b"b")
 ]
 PARTS = list(encoded(HEADER, CHUNKS))

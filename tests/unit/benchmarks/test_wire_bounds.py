@@ -18,7 +18,9 @@ def test_ratio_of_noisy_rounds_is_that_of_the_medians() -> None:
 
 
 @pytest.mark.parametrize(
-    "measured", [{}, figures([], []), figures([1], []), figures([], [1]), figures([0], [1])], ids=lambda found: str(found)
+    "measured",
+    [{}, figures([], []), figures([1], []), figures([], [1]), figures([0], [1])],
+    ids=lambda found: str(found),
 )
 def test_ratio_without_both_sides_is_unknown(measured: dict[str, dict[str, list[float]]]) -> None:
     """What was left out, or a reference of nothing, has no ratio, and is not an error."""

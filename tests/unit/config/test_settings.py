@@ -44,7 +44,9 @@ def file(tmp_path: Path) -> Path:
     return path
 
 
-def problems(file: Path, flags: dict[str, str] | None = None, environ: dict[str, str] | None = None) -> tuple[str, ...]:
+def problems(
+    file: Path, flags: dict[str, str] | None = None, environ: dict[str, str] | None = None
+) -> tuple[str, ...]:
     with pytest.raises(ConfigError) as caught:
         Config.load(file, flags or {}, environ or {})
     return caught.value.problems
@@ -64,7 +66,11 @@ def test_config_of_the_transport_takes_what_clients_take(file: Path, transport: 
 def test_config_from_a_file_alone_fills_in_defaults(file: Path) -> None:
     """What the file does not say has its default; sizes may be text."""
     config = Config.load(file, {}, {})
-    assert (config.node.name, config.node.advertise, config.node.data_dir) == ("n2", "127.0.0.1:7402", Path("data/n2"))
+    assert (config.node.name, config.node.advertise, config.node.data_dir) == (
+        "n2",
+        "127.0.0.1:7402",
+        Path("data/n2"),
+    )
     assert config.cluster.members == MEMBERS
     assert (config.election.timeout_ms_min, config.election.timeout_ms_max) == (900, 1600)
     assert config.storage.segment_size_bytes == 1024 * 1024
@@ -142,9 +148,14 @@ def test_config_with_a_misspelt_variable_names_it(file: Path) -> None:
 
 @pytest.mark.parametrize(
     ("name", "meant"),
-    [("KVNODE_LOG_LEVEL", "KVNODE_LOG__LEVEL"), ("KVNODE_ELECTION_TIMEOUT_MS_MI", "KVNODE_ELECTION__TIMEOUT_MS_MIN")],
+    [
+        ("KVNODE_LOG_LEVEL", "KVNODE_LOG__LEVEL"),
+        ("KVNODE_ELECTION_TIMEOUT_MS_MI", "KVNODE_ELECTION__TIMEOUT_MS_MIN"),
+    ],
 )
-def test_config_with_one_underscore_where_two_belong_names_the_right_variable(file: Path, name: str, meant: str) -> None:
+def test_config_with_one_underscore_where_two_belong_names_the_right_variable(
+    file: Path, name: str, meant: str
+) -> None:
     """It would set nothing, and nobody would know."""
     (problem,) = problems(file, environ={name: "1"})
     assert problem.startswith(f"{name}: sets nothing;")
@@ -160,14 +171,15 @@ def test_config_with_a_variable_for_a_whole_section_says_what_to_write(file: Pat
 
 
 @pytest.mark.parametrize("service", ["KVNODE", "KVNODE_LOG", "KVNODE_NODE", "KVNODE__LOG"])
-def test_config_in_a_pod_beside_services_called_like_it_ignores_their_variables(file: Path, service: str) -> None:
+def test_config_in_a_pod_beside_services_called_like_it_ignores_their_variables(
+    file: Path, service: str
+) -> None:
     """Kubernetes sets them in every container; no setting has such a name."""
-    url, names = (
-        "tcp://10.0.0.9:7401",
-        ("PORT", "PORT_7401_TCP", "PORT_7401_TCP_PROTO", "PORT_7401_TCP_PORT", "PORT_7401_TCP_ADDR"),
-    )
+    url = "tcp://10.0.0.9:7401"
+    names = ("PORT", "PORT_7401_TCP", "PORT_7401_TCP_PROTO", "PORT_7401_TCP_PORT", "PORT_7401_TCP_ADDR")
     ours = {
-        f"{service}_{name}": url for name in (*names, "SERVICE_HOST", "SERVICE_PORT", "SERVICE_PORT_LOG", "SERVICE_PORT_NODE")
+        f"{service}_{name}": url
+        for name in (*names, "SERVICE_HOST", "SERVICE_PORT", "SERVICE_PORT_LOG", "SERVICE_PORT_NODE")
     }
     assert Config.load(file, {}, ours) == Config.load(file, {}, {})
     settings = [f"{section}_{field}" for section, fields in Config.load(file, {}, {}) for field, _ in fields]
@@ -184,20 +196,31 @@ def test_config_file_with_a_byte_order_mark_is_read(file: Path) -> None:
 def test_config_with_a_misspelt_flag_names_it(file: Path) -> None:
     """Flags are checked as strictly as the file."""
     (problem,) = problems(file, {"storage.quota_byte": "1"})
-    assert problem == "storage.quota_byte: unknown field (from flag --storage.quota_byte); did you mean quota_bytes?"
+    assert (
+        problem
+        == "storage.quota_byte: unknown field (from flag --storage.quota_byte); did you mean quota_bytes?"
+    )
 
 
 def test_config_with_several_mistakes_lists_them_all(file: Path) -> None:
     """One run shows all mistakes."""
     found = problems(file, {"cluster.shards": "many", "log.level": "loud", "tracing.sample_ratio": "2"})
-    assert [problem.partition(":")[0] for problem in found] == ["cluster.shards", "log.level", "tracing.sample_ratio"]
+    assert [problem.partition(":")[0] for problem in found] == [
+        "cluster.shards",
+        "log.level",
+        "tracing.sample_ratio",
+    ]
 
 
 def test_config_without_required_fields_says_how_to_set_them() -> None:
     """Nothing given: every required field is named, with all ways to set it."""
     with pytest.raises(ConfigError) as caught:
         Config.load(None, {}, {})
-    assert [problem.partition(":")[0] for problem in caught.value.problems] == ["node.name", "node.data_dir", "cluster.id"]
+    assert [problem.partition(":")[0] for problem in caught.value.problems] == [
+        "node.name",
+        "node.data_dir",
+        "cluster.id",
+    ]
     assert "KVNODE_NODE__DATA_DIR, or as --node.data_dir" in caught.value.problems[1]
 
 
@@ -215,7 +238,11 @@ def test_config_without_required_fields_says_how_to_set_them() -> None:
         ({"cluster.members.n3": "127.0.0.1:7401"}, "cluster.members.n3"),
         ({"storage.quota_bytes": "1MiB"}, "storage.quota_bytes"),
         (
-            {"storage.quota_bytes": "2MiB", "storage.segment_size_bytes": "1MiB", "storage.ballast_size_bytes": "0"},
+            {
+                "storage.quota_bytes": "2MiB",
+                "storage.segment_size_bytes": "1MiB",
+                "storage.ballast_size_bytes": "0",
+            },
             "storage.quota_bytes",
         ),
         ({"storage.store_size_bytes_max": "1MiB"}, "storage.store_size_bytes_max"),
@@ -273,7 +300,9 @@ def test_config_from_an_unreadable_file_says_which(tmp_path: Path, text: str) ->
 
 def test_config_dumped_as_toml_loads_as_the_same() -> None:
     """A dump is a complete configuration file, whatever characters its texts hold."""
-    config = Config.load(None, {"tracing.file": 'a "b"\\c\n', "cluster.members.n1": "127.0.0.1:7401"}, {}, "local")
+    config = Config.load(
+        None, {"tracing.file": 'a "b"\\c\n', "cluster.members.n1": "127.0.0.1:7401"}, {}, "local"
+    )
     again = Config.model_validate(tomllib.loads(config.to_toml()))
     assert again == config
 
@@ -324,7 +353,16 @@ def test_every_setting_says_what_it_means() -> None:
 
 def test_split_settings_among_other_arguments_takes_only_settings() -> None:
     """Both spellings of a flag are taken, dashes too; values may begin with a dash; the rest is left alone."""
-    arguments = ["run", "--config", "a.toml", "--log.level", "debug", "--storage.quota-bytes=5", "--node.name", "-x"]
+    arguments = [
+        "run",
+        "--config",
+        "a.toml",
+        "--log.level",
+        "debug",
+        "--storage.quota-bytes=5",
+        "--node.name",
+        "-x",
+    ]
     assert split_settings(arguments) == (
         ["run", "--config", "a.toml"],
         {"log.level": "debug", "storage.quota_bytes": "5", "node.name": "-x"},
@@ -341,7 +379,9 @@ def test_config_check_command_says_ok_or_why_not(file: Path, capsys: pytest.Capt
     assert capsys.readouterr().err.startswith("kvnode: log.level: input should be 'debug'")
 
 
-def test_config_dump_command_says_where_each_value_came_from(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_config_dump_command_says_where_each_value_came_from(
+    file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The dump is TOML with origins as comments, or JSON with origins beside."""
     assert main(["config", "dump", "--config", str(file), "--log.level=debug"]) == 0
     text = capsys.readouterr().out
@@ -362,14 +402,21 @@ def credentials(directory: Path, **texts: str) -> dict[str, str]:
     return {"CREDENTIALS_DIRECTORY": str(directory)}
 
 
-def test_credential_named_as_a_setting_sets_it_between_file_and_environment(file: Path, tmp_path: Path) -> None:
+def test_credential_named_as_a_setting_sets_it_between_file_and_environment(
+    file: Path, tmp_path: Path
+) -> None:
     """A secret need not stand in the file; what is said for one start still wins."""
-    environ = credentials(tmp_path / "c", tracing__otlp_headers="authorization=Bearer 1\n", election__timeout_ms_min="950")
+    environ = credentials(
+        tmp_path / "c", tracing__otlp_headers="authorization=Bearer 1\n", election__timeout_ms_min="950"
+    )
     config, origins = Config.load_with_origins(file, {}, environ)
     assert config.tracing.otlp_headers.get_secret_value() == "authorization=Bearer 1"
     assert config.election.timeout_ms_min == 950
     assert origins.origin("tracing.otlp_headers") == "credential tracing.otlp_headers"
-    assert Config.load(file, {}, {**environ, "KVNODE_ELECTION__TIMEOUT_MS_MIN": "970"}).election.timeout_ms_min == 970
+    assert (
+        Config.load(file, {}, {**environ, "KVNODE_ELECTION__TIMEOUT_MS_MIN": "970"}).election.timeout_ms_min
+        == 970
+    )
 
 
 def test_credential_of_somebody_else_is_none_of_ours(file: Path, tmp_path: Path) -> None:

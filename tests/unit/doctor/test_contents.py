@@ -19,7 +19,15 @@ from kvnode.storage.disk import Disk, claim
 from kvnode.storage.records import EntryRecord, NodeRecord
 from kvnode.storage.store import LmdbStore
 from tests.support.cluster_map import founded
-from tests.support.doctor_subjects import MEMBERS, alone, levels, make_config, make_subject, state_of, stopped_node
+from tests.support.doctor_subjects import (
+    MEMBERS,
+    alone,
+    levels,
+    make_config,
+    make_subject,
+    state_of,
+    stopped_node,
+)
 
 ENTRIES = [EntryRecord(3, index, 1, 1, b"x" * 100) for index in range(1, 40)]
 FINE = [("data format", Severity.OK), ("identity", Severity.OK), ("log", Severity.OK), ("store", Severity.OK)]
@@ -67,7 +75,9 @@ def test_contents_of_a_node_that_is_started_meanwhile_are_not_judged(tmp_path: P
     finally:
         os.close(started[0])
     assert levels(found) == [("data format", Severity.OK), ("log", Severity.SKIPPED)]
-    assert Severity.PROBLEM in [finding.level for finding in check_contents(make_subject(tmp_path), is_running=False)]
+    assert Severity.PROBLEM in [
+        finding.level for finding in check_contents(make_subject(tmp_path), is_running=False)
+    ]
 
 
 def test_contents_before_the_first_start_are_empty(tmp_path: Path) -> None:
@@ -110,7 +120,9 @@ def test_contents_of_somebody_else_are_a_problem(tmp_path: Path, identity: Ident
     assert found[1].advice.startswith("Use another data directory")
 
 
-def test_contents_of_a_node_that_no_cluster_has_taken_in_are_fine_and_its_membership_is_judged(tmp_path: Path) -> None:
+def test_contents_of_a_node_that_no_cluster_has_taken_in_are_fine_and_its_membership_is_judged(
+    tmp_path: Path,
+) -> None:
     """It was started, waits or waited, and has nothing but its id: for the cluster that is an empty directory."""
     stopped_node(tmp_path, identity=Identity("orders", "", "uid", 0, 8))
     found = check_contents(make_subject(tmp_path), is_running=False)
@@ -162,7 +174,9 @@ def test_log_that_begins_behind_the_store_is_a_problem(tmp_path: Path) -> None:
     stopped_node(tmp_path, ENTRIES[10:])
     found = check_contents(make_subject(tmp_path), is_running=False)
     assert levels(found) == [*FINE[:3], ("store", Severity.PROBLEM)]
-    assert found[3].found.endswith("the store ends at index 0, the log begins at 11: entries between are missing")
+    assert found[3].found.endswith(
+        "the store ends at index 0, the log begins at 11: entries between are missing"
+    )
     assert found[3].advice.startswith("Restore the whole data directory")
     store = LmdbStore(tmp_path / "store", 1024**3)
     store.commit({3: [(META, struct.pack("<QQQQQQQ", 10, 1, 0, 0, 0, 0, 0))]})

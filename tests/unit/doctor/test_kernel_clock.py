@@ -6,14 +6,22 @@ import pytest
 
 from kvnode.doctor import kernel_clock
 from kvnode.doctor.finding import Severity
-from kvnode.doctor.kernel_clock import KernelClock, check_kernel_clock, decode, judge_kernel_clock, read_kernel_clock
+from kvnode.doctor.kernel_clock import (
+    KernelClock,
+    check_kernel_clock,
+    decode,
+    judge_kernel_clock,
+    read_kernel_clock,
+)
 
 
 @pytest.mark.parametrize(
     ("state", "status", "synchronised"),
     [(0, 0x2001, True), (0, 0x2041, False), (5, 0x0040, False), (5, 0x0001, False), (1, 0x0011, True)],
 )
-def test_clock_by_the_kernels_words_is_synchronised_or_not(state: int, status: int, synchronised: bool) -> None:
+def test_clock_by_the_kernels_words_is_synchronised_or_not(
+    state: int, status: int, synchronised: bool
+) -> None:
     """TIME_ERROR and STA_UNSYNC say no; an announced leap second (state 1, STA_INS) does not."""
     assert decode(state, status, 1500) == KernelClock(synchronised, 1.5)
 
@@ -22,7 +30,11 @@ def test_clock_by_the_kernels_words_is_synchronised_or_not(state: int, status: i
     ("clock", "level", "words"),
     [
         (KernelClock(True, 12.0), Severity.OK, "kept by a time service, wrong by 12 ms at most"),
-        (KernelClock(True, 800.0), Severity.WARNING, "wrong by up to 800 ms, and clock.max_clock_skew_ms is 500"),
+        (
+            KernelClock(True, 800.0),
+            Severity.WARNING,
+            "wrong by up to 800 ms, and clock.max_clock_skew_ms is 500",
+        ),
         (KernelClock(False, 16_000.0), Severity.WARNING, "no time service keeps it"),
     ],
 )

@@ -9,7 +9,13 @@ import pytest
 
 from kvnode import __version__
 from kvnode.doctor.finding import Severity
-from kvnode.doctor.membership import check_running, judge_newcomer, judge_reachability, judge_way_back, members_of
+from kvnode.doctor.membership import (
+    check_running,
+    judge_newcomer,
+    judge_reachability,
+    judge_way_back,
+    members_of,
+)
 from kvnode.doctor.probe import ProbeFailure, ProbeResult
 from tests.support.cluster_map import founded
 from tests.support.doctor_subjects import MEMBERS, alone, levels, make_config, make_subject
@@ -53,9 +59,12 @@ def test_member_whose_configuration_names_nobody_else_is_warned_of_a_second_clus
 
 def test_node_that_runs_is_judged_by_what_it_says_itself(tmp_path: Path) -> None:
     """That it waits, or whom its cluster has. Whoever else is at its port says nothing of this node."""
-    subject, new = make_subject(tmp_path, pid=17), ProbeFailure("serves nothing yet", is_new=True)
-    stopped, lonely = replace(subject, pid=0), replace(subject, config=alone(subject.config))
-    strangers, own = CLUSTER._replace(members=OTHERS), CLUSTER._replace(name="n1")
+    subject = make_subject(tmp_path, pid=17)
+    new = ProbeFailure("serves nothing yet", is_new=True)
+    stopped = replace(subject, pid=0)
+    lonely = replace(subject, config=alone(subject.config))
+    strangers = CLUSTER._replace(members=OTHERS)
+    own = CLUSTER._replace(name="n1")
     assert levels(check_running(subject, new, strangers)) == [("membership", Severity.PROBLEM)]
     assert levels(check_running(lonely, own, None)) == [("membership", Severity.WARNING)]
     assert check_running(subject, own, CLUSTER) == []
@@ -71,7 +80,9 @@ def test_members_in_a_data_directory_have_the_names_of_their_configurations() ->
     assert members_of(None) == {}
 
 
-@pytest.mark.parametrize("own", [CLUSTER._replace(name="n1"), ProbeFailure("refuses connections", is_refused=True)])
+@pytest.mark.parametrize(
+    "own", [CLUSTER._replace(name="n1"), ProbeFailure("refuses connections", is_refused=True)]
+)
 @pytest.mark.parametrize("name", ["n1", "n3"])
 def test_an_address_that_differs_from_the_cluster_map_is_reported(
     tmp_path: Path, own: ProbeResult | ProbeFailure, name: str
@@ -80,7 +91,10 @@ def test_an_address_that_differs_from_the_cluster_map_is_reported(
     cluster = CLUSTER._replace(members={**MEMBERS, name: "10.0.0.9:7401"})
     [finding] = check_running(make_subject(tmp_path), own, cluster)
     assert finding.level == Severity.WARNING
-    assert finding.found == f"the cluster map has {name} at 10.0.0.9:7401, cluster.members.{name} is {MEMBERS[name]}"
+    assert (
+        finding.found
+        == f"the cluster map has {name} at 10.0.0.9:7401, cluster.members.{name} is {MEMBERS[name]}"
+    )
 
 
 def test_a_node_that_cannot_be_called_is_a_problem() -> None:
@@ -88,4 +102,7 @@ def test_a_node_that_cannot_be_called_is_a_problem() -> None:
     answer = CLUSTER._replace(unreachable=(("n1", "10.0.0.1:7401"),))
     answers = {"n2": answer, "n3": answer._replace(name="n3", cluster_id="play")}
     [finding] = judge_reachability(make_config(), answers)
-    assert (finding.level, finding.found) == (Severity.PROBLEM, "n1 runs, but n2 cannot call it at 10.0.0.1:7401")
+    assert (finding.level, finding.found) == (
+        Severity.PROBLEM,
+        "n1 runs, but n2 cannot call it at 10.0.0.1:7401",
+    )

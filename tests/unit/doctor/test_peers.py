@@ -19,11 +19,31 @@ GOOD = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
     ("answer", "level", "found", "advice"),
     [
         (GOOD, Severity.OK, f"kvnode {__version__}, answers in 2.0 ms", ""),
-        (GOOD._replace(version="9.0.0"), Severity.OK, "kvnode 9.0.0, answers in 2.0 ms; this is", "while an upgrade rolls"),
-        (ProbeFailure("refuses connections", is_refused=True), Severity.WARNING, "10.0.0.2:7401: refuses", "Start n2"),
+        (
+            GOOD._replace(version="9.0.0"),
+            Severity.OK,
+            "kvnode 9.0.0, answers in 2.0 ms; this is",
+            "while an upgrade rolls",
+        ),
+        (
+            ProbeFailure("refuses connections", is_refused=True),
+            Severity.WARNING,
+            "10.0.0.2:7401: refuses",
+            "Start n2",
+        ),
         (ProbeFailure("no connection within 2 s"), Severity.PROBLEM, "no connection within 2 s", "firewalls"),
-        (ProbeFailure("connected, but", is_other=True), Severity.PROBLEM, "connected, but", "See what runs there"),
-        (GOOD._replace(cluster_id="play"), Severity.PROBLEM, "node n2 of cluster play, not of orders", "refuse each other"),
+        (
+            ProbeFailure("connected, but", is_other=True),
+            Severity.PROBLEM,
+            "connected, but",
+            "See what runs there",
+        ),
+        (
+            GOOD._replace(cluster_id="play"),
+            Severity.PROBLEM,
+            "node n2 of cluster play, not of orders",
+            "refuse each other",
+        ),
         (GOOD._replace(name="n3"), Severity.PROBLEM, "answers as n3", "Correct cluster.members"),
         (GOOD._replace(members=GROWN), Severity.OK, f"kvnode {__version__}, answers in 2.0 ms", ""),
         (
@@ -32,10 +52,17 @@ GOOD = ProbeResult("orders", "n2", __version__, MEMBERS, 8, 100.0, 0.002, 0.010)
             "the cluster has 16 shards, cluster.shards is 8",
             "Correct [cluster] here",
         ),
-        (ProbeFailure("serves nothing yet: start n3", is_new=True), Severity.OK, "serves nothing yet: start n3", ""),
+        (
+            ProbeFailure("serves nothing yet: start n3", is_new=True),
+            Severity.OK,
+            "serves nothing yet: start n3",
+            "",
+        ),
     ],
 )
-def test_peer_by_its_answer_is_judged(answer: ProbeResult | ProbeFailure, level: Severity, found: str, advice: str) -> None:
+def test_peer_by_its_answer_is_judged(
+    answer: ProbeResult | ProbeFailure, level: Severity, found: str, advice: str
+) -> None:
     """Who is there, what differs, and what to do."""
     finding = judge_peer(make_config(), "n2", answer)
     assert (finding.name, finding.level) == ("peer n2", level)
@@ -57,18 +84,25 @@ def test_peer_by_its_answer_is_judged(answer: ProbeResult | ProbeFailure, level:
         (0.700, 1.000, Severity.OK),
     ],
 )
-def test_clocks_of_peers_by_their_distance_are_judged(ahead: float, round_trip: float, level: Severity) -> None:
+def test_clocks_of_peers_by_their_distance_are_judged(
+    ahead: float, round_trip: float, level: Severity
+) -> None:
     """Against clock.max_clock_skew_ms; what the round trip leaves open is not proof."""
     finding = judge_clocks(500, {"n2": GOOD._replace(clock_ahead=ahead, round_trip=round_trip), "n3": GOOD})
     assert finding.level == level
     assert f"n2 {ahead * 1000:+.0f} ms (±{round_trip * 500 + 1:.0f}), n3 +10 ms (±2)" in finding.found
 
 
-@pytest.mark.parametrize("answer", [ProbeFailure("no connection within 2 s"), ProbeFailure("refuses", is_refused=True)])
+@pytest.mark.parametrize(
+    "answer", [ProbeFailure("no connection within 2 s"), ProbeFailure("refuses", is_refused=True)]
+)
 def test_node_that_is_no_member_any_more_is_nobodys_problem(answer: ProbeFailure) -> None:
     """It may stay on the list. Where nobody tells who is a member, it may be one."""
     config = make_config()
-    findings = {finding.name: finding for finding in judge_peers(config, {"n2": GOOD._replace(members=GROWN), "n3": answer})}
+    findings = {
+        finding.name: finding
+        for finding in judge_peers(config, {"n2": GOOD._replace(members=GROWN), "n3": answer})
+    }
     assert findings["peer n3"].level == Severity.SKIPPED
     assert "the cluster has no member n3" in findings["peer n3"].found
     assert judge_peers(config, {"n3": answer})[0] == judge_peer(config, "n3", answer)
@@ -76,7 +110,9 @@ def test_node_that_is_no_member_any_more_is_nobodys_problem(answer: ProbeFailure
 
 def test_clocks_of_strangers_are_not_compared() -> None:
     """What another cluster's node has for a clock says nothing of this one."""
-    findings = judge_peers(make_config(), {"n2": GOOD._replace(cluster_id="play", clock_ahead=99.0), "n3": GOOD})
+    findings = judge_peers(
+        make_config(), {"n2": GOOD._replace(cluster_id="play", clock_ahead=99.0), "n3": GOOD}
+    )
     assert findings[-1] == Finding(
         "clocks of peers", Severity.SKIPPED, "no peer answers"
     )  # (n3's address was answered by n2: it is a stranger, too)
@@ -84,4 +120,6 @@ def test_clocks_of_strangers_are_not_compared() -> None:
 
 def test_peers_of_a_node_alone_are_skipped() -> None:
     """A cluster of one has nobody to reach."""
-    assert judge_peers(make_config(), {}) == [Finding("peers", Severity.SKIPPED, "cluster.members names nobody else")]
+    assert judge_peers(make_config(), {}) == [
+        Finding("peers", Severity.SKIPPED, "cluster.members names nobody else")
+    ]

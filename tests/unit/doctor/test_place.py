@@ -59,7 +59,10 @@ def test_directory_that_is_a_file_is_a_problem(tmp_path: Path) -> None:
     """The start's own words, the advice apart."""
     (tmp_path / "n1").write_text("")
     (found,) = check_directory(make_subject(tmp_path / "n1"))
-    assert (found.level, found.found) == (Severity.PROBLEM, f"the data directory {tmp_path}/n1 is not a directory")
+    assert (found.level, found.found) == (
+        Severity.PROBLEM,
+        f"the data directory {tmp_path}/n1 is not a directory",
+    )
     assert found.advice == "Remove it, or correct node.data_dir"
 
 
@@ -83,15 +86,30 @@ def _statvfs(blocks: int, free: int, inodes: int = 100) -> SimpleNamespace:
         (_statvfs(100 * GIB, GIB), 0, Severity.WARNING, "nearly full"),
         (_statvfs(10 * GIB, GIB - 1), 0, Severity.WARNING, "nearly full"),
         (_statvfs(10 * GIB, GIB + 1), 0, Severity.OK, "free"),
-        (_statvfs(100 * GIB, 2 * SEGMENT_SIZE_BYTES), 0, Severity.PROBLEM, "the next segments and the ballast take 192 KiB"),
-        (_statvfs(100 * GIB, 4 * SEGMENT_SIZE_BYTES), 0, Severity.PROBLEM, "leave the store a limit of 42.7 KiB"),
+        (
+            _statvfs(100 * GIB, 2 * SEGMENT_SIZE_BYTES),
+            0,
+            Severity.PROBLEM,
+            "the next segments and the ballast take 192 KiB",
+        ),
+        (
+            _statvfs(100 * GIB, 4 * SEGMENT_SIZE_BYTES),
+            0,
+            Severity.PROBLEM,
+            "leave the store a limit of 42.7 KiB",
+        ),
         (_statvfs(100 * GIB, 50 * GIB, inodes=0), 0, Severity.PROBLEM, "no inodes left"),
         (_statvfs(100 * GIB, 50 * GIB), 10 * GIB, Severity.OK, "0 bytes of the quota of 10 GiB used"),
         (_statvfs(GIB, GIB - 1), 10 * GIB, Severity.WARNING, "so it never takes effect"),
     ],
 )
 def test_space_against_what_the_node_needs_is_judged(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, status: SimpleNamespace, quota: int, level: Severity, words: str
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    status: SimpleNamespace,
+    quota: int,
+    level: Severity,
+    words: str,
 ) -> None:
     """A new node needs its ballast and two segments; the file system's share decides about the rest."""
     monkeypatch.setattr(os, "statvfs", lambda _: status)
@@ -103,7 +121,10 @@ def test_space_against_what_the_node_needs_is_judged(
 def test_store_near_its_limit_is_a_warning_with_the_bytes_in_use(tmp_path: Path) -> None:
     """The doctor judges the rows, not the file: after deletes the same file is fine."""
     subject = make_subject(
-        tmp_path, storage__quota_bytes="8MiB", storage__segment_size_bytes="64KiB", storage__ballast_size_bytes="0"
+        tmp_path,
+        storage__quota_bytes="8MiB",
+        storage__segment_size_bytes="64KiB",
+        storage__ballast_size_bytes="0",
     )
     findings = []
     for value in (bytes(1_000_000), None):
@@ -150,7 +171,9 @@ def test_mount_of_a_path_is_the_nearest_and_the_last(path: str, point: str, kind
         ("/home", Severity.OK, "ext4 on /"),
     ],
 )
-def test_file_system_that_does_not_keep_its_word_is_warned_about(path: str, level: Severity, words: str) -> None:
+def test_file_system_that_does_not_keep_its_word_is_warned_about(
+    path: str, level: Severity, words: str
+) -> None:
     """Memory, networks and missing barriers; a disk of the host is fine."""
     mount = find_mount(MOUNTINFO, path)
     assert mount is not None

@@ -72,14 +72,23 @@ def test_report_for_programs_is_one_object() -> None:
 
 @pytest.mark.parametrize(
     ("size", "text"),
-    [(0, "0 bytes"), (1023, "1023 bytes"), (1024, "1 KiB"), (1536, "1.5 KiB"), (200.5 * 1024, "200 KiB"), (2**50, "1024 TiB")],
+    [
+        (0, "0 bytes"),
+        (1023, "1023 bytes"),
+        (1024, "1 KiB"),
+        (1536, "1.5 KiB"),
+        (200.5 * 1024, "200 KiB"),
+        (2**50, "1024 TiB"),
+    ],
 )
 def test_size_of_each_magnitude_is_readable(size: float, text: str) -> None:
     """As people write them."""
     assert size_text(size) == text
 
 
-def test_doctor_of_a_configuration_that_cannot_be_used_is_a_problem(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_doctor_of_a_configuration_that_cannot_be_used_is_a_problem(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """All mistakes are told, nothing else can be looked at, and the exit code is 1."""
     path = tmp_path / "n1.toml"
     path.write_text("[node]\nname = 'n1'\n[cluster]\nsards = 8\n")

@@ -27,7 +27,9 @@ Max open files            {}                1048576              files
 """
 
 
-def fake_proc(path: Path, pid: str, limits: str = "1024", available_kib: int = 4 * 1024 * 1024, group: str = "0::/") -> Path:
+def fake_proc(
+    path: Path, pid: str, limits: str = "1024", available_kib: int = 4 * 1024 * 1024, group: str = "0::/"
+) -> Path:
     """The files of /proc that are read, in the kernel's form."""
     (path / pid).mkdir(parents=True)
     (path / "meminfo").write_text(f"MemTotal:  8000000 kB\nMemAvailable: {available_kib} kB\n")
@@ -45,7 +47,13 @@ def test_files_needed_follow_from_connections_and_members() -> None:
 
 @pytest.mark.parametrize(
     ("limit", "level"),
-    [(100, Severity.PROBLEM), (135, Severity.PROBLEM), (1024, Severity.WARNING), (65536, Severity.OK), (-1, Severity.OK)],
+    [
+        (100, Severity.PROBLEM),
+        (135, Severity.PROBLEM),
+        (1024, Severity.WARNING),
+        (65536, Severity.OK),
+        (-1, Severity.OK),
+    ],
 )
 def test_limit_of_open_files_is_judged(limit: int, level: Severity) -> None:
     """Too few for the node alone, for all clients, or enough; -1 is not a limit."""
@@ -74,7 +82,9 @@ def test_memory_needed_follows_from_tables_shards_and_queues() -> None:
     assert memory_needed(make_config(cluster__replication_factor="1"))[1] < most
 
 
-@pytest.mark.parametrize(("available", "level"), [(100, Severity.PROBLEM), (200, Severity.WARNING), (400, Severity.OK)])
+@pytest.mark.parametrize(
+    ("available", "level"), [(100, Severity.PROBLEM), (200, Severity.WARNING), (400, Severity.OK)]
+)
 def test_memory_available_is_judged(available: int, level: Severity) -> None:
     """Not enough for the tables, not enough for the worst, enough."""
     assert judge_memory(available * MIB, "of this host", *memory_needed(make_config())).level == level
@@ -89,12 +99,17 @@ def test_memory_that_the_node_has_counts_as_available(tmp_path: Path) -> None:
 
 def test_memory_of_a_control_group_bounds_what_is_available(tmp_path: Path) -> None:
     """The narrowest above the process counts; what the page cache has can be taken."""
-    for name, limit, used in (("system.slice", "max", 0), ("system.slice/kvnode@n1.service", str(150 * MIB), 50 * MIB)):
+    for name, limit, used in (
+        ("system.slice", "max", 0),
+        ("system.slice/kvnode@n1.service", str(150 * MIB), 50 * MIB),
+    ):
         group = tmp_path / "cgroup" / name
         group.mkdir(parents=True)
         (group / "memory.max").write_text(f"{limit}\n")
         (group / "memory.current").write_text(f"{used + 30 * MIB}\n")
-        (group / "memory.stat").write_text(f"anon 5\ninactive_file {20 * MIB}\nactive_file {10 * MIB}\nfile 7\n")
+        (group / "memory.stat").write_text(
+            f"anon 5\ninactive_file {20 * MIB}\nactive_file {10 * MIB}\nfile 7\n"
+        )
     proc = fake_proc(tmp_path / "proc", "17", group="0::/system.slice/kvnode@n1.service")
     (found,) = check_memory(make_subject(tmp_path, pid=17), proc, tmp_path / "cgroup")
     assert found.found.startswith("200 MiB of control group /system.slice/kvnode@n1.service available")

@@ -15,25 +15,54 @@ LOCAL = {f"cluster__members.{name}": f"127.0.0.1:740{name[1]}" for name in MEMBE
 def test_settings_as_they_should_be_are_summed_up_and_nothing_else() -> None:
     """No warning for a cluster of three with the defaults."""
     (finding,) = check_settings(make_config(), "n1.toml")
-    assert finding == ("configuration", Severity.OK, "n1.toml: node n1 of cluster orders, 3 members, 8 shards", "")
+    assert finding == (
+        "configuration",
+        Severity.OK,
+        "n1.toml: node n1 of cluster orders, 3 members, 8 shards",
+        "",
+    )
 
 
 @pytest.mark.parametrize(
     ("settings", "level", "words"),
     [
-        ({"cluster__replication_factor": "2"}, Severity.WARNING, "is 2: it survives no more failures than 1 does"),
+        (
+            {"cluster__replication_factor": "2"},
+            Severity.WARNING,
+            "is 2: it survives no more failures than 1 does",
+        ),
         ({"cluster__replication_factor": "1"}, Severity.WARNING, "each shard is on one node"),
         ({"cluster__shards": "5"}, Severity.WARNING, "cluster.shards is 5 for 3 nodes"),
-        ({"node__listen": "127.0.0.1:7401", "node__advertise": MEMBERS["n1"]}, Severity.PROBLEM, "n2, n3 cannot reach"),
-        ({"node__listen": "[::1]:7401", "node__advertise": MEMBERS["n1"]}, Severity.PROBLEM, "n2, n3 cannot reach"),
+        (
+            {"node__listen": "127.0.0.1:7401", "node__advertise": MEMBERS["n1"]},
+            Severity.PROBLEM,
+            "n2, n3 cannot reach",
+        ),
+        (
+            {"node__listen": "[::1]:7401", "node__advertise": MEMBERS["n1"]},
+            Severity.PROBLEM,
+            "n2, n3 cannot reach",
+        ),
         (
             {"node__advertise": "localhost:7401", "cluster__members.n1": "localhost:7401"},
             Severity.PROBLEM,
             "which means another host on n2, n3",
         ),
-        ({"cluster__members.n3": "127.0.0.1:7403"}, Severity.WARNING, "n3 on this host's loopback, and this node at 10.0.0.1"),
-        ({"node__listen": "0.0.0.0:7401", "node__advertise": MEMBERS["n1"]}, Severity.WARNING, "can read and write everything"),
-        ({"node__listen": "[::]:7401", "node__advertise": MEMBERS["n1"]}, Severity.WARNING, "can read and write everything"),
+        (
+            {"cluster__members.n3": "127.0.0.1:7403"},
+            Severity.WARNING,
+            "n3 on this host's loopback, and this node at 10.0.0.1",
+        ),
+        (
+            {"node__listen": "0.0.0.0:7401", "node__advertise": MEMBERS["n1"]},
+            Severity.WARNING,
+            "can read and write everything",
+        ),
+        (
+            {"node__listen": "[::]:7401", "node__advertise": MEMBERS["n1"]},
+            Severity.WARNING,
+            "can read and write everything",
+        ),
         ({"metrics__listen": "0.0.0.0:9100"}, Severity.WARNING, "can read the metrics"),
         ({"metrics__listen": "8.8.8.8:9100"}, Severity.WARNING, "can read the metrics"),
         ({"faults__enabled": "true"}, Severity.WARNING, "faults.enabled is true"),
@@ -41,7 +70,9 @@ def test_settings_as_they_should_be_are_summed_up_and_nothing_else() -> None:
         ({"storage__ballast_size_bytes": "0"}, Severity.WARNING, "storage.ballast_size_bytes is 0"),
     ],
 )
-def test_setting_that_is_rarely_meant_is_pointed_out(settings: dict[str, str], level: Severity, words: str) -> None:
+def test_setting_that_is_rarely_meant_is_pointed_out(
+    settings: dict[str, str], level: Severity, words: str
+) -> None:
     """One finding beside the summary, with the setting's path and advice."""
     _, *found = check_settings(make_config(**settings), "")
     assert [finding.level for finding in found] == [level]
@@ -66,12 +97,16 @@ def test_advice_says_what_can_be_changed_later(settings: dict[str, str], advice:
 def test_cluster_of_two_is_warned_about_once() -> None:
     """Neither of the two may fail; that its replication factor is even is the same thing."""
     config = make_config()
-    two = config.cluster.model_copy(update={"members": dict(list(MEMBERS.items())[:2]), "replication_factor": 2})
+    two = config.cluster.model_copy(
+        update={"members": dict(list(MEMBERS.items())[:2]), "replication_factor": 2}
+    )
     _, *found = check_settings(config.model_copy(update={"cluster": two}), "")
     assert [finding.found[:29] for finding in found] == ["cluster.members has two: with"]
 
 
-@pytest.mark.parametrize("settings", [{"metrics__listen": "127.0.0.1:9100"}, {"node__listen": MEMBERS["n1"]}, LOCAL])
+@pytest.mark.parametrize(
+    "settings", [{"metrics__listen": "127.0.0.1:9100"}, {"node__listen": MEMBERS["n1"]}, LOCAL]
+)
 def test_settings_of_a_private_network_or_of_one_host_are_fine(settings: dict[str, str]) -> None:
     """Nothing to say about a playground, or about metrics for the host itself."""
     if settings is LOCAL:

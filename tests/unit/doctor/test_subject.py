@@ -36,7 +36,9 @@ def test_holder_of_a_claimed_directory_is_this_process(tmp_path: Path) -> None:
         ("garbage", 0),
     ],
 )
-def test_holder_by_the_kernels_list_is_who_has_the_exclusive_lock(tmp_path: Path, line: str, pid: int) -> None:
+def test_holder_by_the_kernels_list_is_who_has_the_exclusive_lock(
+    tmp_path: Path, line: str, pid: int
+) -> None:
     """Others' locks, other kinds, and those who wait do not count."""
     status = tmp_path.stat()
     place = f"{os.major(status.st_dev):02x}:{os.minor(status.st_dev):02x}:{status.st_ino}"
@@ -46,7 +48,9 @@ def test_holder_by_the_kernels_list_is_who_has_the_exclusive_lock(tmp_path: Path
     assert holder(str(tmp_path / "missing"), locks) == 0
 
 
-def test_user_of_the_service_is_whoever_has_the_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_user_of_the_service_is_whoever_has_the_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Unless the caller says otherwise; without a directory it is whoever asks, for root the service's user if there is one."""
     if os.geteuid() == 0:
         os.chown(tmp_path, 12345, 12345)

@@ -49,7 +49,9 @@ def test_probe_leaves_no_file_behind_and_makes_as_many_syncs_as_said(tmp_path: P
     assert not list(tmp_path.iterdir())
 
 
-def test_probe_that_is_interrupted_leaves_no_file_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_that_is_interrupted_leaves_no_file_behind(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Not even while it runs does its file have a name, so nothing can leave it there."""
     seen: list[list[str]] = []
 
@@ -84,9 +86,12 @@ def test_probe_where_nobody_may_write_is_skipped(tmp_path: Path, monkeypatch: py
     assert f"cannot write a probe file in {tmp_path}: Permission denied" in found.found
 
 
-async def test_probe_of_a_disk_that_hangs_is_given_up(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_probe_of_a_disk_that_hangs_is_given_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The doctor still answers, and the thread that hangs keeps no process from ending."""
-    hangs, seen = threading.Event(), []
+    hangs = threading.Event()
+    seen = []
 
     def hang(_: str) -> list[float]:
         seen.append(threading.current_thread().daemon)

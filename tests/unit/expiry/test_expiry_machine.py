@@ -96,7 +96,9 @@ def test_prepared_write_keeps_the_expiry_through_a_restart_and_in_a_backup() -> 
     shard.prepare(then=[{"put": {"key": b"k", "value": b"new", "keep_ttl": True}}])
     shard.keys_at(400)
     shard.restart()
-    (chunk,) = ShardSnapshot(shard.machine, shard.machine.table).slices([CutCommit(transaction=TXN, succeeded=True)])
+    (chunk,) = ShardSnapshot(shard.machine, shard.machine.table).slices(
+        [CutCommit(transaction=TXN, succeeded=True)]
+    )
     assert (chunk.values, chunk.ttls_ms) == ([b"new"], [600])
     shard.commit()
     assert shard.machine.version(b"k").value == b"new"
@@ -127,7 +129,10 @@ def test_key_that_has_expired_leaves_no_ttl_to_keep() -> None:
 
 def test_sequential_key_that_its_branch_writes_besides_is_refused() -> None:
     """Nobody can tell before its entry has an index."""
-    then = [{"put": {"key": b"{k}", "sequential": True, "ttl_ms": 100}}, {"delete": {"key": sequential_key(b"{k}", 1)}}]
+    then = [
+        {"put": {"key": b"{k}", "sequential": True, "ttl_ms": 100}},
+        {"delete": {"key": sequential_key(b"{k}", 1)}},
+    ]
     assert isinstance(Shard().apply(transact={"part": {"then": then}}), InvalidRequest)
 
 
@@ -136,19 +141,35 @@ def test_eventual_write_that_races_an_expiry_is_not_superseded() -> None:
     shard = Shard()
     shard.apply(put={"key": b"k", "ttl_ms": 100})
     assert shard.keys_at(200) == []
-    write = {"node": "n2", "incarnation": 1, "sequence": 1, "hlc": (1 << 16) + 9, "base": 1, "key": b"k", "ttl_ms": 100}
+    write = {
+        "node": "n2",
+        "incarnation": 1,
+        "sequence": 1,
+        "hlc": (1 << 16) + 9,
+        "base": 1,
+        "key": b"k",
+        "ttl_ms": 100,
+    }
     shard.apply(sequence={"writes": [write]}, age_ms=300)
     assert (shard.keys_at(400), shard.keys_at(401)) == ([b"k"], [])
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
-def test_replica_that_restarts_and_a_leader_that_looks_ahead_agree(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_replica_that_restarts_and_a_leader_that_looks_ahead_agree(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Invariant 13, where more is due than an entry takes; in the end no row of expiry is left."""
     monkeypatch.setattr(limits, "EXPIRE_MAX", 2)
-    rng, leader, other, age_ms, leases = random.Random(seed), Shard(), Shard(), 0, [1 << 40]
+    rng = random.Random(seed)
+    leader = Shard()
+    other = Shard()
+    age_ms = 0
+    leases = [1 << 40]
     for _ in range(600):
-        age_ms, key, lease = age_ms + rng.choice((0, 0, 0, 10, 100)), b"%d" % rng.randrange(30), rng.choice(leases[-6:])
+        age_ms = age_ms + rng.choice((0, 0, 0, 10, 100))
+        key = b"%d" % rng.randrange(30)
+        lease = rng.choice(leases[-6:])
         commands = (
             {"grant": {"ttl_ms": rng.choice((100, 300))}},
             {"put": {"key": key, "lease": lease}},

@@ -10,7 +10,10 @@ from kvapi.v1 import fault_pb2
 from kvnode.errors import InvalidRequest
 from kvnode.faults.validation import check
 
-Fault, Link, Disk, Clock = fault_pb2.InjectedFault, fault_pb2.LinkFault, fault_pb2.DiskFault, fault_pb2.ClockFault
+Fault = fault_pb2.InjectedFault
+Link = fault_pb2.LinkFault
+Disk = fault_pb2.DiskFault
+Clock = fault_pb2.ClockFault
 
 
 @pytest.mark.parametrize(
@@ -50,7 +53,11 @@ def test_fault_out_of_bounds_is_refused_with_its_field(fault: fault_pb2.Injected
     "fault",
     [
         Fault(link=Link(loss=1)),
-        Fault(link=Link(peer="n3", loss=0.5, delay_ms=60_000, jitter_ms=60_000, direction=fault_pb2.LINK_DIRECTION_IN)),
+        Fault(
+            link=Link(
+                peer="n3", loss=0.5, delay_ms=60_000, jitter_ms=60_000, direction=fault_pb2.LINK_DIRECTION_IN
+            )
+        ),
         Fault(disk=Disk(delay_ms=60_000, full=True, fail=True), duration_ms=3_600_000),
         Fault(clock=Clock(offset_ms=-600_000)),
         Fault(clock=Clock(rate=2.0), duration_ms=600_000),

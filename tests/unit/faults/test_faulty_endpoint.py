@@ -15,7 +15,8 @@ from kvnode.faults.endpoint import FaultyEndpoint
 from kvnode.faults.links import GIVEN_UP_AFTER, Links
 from tests.sim.loop import SWEEP_TASKS, SimulatedLoop, run
 
-OUT, IN = fault_pb2.LINK_DIRECTION_OUT, fault_pb2.LINK_DIRECTION_IN
+OUT = fault_pb2.LINK_DIRECTION_OUT
+IN = fault_pb2.LINK_DIRECTION_IN
 
 
 class Node:
@@ -38,14 +39,16 @@ class Node:
 
 def world(loop: SimulatedLoop, *faults: fault_pb2.LinkFault) -> tuple[FaultyEndpoint, Node, Links]:
     """A node's endpoint with these faults before it."""
-    links, node = Links(loop, loop.random("links")), Node()
+    links = Links(loop, loop.random("links"))
+    node = Node()
     links.set({str(number): fault for number, fault in enumerate(faults)})
     return FaultyEndpoint(node, links), node, links
 
 
 def of(sender: str, request: Any, number: int = 0) -> Any:
     """The request, as that peer sends it."""
-    request.message.from_node, request.message.id = sender, number
+    request.message.from_node = sender
+    request.message.id = number
     return request
 
 
@@ -121,8 +124,16 @@ def test_late_requests_of_one_stream_are_handled_in_order() -> None:
         links.set({})
         tasks.append(loop.create_task(endpoint.handle(of("n2", replication_pb2.AppendRequest(), 100))))
         await asyncio.gather(*tasks)
-        appends = [request.message.id for request in node.handled if isinstance(request, replication_pb2.AppendRequest)]
-        votes = [request.message.id for request in node.handled if not isinstance(request, replication_pb2.AppendRequest)]
+        appends = [
+            request.message.id
+            for request in node.handled
+            if isinstance(request, replication_pb2.AppendRequest)
+        ]
+        votes = [
+            request.message.id
+            for request in node.handled
+            if not isinstance(request, replication_pb2.AppendRequest)
+        ]
         assert appends == list(range(101))
         assert votes != sorted(votes)
 

@@ -15,7 +15,9 @@ from kvnode.faults.transport import FaultyTransport
 from kvnode.peer.transport import PeerUnreachable
 from tests.sim.loop import SimulatedLoop, run
 
-OUT, IN, BOTH = fault_pb2.LINK_DIRECTION_OUT, fault_pb2.LINK_DIRECTION_IN, fault_pb2.LINK_DIRECTION_BOTH
+OUT = fault_pb2.LINK_DIRECTION_OUT
+IN = fault_pb2.LINK_DIRECTION_IN
+BOTH = fault_pb2.LINK_DIRECTION_BOTH
 Make = Callable[[FaultyTransport], Awaitable[Any]]
 
 
@@ -64,7 +66,8 @@ async def parts(count: int) -> AsyncIterator[Any]:
 
 def world(loop: SimulatedLoop, *faults: fault_pb2.LinkFault) -> tuple[FaultyTransport, Peers, Links]:
     """A node's transport with these faults."""
-    links, peers = Links(loop, loop.random("links")), Peers(loop)
+    links = Links(loop, loop.random("links"))
+    peers = Peers(loop)
     links.set({str(number): fault for number, fault in enumerate(faults)})
     return FaultyTransport(peers, links), peers, links
 
@@ -145,7 +148,10 @@ def test_late_call_is_sent_with_what_is_left_of_its_time() -> None:
     """Delays of several faults add up, the answer's too; a call never takes longer than its time-out."""
 
     async def main(loop: SimulatedLoop) -> None:
-        faults = [fault_pb2.LinkFault(delay_ms=300), fault_pb2.LinkFault(peer="n2", direction=OUT, delay_ms=200)]
+        faults = [
+            fault_pb2.LinkFault(delay_ms=300),
+            fault_pb2.LinkFault(peer="n2", direction=OUT, delay_ms=200),
+        ]
         transport, peers, _ = world(loop, *faults)
         await transport.call("n2", beat(), 2.0)
         assert peers.came[0][2] == pytest.approx(0.5)
@@ -169,7 +175,8 @@ def test_delays_of_different_length_keep_the_order_of_a_stream(kind: Any) -> Non
 
     async def main(loop: SimulatedLoop) -> None:
         transport, peers, _ = world(loop, fault_pb2.LinkFault(direction=OUT, delay_ms=10, jitter_ms=50))
-        tasks, sent = [], []
+        tasks = []
+        sent = []
         for number in range(200):
             for request in (kind(), election_pb2.RequestVoteRequest()):
                 request.message.id = number
@@ -211,11 +218,15 @@ def test_messages_held_by_a_fault_leave_in_order_when_it_ends() -> None:
     """A minute's delay is over as soon as it is healed; what is sent right after does not overtake what was held."""
 
     async def main(loop: SimulatedLoop) -> None:
-        transport, peers, links = world(loop, fault_pb2.LinkFault(peer="n2", delay_ms=60_000, jitter_ms=60_000))
+        transport, peers, links = world(
+            loop, fault_pb2.LinkFault(peer="n2", delay_ms=60_000, jitter_ms=60_000)
+        )
         tasks = [loop.create_task(transport.call("n2", beat(number), 300.0)) for number in range(5)]
         await asyncio.sleep(1)
         assert peers.came == []
-        tasks.append(loop.create_task(transport.call("n2", beat(5), 300.0)))  # (begins before those that are held wake up)
+        tasks.append(
+            loop.create_task(transport.call("n2", beat(5), 300.0))
+        )  # (begins before those that are held wake up)
         links.set({})
         await asyncio.gather(*tasks)
         assert [request.round for _, request, _ in peers.came] == [0, 1, 2, 3, 4, 5]

@@ -18,7 +18,10 @@ from kvnode.node import Environment
 from kvnode.storage.disk import OutOfSpace, RealDisk
 from tests.sim.loop import SimulatedLoop, run
 
-Fault, Link, Disk, Clock = fault_pb2.InjectedFault, fault_pb2.LinkFault, fault_pb2.DiskFault, fault_pb2.ClockFault
+Fault = fault_pb2.InjectedFault
+Link = fault_pb2.LinkFault
+Disk = fault_pb2.DiskFault
+Clock = fault_pb2.ClockFault
 WALL_MS = 1_700_000_000_000
 
 

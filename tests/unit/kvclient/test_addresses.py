@@ -25,7 +25,16 @@ GOOD = [
     "[fe80::1%eth0]:7401",
     "[fe80::1%cali12]:7401",
 ]
-BAD = ["kv1", "kv1:0", ".:7401", "kv1..:7401", "kv 1:7401", "http://kv1:7401", "::1:7401", "fe80::1%eth0:7401"]
+BAD = [
+    "kv1",
+    "kv1:0",
+    ".:7401",
+    "kv1..:7401",
+    "kv 1:7401",
+    "http://kv1:7401",
+    "::1:7401",
+    "fe80::1%eth0:7401",
+]
 
 
 @pytest.mark.parametrize("address", GOOD)
@@ -47,7 +56,10 @@ def test_wrong_address_says_everywhere_how_it_is_right(text: str) -> None:
         parse_uri(f"kv://{text}")
     with pytest.raises(CliError) as failure:
         parse_endpoints(text, "--endpoints")
-    assert (failure.value.message, failure.value.hint) == (f"--endpoints: {caught.value.why}", caught.value.instead)
+    assert (failure.value.message, failure.value.hint) == (
+        f"--endpoints: {caught.value.why}",
+        caught.value.instead,
+    )
 
 
 @pytest.mark.parametrize(

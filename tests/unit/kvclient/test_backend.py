@@ -18,7 +18,9 @@ from tests.support.virtual_time import in_virtual_time
 
 @pytest.mark.parametrize("is_short", [True, False])
 @in_virtual_time
-async def test_outcome_nobody_sets_it_the_wait_ends_at_its_deadline(is_short: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_outcome_nobody_sets_it_the_wait_ends_at_its_deadline(
+    is_short: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """With a timer of its own and with a shared one: not before the deadline, and hardly after it."""
     monkeypatch.setattr(backend, "SHORT_S", 1.0 if is_short else 0.0)
     alarm = backend.Alarm()
@@ -34,7 +36,8 @@ async def test_outcome_set_or_cancelled_leaves_nothing_with_the_alarm() -> None:
     """Millions of operations that are answered in time must not pile up until their deadlines."""
     alarm = backend.Alarm()
     deadline = time.monotonic() + 60
-    answered, left = backend.Outcome(alarm), backend.Outcome(alarm)
+    answered = backend.Outcome(alarm)
+    left = backend.Outcome(alarm)
     waiting = [asyncio.ensure_future(one.wait(deadline)) for one in (answered, left)]
     await asyncio.sleep(0)
     assert [len(slot) for slot in alarm._slots.values()] == [2]

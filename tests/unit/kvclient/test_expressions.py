@@ -15,12 +15,30 @@ from kvclient import Compare, Delete, Get, Key, Put, Range, errors
     ("compare", "encoded"),
     [
         (Key("a").value == "3", kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_EQUAL, value=b"3")),
-        (Key(b"\xff").value != b"", kv_pb2.Compare(key=b"\xff", operator=kv_pb2.COMPARE_OPERATOR_NOT_EQUAL, value=b"")),
-        (Key("a").value < "\u00fc", kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_LESS, value=b"\xc3\xbc")),
-        (Key("a").value > "3", kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_GREATER, value=b"3")),
-        ("3" < Key("a").value, kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_GREATER, value=b"3")),  # noqa: SIM300
-        (Key("a").revision == 0, kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_EQUAL, revision=0)),
-        (Key("a").revision < 2**64 - 1, kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_LESS, revision=2**64 - 1)),
+        (
+            Key(b"\xff").value != b"",
+            kv_pb2.Compare(key=b"\xff", operator=kv_pb2.COMPARE_OPERATOR_NOT_EQUAL, value=b""),
+        ),
+        (
+            Key("a").value < "\u00fc",
+            kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_LESS, value=b"\xc3\xbc"),
+        ),
+        (
+            Key("a").value > "3",
+            kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_GREATER, value=b"3"),
+        ),
+        (
+            "3" < Key("a").value,
+            kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_GREATER, value=b"3"),
+        ),  # noqa: SIM300
+        (
+            Key("a").revision == 0,
+            kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_EQUAL, revision=0),
+        ),
+        (
+            Key("a").revision < 2**64 - 1,
+            kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_LESS, revision=2**64 - 1),
+        ),
         (Key("a").exists(), kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_EQUAL, exists=True)),
         (Key("a").absent(), kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_EQUAL, exists=False)),
     ],
@@ -73,7 +91,9 @@ def test_operations_encode_only_what_the_transaction_does_not_decide() -> None:
     assert Get("k").encoded() == kv_pb2.BatchOperation(get=kv_pb2.GetRequest(key=b"k"))
     assert Delete("k").encoded() == kv_pb2.BatchOperation(delete=kv_pb2.DeleteRequest(key=b"k"))
     ranged = Range(prefix="p", limit=3, keys_only=True)
-    assert ranged.encoded() == kv_pb2.BatchOperation(range=kv_pb2.RangeRequest(prefix=b"p", limit=3, keys_only=True))
+    assert ranged.encoded() == kv_pb2.BatchOperation(
+        range=kv_pb2.RangeRequest(prefix=b"p", limit=3, keys_only=True)
+    )
     assert Range(prefix="").prefix == b""
 
 

@@ -47,7 +47,16 @@ def test_percentiles_of_a_long_tail_are_within_a_32nd_of_the_sorted_list(percent
 
 @pytest.mark.parametrize(
     ("count", "percent", "expected"),
-    [(60, 99, 60), (100, 99, 99), (101, 99, 100), (1_000, 99.9, 999), (1_001, 99.9, 1_000), (2, 50, 1), (3, 50, 2), (1, 0, 1)],
+    [
+        (60, 99, 60),
+        (100, 99, 99),
+        (101, 99, 100),
+        (1_000, 99.9, 999),
+        (1_001, 99.9, 1_000),
+        (2, 50, 1),
+        (3, 50, 2),
+        (1, 0, 1),
+    ],
 )
 def test_rank_of_a_percentile_is_rounded_up(count: int, percent: float, expected: int) -> None:
     """The value that so many percent do not exceed, never one below it; a rounding error does not make it the next one."""
@@ -57,7 +66,9 @@ def test_rank_of_a_percentile_is_rounded_up(count: int, percent: float, expected
 @given(durations, durations)
 def test_merged_of_two_is_the_histogram_of_both(one: list[int], other: list[int]) -> None:
     """Nothing is lost or counted twice, over the wire too; and the difference gives the second back."""
-    both, first, second = histogram_of(one + other), histogram_of(one), histogram_of(other)
+    both = histogram_of(one + other)
+    first = histogram_of(one)
+    second = histogram_of(other)
     assert summarize(merged([first, second])) == summarize(both)
     assert summarize(Histogram.from_pb(both.to_pb())) == summarize(both)
     later = both.since(first)

@@ -5,7 +5,16 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvclient._batcher import OPERATIONS_MAX, QUEUED, RECLAIM_S, SENT, SIZE_BYTES_MAX, WITHDRAWN, Batcher, QueuedCall
+from kvclient._batcher import (
+    OPERATIONS_MAX,
+    QUEUED,
+    RECLAIM_S,
+    SENT,
+    SIZE_BYTES_MAX,
+    WITHDRAWN,
+    Batcher,
+    QueuedCall,
+)
 from kvclient._requests import get_call, put_call
 from kvclient.types import Consistency
 
@@ -39,7 +48,9 @@ def test_lane_many_offered_at_once_leave_together() -> None:
 def test_lane_withdrawn_before_it_is_sent_never_leaves() -> None:
     """Who gives up while waiting takes nobody along; who was sent cannot be withdrawn."""
     lane = Batcher(pipeline=1)
-    first, second, third = ticket(), ticket(), ticket()
+    first = ticket()
+    second = ticket()
+    third = ticket()
     lane.offer([first])
     lane.offer([second])
     lane.offer([third])
@@ -63,7 +74,8 @@ def test_lane_large_values_were_read_asks_for_fewer_at_a_time() -> None:
 def test_lane_caller_interrupted_anywhere_costs_no_slot() -> None:
     """A signal handler may raise between any two steps: what was half taken in is withdrawn, what never came back reclaimed."""
     lane = Batcher(pipeline=1)
-    lost, next_one = ticket(), ticket()
+    lost = ticket()
+    next_one = ticket()
     lost.call.attempt_deadline = 5.0
     lane.offer([lost])
     lane.offer([next_one])
@@ -79,14 +91,19 @@ def test_lane_caller_interrupted_anywhere_costs_no_slot() -> None:
     pipeline=st.integers(1, 3),
     steps=st.lists(
         st.one_of(
-            st.tuples(st.just("offer"), st.lists(st.sampled_from([1, 500, 1 << 20, 5 << 20]), min_size=1, max_size=20)),
+            st.tuples(
+                st.just("offer"),
+                st.lists(st.sampled_from([1, 500, 1 << 20, 5 << 20]), min_size=1, max_size=20),
+            ),
             st.tuples(st.just("release"), st.just([])),
             st.tuples(st.just("withdraw"), st.lists(st.integers(0, 200), max_size=3)),
         ),
         max_size=60,
     ),
 )
-def test_lane_any_history_sends_each_once_in_order_within_bounds(pipeline: int, steps: list[tuple[str, list[int]]]) -> None:
+def test_lane_any_history_sends_each_once_in_order_within_bounds(
+    pipeline: int, steps: list[tuple[str, list[int]]]
+) -> None:
     """Whatever callers do: bounds hold, order holds, nothing is sent twice or forgotten, no slot idles while work waits."""
     lane = Batcher(pipeline)
     offered: list[QueuedCall] = []

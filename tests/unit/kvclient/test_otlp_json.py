@@ -26,7 +26,9 @@ def recorded() -> list[ReadableSpan]:
     tracer = provider.get_tracer("test", "1")
     with tracer.start_as_current_span("outer", kind=SpanKind.SERVER) as outer:
         links = [Link(outer.get_span_context(), {"why": "batch"})]
-        inner = tracer.start_span("inner", links=links, attributes={"b": True, "i": 5, "f": 0.5, "s": "é", "l": (1, 2)})
+        inner = tracer.start_span(
+            "inner", links=links, attributes={"b": True, "i": 5, "f": 0.5, "s": "é", "l": (1, 2)}
+        )
         inner.add_event("retry", {"attempt": 2})
         inner.set_status(Status(StatusCode.ERROR, "no leader"))
         inner.end()
@@ -58,7 +60,10 @@ def test_encode_of_spans_parses_as_otlp() -> None:
     assert first.start_time_unix_nano == spans[0].start_time
     values = {each.key: each.value for each in first.attributes}
     assert (values["b"].bool_value, values["i"].int_value, values["f"].double_value) == (True, 5, 0.5)
-    assert (values["s"].string_value, [each.int_value for each in values["l"].array_value.values]) == ("é", [1, 2])
+    assert (values["s"].string_value, [each.int_value for each in values["l"].array_value.values]) == (
+        "é",
+        [1, 2],
+    )
     assert first.events[0].name == "retry"
     assert first.links[0].attributes[0].key == "why"
 
@@ -83,7 +88,8 @@ def test_exporter_that_cannot_write_reports_failure(tmp_path: Path) -> None:
 
 def test_file_that_would_grow_too_large_moves_aside_and_the_oldest_goes(tmp_path: Path) -> None:
     """No file is larger than the bound, as many stay as wanted, and no line is torn or lost between them."""
-    path, spans = tmp_path / "spans.jsonl", recorded()
+    path = tmp_path / "spans.jsonl"
+    spans = recorded()
     exporter = JsonLinesExporter(path, size_bytes_max=5_000, kept=2)
     for _ in range(20):
         assert exporter.export(spans) is SpanExportResult.SUCCESS
@@ -96,11 +102,15 @@ def test_file_that_would_grow_too_large_moves_aside_and_the_oldest_goes(tmp_path
 
 def test_file_that_could_not_be_moved_aside_is_written_again_when_it_can(tmp_path: Path) -> None:
     """An obstacle costs the spans of its time, not those of the rest of the process's life."""
-    path, spans = tmp_path / "spans.jsonl", recorded()
+    path = tmp_path / "spans.jsonl"
+    spans = recorded()
     exporter = JsonLinesExporter(path, size_bytes_max=1_000, kept=1)
     obstacle = tmp_path / "spans.jsonl.1"
     obstacle.mkdir()
-    assert [exporter.export(spans) for _ in range(3)] == [SpanExportResult.SUCCESS, *[SpanExportResult.FAILURE] * 2]
+    assert [exporter.export(spans) for _ in range(3)] == [
+        SpanExportResult.SUCCESS,
+        *[SpanExportResult.FAILURE] * 2,
+    ]
     obstacle.rmdir()
     assert exporter.export(spans) is SpanExportResult.SUCCESS
     assert [len(file.read_text().splitlines()) for file in (path, obstacle)] == [1, 1]
@@ -108,11 +118,13 @@ def test_file_that_could_not_be_moved_aside_is_written_again_when_it_can(tmp_pat
 
 def test_line_that_a_full_disk_tears_is_not_there(tmp_path: Path) -> None:
     """What was written before stays, what comes after begins on a line of its own."""
-    path, spans = tmp_path / "spans.jsonl", recorded()
+    path = tmp_path / "spans.jsonl"
+    spans = recorded()
     exporter = JsonLinesExporter(path)
     assert exporter.export(spans) is SpanExportResult.SUCCESS
     whole = path.read_bytes()
-    before, ignored = resource.getrlimit(resource.RLIMIT_FSIZE), signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
+    before = resource.getrlimit(resource.RLIMIT_FSIZE)
+    ignored = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     try:
         resource.setrlimit(resource.RLIMIT_FSIZE, (len(whole) + 100, before[1]))
         assert exporter.export(spans) is SpanExportResult.FAILURE

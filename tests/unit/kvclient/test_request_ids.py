@@ -46,7 +46,9 @@ def test_begin_each_write_has_the_next_number_of_one_session(ids: RequestIds) ->
 
 def test_acknowledged_write_outstanding_holds_it_below_its_number(ids: RequestIds) -> None:
     """Whatever ended above an outstanding write waits for it; ending it acknowledges all at once."""
-    slow, fast, faster = begun(ids), begun(ids), begun(ids)
+    slow = begun(ids)
+    fast = begun(ids)
+    faster = begun(ids)
     ids.end(faster)
     ids.end(fast)
     assert id_of(begun(ids)).acknowledged == 0
@@ -68,7 +70,9 @@ def test_acknowledged_any_history_is_just_below_the_lowest_outstanding(choices: 
         assert len(session._ended) == session._last - session.acknowledged - len(outstanding)
 
 
-def test_started_is_the_lowest_clock_heard_and_the_time_since(ids: RequestIds, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_started_is_the_lowest_clock_heard_and_the_time_since(
+    ids: RequestIds, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Milliseconds go into the upper 48 bits; a node that is ahead, as after a crash, does not move it, one that is behind
     does; what nobody confirms is given up after a while; before any clock it is 0."""
     clock = SimpleNamespace(monotonic=lambda: 10.0)
@@ -147,7 +151,9 @@ def test_renew_attempt_in_doubt_or_too_many_is_refused(ids: RequestIds) -> None:
     assert ids.renew(put_call("k", "v", Consistency.EVENTUAL, None, None), 1) is False
 
 
-def test_begin_in_a_forked_process_draws_another_name(ids: RequestIds, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_begin_in_a_forked_process_draws_another_name(
+    ids: RequestIds, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Two processes that count under one name would get each other's answers."""
     before = begun(ids)
     monkeypatch.setattr(os, "getpid", lambda: -1)

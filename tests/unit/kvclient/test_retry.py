@@ -46,13 +46,17 @@ TABLE = [
 ]
 
 
-@pytest.mark.parametrize(("error", "repeatable", "other"), TABLE, ids=lambda value: getattr(value, "reason", None))
+@pytest.mark.parametrize(
+    ("error", "repeatable", "other"), TABLE, ids=lambda value: getattr(value, "reason", None)
+)
 def test_may_retry_each_error_what_executes_once_freely_other_writes_only_what_is_definite(
     error: errors.KvError, repeatable: bool, other: bool
 ) -> None:
     """The whole table; and no write without an id is retried after an error that is not definite, whatever it is called."""
     assert may_retry(error, is_repeatable=True) is repeatable
-    assert may_retry(error, is_repeatable=True, in_doubt=True) is (repeatable or isinstance(error, errors.Conflict))
+    assert may_retry(error, is_repeatable=True, in_doubt=True) is (
+        repeatable or isinstance(error, errors.Conflict)
+    )
     assert may_retry(error, is_repeatable=False) is other
     error.definite = False
     assert may_retry(error, is_repeatable=False) is False
@@ -74,7 +78,8 @@ def test_final_error_attempt_in_doubt_only_what_the_server_decided_is_definite(e
 
 def test_final_error_last_attempt_never_left_tells_the_one_before() -> None:
     """What kept the operation from succeeding says more than that the time is over, also when it leaves a doubt."""
-    before, late = errors.NoLeader("x"), errors.NotSentInTime("y")
+    before = errors.NoLeader("x")
+    late = errors.NotSentInTime("y")
     assert final_error(late, before, in_doubt=False) is before
     told = final_error(late, before, in_doubt=True)
     assert isinstance(told, errors.OutcomeUnknown)
@@ -97,12 +102,22 @@ def test_pause_before_server_asks_for_more_is_obeyed() -> None:
 
 def test_pause_before_first_redirect_is_none() -> None:
     """A redirect, or a node that cannot be reached, is answered by going elsewhere at once; only the first time."""
-    for error in (errors.NotLeader("x"), errors.WrongShard("x"), errors.Unavailable("x", reason=CONNECT_FAILED), unknown(LOST)):
+    for error in (
+        errors.NotLeader("x"),
+        errors.WrongShard("x"),
+        errors.Unavailable("x", reason=CONNECT_FAILED),
+        unknown(LOST),
+    ):
         assert pause_before(error, 1, random.Random(1)) == 0.0
         assert pause_before(error, 2, random.Random(1)) > 0.0
 
 
 def test_attempt_share_repeatable_keeps_time_for_another_node_other_writes_take_all() -> None:
     """Three attempts share the time of what may be repeated; a write that may not is never cut short."""
-    assert [attempt_share(attempt, is_repeatable=True) for attempt in (1, 2, 3, 9)] == [1 / 3, 1 / 2, 1.0, 1.0]
+    assert [attempt_share(attempt, is_repeatable=True) for attempt in (1, 2, 3, 9)] == [
+        1 / 3,
+        1 / 2,
+        1.0,
+        1.0,
+    ]
     assert attempt_share(1, is_repeatable=False) == 1.0

@@ -26,7 +26,9 @@ def topology(
     """One shard on three of four nodes."""
     response = cluster_pb2.TopologyResponse(epoch=epoch, key_hash=key_hash)
     for number in range(1, 5):
-        response.members.add(name=f"n{number}", address=f"h:{number}", uid=directories and f"{directories}{number}")
+        response.members.add(
+            name=f"n{number}", address=f"h:{number}", uid=directories and f"{directories}{number}"
+        )
     response.shards.add(shard=0, leader=leader, term=term, replicas=["n1", "n2", "n3"])
     return response
 
@@ -56,7 +58,9 @@ def test_node_for_strong_goes_to_the_leader_others_to_the_nearest_replica(router
 
 def test_node_for_leader_failed_takes_another_replica_then_the_leader_again(router: Router) -> None:
     """Another replica forwards, or knows the new leader, until the old one says that it is back."""
-    assert router.on_error(STRONG, "h:1", errors.Unavailable("gone", reason=CONNECTION_LOST), 0.0, 0.0) is True
+    assert (
+        router.on_error(STRONG, "h:1", errors.Unavailable("gone", reason=CONNECTION_LOST), 0.0, 0.0) is True
+    )
     assert router.node_for(STRONG, 0.01) in ("h:2", "h:3")
     assert router.node_for(STRONG, 5.0) in ("h:2", "h:3")
     assert router.health.take_due(5.0, 1.0) == ("h:1",)

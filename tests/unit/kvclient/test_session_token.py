@@ -31,7 +31,8 @@ def test_session_token_overlapping_answers_are_all_kept() -> None:
 @given(st.lists(st.tuples(st.booleans(), st.integers(0, 3), st.integers(1, 50)), max_size=60))
 def test_session_token_any_overlap_covers_every_answer(steps: list[tuple[bool, int, int]]) -> None:
     """With servers that merge what they are sent, the token always covers the highest index of every shard answered."""
-    token, seen = SessionToken(), dict[int, int]()
+    token = SessionToken()
+    seen = dict[int, int]()
     under_way: list[tuple[tuple[bytes, ...], int, int]] = []
     for begins, shard, index in steps:
         if begins or not under_way:

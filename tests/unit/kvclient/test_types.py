@@ -10,7 +10,9 @@ from kvclient.types import operation_result_from
 
 
 @pytest.mark.parametrize("kind", [Consistency, OperationState, Role, SupersededReason])
-def test_enumeration_members_print_their_names(kind: type[Consistency | OperationState | Role | SupersededReason]) -> None:
+def test_enumeration_members_print_their_names(
+    kind: type[Consistency | OperationState | Role | SupersededReason],
+) -> None:
     """Text shows the name, however it is made; the number of the protocol is still there."""
     for member in kind:
         assert str(member) == f"{member}" == member.name

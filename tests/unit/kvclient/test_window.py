@@ -52,7 +52,8 @@ def step_aside(window: AdaptiveLimit, one: Permit, now: float) -> list[Permit]:
 
 def full_window() -> tuple[AdaptiveLimit, Permit]:
     """One in which there is no room, and the turn that fills it."""
-    window, filling = AdaptiveLimit(5.0), turn(UNDER_WAY_MAX)
+    window = AdaptiveLimit(5.0)
+    filling = turn(UNDER_WAY_MAX)
     assert enter(window, filling, 0.0) == [filling]
     return window, filling
 
@@ -60,7 +61,8 @@ def full_window() -> tuple[AdaptiveLimit, Permit]:
 def test_window_full_the_next_ones_wait_and_go_in_order() -> None:
     """Nobody is refused, and nobody overtakes: not even one that would fit before a large batch."""
     window, filling = full_window()
-    batch, single = turn(UNDER_WAY_MAX), turn()
+    batch = turn(UNDER_WAY_MAX)
+    single = turn()
     assert enter(window, batch, 1.0) == [] == enter(window, single, 1.0)
     assert leave(window, filling, 2.0) == [batch]
     assert leave(window, batch, 3.0) == [single]
@@ -71,7 +73,8 @@ def test_window_what_a_transaction_goes_on_with_comes_first_and_its_line_is_no_l
     window, filling = full_window()
     turns = [kv_pb2.Turn(transaction=bytes(16), wait=wait) for wait in (True, False)]
     in_line, first = (Permit([get_in_turn_call(b"k", each)], math.inf) for each in turns)
-    commit, other = Permit([txn_call([], [Put("k", "1").encoded()], [], bytes(16))], math.inf), turn()
+    commit = Permit([txn_call([], [Put("k", "1").encoded()], [], bytes(16))], math.inf)
+    other = turn()
     for one in (other, first, commit):
         assert enter(window, one, 1.0) == []
     assert enter(window, in_line, 1.0) == [in_line]
@@ -81,7 +84,8 @@ def test_window_what_a_transaction_goes_on_with_comes_first_and_its_line_is_no_l
 def test_window_time_out_of_the_client_begins_with_the_turn_a_callers_own_at_once() -> None:
     """Waiting does not cost the client's time-out; what the caller said holds for all."""
     window, filling = full_window()
-    patient, hurried = turn(), turn(deadline=30.0)
+    patient = turn()
+    hurried = turn(deadline=30.0)
     enter(window, patient, 1.0)
     enter(window, hurried, 1.0)
     assert leave(window, filling, 20.0) == [patient, hurried]
@@ -91,7 +95,8 @@ def test_window_time_out_of_the_client_begins_with_the_turn_a_callers_own_at_onc
 def test_window_who_gave_up_while_waiting_is_passed_over() -> None:
     """A caller that left takes nobody's turn."""
     window, filling = full_window()
-    left, next_one = turn(), turn()
+    left = turn()
+    next_one = turn()
     enter(window, left, 0.0)
     enter(window, next_one, 0.0)
     assert leave(window, left, 1.0) == [] == leave(window, left, 1.0)
@@ -124,7 +129,9 @@ def test_window_quick_answers_raise_it_only_while_it_is_used() -> None:
 @pytest.mark.parametrize("rate", [200, 550, 2_000, 50_000])
 def test_window_cluster_of_any_speed_answers_ten_thousand_at_once_in_their_first_attempts(rate: int) -> None:
     """It does `rate` a second, in order. Attempts that ran out of time would be more load for it, until none is answered."""
-    window, now, longest_s = AdaptiveLimit(5.0), 0.0, 0.0
+    window = AdaptiveLimit(5.0)
+    now = 0.0
+    longest_s = 0.0
     for _ in range(10_000):
         window.enter(turn(), now)
     under_way = deque((one, now) for one in window.admit(now))
@@ -145,7 +152,8 @@ def test_window_what_is_tried_again_steps_aside_for_others_up_to_a_bound() -> No
         failing = turn(UNDER_WAY_MAX)
         assert enter(window, failing, 0.0) == [failing]
         assert step_aside(window, failing, 0.0) == [] == step_aside(window, failing, 0.0)
-    last, other = turn(UNDER_WAY_MAX), turn()
+    last = turn(UNDER_WAY_MAX)
+    other = turn()
     assert enter(window, last, 0.0) == [last]
     assert enter(window, other, 0.0) == []
     assert step_aside(window, last, 0.0) == []
@@ -156,7 +164,8 @@ def test_window_what_is_tried_again_steps_aside_for_others_up_to_a_bound() -> No
 def test_window_caller_interrupted_under_way_costs_no_place_for_ever() -> None:
     """A signal handler may raise before the end could be told: a second after its deadline the place is free."""
     window, filling = full_window()
-    first, second = turn(), turn()
+    first = turn()
+    second = turn()
     assert enter(window, first, filling.deadline + RECLAIM_S) == []
     assert enter(window, second, filling.deadline + RECLAIM_S + 0.1) == [first, second]
     assert window.under_way == 2
@@ -172,11 +181,16 @@ def test_window_caller_interrupted_under_way_costs_no_place_for_ever() -> None:
         max_size=80,
     )
 )
-def test_window_any_history_keeps_order_and_bound_and_never_stands_still(steps: list[tuple[str, int]]) -> None:
+def test_window_any_history_keeps_order_and_bound_and_never_stands_still(
+    steps: list[tuple[str, int]],
+) -> None:
     """Whatever callers do: turns come in order, and while somebody waits somebody is under way."""
-    window, turns, came = AdaptiveLimit(5.0), list[Permit](), list[Permit]()
+    window = AdaptiveLimit(5.0)
+    turns = list[Permit]()
+    came = list[Permit]()
     for now, (step, number) in enumerate(steps):
-        before, admitted = window.under_way, list[Permit]()
+        before = window.under_way
+        admitted = list[Permit]()
         if step == "enter":
             turns.append(turn(number))
             admitted = enter(window, turns[-1], now)

@@ -38,7 +38,16 @@ def test_kvctl_issues_with_an_intermediate(key_type: str, run: Run, tmp_path: Pa
     """tls.crt has the chain, ca.crt has only the intermediate, and the configuration requires the trust domain."""
     own = Issued("orders", ROOT, key_type, ends=900 * DAY, is_intermediate=True)
     place = tmp_path / "orders"
-    made = cert(run, "new", place, "n1=127.0.0.1:7401", "--issuer", issuer_file(tmp_path, own), "--trust-domain", "orders")
+    made = cert(
+        run,
+        "new",
+        place,
+        "n1=127.0.0.1:7401",
+        "--issuer",
+        issuer_file(tmp_path, own),
+        "--trust-domain",
+        "orders",
+    )
     assert made["shortened"] == []
     assert (place / "n1/ca.crt").read_bytes() == own.pem
     assert read_certificates((place / "n1/tls.crt").read_bytes())[1:] == read_certificates(own.pem)
@@ -49,19 +58,26 @@ def test_kvctl_says_when_the_chain_shortens_a_certificate(run: Run, tmp_path: Pa
     """The root ends first here. The list then reports the certificate, although it is new."""
     root = Issued("root", begins=-900 * DAY, ends=10 * DAY)
     place = tmp_path / "orders"
-    CertificateAuthority.create(place, issuer_file(tmp_path, Issued("orders", root, is_intermediate=True), root))
+    CertificateAuthority.create(
+        place, issuer_file(tmp_path, Issued("orders", root, is_intermediate=True), root)
+    )
     assert cert(run, "user", place, "alice", "--days", 1)["shortened"] == []
     renewed = cert(run, "renew", place, "admin")
     assert renewed["shortened"] == ["admin"]
     assert [(one["days_left"], one["state"]) for one in renewed["certificates"]] == [(9, "warning")]
-    assert CertificateAuthority(place).issued["admin"].parsed.not_valid_after_utc == root.certificate.not_valid_after_utc
+    assert (
+        CertificateAuthority(place).issued["admin"].parsed.not_valid_after_utc
+        == root.certificate.not_valid_after_utc
+    )
 
 
 def test_expired_authority_issues_nothing_and_can_be_replaced(run: Run, tmp_path: Path) -> None:
     """The replacement is an intermediate too."""
     authority = CertificateAuthority.create(tmp_path / "orders")
     authority.issue("node", "n1")
-    expired = issuer_file(tmp_path, Issued("expired", ROOT, begins=-9 * DAY, ends=-3 * DAY, is_intermediate=True))
+    expired = issuer_file(
+        tmp_path, Issued("expired", ROOT, begins=-9 * DAY, ends=-3 * DAY, is_intermediate=True)
+    )
     (authority.directory / "authority/current.pem").write_bytes(expired.read_bytes())
     for refused in (lambda: authority.issue("user", "admin"), lambda: authority.trust(expired)):
         with pytest.raises(CliError, match="expired 3 days ago; nothing was issued"):
@@ -101,7 +117,9 @@ def test_nodes_are_staggered_by_a_share_and_a_rotation_keeps_the_validity(tmp_pa
 
 
 @pytest.mark.parametrize("upwards", [False, True])
-def test_rotation_between_a_root_and_its_intermediate_needs_a_trust_domain(upwards: bool, tmp_path: Path) -> None:
+def test_rotation_between_a_root_and_its_intermediate_needs_a_trust_domain(
+    upwards: bool, tmp_path: Path
+) -> None:
     """Without one, the step `sign` would lock out all holders of old certificates."""
     below = Issued("orders", ROOT, is_intermediate=True)
     current, following = (below, ROOT) if upwards else (ROOT, below)

@@ -25,7 +25,9 @@ def fill_disk(monkeypatch: pytest.MonkeyPatch, free_files: int) -> None:
     monkeypatch.setattr(os, "fsync", fsync)
 
 
-def test_failed_renewal_keeps_the_old_key_and_certificate(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_renewal_keeps_the_old_key_and_certificate(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A new key beside the old certificate would lock its holder out."""
     assert run("cert", "new", str(tmp_path / "orders"), "n1=127.0.0.1:7401").code == 0
     before = Credentials.read(tmp_path / "orders" / "n1")

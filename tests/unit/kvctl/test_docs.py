@@ -50,7 +50,9 @@ def test_command_lines_of_the_documentation_are_understood(page: Path) -> None:
             try:
                 parse(PROGRAM, arguments)
             except Exception as error:
-                pytest.fail(f"kvctl {shlex.join(arguments)}: {getattr(error, 'message', error)}", pytrace=False)
+                pytest.fail(
+                    f"kvctl {shlex.join(arguments)}: {getattr(error, 'message', error)}", pytrace=False
+                )
 
 
 def test_command_lines_of_the_documentation_are_found() -> None:

@@ -44,7 +44,10 @@ def test_line_of_another_program_means_what_it_says(line: bytes, item: tuple[byt
         (b'{"key": "a", "value": "\xff"}', "is not UTF-8"),
         (b'["a", "b"]', "is not an object"),
         (b'{"key": "a"}', "has none of value, value_base64, json"),
-        (b'{"key": "a", "value": "b", "json": 1}', "has value and json of value, value_base64, json; it needs one"),
+        (
+            b'{"key": "a", "value": "b", "json": 1}',
+            "has value and json of value, value_base64, json; it needs one",
+        ),
         (b'{"value": "b"}', "has none of key, key_base64"),
         (
             b'{"key": "a", "value": "b", "lease": 5}',

@@ -26,7 +26,8 @@ def far_east(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("text", "seconds_ago"), [("90s", 90), ("15m", 900), ("15min", 900), ("1.5h", 5400), ("2d", 172_800), ("500ms", 0.5)]
+    ("text", "seconds_ago"),
+    [("90s", 90), ("15m", 900), ("15min", 900), ("1.5h", 5400), ("2d", 172_800), ("500ms", 0.5)],
 )
 def test_moment_takes_spans_of_time(text: str, seconds_ago: float) -> None:
     """Before now."""

@@ -113,7 +113,8 @@ def test_create_of_a_small_cluster_wishes_for_three_copies_all_the_same(tmp_path
 
 
 @pytest.mark.parametrize(
-    "name", ["node.name", "node.zone", "cluster.id", "cluster.members.n1", "cluster.shards", "election", "a.b.c"]
+    "name",
+    ["node.name", "node.zone", "cluster.id", "cluster.members.n1", "cluster.shards", "election", "a.b.c"],
 )
 def test_setting_that_is_the_playgrounds_own_or_no_field_is_refused(tmp_path: Path, name: str) -> None:
     """Settings cannot contradict what the playground lays out."""
@@ -149,15 +150,20 @@ def test_setting_text_without_a_section_is_refused(text: str) -> None:
 
 def test_setting_is_taken_back_by_none(tmp_path: Path) -> None:
     """The record and every node's file forget it."""
-    Playground.create(tmp_path, 2, 17401, settings={"log.level": "debug", "log.format": "json"}, command=["x"])
+    Playground.create(
+        tmp_path, 2, 17401, settings={"log.level": "debug", "log.format": "json"}, command=["x"]
+    )
     playground = Playground.create(tmp_path, settings={"log.level": None})
     assert PlaygroundFiles(tmp_path).load().settings == {"log.format": "json"}
-    assert [tomllib.loads(node.config_path.read_text())["log"] for node in playground.nodes] == [{"format": "json"}] * 2
+    assert [tomllib.loads(node.config_path.read_text())["log"] for node in playground.nodes] == [
+        {"format": "json"}
+    ] * 2
 
 
 def test_configuration_edited_by_hand_stays_until_the_playground_has_another(tmp_path: Path) -> None:
     """A test may change one node's file; new settings replace it, and a lost file comes back."""
-    files, playground = PlaygroundFiles(tmp_path), Playground.create(tmp_path, 2, 17401, command=["x"])
+    files = PlaygroundFiles(tmp_path)
+    playground = Playground.create(tmp_path, 2, 17401, command=["x"])
     first, second = (node.config_path for node in playground.nodes)
     first.write_text("edited")
     second.unlink()
@@ -172,13 +178,19 @@ def test_configuration_edited_by_hand_stays_until_the_playground_has_another(tmp
 
 def test_last_words_are_of_this_start_and_the_cause_comes_first(tmp_path: Path) -> None:
     """What earlier processes wrote says nothing about this one's end."""
-    files, playground = PlaygroundFiles(tmp_path), Playground.create(tmp_path, 1, 17401, command=["x"])
+    files = PlaygroundFiles(tmp_path)
+    playground = Playground.create(tmp_path, 1, 17401, command=["x"])
     log = playground.node("n1").log_path
     log.write_text('{"level":"critical","event":"long ago"}\n')
     with files.changing() as record:
         record.nodes["n1"].log_offset = files.log_size_bytes("n1")
     assert files.last_words("n1") == ""
-    lines = ['{"level":"info","event":"up"}', '{"level":"error","event":"e"}', '{"level":"critical","event":"why"}', "end"]
+    lines = [
+        '{"level":"info","event":"up"}',
+        '{"level":"error","event":"e"}',
+        '{"level":"critical","event":"why"}',
+        "end",
+    ]
     with log.open("a") as file:
         file.write("\n".join(lines) + "\n")
     assert files.last_words("n1").splitlines() == [lines[2], lines[0], lines[1], lines[3]]
@@ -229,7 +241,9 @@ def test_purge_removes_what_the_playground_wrote_and_nothing_else(tmp_path: Path
 
 def test_record_survives_a_save_and_load(tmp_path: Path) -> None:
     """What is written is what is read."""
-    playground = Playground.create(tmp_path, 2, 17401, settings={"log.level": "debug"}, command=["x", "{config}"])
+    playground = Playground.create(
+        tmp_path, 2, 17401, settings={"log.level": "debug"}, command=["x", "{config}"]
+    )
     files = PlaygroundFiles(playground.directory)
     record = files.load()
     files.save(record)

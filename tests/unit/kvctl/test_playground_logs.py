@@ -15,7 +15,13 @@ from tests.support.kvctl_runner import Screen
 def test_terminal_gets_columns_without_control_characters(monkeypatch: pytest.MonkeyPatch) -> None:
     """A line that is not JSON comes first. A logged value cannot send an escape sequence to the terminal."""
     monkeypatch.setattr(sys, "stdout", Screen(is_terminal=True))
-    fields = {"timestamp": "2030-01-02T23:53:36.960123Z", "level": "info", "node": "n1", "event": "role", "key": "\x1b[2J"}
+    fields = {
+        "timestamp": "2030-01-02T23:53:36.960123Z",
+        "level": "info",
+        "node": "n1",
+        "event": "role",
+        "key": "\x1b[2J",
+    }
     first, second = (drawing.draw(80) for drawing in in_order([json.dumps(fields), "Traceback"]))
     assert first == "Traceback"
     assert second.startswith("23:53:36.960  n1  info     role  key=")

@@ -10,7 +10,10 @@ from kvctl.remote.probe import missing_to_serve, shards_behind
 
 def view(*leaders: str, replicas: tuple[str, ...] = ("n1", "n2")) -> cluster_pb2.TopologyResponse:
     """A shard map with these leaders."""
-    shards = [cluster_pb2.ShardPlacement(shard=shard, leader=leader, replicas=replicas) for shard, leader in enumerate(leaders)]
+    shards = [
+        cluster_pb2.ShardPlacement(shard=shard, leader=leader, replicas=replicas)
+        for shard, leader in enumerate(leaders)
+    ]
     return cluster_pb2.TopologyResponse(shards=shards)
 
 
@@ -41,7 +44,9 @@ def test_node_without_a_replica_has_no_say_in_who_leads() -> None:
 def status(name: str, **applied: int) -> cluster_pb2.StatusResponse:
     """A node that has applied so much of shard 0 and 1; n1 leads shard 0, n2 shard 1."""
     shards = [
-        cluster_pb2.ShardStatus(shard=shard, leader=leader, applied_index=applied[f"s{shard}"], role=kv_pb2.ROLE_FOLLOWER)
+        cluster_pb2.ShardStatus(
+            shard=shard, leader=leader, applied_index=applied[f"s{shard}"], role=kv_pb2.ROLE_FOLLOWER
+        )
         for shard, leader in ((0, "n1"), (1, "n2"))
     ]
     return cluster_pb2.StatusResponse(node=cluster_pb2.Member(name=name), shards=shards)

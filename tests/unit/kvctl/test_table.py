@@ -10,7 +10,9 @@ from rich.cells import cell_len
 from kvctl.cli.table import ELLIPSIS, Table, layout
 
 WHY = "it refuses connections; silent for 206 ms, phi 0.3; confirmed by n1"
-EVENTS = Table(["when", "node", "why", "incarnation"], [["2026-12-18T23:56:37.123Z", "n2", WHY, 12]], right="incarnation")
+EVENTS = Table(
+    ["when", "node", "why", "incarnation"], [["2026-12-18T23:56:37.123Z", "n2", WHY, 12]], right="incarnation"
+)
 
 
 def test_table_without_a_terminal_is_whole() -> None:
@@ -39,7 +41,10 @@ def test_long_title_is_wrapped_as_prose_is() -> None:
 def test_data_are_cut_to_a_line_where_the_terminal_is_narrow() -> None:
     """However long a value is, a key has one row, as wide as the terminal; wide characters count twice."""
     table = Table(
-        ["key", "value", "revision"], [["k", "漢字 " * 500, 7], ["l" * 500, "v", 8]], right="revision", data="key value"
+        ["key", "value", "revision"],
+        [["k", "漢字 " * 500, 7], ["l" * 500, "v", 8]],
+        right="revision",
+        data="key value",
     )
     lines, was_cut = layout(table, 80)
     assert [cell_len(line) for line in lines] == [80, 80, 80]
@@ -64,7 +69,9 @@ def test_long_value_does_not_widen_the_other_rows() -> None:
 def test_columns_of_numbers_go_on_below_the_table(width: int) -> None:
     """They are never cut; each block says again whose rows they are."""
     headers = ["metric", *(f"n{number}" for number in range(1, 10))]
-    table = Table(headers, [["memory", *["64.4 MiB"] * 9]], right=" ".join(headers[1:]), names=" ".join(headers[1:]))
+    table = Table(
+        headers, [["memory", *["64.4 MiB"] * 9]], right=" ".join(headers[1:]), names=" ".join(headers[1:])
+    )
     lines, was_cut = layout(table, width)
     assert max(map(len, lines)) <= 40
     assert [line.split()[0] for line in lines if line] == ["METRIC", "memory"] * 3

@@ -70,7 +70,10 @@ def test_file_with_every_kind_of_line_means_what_it_says() -> None:
 def test_operator_of_value_and_revision_is_kept(operator: str) -> None:
     """The four that the cluster knows."""
     transaction = parse(f"if value k {operator} v\nif revision k {operator} 0")
-    assert transaction.comparisons == [Comparison("value", b"k", operator, b"v"), Comparison("revision", b"k", operator, 0)]
+    assert transaction.comparisons == [
+        Comparison("value", b"k", operator, b"v"),
+        Comparison("revision", b"k", operator, 0),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -101,15 +104,21 @@ def test_empty_word_in_quotes_is_a_value() -> None:
 
 def test_lines_from_elsewhere_parse_as_well() -> None:
     """A byte order mark, ends of lines as Windows has them, tabs, and no newline at the end."""
-    assert parse("\ufeff\tif exists a\r\n  then\tget b\r\n\r\nelse get c").otherwise == [Operation("get", b"c")]
+    assert parse("\ufeff\tif exists a\r\n  then\tget b\r\n\r\nelse get c").otherwise == [
+        Operation("get", b"c")
+    ]
 
 
 @pytest.mark.parametrize(
-    ("encoding", "key", "value"), [(Encoding.HEX, "00ff", "c0ffee"), (Encoding.BASE64, "AP8=", "wP/u")], ids=["hex", "base64"]
+    ("encoding", "key", "value"),
+    [(Encoding.HEX, "00ff", "c0ffee"), (Encoding.BASE64, "AP8=", "wP/u")],
+    ids=["hex", "base64"],
 )
 def test_keys_and_values_are_in_the_encoding_asked_for(encoding: Encoding, key: str, value: str) -> None:
     """Numbers and words of the format stay what they are."""
-    text = f"if value {key} = {value}\nif revision {key} = 12\nthen put {key} {value}\nelse range {key} limit 5"
+    text = (
+        f"if value {key} = {value}\nif revision {key} = 12\nthen put {key} {value}\nelse range {key} limit 5"
+    )
     assert parse_transaction(text, encoding) == Transaction(
         [Comparison("value", b"\0\xff", "=", b"\xc0\xff\xee"), Comparison("revision", b"\0\xff", "=", 12)],
         [Operation("put", b"\0\xff", b"\xc0\xff\xee")],
@@ -139,8 +148,16 @@ def test_keys_and_values_are_in_the_encoding_asked_for(encoding: Encoding, key: 
         ("then range", "then range needs a prefix", "then range PREFIX"),
         ("then range a limit", "'' is not a number from 1 to 1000", "[limit NUMBER]"),
         ("then range a limit 0", "'0' is not a number from 1 to 1000", "[limit NUMBER]"),
-        ("then range a limt 5", "'limt' is not one of limit, keys-only; did you mean limit?", "[limit NUMBER]"),
-        ("if number k > 5.5", "'5.5' is not a number from -9223372036854775808 to 9223372036854775807", "if number KEY"),
+        (
+            "then range a limt 5",
+            "'limt' is not one of limit, keys-only; did you mean limit?",
+            "[limit NUMBER]",
+        ),
+        (
+            "if number k > 5.5",
+            "'5.5' is not a number from -9223372036854775808 to 9223372036854775807",
+            "if number KEY",
+        ),
         ("then increment", "then increment needs a key", "then increment KEY [BY]"),
         ("then increment k 5x", "'5x' is not a number", "then increment KEY [BY]"),
         ("then increment k by 5", "'by' is not one of min, max", "then increment KEY [BY]"),
@@ -153,7 +170,9 @@ def test_keys_and_values_are_in_the_encoding_asked_for(encoding: Encoding, key: 
         ("then put k v\\", "a backslash at the end", "complete"),
     ],
 )
-def test_line_that_means_nothing_is_named_with_what_would_be_right(line: str, message: str, hint: str) -> None:
+def test_line_that_means_nothing_is_named_with_what_would_be_right(
+    line: str, message: str, hint: str
+) -> None:
     """The number of the line, what is wrong, and the form it should have."""
     failure = failure_of(f"# one\nthen get k\n{line}\n")
     assert failure.message.startswith("line 3: ")
@@ -181,11 +200,28 @@ def test_file_without_a_line_is_refused(text: str) -> None:
 
 
 WORDS = st.sampled_from(
-    ["if", "then", "else", "value", "revision", "exists", "put", "get", "range", "limit", "=", "3", *"#'\"\\ \n"]
+    [
+        "if",
+        "then",
+        "else",
+        "value",
+        "revision",
+        "exists",
+        "put",
+        "get",
+        "range",
+        "limit",
+        "=",
+        "3",
+        *"#'\"\\ \n",
+    ]
 )
 
 
-@given(st.one_of(st.text(), st.lists(WORDS).map(" ".join), st.lists(WORDS).map("".join)), st.sampled_from(Encoding))
+@given(
+    st.one_of(st.text(), st.lists(WORDS).map(" ".join), st.lists(WORDS).map("".join)),
+    st.sampled_from(Encoding),
+)
 def test_any_text_parses_or_is_a_usage_failure(text: str, encoding: Encoding) -> None:
     """Nothing that can be in a file breaks kvctl."""
     with contextlib.suppress(CliError):

@@ -9,7 +9,16 @@ import pytest
 from kvapi.v1 import cluster_pb2
 from kvapi.v1 import two_phase_commit_pb2 as pb
 from kvctl.cli.output import Encoding
-from kvctl.txn_report import ReplicaTxnStatus, in_order, keys_text, one_per_shard, shards_text, standing, started, state_name
+from kvctl.txn_report import (
+    ReplicaTxnStatus,
+    in_order,
+    keys_text,
+    one_per_shard,
+    shards_text,
+    standing,
+    started,
+    state_name,
+)
 
 LEADERS = {3: "n1", 5: "n2", 7: "n3"}
 STATES = {
@@ -25,7 +34,9 @@ def seen(node: str, shard: int, state: str, name: str = "9.aa", **more: Any) -> 
     leader = LEADERS.get(shard) == node
     place = {"anchor": 3, "participants": [3, 5, 7]} if state in ("prepared", "committing") else {}
     facts = {"leader": leader} | place | more
-    return ReplicaTxnStatus(node, cluster_pb2.TransactionInfo(transaction_id=name, shard=shard, state=STATES[state], **facts))
+    return ReplicaTxnStatus(
+        node, cluster_pb2.TransactionInfo(transaction_id=name, shard=shard, state=STATES[state], **facts)
+    )
 
 
 def test_followers_are_not_heard_where_the_leader_answers() -> None:
@@ -39,7 +50,8 @@ def test_followers_are_not_heard_where_the_leader_answers() -> None:
 
 def test_follower_that_knows_most_is_heard_where_no_leader_answers() -> None:
     """Something is better than nothing, and the latest state is the nearest to the truth."""
-    less, most = seen("n2", 3, "prepared"), seen("n3", 3, "committed")
+    less = seen("n2", 3, "prepared")
+    most = seen("n3", 3, "committed")
     assert one_per_shard([less, most], {}) == one_per_shard([most, less], {}) == [most]
 
 
@@ -57,10 +69,17 @@ def test_transactions_are_ordered_by_what_an_operator_looks_for() -> None:
             seen("n2", 5, "prepared", "10.bb"),
             seen("n1", 3, "committing", "10.bb"),
         ),
-        *(seen("n1", 3, "aborted", "3.cc"), seen("n1", 3, "aborted", "20.dd"), seen("n2", 5, "prepared", "9.aa")),
+        *(
+            seen("n1", 3, "aborted", "3.cc"),
+            seen("n1", 3, "aborted", "20.dd"),
+            seen("n2", 5, "prepared", "9.aa"),
+        ),
         *(seen("n2", 5, "committed", "9.aa"),),
     ]
-    ordered = [(sighting.info.transaction_id, sighting.info.shard, sighting.node) for sighting in in_order(reversed(names))]
+    ordered = [
+        (sighting.info.transaction_id, sighting.info.shard, sighting.node)
+        for sighting in in_order(reversed(names))
+    ]
     assert ordered == [
         *(("9.aa", 5, "n2"), ("9.aa", 5, "n2")),
         *(("10.bb", 3, "n1"), ("10.bb", 5, "n2"), ("10.bb", 5, "n1")),
@@ -68,30 +87,62 @@ def test_transactions_are_ordered_by_what_an_operator_looks_for() -> None:
     ]
 
 
-ANCHOR, FIVE, SEVEN = seen("n1", 3, "prepared"), seen("n2", 5, "prepared"), seen("n3", 7, "prepared")
+ANCHOR = seen("n1", 3, "prepared")
+FIVE = seen("n2", 5, "prepared")
+SEVEN = seen("n3", 7, "prepared")
 
 
 @pytest.mark.parametrize(
     ("sightings", "decision", "waits_for", "sentence"),
     [
-        ([ANCHOR, FIVE, SEVEN], "", [3], "All its shards have voted yes. It waits for shard 3, its anchor, to decide."),
+        (
+            [ANCHOR, FIVE, SEVEN],
+            "",
+            [3],
+            "All its shards have voted yes. It waits for shard 3, its anchor, to decide.",
+        ),
         ([ANCHOR, FIVE], "", [7], "Nothing is decided. It waits for the vote of shard 7; shard 3 decides."),
-        ([SEVEN], "", [3, 5], "Nothing is decided. It waits for the votes of shards 3 and 5; shard 3 decides."),
+        (
+            [SEVEN],
+            "",
+            [3, 5],
+            "Nothing is decided. It waits for the votes of shards 3 and 5; shard 3 decides.",
+        ),
         (
             [seen("n1", 3, "committing", unresolved=[5, 7]), FIVE, seen("n3", 7, "committed")],
             *("committed", [5]),
             "It is committed. It waits for shard 5 to apply its writes and give the locks back.",
         ),
-        ([seen("n2", 5, "committed"), SEVEN], "committed", [7], "It is committed. It waits for shard 7 to apply its writes"),
+        (
+            [seen("n2", 5, "committed"), SEVEN],
+            "committed",
+            [7],
+            "It is committed. It waits for shard 7 to apply its writes",
+        ),
         (
             [seen("n1", 3, "committed"), seen("n2", 5, "committed")],
             "committed",
             [],
             "It is committed; no shard that answers has anything left to do.",
         ),
-        ([seen("n1", 3, "aborted"), FIVE], "aborted", [5], "It is aborted. It waits for shard 5 to give the locks back."),
-        ([seen("n1", 3, "aborted")], "aborted", [], "It is aborted; no shard that answers holds a lock of it."),
-        ([seen("n3", 3, "prepared", leader=False)], "", [5, 7], "Nothing is decided. It waits for the votes of shards 5 and 7"),
+        (
+            [seen("n1", 3, "aborted"), FIVE],
+            "aborted",
+            [5],
+            "It is aborted. It waits for shard 5 to give the locks back.",
+        ),
+        (
+            [seen("n1", 3, "aborted")],
+            "aborted",
+            [],
+            "It is aborted; no shard that answers holds a lock of it.",
+        ),
+        (
+            [seen("n3", 3, "prepared", leader=False)],
+            "",
+            [5, 7],
+            "Nothing is decided. It waits for the votes of shards 5 and 7",
+        ),
     ],
 )
 def test_standing_of_a_transaction_says_what_it_waits_for(
@@ -106,13 +157,19 @@ def test_standing_of_a_transaction_says_what_it_waits_for(
 
 def test_standing_names_the_shards_whose_leaders_are_silent() -> None:
     """What is waited for cannot come from there."""
-    assert standing([FIVE, SEVEN], {5: "n2", 7: "n3"}).sentence.endswith("shard 3 decides. No leader of shard 3 answers.")
+    assert standing([FIVE, SEVEN], {5: "n2", 7: "n3"}).sentence.endswith(
+        "shard 3 decides. No leader of shard 3 answers."
+    )
 
 
 def test_texts_of_states_shards_and_keys_read_well() -> None:
     """Words, numbers in a row, and no more keys than a cell can hold."""
     assert [state_name(pb.TRANSACTION_STATE_PREPARED), state_name(99)] == ["PREPARED", "99"]
     assert [started("12.ab"), started("x.ab"), started("")] == [12, 0, 0]
-    assert [shards_text([3]), shards_text([3, 5]), shards_text([3, 5, 7])] == ["shard 3", "shards 3 and 5", "shards 3, 5 and 7"]
+    assert [shards_text([3]), shards_text([3, 5]), shards_text([3, 5, 7])] == [
+        "shard 3",
+        "shards 3 and 5",
+        "shards 3, 5 and 7",
+    ]
     assert keys_text(Encoding.TEXT, [b"a\x1b"], [b"user/"]) == r"a\x1b, user/*"
     assert keys_text(Encoding.HEX, [b"a", b"b", b"c"], [b"d", b"e"]) == "61, 62, 63 and 2 more"

@@ -30,13 +30,18 @@ def served(streams: int = 1, **sizes: int) -> ServerConnection:
 
 def goaway_code(core: Connection[Any]) -> int | None:
     """The code of the GOAWAY that waits to be taken."""
-    codes = [int.from_bytes(payload[4:8], "big") for kind, _, _, payload in cores.FrameReader().feed(core.take()) if kind == 7]
+    codes = [
+        int.from_bytes(payload[4:8], "big")
+        for kind, _, _, payload in cores.FrameReader().feed(core.take())
+        if kind == 7
+    ]
     return codes[-1] if codes else None
 
 
 def test_upload_that_never_pauses_is_not_taken_for_a_frame_that_never_ends() -> None:
     """Reads of a busy upload end within a frame, nearly always; each frame that ends shows that the peer is alive."""
-    server, now = served(), 0.0
+    server = served()
+    now = 0.0
     sent = h2.data(1, framed(bytes(16_379))) * 20
     for position in range(0, len(sent), 10_000):
         now += 1.5
@@ -115,9 +120,17 @@ def test_settings_with_thousands_of_windows_touch_each_stream_once() -> None:
             super().__setattr__(name, value)
 
     server, _ = cores.server_core(accept=lambda connection, number: Counting(connection, number, 1 << 20))
-    cores.feed(server, h2.PREFACE + h2.settings() + b"".join(h2.headers(number, BLOCK) for number in range(1, 200, 2)), 0.0)
+    cores.feed(
+        server,
+        h2.PREFACE + h2.settings() + b"".join(h2.headers(number, BLOCK) for number in range(1, 200, 2)),
+        0.0,
+    )
     changes = 0
-    cores.feed(server, frames.settings((frames.INITIAL_WINDOW_SIZE, 1_000 + number % 2) for number in range(2_700)), 0.0)
+    cores.feed(
+        server,
+        frames.settings((frames.INITIAL_WINDOW_SIZE, 1_000 + number % 2) for number in range(2_700)),
+        0.0,
+    )
     assert server.closed is None
     assert changes <= len(server.streams)
     assert {stream.send_window for stream in server.streams.values()} == {1_001}
@@ -155,7 +168,8 @@ def test_message_that_is_sent_but_for_its_last_byte_is_held_whole() -> None:
 def test_blocks_of_many_fields_are_not_remembered_by_hundreds(is_last: bool) -> None:
     """A field is one byte on the wire where the static table has it, and a hundred in a list of fields."""
     server = served(0)
-    number, many = -1, h2.indexed(60) * 300
+    number = -1
+    many = h2.indexed(60) * 300
     for count in range(200):
         literal = h2.literal(f"a{count}", "b")
         block = BLOCK + (many + literal if is_last else literal + many)
@@ -165,7 +179,10 @@ def test_blocks_of_many_fields_are_not_remembered_by_hundreds(is_last: bool) -> 
     assert server.closed is None
     decoder = server._decoder
     remembered = [len(made.fields) for made in [*decoder.blocks.values(), *decoder._beginnings.values()]]
-    assert sum(remembered) <= (limits.HEADER_MEMO_ENTRIES_MAX + limits.HEADER_MEMO_FIELDS_MAX) * limits.HEADER_MEMO_FIELDS_MAX
+    assert (
+        sum(remembered)
+        <= (limits.HEADER_MEMO_ENTRIES_MAX + limits.HEADER_MEMO_FIELDS_MAX) * limits.HEADER_MEMO_FIELDS_MAX
+    )
 
 
 def test_connection_that_fails_says_nothing_behind_its_goaway() -> None:
@@ -188,9 +205,16 @@ def test_message_of_nearly_two_gigabytes_is_let_in_by_legal_updates() -> None:
     server = served(message_size_max=limits.UNLIMITED_MESSAGE_BYTES)
     cores.feed(server, h2.data(1, h2.message(b"begin", length=limits.UNLIMITED_MESSAGE_BYTES)), 0.0)
     assert server.closed is None
-    updates = [payload for kind, _, _, payload in cores.FrameReader().feed(server.take()) if kind == frames.WINDOW_UPDATE]
+    updates = [
+        payload
+        for kind, _, _, payload in cores.FrameReader().feed(server.take())
+        if kind == frames.WINDOW_UPDATE
+    ]
     assert updates
-    assert all(0 < int.from_bytes(payload, "big") <= frames.WINDOW_MAX - limits.STREAM_WINDOW_BYTES for payload in updates)
+    assert all(
+        0 < int.from_bytes(payload, "big") <= frames.WINDOW_MAX - limits.STREAM_WINDOW_BYTES
+        for payload in updates
+    )
 
 
 def test_padding_that_uses_up_a_window_is_given_back() -> None:
@@ -199,7 +223,11 @@ def test_padding_that_uses_up_a_window_is_given_back() -> None:
     stream = server.streams[1]
     for _ in range(limits.STREAM_WINDOW_BYTES // 256 - 1):
         cores.feed(server, h2.data(1, padding=255), 0.0)
-    updates = [number for kind, _, number, _ in cores.FrameReader().feed(server.take()) if kind == frames.WINDOW_UPDATE]
+    updates = [
+        number
+        for kind, _, number, _ in cores.FrameReader().feed(server.take())
+        if kind == frames.WINDOW_UPDATE
+    ]
     assert server.closed is None
     assert stream.receive_window > limits.STREAM_WINDOW_BYTES // 4
     assert 1 in updates

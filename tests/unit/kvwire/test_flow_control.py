@@ -25,7 +25,16 @@ STREAMS = 5
 
 sizes = st.one_of(
     st.sampled_from(
-        (0, 1, 16_379, 16_380, 65_530, 65_531, limits.STREAM_WINDOW_BYTES - PREFIX_SIZE, limits.STREAM_WINDOW_BYTES)
+        (
+            0,
+            1,
+            16_379,
+            16_380,
+            65_530,
+            65_531,
+            limits.STREAM_WINDOW_BYTES - PREFIX_SIZE,
+            limits.STREAM_WINDOW_BYTES,
+        )
     ),
     st.integers(0, 2_000),
     st.integers(0, MESSAGE_BYTES_MAX),
@@ -45,7 +54,9 @@ steps = st.lists(
         st.tuples(st.just("end"), places, sides, st.just(0)),
         st.tuples(st.just("reset"), places, st.just("client"), st.just(0)),
         st.tuples(st.just("writable"), places, sides, st.integers(0, 1)),
-        st.tuples(st.just("window"), places, sides, st.sampled_from((0, 1, 70_000, limits.STREAM_WINDOW_BYTES))),
+        st.tuples(
+            st.just("window"), places, sides, st.sampled_from((0, 1, 70_000, limits.STREAM_WINDOW_BYTES))
+        ),
     ),
     min_size=40,
     max_size=100,
@@ -116,7 +127,9 @@ class Dialogue:
             stream.send(messages[-1])
         elif action == "end" and not stream.local_ended:
             if isinstance(stream, cores.ServedStream):
-                if stream.remote_ended and stream.ended and stream.inbox.is_empty:  # Else the rest may be dropped.
+                if (
+                    stream.remote_ended and stream.ended and stream.inbox.is_empty
+                ):  # Else the rest may be dropped.
                     if stream.id not in self.heads_sent:
                         self.heads_sent.add(stream.id)
                         stream.answer_head()
@@ -135,9 +148,11 @@ class Dialogue:
         """Reads up to so many messages, each of which must be the next one that the other side sent."""
         if not self.callers:
             return
-        caller, other = self.callers[place % len(self.callers)], "server" if side == "client" else "client"
+        caller = self.callers[place % len(self.callers)]
+        other = "server" if side == "client" else "client"
         assert caller.stream is not None
-        stream_id, inbox = caller.stream.id, caller.inbox
+        stream_id = caller.stream.id
+        inbox = caller.inbox
         if side == "server":
             served = self.pair.server.streams.get(stream_id)
             inbox = served.inbox if isinstance(served, cores.ServedStream) else None
@@ -203,7 +218,9 @@ def _little_room() -> Any:
         ("deliver", 0, "client", 1 << 20),
     ]
 )
-def test_messages_in_any_order_of_events_arrive_once_whole_and_in_order(steps: list[tuple[str, int, str, int]]) -> None:
+def test_messages_in_any_order_of_events_arrive_once_whole_and_in_order(
+    steps: list[tuple[str, int, str, int]],
+) -> None:
     """Whatever happens when: what was sent is what is read, within the windows, and at the end nobody holds anything."""
     dialogue = Dialogue()
     for step in steps:
@@ -230,5 +247,7 @@ def test_messages_in_any_order_of_events_arrive_once_whole_and_in_order(steps: l
     assert not dialogue.pair.client.streams
     assert not dialogue.pair.server.streams
     assert all(
-        caller.status is not None for caller in dialogue.callers if caller.stream and caller.stream.id not in dialogue.given_up
+        caller.status is not None
+        for caller in dialogue.callers
+        if caller.stream and caller.stream.id not in dialogue.given_up
     )

@@ -21,13 +21,23 @@ words = st.integers(0, 2**32 - 1)
 def test_frame_of_any_kind_is_what_others_build(kind: int, flags: int, stream: int, payload: bytes) -> None:
     """Nine bytes and the payload; the head is read back."""
     whole = frames.frame(kind, flags, stream, payload)
-    assert whole == h2.frame(kind, flags, stream, payload) == frames.head(kind, flags, stream, len(payload)) + payload
+    assert (
+        whole
+        == h2.frame(kind, flags, stream, payload)
+        == frames.head(kind, flags, stream, len(payload)) + payload
+    )
     word, read_flags, read_stream = frames.read_head(whole, 0)
     assert (word >> 8, word & 0xFF, read_flags, read_stream) == (len(payload), kind, flags, stream)
 
 
 @fuzz(60)
-@given(streams, words, words, st.binary(max_size=20), st.lists(st.tuples(st.integers(0, 65_535), words), max_size=5))
+@given(
+    streams,
+    words,
+    words,
+    st.binary(max_size=20),
+    st.lists(st.tuples(st.integers(0, 65_535), words), max_size=5),
+)
 def test_control_frames_with_any_numbers_are_what_others_build(
     stream: int, word: int, code: int, text: bytes, pairs: list[tuple[int, int]]
 ) -> None:
@@ -50,14 +60,20 @@ def test_header_block_of_any_size_is_cut_into_frames_that_make_it_again(
     parts = list(cores.FrameReader().feed(whole))
     assert b"".join(payload for _, _, _, payload in parts) == block
     assert [kind for kind, _, _, _ in parts] == [frames.HEADERS] + [frames.CONTINUATION] * (len(parts) - 1)
-    assert [bool(flags & frames.END_HEADERS) for _, flags, _, _ in parts] == [False] * (len(parts) - 1) + [True]
+    assert [bool(flags & frames.END_HEADERS) for _, flags, _, _ in parts] == [False] * (len(parts) - 1) + [
+        True
+    ]
     assert [flags & frames.END_STREAM for _, flags, _, _ in parts] == [int(ends)] + [0] * (len(parts) - 1)
     assert all(number == stream and len(payload) <= size_max for _, _, number, payload in parts)
 
 
 @pytest.mark.interpreted
 @fuzz(60)
-@given(st.lists(st.binary(max_size=400), max_size=6), st.lists(st.integers(1, 400), min_size=1, max_size=12), st.randoms())
+@given(
+    st.lists(st.binary(max_size=400), max_size=6),
+    st.lists(st.integers(1, 400), min_size=1, max_size=12),
+    st.randoms(),
+)
 def test_conversation_that_is_cut_anywhere_is_read_as_if_it_came_whole(
     messages: list[bytes], cuts: list[int], rng: object
 ) -> None:
@@ -66,7 +82,11 @@ def test_conversation_that_is_cut_anywhere_is_read_as_if_it_came_whole(
 
     assert isinstance(rng, Random)
     body = b"".join(framed(message) for message in messages)
-    sent = h2.PREFACE + h2.settings() + b"".join(h2.cut(h2.block(h2.request_fields("/a/b")), 1, rng.randint(1, 200)))
+    sent = (
+        h2.PREFACE
+        + h2.settings()
+        + b"".join(h2.cut(h2.block(h2.request_fields("/a/b")), 1, rng.randint(1, 200)))
+    )
     while body:
         size = rng.randint(1, len(body))
         padding = rng.choice((None, None, 0, 7, 255))

@@ -21,7 +21,9 @@ from tests.wire import frames as h2
 
 LIST_BYTES = 16 * 1024
 
-texts = st.one_of(st.binary(max_size=40), st.sampled_from((b"", b"a", b"0" * 126, b"1" * 127, b"~" * 128, b"x" * 300)))
+texts = st.one_of(
+    st.binary(max_size=40), st.sampled_from((b"", b"a", b"0" * 126, b"1" * 127, b"~" * 128, b"x" * 300))
+)
 names = st.one_of(st.sampled_from([name for name, _ in STATIC]), st.binary(min_size=1, max_size=20))
 fields = st.one_of(st.tuples(names, texts), st.sampled_from(STATIC))
 lists = st.lists(fields, max_size=12)
@@ -72,21 +74,27 @@ def test_header_block_of_ours_is_read_by_the_library(written: list[Field]) -> No
 
 @fuzz(60)
 @given(st.lists(st.tuples(lists, st.booleans()), max_size=4))
-def test_header_blocks_of_the_library_with_its_table_are_read_in_their_order(written: list[tuple[list[Field], bool]]) -> None:
+def test_header_blocks_of_the_library_with_its_table_are_read_in_their_order(
+    written: list[tuple[list[Field], bool]],
+) -> None:
     """Until the peer gives its table up, each block may refer to those before it."""
-    encoder, decoder = hpack.Encoder(), stateful()
+    encoder = hpack.Encoder()
+    decoder = stateful()
     for wanted, huffman in written:
         assert decoded(decoder, encoder.encode(wanted, huffman=huffman)) == wanted
 
 
 @fuzz(60)
 @given(st.lists(st.tuples(lists, st.booleans()), max_size=4))
-def test_header_blocks_of_the_library_without_a_table_are_read_in_any_order(written: list[tuple[list[Field], bool]]) -> None:
+def test_header_blocks_of_the_library_without_a_table_are_read_in_any_order(
+    written: list[tuple[list[Field], bool]],
+) -> None:
     """Afterwards each block means the same wherever it stands; the size update that says so is read by both decoders."""
     encoder = hpack.Encoder()
     encoder.header_table_size = 0
     blocks = [encoder.encode(wanted, huffman=huffman) for wanted, huffman in written]
-    with_table, without = stateful(), stateless()
+    with_table = stateful()
+    without = stateless()
     for (wanted, _), block in zip(written, blocks, strict=True):
         assert decoded(with_table, block) == wanted
         assert decoded(without, block) == wanted
@@ -115,7 +123,9 @@ pieces = st.one_of(
 )
 blocks = st.one_of(
     st.lists(pieces, max_size=8).map(b"".join),
-    st.builds(lambda parts, cut: b"".join(parts)[:-cut], st.lists(pieces, min_size=1, max_size=4), st.integers(1, 3)),
+    st.builds(
+        lambda parts, cut: b"".join(parts)[:-cut], st.lists(pieces, min_size=1, max_size=4), st.integers(1, 3)
+    ),
     st.binary(max_size=60),
 )
 
@@ -124,7 +134,8 @@ blocks = st.one_of(
 @given(blocks)
 def test_header_block_with_anything_in_it_is_read_as_the_library_reads_it_or_refused(block: bytes) -> None:
     """No block means one thing to us and another to the library: fields are equal, or somebody refuses."""
-    ours, library = decoded(stateless(), block), by_the_library(block)
+    ours = decoded(stateless(), block)
+    library = by_the_library(block)
     assert ours != "another error"
     if isinstance(ours, list) and isinstance(library, list):
         assert ours == library
@@ -138,9 +149,11 @@ def test_header_block_with_anything_in_it_is_read_as_the_library_reads_it_or_ref
 
 def bytes_without_size_updates(block: bytes) -> bytes:
     """The block without its updates of the table's size to zero."""
-    kept, position = bytearray(), 0
+    kept = bytearray()
+    position = 0
     while position < len(block):
-        first, start = block[position], position
+        first = block[position]
+        start = position
         if first & 0x80:
             _, position = core_hpack._integer(block, position, 7)
         elif first & 0xE0 == 0x20:
@@ -154,9 +167,12 @@ def bytes_without_size_updates(block: bytes) -> bytes:
 
 @fuzz(100)
 @given(lists, lists, st.integers(0, 100))
-def test_header_block_that_is_remembered_is_read_as_if_it_were_not(first: list[Field], second: list[Field], times: int) -> None:
+def test_header_block_that_is_remembered_is_read_as_if_it_were_not(
+    first: list[Field], second: list[Field], times: int
+) -> None:
     """Remembering changes nothing, also when the memory of fields overflows in between."""
-    decoder, one = stateless(), b"".join(encode(*field) for field in first)
+    decoder = stateless()
+    one = b"".join(encode(*field) for field in first)
     other = b"".join(encode(*field) for field in second)
     filler = b"".join(encode(b"x%d" % number, b"y") for number in range(times * 4))
     for block, wanted in ((one, first), (other, second), (one, first)):
@@ -169,10 +185,22 @@ request_fields = st.lists(
     st.one_of(
         st.sampled_from(
             [
-                *[(b":method", b"POST"), (b":method", b"GET"), (b":scheme", b"http"), (b":path", b"/a/b"), (b":path", b"/c")],
+                *[
+                    (b":method", b"POST"),
+                    (b":method", b"GET"),
+                    (b":scheme", b"http"),
+                    (b":path", b"/a/b"),
+                    (b":path", b"/c"),
+                ],
                 *[(b":authority", b"one"), (b":authority", b"two"), (b"te", b"trailers"), (b"te", b"gzip")],
                 *[(b"content-type", b"application/grpc"), (b"grpc-timeout", b"1S"), (b"grpc-timeout", b"2S")],
-                *[(b"grpc-timeout", b"soon"), (b"grpc-encoding", b"gzip"), (b"x", b"1"), (b"x", b"2"), (b"x-bin", b"!")],
+                *[
+                    (b"grpc-timeout", b"soon"),
+                    (b"grpc-encoding", b"gzip"),
+                    (b"x", b"1"),
+                    (b"x", b"2"),
+                    (b"x-bin", b"!"),
+                ],
             ]
         ),
         st.tuples(st.just(b"y"), st.binary(max_size=2)),
@@ -202,14 +230,26 @@ def test_heads_of_blocks_that_begin_alike_are_those_of_their_whole_lists(written
         expected = RequestHeaders(list(wanted))
         assert bool(head.malformed) == bool(expected.malformed)
         if not expected.malformed:
-            for name in ("fields", "size", "method", "path", "authority", "content_type", "encoding", "timeout", "metadata"):
+            for name in (
+                "fields",
+                "size",
+                "method",
+                "path",
+                "authority",
+                "content_type",
+                "encoding",
+                "timeout",
+                "metadata",
+            ):
                 assert getattr(head, name) == getattr(expected, name), name
             assert head.timeout_is_bad == expected.timeout_is_bad
 
 
 @fuzz(60)
 @given(st.integers(0, 600), st.integers(0, 200), st.booleans())
-def test_header_list_above_the_limit_is_refused_and_below_it_is_not(count: int, size: int, is_stateless: bool) -> None:
+def test_header_list_above_the_limit_is_refused_and_below_it_is_not(
+    count: int, size: int, is_stateless: bool
+) -> None:
     """Both decoders count as SETTINGS_MAX_HEADER_LIST_SIZE does; far above it they end the connection."""
     written = [(b"name", b"v" * size)] * count
     block = b"".join(encode(*field) for field in written)

@@ -19,9 +19,14 @@ from kvwire.core.metadata import (
 from tests.support.hypothesis_profile import fuzz
 from tests.unit.kvwire.test_header_block_properties import decoded, stateless
 
-keys = st.text("abcdefghijklmnopqrstuvwxyz0123456789_-.", min_size=1, max_size=12).filter(lambda key: not key.endswith("-bin"))
+keys = st.text("abcdefghijklmnopqrstuvwxyz0123456789_-.", min_size=1, max_size=12).filter(
+    lambda key: not key.endswith("-bin")
+)
 pairs = st.one_of(
-    st.tuples(keys.map(lambda key: "x" + key), st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E), max_size=30)),
+    st.tuples(
+        keys.map(lambda key: "x" + key),
+        st.text(st.characters(min_codepoint=0x20, max_codepoint=0x7E), max_size=30),
+    ),
     st.tuples(keys.map(lambda key: f"x{key}-bin"), st.binary(max_size=30)),
 )
 
@@ -55,7 +60,9 @@ def test_timeout_of_any_size_is_a_legal_text(seconds: float) -> None:
 def test_timeout_with_anything_in_it_is_seconds_or_none(value: bytes) -> None:
     """Nothing but one to eight digits and a unit is a time-out."""
     read = decode_timeout(value)
-    legal = 2 <= len(value) <= 9 and value[:-1].isdigit() and value[-1:] in (b"H", b"M", b"S", b"m", b"u", b"n")
+    legal = (
+        2 <= len(value) <= 9 and value[:-1].isdigit() and value[-1:] in (b"H", b"M", b"S", b"m", b"u", b"n")
+    )
     assert (read is not None) == legal
 
 
@@ -85,8 +92,12 @@ def test_metadata_of_any_pairs_arrive_in_their_order(written: list[tuple[str, st
 
 
 @fuzz(60)
-@given(st.lists(st.binary(max_size=20), min_size=1, max_size=4), st.lists(st.booleans(), min_size=4, max_size=4))
-def test_binary_metadata_with_and_without_padding_are_read_alike(values: list[bytes], padded: list[bool]) -> None:
+@given(
+    st.lists(st.binary(max_size=20), min_size=1, max_size=4), st.lists(st.booleans(), min_size=4, max_size=4)
+)
+def test_binary_metadata_with_and_without_padding_are_read_alike(
+    values: list[bytes], padded: list[bool]
+) -> None:
     """Peers may pad, and may join several values by commas."""
     texts = [
         base64.b64encode(value) if pad else base64.b64encode(value).rstrip(b"=")
@@ -116,7 +127,8 @@ names = st.one_of(
     st.binary(max_size=10),
 )
 values = st.one_of(
-    st.sampled_from((b"POST", b"/a/b", b"http", b"200", b"0", b"10S", b"%C3%", b"\xc2\xb2", b"1" * 40)), st.binary(max_size=12)
+    st.sampled_from((b"POST", b"/a/b", b"http", b"200", b"0", b"10S", b"%C3%", b"\xc2\xb2", b"1" * 40)),
+    st.binary(max_size=12),
 )
 
 

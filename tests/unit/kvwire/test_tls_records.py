@@ -15,7 +15,8 @@ from tests.wire.certificates import authority
 
 async def connected() -> tuple[Tls, bytearray, Tls, Mock, Mock]:
     """A client, and where its bytes gather from now on; a server with its socket and its link."""
-    loop, sent = asyncio.get_running_loop(), bytearray()
+    loop = asyncio.get_running_loop()
+    sent = bytearray()
     client = Tls(kvwire.ssl_channel_credentials(authority().root).context, "localhost")
     server = Tls(kvwire.ssl_server_credentials([authority().server]).context)
     there = Mock(is_closing=bool, write=lambda data: loop.call_soon(server.data_received, data))

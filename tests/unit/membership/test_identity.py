@@ -39,18 +39,24 @@ class Directory:
 
     def __init__(self) -> None:
         self.disk = SimulatedDisk(random.Random(1))
-        self._uids, self._marks = itertools.count(1), itertools.count(1)
+        self._uids = itertools.count(1)
+        self._marks = itertools.count(1)
 
     def open(self) -> tuple[Wal, Recovered]:
         """What a start finds."""
         log = Wal(self.disk, SEGMENT_SIZE_BYTES)
         return log, replay(log.recover())
 
-    def start(self, given: ClusterMap | None = None, config: Config | None = None) -> tuple[ClusterMap, Identity]:
+    def start(
+        self, given: ClusterMap | None = None, config: Config | None = None
+    ) -> tuple[ClusterMap, Identity]:
         """As `kvnode.node` does; then the machine crashes: what was not synced is gone."""
-        config, (log, recovered) = config or make_config(), self.open()
+        config = config or make_config()
+        (log, recovered) = self.open()
         try:
-            cluster_map = load_cluster_map(config, recovered, given, log, self.disk, lambda: f"n1-disk{next(self._uids)}")
+            cluster_map = load_cluster_map(
+                config, recovered, given, log, self.disk, lambda: f"n1-disk{next(self._uids)}"
+            )
             return cluster_map, next_incarnation(config, recovered, cluster_map, log, next(self._marks))
         finally:
             self.disk.crash()
@@ -70,16 +76,20 @@ def test_new_directory_keeps_its_id_until_a_cluster_takes_it_in() -> None:
 
 def test_map_that_a_directory_has_counts_and_not_the_one_that_is_given() -> None:
     """The first is written down, with the level that it needs; from then on nobody is asked."""
-    directory, first = Directory(), founded(make_config())
+    directory = Directory()
+    first = founded(make_config())
     assert directory.start(first)[0] == first
     assert directory.start(successor(first))[0] == first
     assert directory.start()[0] == first
-    assert directory.disk.read("FORMAT").startswith(f"kvnode data format {cluster_version.MAX_SUPPORTED}\n".encode())
+    assert directory.disk.read("FORMAT").startswith(
+        f"kvnode data format {cluster_version.MAX_SUPPORTED}\n".encode()
+    )
 
 
 def test_directory_is_the_member_that_the_map_says() -> None:
     """A node whose disk was replaced has a new name, for ever; each start is a life with a mark of its own."""
-    directory, cluster_map = Directory(), founded(make_config())
+    directory = Directory()
+    cluster_map = founded(make_config())
     cluster_map.members.add(name="n1~2", address="10.0.0.1:7401", uid="n1-disk1")
     cluster_map.members[0].uid = "lost"
     lives = [directory.start(cluster_map)[1] for _ in range(KEPT + 2)]

@@ -16,7 +16,11 @@ from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, fou
 from tests.support.virtual_time import in_virtual_time
 
 MAP = found(
-    {name: InitialMember(f"{name}:1", f"uid-{name}") for name in ("n1", "n2", "n3")}, 1, 2, 7, cluster_version.MAX_SUPPORTED
+    {name: InitialMember(f"{name}:1", f"uid-{name}") for name in ("n1", "n2", "n3")},
+    1,
+    2,
+    7,
+    cluster_version.MAX_SUPPORTED,
 )
 
 
@@ -35,7 +39,9 @@ class Peers:
     def __init__(self) -> None:
         self.maps = dict.fromkeys(("n1", "n2"), MAP)
 
-    async def call(self, to: str, request: members_pb2.IntroduceRequest, timeout: float) -> members_pb2.IntroduceResponse:
+    async def call(
+        self, to: str, request: members_pb2.IntroduceRequest, timeout: float
+    ) -> members_pb2.IntroduceResponse:
         """An introduction."""
         response = members_pb2.IntroduceResponse(map=self.maps[to])
         response.message.from_node = to
@@ -55,7 +61,8 @@ def keeper_of_n3(peers: Peers, followed: list[int]) -> ClusterMapController:
 async def test_removed_member_asks_again_whoever_refuses_it_later(monkeypatch: pytest.MonkeyPatch) -> None:
     """n1 knows already that n3 is no member, refuses it, and dies; n2 does not know it yet when it is asked first."""
     monkeypatch.setattr(controller, "TELL_PAUSE", 0.0)
-    peers, followed = Peers(), list[int]()
+    peers = Peers()
+    followed = list[int]()
     keeper = keeper_of_n3(peers, followed)
     keeper.refusing = lambda: ["n1"]
     keeper.step()

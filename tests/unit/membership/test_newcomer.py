@@ -60,7 +60,9 @@ class Hosts:
         """An empty node, which answers others while it asks; its first data directory, as `founded` names it."""
         name = config.node.name
         transport: Any = self
-        newcomer = Bootstrapper(config, f"{name}-disk1", transport, self.loop, self._new_history, self.says[name].put_nowait)
+        newcomer = Bootstrapper(
+            config, f"{name}-disk1", transport, self.loop, self._new_history, self.says[name].put_nowait
+        )
         self.answering[name] = newcomer.handle
         return self.loop.create_task(newcomer.run(), name=name)
 
@@ -68,7 +70,9 @@ class Hosts:
         """From now on that node is a member, and tells everybody this map."""
 
         async def tell(request: members_pb2.IntroduceRequest) -> members_pb2.IntroduceResponse:
-            return members_pb2.IntroduceResponse(message=message_pb2.Message(cluster_id=cluster_id), map=cluster_map)
+            return members_pb2.IntroduceResponse(
+                message=message_pb2.Message(cluster_id=cluster_id), map=cluster_map
+            )
 
         self.answering[name] = tell
 
@@ -112,7 +116,10 @@ async def test_empty_nodes_wait_as_long_as_one_of_them_is_silent(hosts: Hosts) -
     """It may be the one that has the data. Its name and its start are what the others say."""
     starting = [hosts.start(make_config(name)) for name in ("n1", "n2")]
     why = await hosts.says["n1"].get()
-    assert "n3 does not answer (n3: nobody listens there). Start n3; or, if this cluster is not new, the nodes that" in why
+    assert (
+        "n3 does not answer (n3: nobody listens there). Start n3; or, if this cluster is not new, the nodes that"
+        in why
+    )
     await asyncio.sleep(LONG)
     assert not any(one.done() for one in starting)
     assert hosts.says["n1"].empty(), "it is said once"

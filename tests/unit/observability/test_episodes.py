@@ -19,7 +19,8 @@ from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.shard.superseded import Settled
 
-TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
+TRACE = "0af7651916cd43dd8448eb211c80319c"
+SPAN = "b7ad6b7169203331"
 SAMPLED = f"00-{TRACE}-{SPAN}-01"
 RECOVERED = 4
 """What the log had at the start."""
@@ -29,11 +30,14 @@ class World:
     """Episodes of node n1, which leads shard 3; the observer's clock and the wall clock are set."""
 
     def __init__(self, **settings: Any) -> None:
-        self.now, self.wall_ms = 50.0, 1_000_000
+        self.now = 50.0
+        self.wall_ms = 1_000_000
         self.tracing = Tracing(Settings(**settings), "n1")
         self.observer = Telemetry(self.tracing, lambda: self.now, wall_ms=lambda: self.wall_ms)
         self.episodes = BackgroundTracer("n1", self.observer)
-        replica = SimpleNamespace(is_leader=False, raft=SimpleNamespace(log=SimpleNamespace(last_index=RECOVERED)))
+        replica = SimpleNamespace(
+            is_leader=False, raft=SimpleNamespace(log=SimpleNamespace(last_index=RECOVERED))
+        )
         self.driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), replicas={3: replica})
         parts: Any = SimpleNamespace()
         self.episodes.watch(self.driver, parts, parts)
@@ -55,7 +59,9 @@ class World:
 
 def write(node: str = "n1", traceparent: str = "") -> replication_pb2.EventualWrite:
     """Accepted 250 ms ago."""
-    return replication_pb2.EventualWrite(node=node, sequence=1, hlc=(1_000_000 - 250) << 16, traceparent=traceparent)
+    return replication_pb2.EventualWrite(
+        node=node, sequence=1, hlc=(1_000_000 - 250) << 16, traceparent=traceparent
+    )
 
 
 async def test_leadership_is_an_election_of_the_time_without_a_leader() -> None:
@@ -64,7 +70,15 @@ async def test_leadership_is_an_election_of_the_time_without_a_leader() -> None:
     now = world.driver.loop.time()
     cause = cluster_pb2.LEADERSHIP_CAUSE_NODE_FAILED
     world.episodes.on_leadership(
-        3, Leadership(term=7, leader="n1", previous="n2", leaderless_since=now - 1.5, serves_since=now - 0.3, cause=cause)
+        3,
+        Leadership(
+            term=7,
+            leader="n1",
+            previous="n2",
+            leaderless_since=now - 1.5,
+            serves_since=now - 0.3,
+            cause=cause,
+        ),
     )
     (span,) = world.spans()
     assert (span["name"], span["ms"], span["kvnode.term"]) == ("kvnode.election", 1200, "7")
@@ -79,7 +93,11 @@ async def test_disk_stall_and_snapshots_say_how_long_and_why() -> None:
     world.episodes.on_snapshot_sent(3, "n2", 900, False, 0.5)
     world.episodes.on_snapshot_installed(3, "n3", 900, 0.25)
     found = [(span["name"], span["ms"]) for span in world.spans()]
-    assert found == [("kvnode.disk_stall", 2000), ("kvnode.snapshot.send", 500), ("kvnode.snapshot.install", 250)]
+    assert found == [
+        ("kvnode.disk_stall", 2000),
+        ("kvnode.snapshot.send", 500),
+        ("kvnode.snapshot.install", 250),
+    ]
     assert all(span["kvnode.cause"] for span in world.spans())
 
 
@@ -103,7 +121,9 @@ async def test_eventual_write_of_a_sampled_request_is_linked_when_it_gets_its_pl
 
 
 @pytest.mark.parametrize(("origin", "traces"), [("n1", 1), ("n2", 0)])
-async def test_superseded_write_always_leaves_a_trace_on_the_node_that_accepted_it(origin: str, traces: int) -> None:
+async def test_superseded_write_always_leaves_a_trace_on_the_node_that_accepted_it(
+    origin: str, traces: int
+) -> None:
     """Sampled or not: its caller was told that it was taken. Other nodes need not say it again."""
     world = World()
     superseded = Superseded(kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 39)
@@ -111,7 +131,11 @@ async def test_superseded_write_always_leaves_a_trace_on_the_node_that_accepted_
     spans = world.spans()
     assert len(spans) == traces
     for span in spans:
-        assert (span["kvnode.outcome"], span["kvnode.kept"], span["kvnode.superseded.by"]) == ("superseded", "superseded", "39")
+        assert (span["kvnode.outcome"], span["kvnode.kept"], span["kvnode.superseded.by"]) == (
+            "superseded",
+            "superseded",
+            "39",
+        )
         assert span["kvnode.cause"] == "SUPERSEDED_REASON_STRONG_WRITE"
 
 
@@ -120,7 +144,11 @@ async def test_writes_that_a_restart_applies_again_leave_no_second_trace() -> No
     world = World()
     superseded = Superseded(kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 1)
     world.episodes.on_settled(
-        3, [Settled(write_of(write("n2", SAMPLED)), RECOVERED - 1, None), Settled(write_of(write()), RECOVERED, superseded)]
+        3,
+        [
+            Settled(write_of(write("n2", SAMPLED)), RECOVERED - 1, None),
+            Settled(write_of(write()), RECOVERED, superseded),
+        ],
     )
     assert world.spans() == []
     world.episodes.on_settled(3, [Settled(write_of(write("n2", SAMPLED)), RECOVERED + 1, None)])
@@ -140,6 +168,8 @@ async def test_replication_of_sampled_writes_is_linked_to_all_of_them() -> None:
     world = World()
     world.episodes.on_replicated("n2", [write()], 49.0)
     assert world.spans() == []
-    world.episodes.on_replicated("n2", [write(traceparent=SAMPLED), write(), write(traceparent=SAMPLED)], 49.9)
+    world.episodes.on_replicated(
+        "n2", [write(traceparent=SAMPLED), write(), write(traceparent=SAMPLED)], 49.9
+    )
     (span,) = world.spans()
     assert (span["name"], span["ms"], span["links"]) == ("kvnode.eventual.replicate", 100, [SPAN, SPAN])

@@ -22,13 +22,15 @@ from kvnode.config.settings import Log
 from kvnode.observability.logging import configure_logging, get_logger, set_level
 from kvnode.observability.tracing import context_of, span_context_of
 
-TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
+TRACE = "0af7651916cd43dd8448eb211c80319c"
+SPAN = "b7ad6b7169203331"
 
 
 @pytest.fixture(autouse=True)
 def _standard_logging_as_before() -> Iterator[None]:
     root = logging.getLogger()
-    handlers, level = root.handlers[:], root.level
+    handlers = root.handlers[:]
+    level = root.level
     yield
     root.handlers[:] = handlers
     root.setLevel(level)
@@ -104,18 +106,25 @@ def test_standard_library_records_go_the_same_way() -> None:
         logging.getLogger("grpc").exception("failed")
     warnings.warn("old", DeprecationWarning, stacklevel=1)
     slow, failed, *_ = lines(stream)
-    assert (slow["component"], slow["event"], slow["level"]) == ("asyncio", "slow callback: 120 ms", "warning")
+    assert (slow["component"], slow["event"], slow["level"]) == (
+        "asyncio",
+        "slow callback: 120 ms",
+        "warning",
+    )
     assert failed["exception"].endswith("OSError: gone")
 
 
 @pytest.mark.parametrize(
-    ("message", "level"), [('Failed "execute_batch": (operations)', "debug"), ("Failed grpc_call_start_batch: 8", "error")]
+    ("message", "level"),
+    [('Failed "execute_batch": (operations)', "debug"), ("Failed grpc_call_start_batch: 8", "error")],
 )
 def test_grpcio_send_to_a_client_that_has_gone_is_not_an_error(message: str, level: str) -> None:
     """A client may disconnect at any moment. Only a misuse of grpcio is logged with a traceback."""
     stream = io.BytesIO()
     configure_logging(Log(level="debug"), node="n1", stream=stream)
-    logging.getLogger("grpc._cython.cygrpc").error("raised in core", exc_info=cygrpc.ExecuteBatchError(message))
+    logging.getLogger("grpc._cython.cygrpc").error(
+        "raised in core", exc_info=cygrpc.ExecuteBatchError(message)
+    )
     (line,) = lines(stream)
     assert (line["level"], "exception" in line) == (level, level == "error")
 
@@ -181,7 +190,8 @@ def journal() -> Iterator[Journal]:
 
 
 @pytest.mark.parametrize(
-    ("level", "priority"), [("debug", b"<7>"), ("info", b"<6>"), ("warning", b"<4>"), ("error", b"<3>"), ("critical", b"<2>")]
+    ("level", "priority"),
+    [("debug", b"<7>"), ("info", b"<6>"), ("warning", b"<4>"), ("error", b"<3>"), ("critical", b"<2>")],
 )
 def test_line_for_the_journal_begins_with_its_priority(journal: Journal, level: str, priority: bytes) -> None:
     """`journalctl -p err` must find errors; the rest of the line is the same JSON."""

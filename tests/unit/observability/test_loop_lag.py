@@ -17,7 +17,9 @@ class Timer:
     """Of an event loop."""
 
     def __init__(self, after: float, callback: Callable[[], None]) -> None:
-        self.after, self.callback, self.cancelled = after, callback, False
+        self.after = after
+        self.callback = callback
+        self.cancelled = False
 
     def cancel(self) -> None:
         """It will not ring."""

@@ -20,7 +20,8 @@ from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.tracing import SAMPLED, Tracing, current, root
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
-TRACE, PARENT = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
+TRACE = "0af7651916cd43dd8448eb211c80319c"
+PARENT = "b7ad6b7169203331"
 NOT_SAMPLED = f"00-{TRACE}-{PARENT}-00"
 
 
@@ -50,7 +51,9 @@ class World:
         self.recorder = self.observer.recorder
         self.calls = RpcInstrumentation(self.recorder, self.tracing)
 
-    def request(self, seconds: float, outcome: str = "OK", status: str = "OK", sampled: bool = False) -> Timeline:
+    def request(
+        self, seconds: float, outcome: str = "OK", status: str = "OK", sampled: bool = False
+    ) -> Timeline:
         timeline = self.recorder.begin("put", STRONG, root(SAMPLED) if sampled else self.tracing.begin())
         self.now += seconds
         self.recorder.end(timeline, outcome, status)
@@ -158,7 +161,9 @@ def test_spans_of_a_write_are_its_stages_its_followers_and_its_batch() -> None:
     The request's own span is the last of them: exporters cut anywhere, and who reads a request shall find all of it.
     """
     world = World()
-    times, shard, index = world.observer.times, 3, 7
+    times = world.observer.times
+    shard = 3
+    index = 7
     timeline = world.recorder.begin("put", STRONG, root(SAMPLED))
     world.now += 1
     timeline.enter(LOG_QUEUE)
@@ -167,7 +172,9 @@ def test_spans_of_a_write_are_its_stages_its_followers_and_its_batch() -> None:
     times.on_written(write)
     for peer in ("n2", "n3"):
         world.now += 1
-        timing = replication_pb2.AppendTiming(total_us=600_000, log_queue_us=1, log_write_us=500_000, fsync_us=400_000)
+        timing = replication_pb2.AppendTiming(
+            total_us=600_000, log_queue_us=1, log_write_us=500_000, fsync_us=400_000
+        )
         times.on_append(shard, peer, index, world.now - 1, timing)
         times.on_commit(shard, index, peer)
     times.on_apply(shard, index)
@@ -200,7 +207,12 @@ def test_call_within_a_trace_continues_it_and_has_the_conventions_attributes() -
     assert current() == timeline.span
     world.calls.leave(timeline, None, headers)
     (_, span) = world.spans()
-    assert (span["name"], span["kind"], span["traceId"], span["parentSpanId"]) == ("kvapi.v1.KV/Put", 2, TRACE, PARENT)
+    assert (span["name"], span["kind"], span["traceId"], span["parentSpanId"]) == (
+        "kvapi.v1.KV/Put",
+        2,
+        TRACE,
+        PARENT,
+    )
     assert attributes(span) == {
         "rpc.system.name": "grpc",
         "rpc.method": "kvapi.v1.KV/Put",
@@ -230,9 +242,15 @@ def test_call_within_an_unsampled_trace_keeps_its_id_and_leaves_no_span() -> Non
 
 @pytest.mark.parametrize(
     ("outcome", "status", "is_error"),
-    [("NO_LEADER", "UNAVAILABLE", True), ("INVALID_ARGUMENT", "INVALID_ARGUMENT", False), ("INTERNAL", "UNKNOWN", True)],
+    [
+        ("NO_LEADER", "UNAVAILABLE", True),
+        ("INVALID_ARGUMENT", "INVALID_ARGUMENT", False),
+        ("INTERNAL", "UNKNOWN", True),
+    ],
 )
-def test_span_of_a_failed_request_is_an_error_only_if_the_server_is_to_blame(outcome: str, status: str, is_error: bool) -> None:
+def test_span_of_a_failed_request_is_an_error_only_if_the_server_is_to_blame(
+    outcome: str, status: str, is_error: bool
+) -> None:
     """A caller's mistake is not an error of the server's span (semantic conventions for gRPC)."""
     world = World()
     world.request(0.001, outcome, status, sampled=True)
@@ -245,7 +263,10 @@ def test_span_of_a_failed_request_is_an_error_only_if_the_server_is_to_blame(out
 def test_timing_is_told_to_who_asks_for_it() -> None:
     """In the syntax of Server-Timing; nobody else pays for it."""
     world = World()
-    for value, expected in (("1", ((("x-kvnode-timing"), "total;dur=2000.000, admission;dur=2000.000"),)), ("0", ())):
+    for value, expected in (
+        ("1", ((("x-kvnode-timing"), "total;dur=2000.000, admission;dur=2000.000"),)),
+        ("0", ()),
+    ):
         headers = headers_of((("x-kvnode-timing", value),))
         timeline = world.calls.arrive("put", STRONG, headers, Call())
         world.now += 2
@@ -287,13 +308,16 @@ def test_span_says_which_nodes_were_failed() -> None:
     world = World()
     world.observer.spans.failed_nodes = lambda: ["n3"]
     world.request(0.0, sampled=True)
-    values = next(each["value"] for each in world.spans()[-1]["attributes"] if each["key"] == "kvnode.nodes.failed")
+    values = next(
+        each["value"] for each in world.spans()[-1]["attributes"] if each["key"] == "kvnode.nodes.failed"
+    )
     assert values == {"arrayValue": {"values": [{"stringValue": "n3"}]}}
 
 
 def test_spans_of_many_requests_are_made_some_at_a_time_and_not_before_followers_could_answer() -> None:
     """Thousands at once would hold every other request up; and who ended just now waits for slower followers' answers."""
-    world, timers = World(), list[tuple[float, Callable[[], None]]]()
+    world = World()
+    timers = list[tuple[float, Callable[[], None]]]()
     world.recorder._later = lambda delay, callback: timers.append((delay, callback))
     for _ in range(SPANS_AT_ONCE + 1):
         world.request(0.0, sampled=True)
@@ -317,7 +341,8 @@ def test_spans_of_many_requests_are_made_some_at_a_time_and_not_before_followers
 
 def test_spans_follow_the_wall_clock_when_it_is_set_and_do_not_jitter() -> None:
     """After a night's sleep of a laptop its traces are not of last night."""
-    world, wall_ns = World(), [1_000_000_000_000]
+    world = World()
+    wall_ns = [1_000_000_000_000]
     spans = Spans(world.tracing, world.observer.times, lambda: wall_ns[0])
 
     def start_ns() -> int:

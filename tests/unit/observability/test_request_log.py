@@ -35,7 +35,11 @@ def test_requests_that_failed_or_were_slow_leave_a_line_with_their_longest_stage
             world.request(seconds, outcome)
     slow, failed = lines
     assert (slow["event"], slow["log_level"], slow["ms"]) == ("request was slow", "info", 200.0)
-    assert (failed["event"], failed["log_level"], failed["outcome"]) == ("request failed", "warning", "NO_LEADER")
+    assert (failed["event"], failed["log_level"], failed["outcome"]) == (
+        "request failed",
+        "warning",
+        "NO_LEADER",
+    )
     assert (failed["operation"], failed["consistency"]) == ("put", "strong")
     assert (failed["longest_stage"], failed["longest_stage_ms"]) == ("quorum", 30.0)
 

@@ -5,10 +5,20 @@ from __future__ import annotations
 import pytest
 
 from kvapi.v1 import replication_pb2
-from kvnode.observability.stages import APPLY, LOG_QUEUE, LOG_WRITE, QUORUM, REPLY, UNTIMED, Timeline, server_timing
+from kvnode.observability.stages import (
+    APPLY,
+    LOG_QUEUE,
+    LOG_WRITE,
+    QUORUM,
+    REPLY,
+    UNTIMED,
+    Timeline,
+    server_timing,
+)
 from kvnode.observability.wal_timings import MOMENTS_KEPT, WalTimings
 
-SHARD, INDEX = 3, 7
+SHARD = 3
+INDEX = 7
 
 
 class Watch:
@@ -44,7 +54,9 @@ def told(timeline: Timeline) -> dict[str, float]:
     return {stage: pytest.approx(seconds) for stage, seconds in timeline.sums().items()}
 
 
-def proposal(watch: Watch, *, submitted: float, done: float, committed: float, applied: float, by: str = "n2") -> Timeline:
+def proposal(
+    watch: Watch, *, submitted: float, done: float, committed: float, applied: float, by: str = "n2"
+) -> Timeline:
     """A request that proposes at 1 and hears of it at 12."""
     timeline = watch.timeline()
     watch.at(1)
@@ -155,7 +167,13 @@ def test_write_of_an_index_is_the_batch_that_held_it(watch: Watch) -> None:
     """Several entries share a batch; an index without a batch yet has none."""
     first = watch.times.on_submit(2, [(SHARD, 5, 0)])
     second = watch.times.on_submit(3, [(SHARD, 9, 0), (0, 1, 0)])
-    assert [watch.times.write_of(SHARD, index) for index in (4, 5, 6, 9, 10)] == [first, first, second, second, None]
+    assert [watch.times.write_of(SHARD, index) for index in (4, 5, 6, 9, 10)] == [
+        first,
+        first,
+        second,
+        second,
+        None,
+    ]
     assert watch.times.write_of(1, 1) is None
 
 

@@ -30,7 +30,8 @@ from kvnode.observability.tracing import (
     traceparent_of,
 )
 
-TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
+TRACE = "0af7651916cd43dd8448eb211c80319c"
+SPAN = "b7ad6b7169203331"
 PARENT = f"00-{TRACE}-{SPAN}-01"
 
 
@@ -82,7 +83,8 @@ def test_extract_of_a_bad_state_finds_the_parent_alone_and_logs_nothing(state: s
 
 
 @pytest.mark.parametrize(
-    ("address", "host"), [("127.0.0.1:7401", "127.0.0.1"), ("[::1]:7401", "::1"), ("db.example:7401", "db.example")]
+    ("address", "host"),
+    [("127.0.0.1:7401", "127.0.0.1"), ("[::1]:7401", "::1"), ("db.example:7401", "db.example")],
 )
 def test_server_address_of_spans_is_without_the_brackets_of_a_url(address: str, host: str) -> None:
     """As the SDK writes it, so that both can be joined."""
@@ -108,7 +110,8 @@ def test_traces_do_not_become_more_with_the_load(monkeypatch: pytest.MonkeyPatch
     clock = SimpleNamespace()
     monkeypatch.setattr("kvnode.observe.tracing.time", clock)
     for ratio, least, most in ((0.01, 100, 110), (1.0, 100_000, 100_000)):
-        tracing, sampled = Tracing(Settings(sample_ratio=ratio)), 0
+        tracing = Tracing(Settings(sample_ratio=ratio))
+        sampled = 0
         for number in range(100_000):
             clock.monotonic = lambda now=number / 10_000: now
             sampled += tracing.begin_sampled() is not None
@@ -176,12 +179,23 @@ def test_child_of_a_span_is_in_its_trace_and_as_sampled(sampled: bool) -> None:
     assert child.span_id != parent.span_id
     again = span_context_of(traceparent_of(child))
     assert again is not None
-    assert (again.trace_id, again.span_id, again.trace_flags) == (child.trace_id, child.span_id, child.trace_flags)
+    assert (again.trace_id, again.span_id, again.trace_flags) == (
+        child.trace_id,
+        child.span_id,
+        child.trace_flags,
+    )
 
 
 def span_named(name: str, tracing: Tracing | None = None) -> ReadableSpan:
-    return ReadableSpan(name, root(), resource=tracing.resource if tracing else Resource({}), start_time=1, end_time=2)
+    return ReadableSpan(
+        name, root(), resource=tracing.resource if tracing else Resource({}), start_time=1, end_time=2
+    )
 
 
 def spans_of(line: str) -> list[dict[str, Any]]:
-    return [span for one in json.loads(line)["resourceSpans"] for scope in one["scopeSpans"] for span in scope["spans"]]
+    return [
+        span
+        for one in json.loads(line)["resourceSpans"]
+        for scope in one["scopeSpans"]
+        for span in scope["spans"]
+    ]

@@ -26,7 +26,9 @@ def stopping(hand_over: Any = done, stop: Any = done) -> Process:
     one._supervision = SimpleNamespace(stop=lambda: None)
     one._server = SimpleNamespace(set_health=lambda states: None, stop=lambda grace: done())
     recorder = SimpleNamespace(flush=lambda: None)
-    one._node = SimpleNamespace(hand_over=hand_over, stop=lambda within: stop(), observer=SimpleNamespace(recorder=recorder))
+    one._node = SimpleNamespace(
+        hand_over=hand_over, stop=lambda within: stop(), observer=SimpleNamespace(recorder=recorder)
+    )
     one._tracing = SimpleNamespace(shutdown=lambda within: None)
     return one  # type: ignore[no-any-return]
 

@@ -32,7 +32,9 @@ def test_exit_code_tells_what_a_restart_can_cure(error: BaseException, code: int
     assert exit_codes.exit_code(error) == code
 
 
-def test_run_with_an_unusable_configuration_ends_with_ex_config(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_run_with_an_unusable_configuration_ends_with_ex_config(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """No restart cures a file; `config check` of the same file keeps its 1."""
     file = tmp_path / "n1.toml"
     file.write_text("[node]\nname = 'n1'\n")

@@ -40,7 +40,9 @@ def log_of(directory: Path) -> bytes:
     return b"".join(path.read_bytes() for path in sorted(directory.glob("log-*")))
 
 
-def test_recover_changes_nothing_until_the_clusters_id_is_typed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_recover_changes_nothing_until_the_clusters_id_is_typed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """Another one is as good as none."""
     config = node_with(tmp_path, SHARDS)
     before = log_of(tmp_path)

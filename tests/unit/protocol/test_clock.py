@@ -58,7 +58,13 @@ def test_now_after_a_jump_back_stays_above_and_after_a_jump_forward_stays_below_
     clock = started()
     stamps = [
         clock.now(wall_ms)
-        for wall_ms in (WALL_MS, WALL_MS - TEN_MINUTES_MS, WALL_MS + TEN_MINUTES_MS, WALL_MS + TEN_MINUTES_MS, WALL_MS)
+        for wall_ms in (
+            WALL_MS,
+            WALL_MS - TEN_MINUTES_MS,
+            WALL_MS + TEN_MINUTES_MS,
+            WALL_MS + TEN_MINUTES_MS,
+            WALL_MS,
+        )
         for _ in range(1000)
     ]
     assert stamps == sorted(set(stamps))
@@ -75,7 +81,8 @@ def test_now_after_a_jump_forward_follows_wall_time_once_the_bound_is_durable() 
 
 
 @pytest.mark.parametrize(
-    ("ahead_ms", "accepted"), [(-TEN_MINUTES_MS, True), (0, True), (500, True), (501, False), (TEN_MINUTES_MS, False)]
+    ("ahead_ms", "accepted"),
+    [(-TEN_MINUTES_MS, True), (0, True), (500, True), (501, False), (TEN_MINUTES_MS, False)],
 )
 def test_observe_at_the_skew_bound_accepts_or_refuses(ahead_ms: int, accepted: bool) -> None:
     """500 ms ahead is believed, 501 ms is refused and leaves the clock where it was."""
@@ -170,9 +177,13 @@ steps = st.lists(
 
 @settings(max_examples=150, deadline=None)
 @given(steps)
-def test_any_life_of_a_clock_gives_strictly_increasing_stamps_below_the_bound(life: list[tuple[str, int]]) -> None:
+def test_any_life_of_a_clock_gives_strictly_increasing_stamps_below_the_bound(
+    life: list[tuple[str, int]],
+) -> None:
     """Jumps, remote stamps, late bounds and restarts in any order: stamps increase, and never reach the durable bound."""
-    wall_ms, clock, last = WALL_MS, started(), 0
+    wall_ms = WALL_MS
+    clock = started()
+    last = 0
     for what, amount in life:
         if what in ("jump", "pass"):
             wall_ms += amount

@@ -16,7 +16,8 @@ from kvcommon.lease_ids import holds_until
 from kvnode.protocol.lease_clock import STEP_MAX, LeaseClock, expiry
 
 TTL_MS = 2_000
-RUNS, STEPS = 400, 150
+RUNS = 400
+STEPS = 150
 
 
 @dataclass
@@ -33,13 +34,16 @@ class Model:
     """Three nodes' clocks and the holder's, the last; `flaw` names a premise that does not hold."""
 
     def __init__(self, seed: int, flaw: str = "") -> None:
-        self.rng, self.flaw = random.Random(seed), flaw
+        self.rng = random.Random(seed)
+        self.flaw = flaw
         self.drift = self.rng.choice((0.0, 0.01, 0.05))
         self.is_worst = self.rng.random() < 0.5
         self.times = [self.rng.uniform(0, 1e4) for _ in range(4)]
         self.cached = list(self.times)
         self.clocks = [LeaseClock() for _ in range(3)]
-        self.leader, self.term, self.committed = 0, 1, 0
+        self.leader = 0
+        self.term = 1
+        self.committed = 0
         self.log: list[Entry] = []
         self.travelling: list[float] = []
 
@@ -48,7 +52,9 @@ class Model:
         self.cached = list(self.times)
         for who in range(4):
             worst = -self.drift if who == 3 else self.drift
-            self.times[who] += seconds * (1 + (worst if self.is_worst else self.rng.uniform(-self.drift, self.drift)))
+            self.times[who] += seconds * (
+                1 + (worst if self.is_worst else self.rng.uniform(-self.drift, self.drift))
+            )
 
     def propose(self, sent: float | None = None) -> None:
         """An entry; with `sent`, a renewal."""
@@ -62,17 +68,21 @@ class Model:
 
     def start_clock(self) -> None:
         """The leader has applied its first entry, and so all before."""
-        leader, clock = self.leader, self.clocks[self.leader]
+        leader = self.leader
+        clock = self.clocks[self.leader]
         self.committed = len(self.log)
         age_ms = max((entry.age_ms for entry in self.log), default=0)
         if clock.term != self.term:
             if self.flaw == "goes on from its own last term":
                 age_ms = max(age_ms, clock.read(clock.term))
-            clock.start(self.term, age_ms, lambda: (self.cached if self.flaw == "cached time" else self.times)[leader])
+            clock.start(
+                self.term, age_ms, lambda: (self.cached if self.flaw == "cached time" else self.times)[leader]
+            )
 
     def step(self) -> None:
         """Whatever the adversary likes."""
-        rng, what = self.rng, self.rng.random()
+        rng = self.rng
+        what = self.rng.random()
         if what < 0.7:
             self.wait(rng.choice((0.0004, 0.05, 0.05, 0.3, 0.45)) if rng.random() < 0.98 else 5.0)
             if rng.random() < 0.8:
@@ -85,17 +95,22 @@ class Model:
             self.start_clock()
         else:
             del self.log[rng.randint(self.committed, len(self.log)) :]
-            self.leader, self.term = rng.randrange(3), self.term + 1
+            self.leader = rng.randrange(3)
+            self.term = self.term + 1
 
     def margins(self) -> list[float]:
         """Runs; for each time that the lease ended, how long behind its holder's deadline that entry was proposed."""
         for _ in range(STEPS):
             self.step()
-        age_ms, expires, deadline, margins = 0, None, 0.0, []
+        age_ms = 0
+        expires = None
+        deadline = 0.0
+        margins = []
         for entry in self.log:
             age_ms = max(age_ms, entry.age_ms)
             if entry.promised is not None:
-                expires, deadline = expiry(age_ms, TTL_MS), max(deadline, entry.promised)
+                expires = expiry(age_ms, TTL_MS)
+                deadline = max(deadline, entry.promised)
             elif expires is not None and expires <= age_ms:
                 margins.append(entry.proposed - deadline)
                 expires = None
@@ -110,7 +125,14 @@ def test_lease_over_leaders_pauses_and_drift_never_ends_early() -> None:
 
 
 @pytest.mark.parametrize(
-    "flaw", ["renewals carry no age", "counted from the answer", "no drift", "goes on from its own last term", "cached time"]
+    "flaw",
+    [
+        "renewals carry no age",
+        "counted from the answer",
+        "no drift",
+        "goes on from its own last term",
+        "cached time",
+    ],
 )
 def test_model_without_a_premise_finds_an_early_end(flaw: str) -> None:
     """Each is needed, and the model can tell."""

@@ -18,18 +18,26 @@ from kvnode.types import Txn
 from tests.support.state_machine import Part, delete, get, named, part, put, ranged, txn
 from tests.support.two_phase_harness import PUSH_AFTER, TwoPhaseHarness, simulated, turns
 
-OLD, MIDDLE, YOUNG = txn(1, 10), txn(2, 20), txn(3, 30)
+OLD = txn(1, 10)
+MIDDLE = txn(2, 20)
+YOUNG = txn(3, 30)
 WRITE = Locks(writes=(b"k",))
 PREPARED = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
 
 
-def vote(harness: TwoPhaseHarness, one: Txn, work: Part) -> asyncio.Task[two_phase_commit_pb2.PrepareResponse]:
+def vote(
+    harness: TwoPhaseHarness, one: Txn, work: Part
+) -> asyncio.Task[two_phase_commit_pb2.PrepareResponse]:
     """A coordinator asks this node for its vote."""
-    request = two_phase_commit_pb2.PrepareRequest(transaction=named(one), shard=0, anchor=0, participants=[0, 1], part=work)
+    request = two_phase_commit_pb2.PrepareRequest(
+        transaction=named(one), shard=0, anchor=0, participants=[0, 1], part=work
+    )
     return asyncio.ensure_future(harness.two_phase.participants.serve(request))
 
 
-async def until_free(harness: TwoPhaseHarness, wanted: Locks, seconds: float = 5.0, me: Txn | None = None) -> None:
+async def until_free(
+    harness: TwoPhaseHarness, wanted: Locks, seconds: float = 5.0, me: Txn | None = None
+) -> None:
     """Somebody who arrives now waits so long."""
     locks = harness.local.locks
     await locks.until_free(harness.replica, wanted, harness.context(seconds), me or locks.age(), me)
@@ -67,7 +75,11 @@ async def test_strong_write_waits_until_the_lock_is_given_back(harness: TwoPhase
     command = replication_pb2.Command(put=replication_pb2.PutCommand(key=b"k"))
     writing = asyncio.ensure_future(harness.local.execute(harness.replica, command, WRITE, harness.context()))
     await asyncio.sleep(2.0)
-    assert (writing.done(), harness.local.locks.waiting(0), harness.replica.raft.log.last_index) == (False, 1, last)
+    assert (writing.done(), harness.local.locks.waiting(0), harness.replica.raft.log.last_index) == (
+        False,
+        1,
+        last,
+    )
     ended_at = harness.loop.time()
     await harness.decide(OLD)
     await writing
@@ -202,7 +214,8 @@ async def test_transactions_that_lock_crosswise_both_end(harness: TwoPhaseHarnes
     """Each has what the other wants: the younger is wounded, and there is no deadlock."""
     await harness.prepare(OLD, part(put(b"a")), shard=0)
     await harness.prepare(YOUNG, part(put(b"b")), shard=0)
-    older, younger = vote(harness, OLD, part(put(b"a"))), vote(harness, txn(4, 40), part(put(b"a")))
+    older = vote(harness, OLD, part(put(b"a")))
+    younger = vote(harness, txn(4, 40), part(put(b"a")))
     assert (await older).state == PREPARED
     third = vote(harness, MIDDLE, part(put(b"b")))
     assert (await third).state == PREPARED
@@ -234,11 +247,18 @@ async def test_oldest_waiting_transaction_goes_first(harness: TwoPhaseHarness) -
 
 
 @simulated
-async def test_strong_writes_that_wait_go_on_in_the_order_in_which_they_came(harness: TwoPhaseHarness) -> None:
+async def test_strong_writes_that_wait_go_on_in_the_order_in_which_they_came(
+    harness: TwoPhaseHarness,
+) -> None:
     """Each is as old as its arrival."""
     await harness.lock(OLD, put(b"k"))
-    commands = [replication_pb2.Command(put=replication_pb2.PutCommand(key=b"k", value=b"%d" % n)) for n in range(3)]
-    writes = [asyncio.ensure_future(harness.local.execute(harness.replica, one, WRITE, harness.context())) for one in commands]
+    commands = [
+        replication_pb2.Command(put=replication_pb2.PutCommand(key=b"k", value=b"%d" % n)) for n in range(3)
+    ]
+    writes = [
+        asyncio.ensure_future(harness.local.execute(harness.replica, one, WRITE, harness.context()))
+        for one in commands
+    ]
     await turns()
     await harness.decide(OLD)
     revisions = [(await write).revision for write in writes]
@@ -248,12 +268,18 @@ async def test_strong_writes_that_wait_go_on_in_the_order_in_which_they_came(har
 @simulated
 async def test_strong_write_that_found_a_new_lock_keeps_its_age(harness: TwoPhaseHarness) -> None:
     """Its entry met a vote that came first: it waits again, and still before those who came later."""
-    commands = [replication_pb2.Command(put=replication_pb2.PutCommand(key=b"k", value=b"%d" % n)) for n in range(2)]
+    commands = [
+        replication_pb2.Command(put=replication_pb2.PutCommand(key=b"k", value=b"%d" % n)) for n in range(2)
+    ]
     locking = asyncio.ensure_future(harness.lock(OLD, put(b"k")))
     await asyncio.sleep(0)
-    first = asyncio.ensure_future(harness.local.execute(harness.replica, commands[0], WRITE, harness.context()))
+    first = asyncio.ensure_future(
+        harness.local.execute(harness.replica, commands[0], WRITE, harness.context())
+    )
     await locking
-    second = asyncio.ensure_future(harness.local.execute(harness.replica, commands[1], WRITE, harness.context()))
+    second = asyncio.ensure_future(
+        harness.local.execute(harness.replica, commands[1], WRITE, harness.context())
+    )
     await turns()
     assert harness.local.locks.waiting(0) == 2
     await harness.decide(OLD)
@@ -280,7 +306,8 @@ async def test_waiters_over_their_bound_are_refused(harness: TwoPhaseHarness) ->
 @simulated
 async def test_vote_on_its_way_through_the_log_keeps_others_from_trying(harness: TwoPhaseHarness) -> None:
     """What it claims is as good as locked: others wait for it, and for what becomes of it, without an entry of their own."""
-    first, second = vote(harness, OLD, part(put(b"k"))), vote(harness, YOUNG, part(put(b"k"), put(b"j")))
+    first = vote(harness, OLD, part(put(b"k")))
+    second = vote(harness, YOUNG, part(put(b"k"), put(b"j")))
     assert (await first).state == PREPARED
     await turns()
     assert (second.done(), proposals(harness)) == (False, [OLD.id])
@@ -291,7 +318,8 @@ async def test_vote_on_its_way_through_the_log_keeps_others_from_trying(harness:
 @simulated
 async def test_claim_given_back_lets_the_others_go_on(harness: TwoPhaseHarness) -> None:
     """A vote that was refused leaves no lock whose end would wake anybody."""
-    locks, wanted = harness.local.locks, Locks(writes=(b"k",))
+    locks = harness.local.locks
+    wanted = Locks(writes=(b"k",))
     await until_free(harness, wanted, me=OLD)
     waiting = asyncio.ensure_future(until_free(harness, wanted, 60.0, YOUNG))
     await turns()
@@ -321,7 +349,9 @@ async def test_claim_of_one_who_leaves_as_its_turn_comes_is_given_back(harness: 
     """Cancelled between being told to go on and going on: the next one goes on instead."""
     locks = harness.local.locks
     await until_free(harness, WRITE, me=OLD)
-    leaving, waiting = (asyncio.ensure_future(until_free(harness, WRITE, 60.0, one)) for one in (MIDDLE, YOUNG))
+    leaving, waiting = (
+        asyncio.ensure_future(until_free(harness, WRITE, 60.0, one)) for one in (MIDDLE, YOUNG)
+    )
     await turns()
     locks.give_back(harness.replica, OLD)
     leaving.cancel()
@@ -350,7 +380,9 @@ async def test_reader_waits_for_what_is_locked_for_writing(
 ) -> None:
     """By a vote at its index; shared locks are in no reader's way."""
     found = await harness.lock(OLD, held)  # type: ignore[arg-type]
-    reading = asyncio.ensure_future(harness.local.locks.until_readable(harness.replica, what, found.index, harness.context()))
+    reading = asyncio.ensure_future(
+        harness.local.locks.until_readable(harness.replica, what, found.index, harness.context())
+    )
     await turns()
     assert reading.done() is not waits
     await harness.decide(OLD)
@@ -363,7 +395,8 @@ async def test_reader_does_not_wait_for_a_vote_above_its_index(harness: TwoPhase
     found = await harness.lock(OLD, put(b"k"))
     for what in (b"k", Interval(b"", None)):
         await asyncio.wait_for(
-            harness.local.locks.until_readable(harness.replica, what, found.index - 1, harness.context()), 0.01
+            harness.local.locks.until_readable(harness.replica, what, found.index - 1, harness.context()),
+            0.01,
         )
 
 
@@ -373,7 +406,9 @@ async def test_reader_of_a_range_waits_for_every_writer_in_it(harness: TwoPhaseH
     await harness.lock(OLD, put(b"a"), put(b"b"))
     found = await harness.lock(YOUNG, put(b"c"))
     reading = asyncio.ensure_future(
-        harness.local.locks.until_readable(harness.replica, Interval(b"a", b"z"), found.index, harness.context())
+        harness.local.locks.until_readable(
+            harness.replica, Interval(b"a", b"z"), found.index, harness.context()
+        )
     )
     await harness.decide(OLD)
     await turns()
@@ -416,12 +451,16 @@ async def test_lowest_vote_is_that_of_the_first_writer_in_the_way_of_a_read(harn
 
 @pytest.mark.parametrize(("rounds", "quiet"), [(0, False), (1, True)])
 @simulated
-async def test_collector_waits_only_so_many_times_for_writers(harness: TwoPhaseHarness, rounds: int, quiet: bool) -> None:
+async def test_collector_waits_only_so_many_times_for_writers(
+    harness: TwoPhaseHarness, rounds: int, quiet: bool
+) -> None:
     """Then it leaves the field to transactions that lock; readers are in nobody's way."""
     await harness.lock(OLD, put(b"k"))
     await harness.lock(YOUNG, get(b"j"))
     wanted = locks_of(part(get(b"k"), get(b"j")))
-    waiting = asyncio.ensure_future(harness.local.locks.until_quiet(harness.replica, wanted, rounds, harness.context()))
+    waiting = asyncio.ensure_future(
+        harness.local.locks.until_quiet(harness.replica, wanted, rounds, harness.context())
+    )
     await turns()
     await harness.decide(OLD)
     assert await waiting is quiet
@@ -432,7 +471,9 @@ async def test_collector_past_its_deadline_says_that_it_is_locked(harness: TwoPh
     """It does not wait for its other rounds."""
     await harness.lock(OLD, put(b"k"))
     begun = harness.loop.time()
-    assert not await harness.local.locks.until_quiet(harness.replica, Locks(reads=(b"k",)), 3, harness.context(0.5))
+    assert not await harness.local.locks.until_quiet(
+        harness.replica, Locks(reads=(b"k",)), 3, harness.context(0.5)
+    )
     assert harness.loop.time() == pytest.approx(begun + 0.5)
 
 

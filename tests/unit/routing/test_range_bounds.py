@@ -28,7 +28,9 @@ from kvnode.routing.ranges import range_bounds
         ({"prefix": b"a", "page_token": b"ab", "reverse": True}, (b"a", b"ab")),
     ],
 )
-def test_range_bounds_of_each_combination_are_the_narrowest(fields: dict[str, bytes], expected: tuple[bytes, bytes]) -> None:
+def test_range_bounds_of_each_combination_are_the_narrowest(
+    fields: dict[str, bytes], expected: tuple[bytes, bytes]
+) -> None:
     """The table."""
     assert range_bounds(kv_pb2.RangeRequest(**fields)) == expected  # type: ignore[arg-type]
 

@@ -15,7 +15,15 @@ import pytest
 
 from kvapi.v1 import failure_detection_pb2, kv_pb2, replication_pb2
 from kvcommon.hashing import shard_of, shards_of_prefix
-from kvnode.errors import DeadlineExpired, InvalidRequest, NoLeader, NotLeader, OutcomeUnknown, SessionLost, Unavailable
+from kvnode.errors import (
+    DeadlineExpired,
+    InvalidRequest,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    SessionLost,
+    Unavailable,
+)
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.raft import leader
 from kvnode.routing import range_router
@@ -25,8 +33,10 @@ from kvnode.shard.replica import Replica
 from kvnode.types import Origin
 from tests.support.router_harness import RouterHarness
 
-STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
-SESSION, BOUNDED = kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_BOUNDED
+STRONG = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
+SESSION = kv_pb2.CONSISTENCY_SESSION
+BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
 
 
 @pytest.fixture
@@ -117,7 +127,8 @@ async def test_eventual_write_with_more_acks_than_replicas_is_refused(harness: R
 async def test_copies_of_a_write_are_counted_by_a_replica_that_serves_nobody(harness: RouterHarness) -> None:
     """Its shard has left while the caller waited, and has come back to a learner."""
     harness.follow("2")
-    local, holder = harness.router.local, harness.replica.holder
+    local = harness.router.local
+    holder = harness.replica.holder
     writing = asyncio.ensure_future(harness.router.put(put(level=EVENTUAL, acks=2), context(harness, 10.0)))
     while not holder.ack_wanted and not writing.done():
         await asyncio.sleep(0)
@@ -181,7 +192,9 @@ async def test_session_read_at_a_leader_that_lacks_a_write_is_not_weakened(harne
 
 async def test_session_read_waits_until_the_write_arrives(harness: RouterHarness) -> None:
     """Held is enough."""
-    reading = asyncio.ensure_future(harness.router.get(get(level=SESSION, session=token(n2=1)), context(harness)))
+    reading = asyncio.ensure_future(
+        harness.router.get(get(level=SESSION, session=token(n2=1)), context(harness))
+    )
     await asyncio.sleep(0)
     batch = replication_pb2.EventualBatch(node="2", incarnation=1)
     batch.writes.add(node="2", incarnation=1, sequence=1, key=b"k", value=b"seen", hlc=1, base=1)
@@ -193,9 +206,14 @@ async def test_session_read_waits_until_the_write_arrives(harness: RouterHarness
 async def test_session_of_another_history_ends_its_wait_with_the_first_entry(harness: RouterHarness) -> None:
     """An empty replica cannot tell at first; the session does not wait for an index that means nothing here."""
     machine = harness.replica.machine
-    history, machine.history = machine.history, 0
-    lost = kv_pb2.SessionToken(positions=[{"shard": 0, "revision": 99, "history": history + 1}]).SerializeToString()
-    reading = asyncio.ensure_future(harness.router.get(get(level=SESSION, session=lost), context(harness, 5.0)))
+    history = machine.history
+    machine.history = 0
+    lost = kv_pb2.SessionToken(
+        positions=[{"shard": 0, "revision": 99, "history": history + 1}]
+    ).SerializeToString()
+    reading = asyncio.ensure_future(
+        harness.router.get(get(level=SESSION, session=lost), context(harness, 5.0))
+    )
     await asyncio.sleep(0)
     machine.history = history
     await harness.router.put(put(), context(harness))
@@ -211,9 +229,13 @@ async def test_bounded_read_within_its_bound_is_served_here(harness: RouterHarne
 
 
 @pytest.mark.parametrize("hops", [0, 2])
-async def test_bounded_read_beyond_the_leaders_bound_asks_a_majority(harness: RouterHarness, hops: int) -> None:
+async def test_bounded_read_beyond_the_leaders_bound_asks_a_majority(
+    harness: RouterHarness, hops: int
+) -> None:
     """Also on its last hop: the leader needs nobody to forward to."""
-    harness.replica.raft.progress["2"].acked_at = harness.replica.raft.progress["3"].acked_at = harness.loop.time() - 1.0
+    harness.replica.raft.progress["2"].acked_at = harness.replica.raft.progress["3"].acked_at = (
+        harness.loop.time() - 1.0
+    )
     harness.answers_rounds = True
     found = await harness.router.get(get(level=BOUNDED, max_staleness_ms=100), context(harness, hops=hops))
     assert found.served.node == "1"
@@ -225,7 +247,8 @@ async def test_bounded_range_with_a_bound_below_a_round_trip_does_not_ask_for_ev
 ) -> None:
     """Each further round would be as old when it is answered: a shard is asked again once, if others had to be waited for."""
     harness = RouterHarness(asyncio.get_running_loop(), shards)
-    rounds, asked = itertools.count(1), []
+    rounds = itertools.count(1)
+    asked = []
     read = Replica.read
     monkeypatch.setattr(Replica, "read", lambda self, *rest: (asked.append(self.shard), read(self, *rest)))
 
@@ -249,7 +272,9 @@ async def test_bounded_range_with_a_bound_below_a_round_trip_does_not_ask_for_ev
     assert len(asked) == reads
 
 
-async def test_bounded_read_at_a_follower_without_a_bound_is_forwarded_or_refused(harness: RouterHarness) -> None:
+async def test_bounded_read_at_a_follower_without_a_bound_is_forwarded_or_refused(
+    harness: RouterHarness,
+) -> None:
     """Never weaker than asked."""
     harness.follow("2")
     harness.answer = kv_pb2.GetResponse(found=True)
@@ -268,7 +293,9 @@ async def test_strong_read_at_a_follower_asks_the_leader_for_the_index(harness: 
         await harness.router.get(get(), context(harness, 0.05))
 
 
-async def test_strong_read_whose_leader_is_deposed_meanwhile_asks_the_next_one(harness: RouterHarness) -> None:
+async def test_strong_read_whose_leader_is_deposed_meanwhile_asks_the_next_one(
+    harness: RouterHarness,
+) -> None:
     """A shard that is handed over is not an error, also for callers that do not try again."""
     harness.answers_rounds = False
     read = asyncio.ensure_future(harness.router.get(get(), context(harness)))
@@ -287,11 +314,17 @@ async def test_range_in_pages_has_every_key_once(reverse: bool) -> None:
     harness = RouterHarness(asyncio.get_running_loop(), shards=3)
     for number in range(7):
         await harness.router.put(put(b"k%d" % number), context(harness))
-    keys, page_token = [], b""
+    keys = []
+    page_token = b""
     while True:
         page = await harness.router.range(
             kv_pb2.RangeRequest(
-                prefix=b"k", limit=3, page_token=page_token, consistency=STRONG, keys_only=True, reverse=reverse
+                prefix=b"k",
+                limit=3,
+                page_token=page_token,
+                consistency=STRONG,
+                keys_only=True,
+                reverse=reverse,
             ),
             context(harness),
         )
@@ -316,15 +349,25 @@ async def test_range_backwards_shows_tentative_writes_in_their_places(harness: R
     for key in (b"b", b"f"):
         await harness.router.put(put(key, EVENTUAL), context(harness))
     await harness.router.delete(kv_pb2.DeleteRequest(key=b"c", consistency=EVENTUAL), context(harness))
-    page = await harness.router.range(kv_pb2.RangeRequest(consistency=EVENTUAL, reverse=True), context(harness))
-    assert [(item.key, item.tentative) for item in page.items] == [(b"f", True), (b"e", False), (b"b", True), (b"a", False)]
+    page = await harness.router.range(
+        kv_pb2.RangeRequest(consistency=EVENTUAL, reverse=True), context(harness)
+    )
+    assert [(item.key, item.tentative) for item in page.items] == [
+        (b"f", True),
+        (b"e", False),
+        (b"b", True),
+        (b"a", False),
+    ]
 
 
-async def test_range_backwards_reads_no_more_than_it_gives(harness: RouterHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_range_backwards_reads_no_more_than_it_gives(
+    harness: RouterHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The last ten of many keys cost ten rows, and the one that shows that there are more."""
     for number in range(200):
         await harness.router.put(put(b"k%03d" % number), context(harness))
-    scan, read = range_router.scan, list[bytes]()
+    scan = range_router.scan
+    read = list[bytes]()
 
     def counted(*arguments: Any) -> Iterator[tuple[bytes, VisibleVersion | None]]:
         for row in scan(*arguments):
@@ -332,7 +375,9 @@ async def test_range_backwards_reads_no_more_than_it_gives(harness: RouterHarnes
             yield row
 
     monkeypatch.setattr(range_router, "scan", counted)
-    page = await harness.router.range(kv_pb2.RangeRequest(limit=10, consistency=STRONG, reverse=True), context(harness))
+    page = await harness.router.range(
+        kv_pb2.RangeRequest(limit=10, consistency=STRONG, reverse=True), context(harness)
+    )
     assert [item.key for item in page.items] == [b"k%03d" % number for number in range(199, 189, -1)]
     assert len(read) == 11
 
@@ -345,7 +390,9 @@ async def test_range_whose_remote_part_was_cut_ends_where_that_does(reverse: boo
     await harness.router.put(put(here), context(harness))
     harness.follow("2")
     part, beyond = (b"z", b"a") if reverse else (b"a", b"z")
-    harness.answer = kv_pb2.RangeResponse(items=[kv_pb2.KeyValue(key=part)], next_page_token=part, reverse=reverse)
+    harness.answer = kv_pb2.RangeResponse(
+        items=[kv_pb2.KeyValue(key=part)], next_page_token=part, reverse=reverse
+    )
     request = kv_pb2.RangeRequest(consistency=BOUNDED, max_staleness_ms=60_000, reverse=reverse)
     page = await harness.router.range(request, context(harness))
     assert ([item.key for item in page.items], page.next_page_token) == ([part], part)
@@ -359,12 +406,22 @@ async def test_range_backwards_with_a_node_of_an_older_version_is_refused(harnes
     harness.follow("2")
     harness.answer = kv_pb2.RangeResponse(items=[kv_pb2.KeyValue(key=b"a")])
     with pytest.raises(Unavailable, match="older version"):
-        await harness.router.range(kv_pb2.RangeRequest(consistency=BOUNDED, max_staleness_ms=5, reverse=True), context(harness))
+        await harness.router.range(
+            kv_pb2.RangeRequest(consistency=BOUNDED, max_staleness_ms=5, reverse=True), context(harness)
+        )
 
 
 @pytest.mark.parametrize(
     ("prefix", "one_shard"),
-    [(b"", False), (b"a", False), (b"{a", False), (b"{}", False), (b"{}a}", False), (b"{a}", True), (b"x{a}y", True)],
+    [
+        (b"", False),
+        (b"a", False),
+        (b"{a", False),
+        (b"{}", False),
+        (b"{}a}", False),
+        (b"{a}", True),
+        (b"x{a}y", True),
+    ],
 )
 def test_range_by_a_complete_tag_asks_one_shard(prefix: bytes, one_shard: bool) -> None:
     """An empty tag is none: such keys are spread over all shards."""
@@ -382,8 +439,14 @@ def test_operation_of_each_state_is_told(harness: RouterHarness) -> None:
     machine = harness.replica.machine
     machine.sequenced[Origin("2", 1)] = 3
     machine.placed.append((Origin("2", 1), 3, 8, b"k"))
-    states = [harness.router._operation(harness.replica, Origin("2", 1), sequence).state for sequence in (3, 2, 4)]
-    assert states == [kv_pb2.OPERATION_STATE_APPLIED, kv_pb2.OPERATION_STATE_SETTLED, kv_pb2.OPERATION_STATE_UNKNOWN]
+    states = [
+        harness.router._operation(harness.replica, Origin("2", 1), sequence).state for sequence in (3, 2, 4)
+    ]
+    assert states == [
+        kv_pb2.OPERATION_STATE_APPLIED,
+        kv_pb2.OPERATION_STATE_SETTLED,
+        kv_pb2.OPERATION_STATE_UNKNOWN,
+    ]
 
 
 @pytest.mark.parametrize("text", ["", "nonsense", "99.n.1.1", "-1.n.1.1", "0.n.1.x"])

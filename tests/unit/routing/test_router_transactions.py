@@ -14,13 +14,18 @@ from kvnode.routing import session
 from tests.support.state_machine import delete, get, named, part, put, request, txn
 from tests.support.two_phase_harness import TwoPhaseHarness, simulated, turns
 
-STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
-SESSION, BOUNDED = kv_pb2.CONSISTENCY_SESSION, kv_pb2.CONSISTENCY_BOUNDED
-ONE, TWO = txn(1, 10), txn(2, 20)
+STRONG = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
+SESSION = kv_pb2.CONSISTENCY_SESSION
+BOUNDED = kv_pb2.CONSISTENCY_BOUNDED
+ONE = txn(1, 10)
+TWO = txn(2, 20)
 CLIENT = bytes(16)
 
 
-def write(harness: TwoPhaseHarness, key: bytes, value: bytes = b"v", level: int = STRONG, **fields: Any) -> asyncio.Task[Any]:
+def write(
+    harness: TwoPhaseHarness, key: bytes, value: bytes = b"v", level: int = STRONG, **fields: Any
+) -> asyncio.Task[Any]:
     """A put begins."""
     one = kv_pb2.PutRequest(key=key, value=value, consistency=level, **fields)  # type: ignore[arg-type]
     return asyncio.ensure_future(harness.router.put(one, harness.context()))
@@ -49,12 +54,15 @@ def token(revision: int) -> bytes:
 
 @pytest.mark.parametrize(("commit", "value"), [(True, b"new"), (False, b"old")])
 @simulated
-async def test_strong_read_of_a_locked_key_waits_for_the_end(harness: TwoPhaseHarness, commit: bool, value: bytes) -> None:
+async def test_strong_read_of_a_locked_key_waits_for_the_end(
+    harness: TwoPhaseHarness, commit: bool, value: bytes
+) -> None:
     """The transaction's client may have been answered already: the decision is in another shard's log."""
     key = harness.key(0)
     await write(harness, key, b"old")
     await harness.lock(ONE, put(key, b"new"))
-    reading, other = read(harness, key), read(harness, harness.key(0, b"other"))
+    reading = read(harness, key)
+    other = read(harness, harness.key(0, b"other"))
     await asyncio.sleep(1.0)
     assert (reading.done(), other.done()) == (False, True)
     await harness.decide(ONE, commit)
@@ -84,7 +92,8 @@ async def test_strong_range_over_a_locked_key_waits_for_the_end(harness: TwoPhas
     """Also where the key does not exist yet; a range beside it goes on."""
     key = harness.key(0, b"m")
     await harness.lock(ONE, put(key, b"new"))
-    reading, beside = scan(harness, prefix=key[:3]), scan(harness, start=key + b"\0")
+    reading = scan(harness, prefix=key[:3])
+    beside = scan(harness, start=key + b"\0")
     await asyncio.sleep(1.0)
     assert (reading.done(), beside.done()) == (False, True)
     await harness.decide(ONE)
@@ -95,7 +104,8 @@ async def test_strong_range_over_a_locked_key_waits_for_the_end(harness: TwoPhas
 @simulated
 async def test_strong_page_is_one_state_of_its_shard(harness: TwoPhaseHarness, remove: bool) -> None:
     """A vote came after the read's index, and a newer row after the vote: with that row, the page must have the vote's, too."""
-    early, late = harness.key(0, b"a"), harness.key(0, b"z")
+    early = harness.key(0, b"a")
+    late = harness.key(0, b"z")
     await write(harness, early, b"old")
     harness.answers_rounds = False
     reading = scan(harness)
@@ -122,8 +132,11 @@ async def test_strong_range_beside_transactions_that_never_pause_ends_soon(harne
     async def write_on(name: bytes, first: int) -> None:
         await asyncio.sleep(0.005 * first)
         for number in range(first, 2000, 2):
-            one, part_of = txn(number, harness.local.locks.age().start), part(put(harness.key(0, name), b"%d" % number))
-            voting = PrepareRequest(transaction=named(one), shard=0, anchor=0, participants=[0, 1], part=part_of)
+            one = txn(number, harness.local.locks.age().start)
+            part_of = part(put(harness.key(0, name), b"%d" % number))
+            voting = PrepareRequest(
+                transaction=named(one), shard=0, anchor=0, participants=[0, 1], part=part_of
+            )
             await harness.two_phase.participants.serve(voting)
             await asyncio.sleep(0.01)
             await harness.decide(one)
@@ -141,7 +154,8 @@ async def test_strong_range_beside_transactions_that_never_pause_ends_soon(harne
 @simulated
 async def test_token_of_a_strong_page_covers_what_the_page_shows(harness: TwoPhaseHarness) -> None:
     """Else the session's next read, at another replica, could go back behind it."""
-    early, late = harness.key(0, b"a"), harness.key(0, b"z")
+    early = harness.key(0, b"a")
+    late = harness.key(0, b"z")
     await write(harness, early, b"old")
     harness.answers_rounds = False
     reading = scan(harness)
@@ -164,9 +178,15 @@ async def test_session_read_waits_for_votes_that_its_token_covers(harness: TwoPh
     """A transaction's answer carries its votes' indexes: with an older token it does not wait, in a range neither."""
     key = harness.key(0)
     vote = await harness.lock(ONE, put(key, b"new"))
-    behind = [read(harness, key, SESSION, session=token(vote.index - 1)), scan(harness, SESSION, session=token(vote.index - 1))]
+    behind = [
+        read(harness, key, SESSION, session=token(vote.index - 1)),
+        scan(harness, SESSION, session=token(vote.index - 1)),
+    ]
     behind.append(read(harness, key, SESSION))
-    covering = [read(harness, key, SESSION, session=token(vote.index)), scan(harness, SESSION, session=token(vote.index))]
+    covering = [
+        read(harness, key, SESSION, session=token(vote.index)),
+        scan(harness, SESSION, session=token(vote.index)),
+    ]
     await asyncio.sleep(0.5)
     assert ([one.done() for one in behind], [one.done() for one in covering]) == ([True] * 3, [False] * 2)
     await harness.decide(ONE)
@@ -176,7 +196,9 @@ async def test_session_read_waits_for_votes_that_its_token_covers(harness: TwoPh
 
 @pytest.mark.parametrize(("level", "waits"), [(BOUNDED, True), (EVENTUAL, False)])
 @simulated
-async def test_weaker_read_of_a_locked_key_waits_as_its_level_says(harness: TwoPhaseHarness, level: int, waits: bool) -> None:
+async def test_weaker_read_of_a_locked_key_waits_as_its_level_says(
+    harness: TwoPhaseHarness, level: int, waits: bool
+) -> None:
     """A bounded read by what is applied here; an eventual one never."""
     key = harness.key(0)
     await harness.lock(ONE, put(key, b"new"))
@@ -290,7 +312,9 @@ async def test_transaction_under_the_name_of_a_put_is_refused(harness: TwoPhaseH
     await write(harness, keys[0], b"first", request=name)
     begun = harness.loop.time()
     with pytest.raises(InvalidRequest) as refused:
-        await harness.two_phase.router.txn(kv_pb2.TxnRequest(then=map(put, keys), request=name), harness.context())
+        await harness.two_phase.router.txn(
+            kv_pb2.TxnRequest(then=map(put, keys), request=name), harness.context()
+        )
     assert (refused.value.field, harness.loop.time() - begun < 1.0) == ("request", True)
     await asyncio.sleep(1.0)
     assert not any(replica.machine.transactions.locks for replica in harness.replicas.values())
@@ -303,7 +327,9 @@ async def test_put_under_the_name_of_a_transaction_is_refused(harness: TwoPhaseH
     """Likewise."""
     keys = [harness.key(shard) for shard in range(shards)]
     name = request(CLIENT, 1, started=1 << 16)
-    await harness.two_phase.router.txn(kv_pb2.TxnRequest(then=map(put, keys), request=name), harness.context())
+    await harness.two_phase.router.txn(
+        kv_pb2.TxnRequest(then=map(put, keys), request=name), harness.context()
+    )
     with pytest.raises(InvalidRequest) as refused:
         await write(harness, keys[0], b"second", request=name)
     assert refused.value.field == "request"

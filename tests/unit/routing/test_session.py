@@ -68,7 +68,8 @@ def test_token_advanced_keeps_the_most_of_everything(replica: Replica) -> None:
         session.advance(before.SerializeToString(), replica, 1, 2, {Origin("2", 1): 3, Origin("1", 1): 1}, 7)
     )
     expected = position(revision=7, n2=4, n1=1)
-    expected.hlc, expected.history = 7, replica.machine.history
+    expected.hlc = 7
+    expected.history = replica.machine.history
     expected.generation = 1
     assert session.position(after, 0) == expected
     assert session.position(after, 3) == position(shard=3, revision=9)
@@ -82,11 +83,17 @@ def test_token_of_a_plain_operation_is_its_revision(replica: Replica) -> None:
 
 
 @pytest.mark.parametrize(("behind", "refused"), [(0, False), (1, True), (-1, True)])
-def test_session_of_another_history_is_refused_whatever_its_index(replica: Replica, behind: int, refused: bool) -> None:
+def test_session_of_another_history_is_refused_whatever_its_index(
+    replica: Replica, behind: int, refused: bool
+) -> None:
     """A cluster that was made anew under the same name has none of what the session saw, also when it has grown as long."""
     seen = position(revision=1)
     seen.history = replica.machine.history - behind
-    with pytest.raises(SessionLost, match=r"no longer exists.*begin a new session") if refused else nullcontext():
+    with (
+        pytest.raises(SessionLost, match=r"no longer exists.*begin a new session")
+        if refused
+        else nullcontext()
+    ):
         session.check_history(replica, seen)
 
 
@@ -94,7 +101,8 @@ def test_session_without_a_history_or_at_a_replica_without_one_is_not_refused(re
     """An empty replica, which may still get its entries, knows nothing that could contradict."""
     session.check_history(replica, position(revision=9))
     seen = position(revision=1)
-    seen.history, replica.machine.history = 7, 0
+    seen.history = 7
+    replica.machine.history = 0
     session.check_history(replica, seen)
 
 
@@ -107,10 +115,15 @@ def test_tokens_joined_by_concatenation_mean_the_most_of_both() -> None:
 
 def test_tokens_joined_into_one_name_each_shard_once() -> None:
     """A session that goes on for long does not grow; nothing that any of them covered is lost."""
-    one = kv_pb2.SessionToken(positions=[position(revision=3, n1=2), position(shard=4, revision=1)]).SerializeToString()
+    one = kv_pb2.SessionToken(
+        positions=[position(revision=3, n1=2), position(shard=4, revision=1)]
+    ).SerializeToString()
     two = kv_pb2.SessionToken(positions=[position(revision=2, n1=4)]).SerializeToString()
     whole = session.joined([one, two, b"", one])
-    assert list(session.decode(whole).positions) == [position(revision=3, n1=4), position(shard=4, revision=1)]
+    assert list(session.decode(whole).positions) == [
+        position(revision=3, n1=4),
+        position(shard=4, revision=1),
+    ]
 
 
 @pytest.mark.parametrize("token", [b"\xff", b"\x0a\x05ab", bytes(limits.SESSION_TOKEN_SIZE_BYTES_MAX + 1)])
@@ -125,7 +138,9 @@ def test_tokens_that_name_very_many_shards_are_read_in_one_pass(replica: Replica
     """A client's token of 64 KiB must not hold the event loop for seconds, joined with others or carried on by an answer."""
 
     def read(shards: int) -> None:
-        token = kv_pb2.SessionToken(positions=[{"shard": n, "revision": n} for n in range(shards)]).SerializeToString()
+        token = kv_pb2.SessionToken(
+            positions=[{"shard": n, "revision": n} for n in range(shards)]
+        ).SerializeToString()
         assert len(session.decode(session.joined([token])).positions) == shards
         assert len(session.decode(session.advance(token, replica, 1, 1, {}, 0)).positions) == shards
 

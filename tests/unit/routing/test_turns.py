@@ -17,7 +17,9 @@ STRONG = kv_pb2.CONSISTENCY_STRONG
 A, B, C, D = (name * 16 for name in (b"a", b"b", b"c", b"d"))
 
 
-def read(harness: TwoPhaseHarness, transaction: bytes, *, wait: bool = True, **how: int) -> asyncio.Task[kv_pb2.GetResponse]:
+def read(
+    harness: TwoPhaseHarness, transaction: bytes, *, wait: bool = True, **how: int
+) -> asyncio.Task[kv_pb2.GetResponse]:
     """A transaction reads the hot key."""
     turn = kv_pb2.Turn(transaction=transaction, wait=wait, **how)  # type: ignore[arg-type]
     request = kv_pb2.GetRequest(key=harness.key(0), consistency=STRONG, turn=turn)
@@ -41,7 +43,8 @@ async def test_first_attempts_go_on_as_long_as_nobody_stands_in_line(harness: Tw
 async def test_transactions_in_line_read_one_after_the_other(harness: TwoPhaseHarness) -> None:
     """Each when the one before has ended; who does not want to wait hears that others do."""
     await read(harness, A)
-    second, third = read(harness, B), read(harness, C)
+    second = read(harness, B)
+    third = read(harness, C)
     assert await settled(second, third) == [False, False]
     with pytest.raises(Conflict, match="stand in line"):
         await read(harness, D, wait=False)
@@ -58,7 +61,8 @@ async def test_transactions_in_line_read_one_after_the_other(harness: TwoPhaseHa
 async def test_who_has_waited_longest_comes_first(harness: TwoPhaseHarness) -> None:
     """Also who asks again: it says how long ago it began."""
     await read(harness, A)
-    young, old = read(harness, B), read(harness, C, waited_ms=900)
+    young = read(harness, B)
+    old = read(harness, C, waited_ms=900)
     await turns()
     harness.local.turns.end(A)
     assert await settled(young, old) == [False, True]
@@ -98,7 +102,9 @@ async def test_vote_in_another_shard_ends_no_turn(harness: TwoPhaseHarness) -> N
     await turns()
     for shard, goes_on in ((1, False), (0, True)):
         work = part(put(harness.key(shard)))
-        prepare = PrepareRequest(transaction=named(txn(1)), shard=shard, anchor=1, participants=[0, 1], part=work, turn=A)
+        prepare = PrepareRequest(
+            transaction=named(txn(1)), shard=shard, anchor=1, participants=[0, 1], part=work, turn=A
+        )
         await harness.two_phase.participants.serve(prepare)
         await harness.decide(txn(1), shard=shard)
         assert await settled(waiting) == [goes_on]
@@ -161,7 +167,9 @@ async def test_who_stands_in_line_at_a_node_that_leads_no_more_is_sent_away(harn
 async def test_caller_that_leaves_as_its_turn_comes_keeps_nobody_waiting(harness: TwoPhaseHarness) -> None:
     """And neither does one that leaves before."""
     await read(harness, A)
-    leaving, also, waiting = read(harness, B), read(harness, C), read(harness, D)
+    leaving = read(harness, B)
+    also = read(harness, C)
+    waiting = read(harness, D)
     await turns()
     also.cancel()
     await turns()

@@ -46,12 +46,16 @@ class ScriptedReplica:
     shard = 0
 
     def __init__(self) -> None:
-        self.me, self.commit, self.applied = Origin("1", 1), 0, 0
+        self.me = Origin("1", 1)
+        self.commit = 0
+        self.applied = 0
         self.due: list[Ready] = []
         self.told: list[DurableMark] = []
         self.raft = self.machine = self
         self.events = EventBuffer()
-        self.role, self.term, self.leader = Role.FOLLOWER, 0, ""
+        self.role = Role.FOLLOWER
+        self.term = 0
+        self.leader = ""
         self.full: list[bool] = []
         self.stalled: list[bool] = []
 
@@ -97,10 +101,12 @@ class Stage:
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
-        self.worker, self.replica = SlowWorker(self.loop), ScriptedReplica()
+        self.worker = SlowWorker(self.loop)
+        self.replica = ScriptedReplica()
         self.fatal: list[BaseException] = []
         self.sent: list[object] = []
-        replica, worker = self.replica, self.worker
+        replica = self.replica
+        worker = self.worker
         self.driver = Driver({0: replica}, _Log(), worker, self.loop, self.fatal.append)  # type: ignore[dict-item, arg-type]
         self.driver.outbox = self  # type: ignore[assignment]
 
@@ -163,15 +169,24 @@ async def stage() -> Stage:
 
 async def test_requests_leave_at_once_and_answers_behind_the_disk(stage: Stage) -> None:
     """Duties 1 to 3 (invariant 1)."""
-    answer, accepted = stage.future(), stage.future()
+    answer = stage.future()
+    accepted = stage.future()
     due = ready(
-        1, send=(Send("b", "vote?"),), answers=(Answer(answer, "yes"),), accepted=(Reply(accepted, "held"),), round_wanted=True
+        1,
+        send=(Send("b", "vote?"),),
+        answers=(Answer(answer, "yes"),),
+        accepted=(Reply(accepted, "held"),),
+        round_wanted=True,
     )
     await stage.turn(due)
     assert stage.sent == ["vote?", "round"]
     assert (answer.done(), accepted.done(), stage.replica.told) == (False, False, [])
     await stage.written()
-    assert (answer.result(), accepted.result(), [mark.index for mark in stage.replica.told]) == ("yes", "held", [1])
+    assert (answer.result(), accepted.result(), [mark.index for mark in stage.replica.told]) == (
+        "yes",
+        "held",
+        [1],
+    )
 
 
 async def test_answer_without_a_write_waits_for_the_writes_before_it(stage: Stage) -> None:
@@ -208,12 +223,17 @@ async def test_writes_gather_while_one_is_under_way(stage: Stage) -> None:
     assert len(stage.worker.writes) == 1
     await stage.written()
     records, _ = stage.worker.writes[0]
-    assert records == [HardStateRecord(0, 1, "a", 0), EntryRecord(0, 2, 1, 1, b""), EntryRecord(0, 3, 1, 1, b"")]
+    assert records == [
+        HardStateRecord(0, 1, "a", 0),
+        EntryRecord(0, 2, 1, 1, b""),
+        EntryRecord(0, 3, 1, 1, b""),
+    ]
 
 
 async def test_failed_write_answers_nothing_for_ever(stage: Stage) -> None:
     """Duty 6 (invariant 8): also what comes later."""
-    answer, later = stage.future(), stage.future()
+    answer = stage.future()
+    later = stage.future()
     await stage.turn(ready(1, answers=(Answer(answer, "yes"),)))
     await stage.written(DiskFailed("broken"))
     await stage.turn(ready(answers=(Answer(later, "yes"),)))
@@ -256,7 +276,9 @@ async def test_full_disk_without_a_reserve_promises_nothing_until_there_is_space
     """A vote that cannot be written cannot be promised; it is written, and given, as soon as it can be."""
     vote = stage.future()
     answers = (Answer(vote, election_pb2.RequestVoteResponse(shard=0)),)
-    await stage.turn(ready(hard_state=HardState(4, "b", 0), durable=DurableMark(0, 0, 4, ()), answers=answers))
+    await stage.turn(
+        ready(hard_state=HardState(4, "b", 0), durable=DurableMark(0, 0, 4, ()), answers=answers)
+    )
     await stage.written(OutOfSpace("full"))
     assert (vote.done(), stage.worker.writes, stage.fatal) == (False, [], [])
     stage.driver._resubmit(stage.driver._writing)
@@ -293,7 +315,11 @@ async def test_node_record_and_snapshot_mark_are_written_in_order(stage: Stage) 
     await stage.turn(ready(8))
     await stage.written()
     records, _ = stage.worker.writes[0]
-    assert records == [NodeRecord(3, b"x"), EntryRecord(0, 7, 2, SNAPSHOT_MARK, b""), EntryRecord(0, 8, 1, 1, b"")]
+    assert records == [
+        NodeRecord(3, b"x"),
+        EntryRecord(0, 7, 2, SNAPSHOT_MARK, b""),
+        EntryRecord(0, 8, 1, 1, b""),
+    ]
     assert not record.done()
     await stage.written()
     assert record.done()
@@ -317,7 +343,8 @@ async def test_driver_drained_with_a_full_disk_waits_without_a_turn_until_there_
     """Whoever waits for what only the disk can bring keeps the event loop free for all others."""
     await stage.turn(ready(1))
     await stage.written(OutOfSpace("full"))
-    turns, turn = [], stage.driver._turn
+    turns = []
+    turn = stage.driver._turn
     monkeypatch.setattr(stage.driver, "_turn", lambda: (turns.append(1), turn()))
     drained = asyncio.ensure_future(stage.driver.drained())
     for _ in range(20):

@@ -30,7 +30,9 @@ async def test_endpoint_refused_peer_is_logged_and_not_at_every_message() -> Non
 
     async def send(sender: str) -> None:
         with pytest.raises(InvalidRequest):
-            await endpoint.handle(failure_detection_pb2.HeartbeatRequest(message=message_pb2.Message(from_node=sender)))
+            await endpoint.handle(
+                failure_detection_pb2.HeartbeatRequest(message=message_pb2.Message(from_node=sender))
+            )
 
     with capture_logs() as logs:
         for sender in ("n3", "n3", "n4"):
@@ -41,12 +43,16 @@ async def test_endpoint_refused_peer_is_logged_and_not_at_every_message() -> Non
     assert "a term has one leader" in logs[0]["error"]
 
 
-async def timing_of_append(write_began: float, write_ended: float, arrived: float, answered: float) -> dict[str, int]:
+async def timing_of_append(
+    write_began: float, write_ended: float, arrived: float, answered: float
+) -> dict[str, int]:
     """What a follower says of an append of one entry, which a write of the log brought to its disk."""
     clock = SimpleNamespace(now=write_began)
     times = WalTimings(lambda: clock.now)
     write = times.on_submit(1, [(0, 5, 0)])
-    write.began, write.write_s, write.fsync_s = write_began, write_ended - write_began, write_ended - write_began
+    write.began = write_began
+    write.write_s = write_ended - write_began
+    write.fsync_s = write_ended - write_began
     clock.now = write_ended
     times.on_written(write)
     clock.now = arrived
@@ -56,7 +62,9 @@ async def timing_of_append(write_began: float, write_ended: float, arrived: floa
         collector.set_result(replication_pb2.ShardAppendResult(success=True))
 
     driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), wake=lambda shard: None)
-    parts: Any = SimpleNamespace(check=lambda _: None, seal=lambda _, it: it, on_heartbeat=None, on_probe=None)
+    parts: Any = SimpleNamespace(
+        check=lambda _: None, seal=lambda _, it: it, on_heartbeat=None, on_probe=None
+    )
     replicas: Any = {0: SimpleNamespace(on_append=on_append, shard=0)}
     endpoint = PeerHandler(driver, replicas, parts, parts, parts, parts, times, {}, lambda request: None)
     append = replication_pb2.ShardAppend(shard=0, previous_index=4, entries=[replication_pb2.LogEntry()])
@@ -68,7 +76,12 @@ async def timing_of_append(write_began: float, write_ended: float, arrived: floa
 async def test_append_tells_how_long_it_waited_and_was_written() -> None:
     """In microseconds, by the follower's clock alone."""
     found = await timing_of_append(write_began=10.5, write_ended=11.0, arrived=10.25, answered=11.0)
-    assert found == {"total_us": 750_000, "log_queue_us": 250_000, "log_write_us": 500_000, "fsync_us": 500_000}
+    assert found == {
+        "total_us": 750_000,
+        "log_queue_us": 250_000,
+        "log_write_us": 500_000,
+        "fsync_us": 500_000,
+    }
 
 
 @pytest.mark.interpreted

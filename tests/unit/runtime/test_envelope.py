@@ -15,7 +15,13 @@ from kvnode.peer.incarnations import Incarnation, IncarnationTracker
 from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, found, successor
 
 HISTORY = 7
-MAP = found({name: InitialMember(f"{name}:1", f"uid-{name}") for name in "abc"}, 4, 3, HISTORY, cluster_version.MAX_SUPPORTED)
+MAP = found(
+    {name: InitialMember(f"{name}:1", f"uid-{name}") for name in "abc"},
+    4,
+    3,
+    HISTORY,
+    cluster_version.MAX_SUPPORTED,
+)
 MARK = 55
 """Of the start of b that a has met."""
 
@@ -30,7 +36,9 @@ def envelopes(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) -> Pe
         "lives": IncarnationTracker({"uid-b": Incarnation(2, MARK)}, lambda: None),
         **fields,
     }
-    return PeerHeaders(me=me, cluster_map=cluster_map, clock=lambda: next(numbers), observe=lambda stamp: True, **options)
+    return PeerHeaders(
+        me=me, cluster_map=cluster_map, clock=lambda: next(numbers), observe=lambda stamp: True, **options
+    )
 
 
 def sealed(request: Any = None, **changes: Any) -> Any:
@@ -53,7 +61,12 @@ def test_sealed_message_of_a_member_is_taken() -> None:
     message = sealed()
     envelopes().check(message)
     envelope = message.message
-    assert (envelope.from_node, envelope.to_node, envelope.from_incarnation, envelope.from_uid) == ("b", "a", 2, "uid-b")
+    assert (envelope.from_node, envelope.to_node, envelope.from_incarnation, envelope.from_uid) == (
+        "b",
+        "a",
+        2,
+        "uid-b",
+    )
     assert (envelope.type, envelope.protocol_version, envelope.id) == (
         message_pb2.MESSAGE_TYPE_DATA,
         cluster_version.MAX_SUPPORTED,
@@ -132,7 +145,9 @@ def test_member_without_a_data_directory_is_refused(uid: str) -> None:
         envelopes().check(sealed(from_uid=uid))
 
 
-@pytest.mark.parametrize("kind", [failure_detection_pb2.HeartbeatRequest, failure_detection_pb2.HeartbeatResponse])
+@pytest.mark.parametrize(
+    "kind", [failure_detection_pb2.HeartbeatRequest, failure_detection_pb2.HeartbeatResponse]
+)
 def test_start_of_a_member_is_introduced_by_a_heartbeat(kind: Any) -> None:
     """Or by the answer to one. Before that it may be an old copy that has forgotten a vote: nothing else of it is taken."""
     mine = envelopes()
@@ -156,7 +171,8 @@ def test_map_is_taken_of_a_member_that_has_just_started() -> None:
 
 def test_members_that_come_and_go_are_known_by_the_newest_map() -> None:
     """One that is invited has no data directory yet, and cannot speak before it has come."""
-    mine, theirs = envelopes(), envelopes("d")
+    mine = envelopes()
+    theirs = envelopes("d")
     heartbeat = theirs.seal("a", failure_detection_pb2.HeartbeatRequest(lives=[1]))
     for known in (MAP, invited("d")):
         mine.follow(known)

@@ -39,11 +39,27 @@ def flusher_of(store: FullStore, clock: Any, node_rows: Callable[[], Any] = list
     loop: Any = SimpleNamespace(time=lambda: clock.now, create_task=asyncio.get_running_loop().create_task)
     driver: Any = SimpleNamespace(loop=loop, set_out_of_space=lambda full, why: None)
     table: Any = SimpleNamespace(size_bytes=1, freeze=dict, thaw=lambda flushed: None)
-    replica: Any = SimpleNamespace(before_freeze=lambda: 1, local_rows=list, machine=SimpleNamespace(torn_by=None))
+    replica: Any = SimpleNamespace(
+        before_freeze=lambda: 1, local_rows=list, machine=SimpleNamespace(torn_by=None)
+    )
     node: Any = SimpleNamespace(rows=node_rows)
     disk: Any = SimpleNamespace(release_ballast=lambda: None)
-    log, worker = SimpleNamespace(active_segment=1, size_bytes=0), Inline()
-    rest: Any = (log, store, disk, worker, worker, 1 << 20, 1.0, 10, node, 1, Pacer(float, int, 1), SimpleNamespace())
+    log = SimpleNamespace(active_segment=1, size_bytes=0)
+    worker = Inline()
+    rest: Any = (
+        log,
+        store,
+        disk,
+        worker,
+        worker,
+        1 << 20,
+        1.0,
+        10,
+        node,
+        1,
+        Pacer(float, int, 1),
+        SimpleNamespace(),
+    )
     return Flusher(driver, {0: replica}, {0: table}, *rest), driver
 
 
@@ -62,7 +78,8 @@ async def test_failed_flush_does_not_keep_its_rows() -> None:
 
 async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_space() -> None:
     """Each flush takes all tables apart; it is tried at once, and then once a second, with two commits each time."""
-    clock, store = SimpleNamespace(now=100.0), FullStore()
+    clock = SimpleNamespace(now=100.0)
+    store = FullStore()
     flusher, driver = flusher_of(store, clock)
 
     async def ask_for_space(times: int) -> int:

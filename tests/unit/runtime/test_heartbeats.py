@@ -42,7 +42,8 @@ def test_stamp_of_this_life_is_a_time_not_after_it_was_made() -> None:
 @pytest.mark.interpreted
 def test_stamp_of_another_life_says_nothing() -> None:
     """After a reboot the monotonic clock begins anew; an echo of the life before would lie in the future for days."""
-    before, after = life(7), life(8)
+    before = life(7)
+    after = life(8)
     assert after._time_of(before._stamp(900_000.0)) is None
     assert after._time_of(0) is None
 
@@ -64,13 +65,16 @@ class Peers(PostsByCall):
         super().__init__()
         loop = asyncio.get_running_loop()
         self.detector = FailureDetector("n1", ["n2", "n3"], FailureDetectionSettings(), random.Random(1))
-        self.state, self.news = NODE_STATE_ACTIVE, 0
+        self.state = NODE_STATE_ACTIVE
+        self.news = 0
         self.heard: list[tuple[str, int]] = []
         self.marks: list[tuple[str, tuple[int, ...]]] = []
         self.answers = {peer: asyncio.Event() for peer in ("n2", "n3")}
         self.unreachable: dict[str, None] = {}
         self.refusing: dict[str, KvnodeError] = {}
-        driver: Any = SimpleNamespace(loop=loop, wake=lambda shard: None, run=lambda step, *arguments: step(*arguments))
+        driver: Any = SimpleNamespace(
+            loop=loop, wake=lambda shard: None, run=lambda step, *arguments: step(*arguments)
+        )
         envelopes: Any = SimpleNamespace(incarnation=1, me="n1")
         transport: Any = self
         self.heartbeats = Heartbeats(
@@ -159,12 +163,16 @@ async def test_goodbye_is_recorded_and_told_to_all_at_once_and_waited_for() -> N
 
 
 @pytest.mark.interpreted
-async def test_goodbye_does_not_wait_for_who_cannot_be_reached_or_has_failed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_goodbye_does_not_wait_for_who_cannot_be_reached_or_has_failed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Nor longer than a moment for who says nothing."""
     peers = Peers()
     await peers.beaten()
     monkeypatch.setattr(
-        peers.detector, "state", {"n1": NODE_STATE_ACTIVE, "n2": NODE_STATE_ACTIVE, "n3": NODE_STATE_FAILED}.get
+        peers.detector,
+        "state",
+        {"n1": NODE_STATE_ACTIVE, "n2": NODE_STATE_ACTIVE, "n3": NODE_STATE_FAILED}.get,
     )
     monkeypatch.setattr(heartbeats, "HEARD_WAIT_MAX", 60.0)
     peers.unreachable["n2"] = None
@@ -180,8 +188,11 @@ async def test_goodbye_does_not_wait_for_who_cannot_be_reached_or_has_failed(mon
 @pytest.mark.interpreted
 async def test_answer_confirms_the_round_it_was_asked_in_from_when_that_was_asked() -> None:
     """A strong read that came in between needs an answer to a later question; so does a lease."""
-    peers, confirmed = Peers(), []
-    raft = SimpleNamespace(on_lead_ack=lambda peer, ack, round_, sent_at, heard_at: confirmed.append((round_, sent_at)))
+    peers = Peers()
+    confirmed = []
+    raft = SimpleNamespace(
+        on_lead_ack=lambda peer, ack, round_, sent_at, heard_at: confirmed.append((round_, sent_at))
+    )
     replica: Any = SimpleNamespace(raft=raft, is_leader=False)
     peers.heartbeats._replicas = {0: replica}
     peers.heartbeats._round = 5

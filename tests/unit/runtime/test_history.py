@@ -6,7 +6,12 @@ from typing import Any
 
 from kvapi.v1 import cluster_pb2
 from kvapi.v1.cluster_pb2 import LEADERSHIP_CAUSE_NODE_FAILED
-from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_FAILED, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING
+from kvapi.v1.message_pb2 import (
+    NODE_STATE_ACTIVE,
+    NODE_STATE_FAILED,
+    NODE_STATE_INACTIVE,
+    NODE_STATE_RECOVERING,
+)
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.event_log import ALIVE_INTERVAL, ClusterEventLog
@@ -24,7 +29,8 @@ class Machine:
     """One node's disk, as far as its history goes, and its clocks."""
 
     def __init__(self) -> None:
-        self.now, self.incarnation = 50.0, 0
+        self.now = 50.0
+        self.incarnation = 0
         self.records: list[NodeRecord] = []
         self.store = MemoryStore()
         self.history = self.restarted()
@@ -35,7 +41,9 @@ class Machine:
         driver: Any = self
         self.loop: Any = self
         recovered = replay(self.records)
-        self.history = ClusterEventLog(Origin("n1", self.incarnation), driver, self.store, recovered, self.wall_ms)
+        self.history = ClusterEventLog(
+            Origin("n1", self.incarnation), driver, self.store, recovered, self.wall_ms
+        )
         return self.history
 
     def wall_ms(self) -> int:
@@ -65,7 +73,9 @@ def started(to: int = NODE_STATE_RECOVERING) -> Transition:
 def test_history_of_a_failure_says_how_long_it_had_been_silent() -> None:
     """So that the outage can be counted from the last word heard; and when it was noticed, not when it is recorded."""
     machine = Machine()
-    machine.history.on_transition(Transition("n2", NODE_STATE_ACTIVE, NODE_STATE_FAILED, "silent", 7, 49.97, 850))
+    machine.history.on_transition(
+        Transition("n2", NODE_STATE_ACTIVE, NODE_STATE_FAILED, "silent", 7, 49.97, 850)
+    )
     found = cluster_pb2.NodeEvent(
         node="n2", to=NODE_STATE_FAILED, at_ms=BOOTED_MS + 49_970, why="silent", incarnation=7, silent_ms=850
     )
@@ -76,7 +86,9 @@ def test_history_of_a_failure_says_how_long_it_had_been_silent() -> None:
 def test_history_of_a_peer_never_heard_has_no_incarnation() -> None:
     """The observer's own would be a wrong one."""
     machine = Machine()
-    machine.history.on_transition(Transition("n2", NODE_STATE_INACTIVE, NODE_STATE_FAILED, "never heard", 0, None, 3000))
+    machine.history.on_transition(
+        Transition("n2", NODE_STATE_INACTIVE, NODE_STATE_FAILED, "never heard", 0, None, 3000)
+    )
     assert [event.incarnation for event in machine.history.events] == [0]
 
 
@@ -94,9 +106,13 @@ def test_history_of_a_restart_says_when_the_life_before_was_last_alive() -> None
     machine.history.step(machine.now)
     machine.now += 100
     machine.restarted()
-    machine.history.on_transition(Transition("n2", NODE_STATE_INACTIVE, NODE_STATE_ACTIVE, "says so itself", 1))
+    machine.history.on_transition(
+        Transition("n2", NODE_STATE_INACTIVE, NODE_STATE_ACTIVE, "says so itself", 1)
+    )
     machine.history.on_transition(started())
-    machine.history.on_transition(Transition("n1", NODE_STATE_RECOVERING, NODE_STATE_ACTIVE, "says so itself", 0))
+    machine.history.on_transition(
+        Transition("n1", NODE_STATE_RECOVERING, NODE_STATE_ACTIVE, "says so itself", 0)
+    )
     told = [(event.node, event.incarnation, event.last_alive_ms) for event in machine.history.events]
     assert told == [("n1", 1, 0), ("n2", 1, 0), ("n1", 2, alive_ms), ("n1", 2, 0)]
 
@@ -113,7 +129,9 @@ def test_history_says_every_other_second_that_the_node_runs() -> None:
 def test_history_of_a_leadership_has_the_moments_that_the_core_kept() -> None:
     """It is recorded at the next tick, and says when it was."""
     machine = Machine()
-    won = Leadership(5, "n1", "n3", leaderless_since=48.5, serves_since=49.96, cause=LEADERSHIP_CAUSE_NODE_FAILED)
+    won = Leadership(
+        5, "n1", "n3", leaderless_since=48.5, serves_since=49.96, cause=LEADERSHIP_CAUSE_NODE_FAILED
+    )
     machine.history.on_leadership(2, won)
     assert list(machine.history.leaderships) == [
         cluster_pb2.LeadershipEvent(

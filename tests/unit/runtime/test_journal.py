@@ -33,7 +33,8 @@ class JournalHarness:
     """A journal over a log and a store, which are written at once."""
 
     def __init__(self) -> None:
-        self.disk, self.store = SimulatedDisk(random.Random(1)), MemoryStore()
+        self.disk = SimulatedDisk(random.Random(1))
+        self.store = MemoryStore()
         self.restart()
 
     def restart(self) -> None:
@@ -42,7 +43,9 @@ class JournalHarness:
         journals = replay(self.log.recover()).journals
         rows = list(self.store.scan(NODE_ROWS, b"e", b"f"))
         driver: Any = self
-        self.journal: DurableRing[cluster_pb2.NodeEvent] = DurableRing(driver, KIND, rows, journals.get(NODE_EVENT_RECORD, ()))
+        self.journal: DurableRing[cluster_pb2.NodeEvent] = DurableRing(
+            driver, KIND, rows, journals.get(NODE_EVENT_RECORD, ())
+        )
 
     def write_node_record(self, record: NodeRecord) -> None:
         """The driver's part."""
@@ -148,7 +151,8 @@ def test_journal_record_that_is_none_is_corrupt(record: bytes) -> None:
 
 
 STEPS = st.lists(
-    st.sampled_from(("append", "append", "append", "flush", "begin flush", "fill segment", "restart")), max_size=40
+    st.sampled_from(("append", "append", "append", "flush", "begin flush", "fill segment", "restart")),
+    max_size=40,
 )
 
 
@@ -156,7 +160,8 @@ STEPS = st.lists(
 @settings(max_examples=60, deadline=None)
 def test_journal_after_any_schedule_has_the_latest_events_in_order(steps: list[str]) -> None:
     """The four invariants of `kvnode.runtime.durable_ring`, against a plain list; a flush may be cut short by a restart."""
-    harness, appended = JournalHarness(), 0
+    harness = JournalHarness()
+    appended = 0
     for step in steps:
         if step == "append":
             harness.journal.append(event(appended))

@@ -19,7 +19,8 @@ class Directory:
     """What a node keeps of its own starts, and does with it (`kvnode.node`)."""
 
     def __init__(self, incarnation: int = 0, marks: tuple[int, ...] = ()) -> None:
-        self.incarnation, self.marks = incarnation, marks
+        self.incarnation = incarnation
+        self.marks = marks
 
     def copied(self) -> Directory:
         """As `cp -a` does."""
@@ -61,7 +62,8 @@ def test_start_that_nobody_has_met_must_introduce_itself() -> None:
 @given(st.integers(1, KEPT - 1))
 def test_honest_restart_is_taken_however_many_were_missed(starts: int) -> None:
     """The peer was away meanwhile. What is still on its way from the start before is refused from then on."""
-    known, directory = peer(), Directory().started()
+    known = peer()
+    directory = Directory().started()
     directory.introduces_itself_to(known)
     before = directory.copied()
     for _ in range(starts):
@@ -76,7 +78,8 @@ def test_honest_restart_is_taken_however_many_were_missed(starts: int) -> None:
 
 def test_node_whose_list_has_lost_the_start_that_was_met_is_taken_for_a_copy() -> None:
     """The list is bounded: a peer that missed so many starts cannot tell."""
-    known, directory = peer(), Directory().started()
+    known = peer()
+    directory = Directory().started()
     directory.introduces_itself_to(known)
     for _ in range(KEPT):
         directory.started()
@@ -87,7 +90,8 @@ def test_node_whose_list_has_lost_the_start_that_was_met_is_taken_for_a_copy() -
 @given(st.integers(1, 5), st.integers(1, 10))
 def test_old_copy_is_refused_however_often_it_is_started(starts_since: int, starts_of_the_copy: int) -> None:
     """Also when it has been started more often than the directory itself."""
-    known, directory = peer(), Directory().started()
+    known = peer()
+    directory = Directory().started()
     copy = directory.copied()
     for _ in range(starts_since):
         directory.started()
@@ -103,7 +107,8 @@ def test_old_copy_is_refused_however_often_it_is_started(starts_since: int, star
 @given(st.integers(1, 3), st.integers(1, 3))
 def test_twins_from_the_same_state_are_told_apart(starts: int, starts_of_the_other: int) -> None:
     """Both go on from the same start: whoever comes first is the one."""
-    known, directory = peer(), Directory().started()
+    known = peer()
+    directory = Directory().started()
     directory.introduces_itself_to(known)
     other = directory.copied()
     for _ in range(starts):
@@ -138,7 +143,9 @@ def test_lives_that_cannot_be_read_are_corrupt(data: bytes) -> None:
         pass
 
 
-@pytest.mark.parametrize("data", [b"{", b"[]", b'{"u": 5}', b'{"u": [1]}', b'{"u": [1, "x"]}', b'{"u": [1e999, 1]}'])
+@pytest.mark.parametrize(
+    "data", [b"{", b"[]", b'{"u": 5}', b'{"u": [1]}', b'{"u": [1, "x"]}', b'{"u": [1e999, 1]}']
+)
 def test_lives_of_another_shape_are_corrupt(data: bytes) -> None:
     """JSON, and not what was written."""
     with pytest.raises(Corrupt):

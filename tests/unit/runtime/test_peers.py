@@ -19,7 +19,9 @@ from tests.support.virtual_time import in_virtual_time
 @in_virtual_time
 async def test_vote_that_a_former_replica_asked_for_concerns_nobody(is_sent: bool, is_back: bool) -> None:
     """A replica campaigns, and the next map has its shard elsewhere: the node goes on, and nobody counts the answer."""
-    counted, errors, answer = list[object](), list[BaseException](), asyncio.get_running_loop().create_future()
+    counted = list[object]()
+    errors = list[BaseException]()
+    answer = asyncio.get_running_loop().create_future()
 
     async def call(to: str, request: object, timeout: float) -> object:
         return await answer
@@ -27,8 +29,11 @@ async def test_vote_that_a_former_replica_asked_for_concerns_nobody(is_sent: boo
     def replica() -> Any:
         return SimpleNamespace(shard=0, raft=SimpleNamespace(on_vote=lambda *vote: counted.append(vote)))
 
-    driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), fatal=errors.append, wake=lambda shard: None)
-    replicas, transport = {0: replica()}, SimpleNamespace(call=call)
+    driver: Any = SimpleNamespace(
+        loop=asyncio.get_running_loop(), fatal=errors.append, wake=lambda shard: None
+    )
+    replicas = {0: replica()}
+    transport = SimpleNamespace(call=call)
     link = PeerClient("n2", driver, replicas, transport, 0.0, None)  # type: ignore[arg-type]
     link.send(0, election_pb2.RequestVoteRequest())
     if is_sent:

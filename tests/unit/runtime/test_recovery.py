@@ -115,7 +115,11 @@ def test_records_replayed_are_sorted_by_what_they_are_about() -> None:
     assert sorted_.shard(1).hard_state == HardState(6, "b", 3)
     assert sorted_.shard(1).entries == [Entry(1, 5, 1, b"x")]
     assert sorted_.journals == {NODE_EVENT_RECORD: [b"event", b"event"], LEADERSHIP_RECORD: [b"leadership"]}
-    assert (sorted_.shard(2).eventual, sorted_.alive_ms, sorted_.records) == ([write_of(write)], 1_700_000_002_000, 18)
+    assert (sorted_.shard(2).eventual, sorted_.alive_ms, sorted_.records) == (
+        [write_of(write)],
+        1_700_000_002_000,
+        18,
+    )
     assert sorted_.shard(9).entries == []
 
 

@@ -25,14 +25,17 @@ class Peer:
     """Takes so many parts, one after each pause."""
 
     def __init__(self, parts: int, pause_s: float) -> None:
-        self.parts, self.pause_s = parts, pause_s
+        self.parts = parts
+        self.pause_s = pause_s
         self.ended = False
 
     async def install_snapshot(self, to: str, requests: AsyncIterable[Request], timeout: float) -> Any:
         """As `Transport.install_snapshot`."""
         try:
             async for request in requests:
-                await asyncio.sleep(self.pause_s if request.offset < self.parts or self.parts == len(PARTS) else 60)
+                await asyncio.sleep(
+                    self.pause_s if request.offset < self.parts or self.parts == len(PARTS) else 60
+                )
             return replication_pb2.InstallSnapshotResponse(success=True)
         finally:
             self.ended = True
@@ -51,7 +54,17 @@ def sender_to(peer: Peer) -> Snapshots:
     transport: Any = peer
     background = Pacer(float, int, 1)
     return Snapshots(
-        driver, {}, {}, nothing, nothing, nothing, nothing, transport, background, lambda to: to == "dead", nothing
+        driver,
+        {},
+        {},
+        nothing,
+        nothing,
+        nothing,
+        nothing,
+        transport,
+        background,
+        lambda to: to == "dead",
+        nothing,
     )
 
 
@@ -97,7 +110,8 @@ async def test_snapshots_for_a_failed_peer_give_way_to_one_that_waits() -> None:
             await sender._deliver(to, iter(PARTS))
         turn_has_come.set()
 
-    sender._send, sender._replicas = send, {0: "a replica"}
+    sender._send = send
+    sender._replicas = {0: "a replica"}
     in_vain = asyncio.gather(*(sender.send("dead", 0) for _ in range(limits.SNAPSHOTS_SENT_AT_ONCE_MAX)))
     done, _ = await asyncio.wait((in_vain,), timeout=0.1)
     assert not done  # While nobody waits they go on.

@@ -13,7 +13,8 @@ from kvnode.runtime.waiters import Collector, resolve
 async def test_outcome_delivered_is_a_result_or_an_error() -> None:
     """Errors are raised in the waiting task."""
     loop = asyncio.get_running_loop()
-    good, bad = loop.create_future(), loop.create_future()
+    good = loop.create_future()
+    bad = loop.create_future()
     resolve(good, 5)
     resolve(bad, NoLeader("none"))
     assert await good == 5

@@ -41,7 +41,10 @@ def test_news_wake_who_waits_for_their_kind() -> None:
         shards = [ShardWaiters(0), ShardWaiters(0)]
 
         def tell() -> None:
-            released = [*shards[1].released_by_state(1, holds_more=False), *shards[1].released_by_leader(("n2", 1, False))]
+            released = [
+                *shards[1].released_by_state(1, holds_more=False),
+                *shards[1].released_by_leader(("n2", 1, False)),
+            ]
             for reply in released:
                 resolve(reply.token, reply.result)
 
@@ -58,7 +61,9 @@ def test_news_that_do_not_come_end_the_wait_at_its_time() -> None:
 
     async def wait() -> float:
         loop = asyncio.get_running_loop()
-        await wait_for_change(loop.create_future(), 3.0, [ShardWaiters(0)], ShardWaiters.for_change, ShardWaiters.for_leader)
+        await wait_for_change(
+            loop.create_future(), 3.0, [ShardWaiters(0)], ShardWaiters.for_change, ShardWaiters.for_leader
+        )
         return loop.time()
 
     assert run(wait(), seed=1) == 3.0

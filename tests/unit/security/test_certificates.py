@@ -28,10 +28,13 @@ def authority(tmp_path: Path) -> CertificateAuthority:
     return made
 
 
-def test_certificates_pass_a_strict_verifier_and_end_on_different_days(authority: CertificateAuthority) -> None:
+def test_certificates_pass_a_strict_verifier_and_end_on_different_days(
+    authority: CertificateAuthority,
+) -> None:
     """Renewed ones keep their hosts; keys are their owner's alone."""
     place = authority.issue("node", "n1")
-    issued, policy = authority.issued, PolicyBuilder().store(Store([authority.trusted[0].parsed]))
+    issued = authority.issued
+    policy = PolicyBuilder().store(Store([authority.trusted[0].parsed]))
     policy.build_server_verifier(x509.IPAddress(ip_address("10.0.0.1"))).verify(issued["n1"].parsed, [])
     policy.build_client_verifier().verify(issued["admin"].parsed, [])
     assert round((issued["n2"].expires - issued["n1"].expires) / 86_400) == 7
@@ -71,10 +74,14 @@ def test_old_certificate_without_alternative_names_is_explained(tmp_path: Path) 
     old = trustme.CA()  # (Its own certificate is such a one.)
     for name, blob in (("ca.crt", old.cert_pem), ("tls.crt", old.cert_pem), ("tls.key", old.private_key_pem)):
         blob.write_to_path(tmp_path / name)
-    assert "has no alternative names, only a common name: grpcio takes that, grpcurl and all Go" in diagnosis(tmp_path)
+    assert "has no alternative names, only a common name: grpcio takes that, grpcurl and all Go" in diagnosis(
+        tmp_path
+    )
 
 
-@pytest.mark.parametrize("listen", ["10.0.0.1:7401", "0.0.0.0:7401", "[::]:7401", "kv1.example.com:7401", "0:7401"])
+@pytest.mark.parametrize(
+    "listen", ["10.0.0.1:7401", "0.0.0.0:7401", "[::]:7401", "kv1.example.com:7401", "0:7401"]
+)
 def test_node_beyond_loopback_without_protection_names_the_two_ways_on(listen: str) -> None:
     """Certificates that plain connections get around are none."""
     flags = {"node.listen": listen, "node.advertise": "10.0.0.1:7401"}

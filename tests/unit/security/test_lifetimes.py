@@ -35,7 +35,9 @@ ROOT = Issued("root", ends=3650 * DAY)
         (DAY, -HOUR, "has expired"),
     ],
 )
-def test_doctor_judges_a_certificate_by_its_lifetime(lifetime: timedelta, left: timedelta, words: str, tmp_path: Path) -> None:
+def test_doctor_judges_a_certificate_by_its_lifetime(
+    lifetime: timedelta, left: timedelta, words: str, tmp_path: Path
+) -> None:
     """A certificate that a daemon renews at two thirds of its life is never reported."""
     found = diagnosis(Issued("n1", ROOT, begins=left - lifetime, ends=left).write(tmp_path))
     assert words in found
@@ -44,7 +46,9 @@ def test_doctor_judges_a_certificate_by_its_lifetime(lifetime: timedelta, left: 
 
 @pytest.mark.parametrize("age", [HOUR, 900 * DAY])
 @pytest.mark.parametrize("is_anchor", [False, True])
-def test_intermediate_that_ends_before_the_node_is_reported(age: timedelta, is_anchor: bool, tmp_path: Path) -> None:
+def test_intermediate_that_ends_before_the_node_is_reported(
+    age: timedelta, is_anchor: bool, tmp_path: Path
+) -> None:
     """That is so even if the intermediate itself is fresh."""
     ending = Issued("ending", ROOT, begins=-age, ends=DAY, is_intermediate=True)
     found = diagnosis(Issued("n1", ending).write(tmp_path, ending if is_anchor else ROOT))
@@ -60,7 +64,9 @@ def test_authorities_outside_the_path_are_not_judged(tmp_path: Path) -> None:
 async def test_node_logs_each_level_of_urgency_once(tmp_path: Path) -> None:
     """The check runs every second."""
     config = config_with(Issued("n1", ROOT, begins=-HOUR, ends=23 * HOUR).write(tmp_path))
-    certificates = CertificateReloader(config, Authenticator(config.security, Audit(asyncio.get_running_loop())), lambda: None)
+    certificates = CertificateReloader(
+        config, Authenticator(config.security, Audit(asyncio.get_running_loop())), lambda: None
+    )
     with structlog.testing.capture_logs() as lines:
         for hours in (0, 16, 20, 21, 22.5, 22.6):
             certificates.log_expiry(time.time() + hours * 3600)

@@ -41,12 +41,16 @@ def everything_in(error: BaseException | None) -> str:
     """Return the text of an exception and of its whole chain, including the context that `from None` hides."""
     if error is None:
         return ""
-    return f"{error} {error!r} {vars(error)} {everything_in(error.__cause__)} {everything_in(error.__context__)}"
+    return (
+        f"{error} {error!r} {vars(error)} {everything_in(error.__cause__)} {everything_in(error.__context__)}"
+    )
 
 
 @pytest.mark.parametrize("connect", [kvclient.connect, kvclient.connect_sync])
 @pytest.mark.parametrize("scheme", ["kv://", "redis://", ""])
-def test_sdk_rejects_an_address_without_showing_its_password(connect: Callable[[str], object], scheme: str) -> None:
+def test_sdk_rejects_an_address_without_showing_its_password(
+    connect: Callable[[str], object], scheme: str
+) -> None:
     """The error says how to authenticate instead."""
     for address in ADDRESSES:
         with pytest.raises(InvalidArgument, match="KVCLIENT_CREDENTIALS") as caught:
@@ -60,19 +64,28 @@ def test_at_sign_in_the_credentials_directory_is_not_a_password(tmp_path: Path) 
         parse_uri(f"kv://db:7401?credentials={tmp_path}/kvnode@n1.service")
 
 
-def test_kvctl_rejects_endpoints_without_showing_their_password(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kvctl_rejects_endpoints_without_showing_their_password(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The endpoints come from the option or from the environment."""
     for address in ADDRESSES:
         monkeypatch.setenv("KVCTL_ENDPOINTS", f"kv://{address}")
-        for result in (run("status"), run("get", "key", "-e", address), run("node", "add", f"n4={address}", "-e", "db:1")):
+        for result in (
+            run("status"),
+            run("get", "key", "-e", address),
+            run("node", "add", f"n4={address}", "-e", "db:1"),
+        ):
             assert result.code == 2
             assert "hunter2" not in result.err
 
 
 @pytest.mark.parametrize(
-    "command", ["URL", "status URL", "import URL", "status --credentials URL", "status --dir URL", "node add URL"]
+    "command",
+    ["URL", "status URL", "import URL", "status --credentials URL", "status --dir URL", "node add URL"],
 )
-def test_kvctl_hides_the_password_of_a_url_in_the_wrong_place(run: Run, command: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kvctl_hides_the_password_of_a_url_in_the_wrong_place(
+    run: Run, command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The rest of the URL is still shown."""
     monkeypatch.setenv("KVCLIENT_CREDENTIALS", "")  # --credentials sets the variable, and this restores it.
     result = run(*command.replace("URL", "redis://ann:hunter2@db:6379").split(), "-o", "json")
@@ -82,7 +95,14 @@ def test_kvctl_hides_the_password_of_a_url_in_the_wrong_place(run: Run, command:
 
 @pytest.mark.parametrize(
     "setting",
-    ["node.listen", "node.advertise", "metrics.listen", "cluster.members.n1", "cluster.members", "tracing.otlp_endpoint"],
+    [
+        "node.listen",
+        "node.advertise",
+        "metrics.listen",
+        "cluster.members.n1",
+        "cluster.members",
+        "tracing.otlp_endpoint",
+    ],
 )
 def test_node_rejects_a_setting_without_showing_its_password(setting: str) -> None:
     """A rejected value reaches neither the log nor `config dump`."""
@@ -101,5 +121,7 @@ def test_node_hides_the_password_of_an_unknown_argument(capsys: pytest.CaptureFi
 
 def test_audit_log_hides_the_password_of_a_new_member() -> None:
     """The request is audited before it is validated."""
-    request = cluster_pb2.ChangeMembersRequest(add=cluster_pb2.AddNode(name="n4", address="ann:hunter2@db:7401"))
+    request = cluster_pb2.ChangeMembersRequest(
+        add=cluster_pb2.AddNode(name="n4", address="ann:hunter2@db:7401")
+    )
     assert _described(request) == 'add { name: "n4" address: "***@db:7401" }'

@@ -64,7 +64,10 @@ def guard_of(known: access_pb2.AccessRules) -> Authenticator:
         ({"set_user": {"name": "two words"}}, "a name has"),
         ({"add_token": {"id": ID, "user": "admin", "sha256": bytes(32), "expires_ms": 1}}, "another token"),
         ({"add_token": {"id": "b" * 12, "user": "admin", "sha256": b"short", "expires_ms": 1}}, "a SHA-256"),
-        ({"add_token": {"id": "b" * 12, "user": "bob", "sha256": bytes(32), "expires_ms": 1}}, "no user 'bob'"),
+        (
+            {"add_token": {"id": "b" * 12, "user": "bob", "sha256": bytes(32), "expires_ms": 1}},
+            "no user 'bob'",
+        ),
         ({"set_role": {"name": "large", "read": [bytes(400)] * 1000}}, "delete some first"),
     ],
 )
@@ -85,15 +88,23 @@ def test_user_made_anew_has_neither_the_tokens_nor_the_number_of_the_one_before(
 
 def test_user_who_may_write_less_loses_his_leases() -> None:
     """Else he could keep, and delete, keys that are not his any more."""
-    numbers = [changed(with_token(), set_role={"name": "shop", "write": [own]}).users[0].number for own in (b"sh", b"shop/a")]
+    numbers = [
+        changed(with_token(), set_role={"name": "shop", "write": [own]}).users[0].number
+        for own in (b"sh", b"shop/a")
+    ]
     assert numbers == [1, 2]
 
 
 def test_wish_of_an_admin_who_is_none_any_more_is_refused_by_the_leader() -> None:
     """The node that has let it in may not have heard."""
-    known, by = with_token(role="admin"), access_pb2.AccessToken(user="alice", id=ID)
+    known = with_token(role="admin")
+    by = access_pb2.AccessToken(user="alice", id=ID)
     rbac.check_admin(known, by)
-    for change in ({"revoke_token": ID}, {"delete_user": "alice"}, {"set_user": {"name": "alice", "roles": ["shop"]}}):
+    for change in (
+        {"revoke_token": ID},
+        {"delete_user": "alice"},
+        {"set_user": {"name": "alice", "roles": ["shop"]}},
+    ):
         with pytest.raises(PermissionDenied):
             rbac.check_admin(changed(known, **change), by)
 
@@ -113,7 +124,9 @@ async def test_token_without_tls_counts_on_loopback_and_only_while_it_lasts() ->
         guard_of(with_token(-1)).identify({}, SHOWN, HERE)
 
 
-@pytest.mark.parametrize(("age_s", "urgency"), [(0, Urgency.OK), (9 * DAY_S, Urgency.WARNING), (None, Urgency.CRITICAL)])
+@pytest.mark.parametrize(
+    ("age_s", "urgency"), [(0, Urgency.OK), (9 * DAY_S, Urgency.WARNING), (None, Urgency.CRITICAL)]
+)
 async def test_token_is_judged_by_a_share_of_its_lifetime(age_s: int | None, urgency: Urgency) -> None:
     """Each token has one day left. One that an older kvctl made has no known age, and counts as long-lived."""
     now = time.time()
@@ -151,7 +164,9 @@ def test_range_that_is_allowed_has_no_key_beyond_the_prefix(
     with contextlib.suppress(PermissionDenied):
         OPERATIONS["range"](caller, request)
         first, behind = range_bounds(request)
-        keys = [bytes(key) for size in range(1, 5) for key in itertools.product((0, 97, 98, 255), repeat=size)]
+        keys = [
+            bytes(key) for size in range(1, 5) for key in itertools.product((0, 97, 98, 255), repeat=size)
+        ]
         assert all(key.startswith(own) for key in keys if first <= key and (behind is None or key < behind))
 
 

@@ -31,7 +31,8 @@ from tests.support.pure_cluster import Message, PureCluster, PureNode
 
 KEYS = (b"a", b"b", b"c")
 HEAL_TIME: Seconds = 30.0
-PutCommand, DeleteCommand = replication_pb2.PutCommand, replication_pb2.DeleteCommand
+PutCommand = replication_pb2.PutCommand
+DeleteCommand = replication_pb2.DeleteCommand
 
 
 class Schedule(PureCluster):
@@ -39,7 +40,8 @@ class Schedule(PureCluster):
 
     def __init__(self, seed: int) -> None:
         dice = random.Random(seed)
-        nodes, retained = dice.choice((3, 3, 5)), dice.choice((0, 2, 4096))
+        nodes = dice.choice((3, 3, 5))
+        retained = dice.choice((0, 2, 4096))
         super().__init__(nodes, seed, RaftSettings(leader_lease=dice.random() < 0.4), retained)
         self.dice = dice
         self.drifts = dice.random() < 0.5
@@ -48,11 +50,9 @@ class Schedule(PureCluster):
             node.rate = dice.uniform(0.991, 1.009) if self.drifts else 1.0
             node.skew_ms = dice.choice((0, 0, 300, -300, 3000))
         self.cut: dict[tuple[NodeName, NodeName], None] = {}
-        self.loss, self.twice, self.disorder = (
-            dice.choice((0.0, 0.02, 0.1)),
-            dice.choice((0.0, 0.1)),
-            dice.choice((0.0, 0.2, 0.6)),
-        )
+        self.loss = dice.choice((0.0, 0.02, 0.1))
+        self.twice = dice.choice((0.0, 0.1))
+        self.disorder = dice.choice((0.0, 0.2, 0.6))
         self.crash_chance = dice.choice((0.0, 0.002, 0.01))
         self.pace = dice.choice((0.01, 0.03, 0.1))
         self.history: list[str] = []
@@ -62,7 +62,9 @@ class Schedule(PureCluster):
         self.hashes: dict[Index, int] = {}
         self.seen_applied: dict[tuple[NodeName, int], Index] = {}
         self.disks = {name: ShardRecovery() for name in self.names}
-        self.disk_eventual: dict[NodeName, dict[tuple[str, int, int], None]] = {name: {} for name in self.names}
+        self.disk_eventual: dict[NodeName, dict[tuple[str, int, int], None]] = {
+            name: {} for name in self.names
+        }
         self.proposed: dict[object, bytes] = {}
         self.acknowledged: list[tuple[Seconds, Index, bytes]] = []
         self.reads: dict[object, Index] = {}
@@ -80,7 +82,9 @@ class Schedule(PureCluster):
                 self.disks[node.name].on_entry(Entry(record.index, record.term, record.kind, record.data))
             elif isinstance(record, EventualRecord):
                 write = decode_write(record.data)
-                self.disk_eventual[node.name][write.origin.node, write.origin.incarnation, write.sequence] = None
+                self.disk_eventual[node.name][write.origin.node, write.origin.incarnation, write.sequence] = (
+                    None
+                )
 
     def on_flushed(self, node: PureNode) -> None:
         """Held writes are on disk by a flush too."""
@@ -91,7 +95,9 @@ class Schedule(PureCluster):
         """Checks what a node became and applied."""
         raft = node.replica.raft
         if raft.role is Role.LEADER and self.leader_of.get(raft.term) != node.name:
-            assert raft.term not in self.leader_of, f"{self.leader_of[raft.term]} and {node.name} lead in term {raft.term}"
+            assert raft.term not in self.leader_of, (
+                f"{self.leader_of[raft.term]} and {node.name} lead in term {raft.term}"
+            )
             self.leader_of[raft.term] = node.name
             self._check_complete(node)
         before = self.seen_applied.get((node.name, node.life), raft.log.offset)
@@ -99,13 +105,17 @@ class Schedule(PureCluster):
             self._check_applied(node, raft.log.entry(index))
         self.seen_applied[node.name, node.life] = node.replica.applied
         digest = node.replica.machine.state_hash
-        assert self.hashes.setdefault(node.replica.applied, digest) == digest, f"states differ at {node.replica.applied}"
+        assert self.hashes.setdefault(node.replica.applied, digest) == digest, (
+            f"states differ at {node.replica.applied}"
+        )
 
     def _check_complete(self, node: PureNode) -> None:
         log = node.replica.raft.log
         for index, entry in self.committed.items():
             if index >= log.offset:
-                assert log.term(index) == entry.term, f"{node.name} leads without the committed entry {index} of {entry.term}"
+                assert log.term(index) == entry.term, (
+                    f"{node.name} leads without the committed entry {index} of {entry.term}"
+                )
 
     def _check_applied(self, node: PureNode, entry: Entry) -> None:
         known = self.committed.get(entry.index)
@@ -114,13 +124,17 @@ class Schedule(PureCluster):
             return
         self.committed[entry.index] = entry
         holders = [name for name in self.names if self._holds(name, entry)]
-        assert len(holders) * 2 > len(self.names), f"entry {entry.index} is applied, and durable on {holders} only"
+        assert len(holders) * 2 > len(self.names), (
+            f"entry {entry.index} is applied, and durable on {holders} only"
+        )
         assert node.name in holders, f"entry {entry.index} is applied on {node.name}, and not durable there"
         command = replication_pb2.Command.FromString(entry.data)
         for write in map(write_of, command.sequence.writes):
             origin = write.origin
             expected = self.placed.get(origin, 0) + 1
-            assert write.sequence == expected, f"{origin} {write.sequence} got a place where {expected} was due"
+            assert write.sequence == expected, (
+                f"{origin} {write.sequence} got a place where {expected} was due"
+            )
             self.placed[origin] = expected
 
     def _holds(self, name: NodeName, entry: Entry) -> bool:
@@ -140,14 +154,19 @@ class Schedule(PureCluster):
     def on_reply(self, node: PureNode, reply: Reply) -> None:
         """Checks what a local caller was told."""
         super().on_reply(node, reply)
-        token, result = reply.token, reply.result
+        token = reply.token
+        result = reply.result
         if isinstance(result, WriteResult):
             self.acknowledged.append((self.time, result.revision, self.proposed[token]))
         elif token in self.reads and isinstance(result, int):
-            assert result >= self.reads[token], f"a read at {node.name} got {result}, {self.reads[token]} was acknowledged"
+            assert result >= self.reads[token], (
+                f"a read at {node.name} got {result}, {self.reads[token]} was acknowledged"
+            )
         elif isinstance(result, Write):
             self.accepted[result.origin] = result.sequence
-            assert (result.origin.node, result.origin.incarnation, result.sequence) in self.disk_eventual[node.name]
+            assert (result.origin.node, result.origin.incarnation, result.sequence) in self.disk_eventual[
+                node.name
+            ]
 
     def check_now(self) -> None:
         """What must hold at any moment."""
@@ -156,23 +175,34 @@ class Schedule(PureCluster):
                 self._check_staleness(node)
                 self._check_held(node)
                 waiting = sum(one.size_bytes for one in node.replica.waiting.by_index.values())
-                assert node.replica.waiting.size_bytes == waiting, f"{node.name} counts the bytes of its proposals wrongly"
+                assert node.replica.waiting.size_bytes == waiting, (
+                    f"{node.name} counts the bytes of its proposals wrongly"
+                )
 
     def _check_staleness(self, node: PureNode) -> None:
         bound = node.replica.staleness(self.now(node.name))
         if bound is None:
             return
         since = self.time - bound * 1.03 - 0.002
-        missed = [revision for at, revision, _ in self.acknowledged if at < since and revision > node.replica.applied]
+        missed = [
+            revision
+            for at, revision, _ in self.acknowledged
+            if at < since and revision > node.replica.applied
+        ]
         assert not missed, f"{node.name} says it is {bound:.3f} s behind, and lacks {missed}"
 
     def _check_held(self, node: PureNode) -> None:
-        holder, machine = node.replica.holder, node.replica.machine
+        holder = node.replica.holder
+        machine = node.replica.machine
         held = {(w.origin.node, w.origin.incarnation, w.sequence): None for w in holder.writes()}
         for name in self.names:
             for life in range(1, self.nodes[name].life + 1):
-                for sequence in range(machine.sequenced[Origin(name, life)] + 1, holder.held(Origin(name, life)) + 1):
-                    assert (name, life, sequence) in held, f"{node.name} says that it holds {name}.{life}.{sequence}"
+                for sequence in range(
+                    machine.sequenced[Origin(name, life)] + 1, holder.held(Origin(name, life)) + 1
+                ):
+                    assert (name, life, sequence) in held, (
+                        f"{node.name} says that it holds {name}.{life}.{sequence}"
+                    )
         me = node.replica.me
         for sequence in range(self.placed.get(me, 0) + 1, self.accepted.get(me, 0) + 1):
             said = holder.replicas_holding(sequence)
@@ -304,7 +334,8 @@ class Schedule(PureCluster):
             self.start(node.name)
 
     def _rare(self) -> None:
-        dice, node = self.dice, self._some()
+        dice = self.dice
+        node = self._some()
         what = dice.randrange(6)
         if what == 0:
             self.cut = {(a, b): None for a in self.names for b in self.names if dice.random() < 0.3}
@@ -370,7 +401,9 @@ class Schedule(PureCluster):
         machine = self.nodes["1"].replica.machine
         for _, revision, wanted in self.acknowledged:
             command = replication_pb2.Command.FromString(self.committed[revision].data)
-            assert ((command.put.key + command.put.value) or command.delete.key) == wanted, f"{revision} is another write"
+            assert ((command.put.key + command.put.value) or command.delete.key) == wanted, (
+                f"{revision} is another write"
+            )
         for origin, sequence in self.accepted.items():
             assert machine.sequenced[origin] >= sequence, f"{origin} {sequence} was accepted, and is lost"
         for node in self.nodes.values():
@@ -403,7 +436,8 @@ def describe(message: Message) -> str:
 
 def main() -> None:
     """See the module's text."""
-    first, last = int(sys.argv[1]), int(sys.argv[2]) if len(sys.argv) > 2 else int(sys.argv[1]) + 1
+    first = int(sys.argv[1])
+    last = int(sys.argv[2]) if len(sys.argv) > 2 else int(sys.argv[1]) + 1
     steps = int(sys.argv[3]) if len(sys.argv) > 3 else 500
     failed = 0
     for seed in range(first, last):

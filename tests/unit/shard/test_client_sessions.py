@@ -28,7 +28,12 @@ A, B, C = (bytes([number]) * 16 for number in range(3))
 
 
 def write(
-    machine: Machine, name: RequestId, value: bytes = b"v", if_revision: int | None = None, hlc: int = NOW, key: bytes = b"k"
+    machine: Machine,
+    name: RequestId,
+    value: bytes = b"v",
+    if_revision: int | None = None,
+    hlc: int = NOW,
+    key: bytes = b"k",
 ) -> object:
     """A strong put under a client's name."""
     command = replication_pb2.PutCommand(key=key, value=value, if_revision=if_revision)
@@ -79,7 +84,8 @@ def test_retry_of_a_transaction_is_answered_with_its_first_response() -> None:
     """Also one without results: nothing compared equal, and there was nothing else to do."""
     machine = Machine()
     exists = kv_pb2.Compare(key=b"k", exists=True)
-    one, nothing = part(put(), get()), part(compare=[exists])
+    one = part(put(), get())
+    nothing = part(compare=[exists])
     first = machine.transact(one, request=request(A, 1))
     empty = machine.transact(part(compare=[kv_pb2.Compare(key=b"x", exists=True)]), request=request(A, 2))
     assert not kv_pb2.TxnResponse.FromString(empty).succeeded
@@ -100,7 +106,9 @@ def test_refused_write_tried_again_under_its_name_executes() -> None:
     assert write(machine, request(A, 1)) == WriteResult(4, False)
 
 
-def test_transaction_whose_reads_are_too_large_tried_again_may_execute(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transaction_whose_reads_are_too_large_tried_again_may_execute(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Refused for what it would return, it has changed nothing, and its name is free."""
     monkeypatch.setattr(limits, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 60)
     machine = Machine()
@@ -146,7 +154,9 @@ def test_request_from_a_clock_too_far_ahead_is_refused(ahead: int, refused: bool
     assert machine.value() == (None if refused else b"v")
 
 
-def test_session_beyond_the_bound_is_forgotten_and_its_retries_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_beyond_the_bound_is_forgotten_and_its_retries_are_refused(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The longest idle goes; who starts anew with the clock that the error names goes on."""
     monkeypatch.setattr(limits, "CLIENT_SESSIONS_PER_SHARD_MAX", 2)
     machine = Machine()
@@ -161,7 +171,9 @@ def test_session_beyond_the_bound_is_forgotten_and_its_retries_are_refused(monke
     assert write(machine, request(B, 2, started=clock), hlc=NOW + 5) == WriteResult(6, True)
 
 
-def test_session_that_came_back_refuses_what_its_earlier_life_executed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_session_that_came_back_refuses_what_its_earlier_life_executed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The client's newer request makes the session known again; its older ones must not slip in behind it."""
     monkeypatch.setattr(limits, "CLIENT_SESSIONS_PER_SHARD_MAX", 1)
     machine = Machine()
@@ -227,9 +239,10 @@ def test_results_of_one_client_too_large_forget_its_oldest(monkeypatch: pytest.M
     machine = machine.reloaded()
     machine.transact(read, NOW, request(B, 3))
     assert isinstance(machine.transact(read, NOW, request(B, 1)), SessionExpired)
-    assert [isinstance(machine.transact(read, NOW, one), bytes) for one in (request(A, 1), request(B, 2), request(B, 3))] == [
-        True
-    ] * 3
+    assert [
+        isinstance(machine.transact(read, NOW, one), bytes)
+        for one in (request(A, 1), request(B, 2), request(B, 3))
+    ] == [True] * 3
 
 
 def test_clock_of_a_refusal_is_above_the_horizon_and_the_shards_time() -> None:
@@ -296,4 +309,6 @@ def test_repeated_decision_records_its_request_once() -> None:
     before = machine.reloaded().rows()
     decision = machine.decide(txn(1), request=request(A, 1), response=b"other")
     assert decision.end.committed  # type: ignore[attr-defined]
-    assert [row for row in machine.rows() if row[0][:1] == b"c"] == [row for row in before if row[0][:1] == b"c"]
+    assert [row for row in machine.rows() if row[0][:1] == b"c"] == [
+        row for row in before if row[0][:1] == b"c"
+    ]

@@ -16,8 +16,11 @@ from kvnode.shard.client_sessions import RESULT_OVERHEAD_BYTES
 from tests.support.state_machine import Command, Machine, RequestId, get, part, put, replication_pb2, request
 
 BEGIN = 1_000
-IDLE, SKEW = 15, 5
-SESSIONS_MAX, RESULTS_MAX, SIZE_MAX = 2, 3, 5 * RESULT_OVERHEAD_BYTES
+IDLE = 15
+SKEW = 5
+SESSIONS_MAX = 2
+RESULTS_MAX = 3
+SIZE_MAX = 5 * RESULT_OVERHEAD_BYTES
 RESULT_SIZE_BYTES = RESULT_OVERHEAD_BYTES + 40
 """At most."""
 SESSIONS = tuple(bytes([number]) * 16 for number in range(3))
@@ -76,7 +79,9 @@ class Clients:
         """The request's name, and what it does: both as in its first attempt."""
         self.now += step.passed
         self.time = max(self.time, self.now)
-        started, kind = self.first.setdefault((step.session, step.sequence), (self.now + step.started, step.kind))
+        started, kind = self.first.setdefault(
+            (step.session, step.sequence), (self.now + step.started, step.kind)
+        )
         return request(step.session, step.sequence, min(step.acknowledged, step.sequence - 1), started), kind
 
     def check(self, machine: Machine, name: RequestId, outcome: object, changed: bool) -> None:
@@ -84,7 +89,9 @@ class Clients:
         key = (name.session, name.sequence)
         refused = isinstance(outcome, SessionExpired)
         executes = key not in self.results and not refused
-        assert changed == (executes and not isinstance(outcome, CompareFailed)), "executed, or not, against its outcome"
+        assert changed == (executes and not isinstance(outcome, CompareFailed)), (
+            "executed, or not, against its outcome"
+        )
         if key in self.results:
             assert refused or shown(outcome) == shown(self.results[key])
         horizon = self.horizon
@@ -155,14 +162,18 @@ def test_requests_sent_any_number_of_times_execute_at_most_once(steps: list[Step
         patch.setattr(limits, "CLIENT_RESULTS_PER_SESSION_MAX", RESULTS_MAX)
         patch.setattr(limits, "CLIENT_RESULTS_SIZE_BYTES_MAX", SIZE_MAX)
         patch.setattr(limits, "CLIENT_RESULTS_PER_SESSION_SIZE_BYTES_MAX", SIZE_MAX // 2)
-        live, other, clients = Machine(), Machine(), Clients()
+        live = Machine()
+        other = Machine()
+        clients = Clients()
         for machine in (live, other):
             machine.put(hlc=BEGIN)
         for step in steps:
             name, kind = clients.request(step)
             before = live.version(b"k")
             outcome = live.do(command(kind), clients.now, name)
-            assert shown(other.do(command(kind), clients.now, name)) == shown(outcome) or isinstance(outcome, SessionExpired)
+            assert shown(other.do(command(kind), clients.now, name)) == shown(outcome) or isinstance(
+                outcome, SessionExpired
+            )
             clients.check(live, name, outcome, live.version(b"k") != before)
             clients.check_whole(live)
             if step.reload:

@@ -13,8 +13,10 @@ from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.shard.evaluate import Operations, ReadSet, Results, locks_of, prefix_interval
 from tests.support.state_machine import Compare, Machine, Part, delete, eventual, get, part, put, ranged, txn
 
-EQUAL, UNEQUAL = kv_pb2.COMPARE_OPERATOR_EQUAL, kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
-GREATER, LESS = kv_pb2.COMPARE_OPERATOR_GREATER, kv_pb2.COMPARE_OPERATOR_LESS
+EQUAL = kv_pb2.COMPARE_OPERATOR_EQUAL
+UNEQUAL = kv_pb2.COMPARE_OPERATOR_NOT_EQUAL
+GREATER = kv_pb2.COMPARE_OPERATOR_GREATER
+LESS = kv_pb2.COMPARE_OPERATOR_LESS
 UNSET = kv_pb2.COMPARE_OPERATOR_UNSPECIFIED
 OPERATORS = (UNSET, EQUAL, UNEQUAL, GREATER, LESS)
 
@@ -95,13 +97,22 @@ def test_comparison_of_an_absent_key_holds_by_its_operator(
 ) -> None:
     """Its revision is 0, a deletion's too; it has no value, so none is equal, greater or less, not even the empty one."""
     operators = OPERATORS if "exists" not in operand else (UNSET, EQUAL, UNEQUAL)
-    assert tuple(one for one in operators if matches(machine, [Compare(key=key, operator=one, **operand)])) == holding
+    assert (
+        tuple(one for one in operators if matches(machine, [Compare(key=key, operator=one, **operand)]))
+        == holding
+    )
 
 
 def test_comparisons_hold_only_together(machine: Machine) -> None:
     """None holds, too."""
-    holds, fails = Compare(key=b"k", revision=2), Compare(key=b"k", exists=False)
-    assert [matches(machine, of) for of in ([], [holds], [holds, fails], [fails])] == [True, True, False, False]
+    holds = Compare(key=b"k", revision=2)
+    fails = Compare(key=b"k", exists=False)
+    assert [matches(machine, of) for of in ([], [holds], [holds, fails], [fails])] == [
+        True,
+        True,
+        False,
+        False,
+    ]
 
 
 # ---- results --------------------------------------------------------------------------------------------------------
@@ -114,7 +125,13 @@ def test_results_of_operations_are_in_their_order(machine: Machine) -> None:
     assert [one.WhichOneof("result") for one in results] == ["put", "get", "delete", "delete", "get", "range"]
     assert (results[0].put.revision, results[2].delete.revision) == (9, 9)
     found = results[1].get
-    assert (found.found, found.value, found.revision, found.create_revision, found.version) == (True, b"m", 2, 2, 1)
+    assert (found.found, found.value, found.revision, found.create_revision, found.version) == (
+        True,
+        b"m",
+        2,
+        2,
+        1,
+    )
     assert [results[2].delete.found, results[3].delete.found, results[4].get.found] == [True, False, False]
     assert [(item.key, item.value) for item in results[5].range.items] == [(b"k", b"m")]
 
@@ -132,7 +149,9 @@ def test_range_in_a_transaction_is_one_page_of_its_prefix(machine: Machine) -> N
     assert (whole.range.count, whole.range.next_page_token) == (4, b"")
 
 
-def test_range_over_many_tombstones_ends_its_page_there(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_range_over_many_tombstones_ends_its_page_there(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """What one page looks at is bounded, however little it finds."""
     monkeypatch.setattr(limits, "RANGE_ROWS_SCANNED_MAX", 2)
     for number in range(4):
@@ -141,7 +160,9 @@ def test_range_over_many_tombstones_ends_its_page_there(machine: Machine, monkey
     assert (result.range.count, result.range.next_page_token) == (0, b"r1")
 
 
-def test_results_larger_than_a_part_may_return_are_refused(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_results_larger_than_a_part_may_return_are_refused(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Together, over all operations."""
     machine.put(b"large", bytes(300))
     monkeypatch.setattr(limits, "TRANSACTION_RESULTS_SIZE_BYTES_MAX", 700)
@@ -157,8 +178,16 @@ def test_results_larger_than_a_part_may_return_are_refused(machine: Machine, mon
 def test_locks_of_a_part_are_those_of_both_branches() -> None:
     """Writes exclusively, also those that are read; comparisons and gets shared; ranges by their prefix."""
     exists = [Compare(key=key, exists=True) for key in (b"c", b"w")]
-    one = part(put(b"w"), get(b"g"), ranged(b"p"), compare=exists, otherwise=[delete(b"d"), get(b"w"), ranged(b"q\xff")])
-    assert locks_of(one) == Locks((b"w", b"d"), (b"c", b"g"), (Interval(b"p", b"q"), Interval(b"q\xff", b"r")))
+    one = part(
+        put(b"w"),
+        get(b"g"),
+        ranged(b"p"),
+        compare=exists,
+        otherwise=[delete(b"d"), get(b"w"), ranged(b"q\xff")],
+    )
+    assert locks_of(one) == Locks(
+        (b"w", b"d"), (b"c", b"g"), (Interval(b"p", b"q"), Interval(b"q\xff", b"r"))
+    )
 
 
 @given(st.binary(max_size=3), st.binary(max_size=4))
@@ -172,7 +201,8 @@ def test_prefix_as_an_interval_holds_the_keys_that_begin_with_it(prefix: bytes, 
 
 
 @pytest.mark.parametrize(
-    ("key", "changes"), [(b"g", True), (b"c", True), (b"d", True), (b"p1", True), (b"p2", True), (b"w", False), (b"x", False)]
+    ("key", "changes"),
+    [(b"g", True), (b"c", True), (b"d", True), (b"p1", True), (b"p2", True), (b"w", False), (b"x", False)],
 )
 @pytest.mark.parametrize("kind", ["put", "delete", "eventual"])
 def test_fingerprint_changes_with_what_the_part_looks_at(key: bytes, changes: bool, kind: str) -> None:
@@ -180,7 +210,9 @@ def test_fingerprint_changes_with_what_the_part_looks_at(key: bytes, changes: bo
     machine = Machine()
     for old in (b"g", b"c", b"d", b"w", b"p1"):
         machine.put(old)
-    one = part(get(b"g"), ranged(b"p"), compare=[Compare(key=b"c", exists=True)], otherwise=[delete(b"d"), put(b"w")])
+    one = part(
+        get(b"g"), ranged(b"p"), compare=[Compare(key=b"c", exists=True)], otherwise=[delete(b"d"), put(b"w")]
+    )
     before = fingerprint(machine, one)
     if kind == "eventual":
         machine.sequence(eventual(1, key, b"v"))
@@ -191,7 +223,8 @@ def test_fingerprint_changes_with_what_the_part_looks_at(key: bytes, changes: bo
 
 def test_fingerprint_while_a_transaction_is_prepared_changes_at_its_end() -> None:
     """A vote changes no key; a replica that reloads finds the same."""
-    machine, one = Machine(), part(get(b"g"))
+    machine = Machine()
+    one = part(get(b"g"))
     machine.put(b"g")
     before = fingerprint(machine, one)
     machine.prepare(txn(1), part(put(b"g")))
@@ -200,7 +233,9 @@ def test_fingerprint_while_a_transaction_is_prepared_changes_at_its_end() -> Non
     assert fingerprint(machine, one) == fingerprint(machine.reloaded(), one) != before
 
 
-@pytest.mark.parametrize("one", [part(get(b"g")), part(ranged(b"g")), part(compare=[Compare(key=b"g", exists=False)])])
+@pytest.mark.parametrize(
+    "one", [part(get(b"g")), part(ranged(b"g")), part(compare=[Compare(key=b"g", exists=False)])]
+)
 def test_fingerprint_of_an_absent_key_changes_when_its_deletion_is_collected(one: Part) -> None:
     """It may have been written and deleted between two looks, and nothing but the horizon tells."""
     machine = Machine()

@@ -19,7 +19,8 @@ from kvnode.protocol.gossip.settings import GossipSettings
 from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.types import Origin
 
-MESSAGES, SIZE_BYTES = 100, 1 << 20
+MESSAGES = 100
+SIZE_BYTES = 1 << 20
 KEPT_SIZE_BYTES_MAX = MESSAGES * SIZE_BYTES // 4
 """Of 100 MiB that came; what is kept of them has a few bytes each."""
 
@@ -40,7 +41,10 @@ def held_writes() -> Callable[[int], None]:
         batch.writes.add(node="2", incarnation=1, sequence=number, key=b"small")
         batch.writes.add(node="2", incarnation=1, sequence=number + 1, key=b"large", value=bytes(SIZE_BYTES))
         holder.held_max = number
-        assert len(holder.on_batch(replication_pb2.EventualBatch.FromString(batch.SerializeToString()), 0, 0.0)) == 1
+        assert (
+            len(holder.on_batch(replication_pb2.EventualBatch.FromString(batch.SerializeToString()), 0, 0.0))
+            == 1
+        )
 
     return take
 
@@ -53,7 +57,9 @@ def waiting_writes() -> Callable[[int], None]:
         entry = replication_pb2.Command()
         entry.sequence.writes.add(key=b"locked")
         entry.sequence.writes.add(key=b"free", value=bytes(SIZE_BYTES))
-        waiting.add(write_of(replication_pb2.Command.FromString(entry.SerializeToString()).sequence.writes[0]))
+        waiting.add(
+            write_of(replication_pb2.Command.FromString(entry.SerializeToString()).sequence.writes[0])
+        )
         assert len(waiting) == number
 
     return take
@@ -76,7 +82,9 @@ def members() -> Callable[[int], None]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("keeper", [held_writes, waiting_writes, members])
-def test_part_of_a_message_that_is_kept_does_not_keep_the_whole(keeper: Callable[[], Callable[[int], None]]) -> None:
+def test_part_of_a_message_that_is_kept_does_not_keep_the_whole(
+    keeper: Callable[[], Callable[[int], None]],
+) -> None:
     """100 messages of 1 MiB, of which a few bytes each stay."""
     take = keeper()
     take(1)

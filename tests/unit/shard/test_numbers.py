@@ -10,7 +10,8 @@ from kvnode.protocol.eventual.conflict import NOT_A_NUMBER
 from kvnode.shard.counters import NUMBER_MAX, NUMBER_MIN, parse
 from tests.support.state_machine import Compare, Machine, Operation, delete, eventual, part, put, txn
 
-GREATER, LESS = kv_pb2.COMPARE_OPERATOR_GREATER, kv_pb2.COMPARE_OPERATOR_LESS
+GREATER = kv_pb2.COMPARE_OPERATOR_GREATER
+LESS = kv_pb2.COMPARE_OPERATOR_LESS
 
 
 def add(key: bytes = b"k", by: int | None = None, **bounds: int) -> Operation:
@@ -39,7 +40,10 @@ def answer(outcome: object) -> kv_pb2.TxnResponse:
         (b"007", 7),
         (b"%d" % NUMBER_MAX, NUMBER_MAX),
         (b"%d" % NUMBER_MIN, NUMBER_MIN),
-        *((text, None) for text in (b"", b"-", b"+1", b" 1", b"1_0", b"1.0", b"x", b"\xb2", b"9" * 19, b"1" * 5000)),
+        *(
+            (text, None)
+            for text in (b"", b"-", b"+1", b" 1", b"1_0", b"1.0", b"x", b"\xb2", b"9" * 19, b"1" * 5000)
+        ),
     ],
 )
 def test_number_is_what_a_person_reads_as_one(value: bytes, number: int | None) -> None:
@@ -62,7 +66,11 @@ def test_bound_in_then_is_a_comparison() -> None:
     machine.put(b"stock", b"1")
     order = part(add(b"stock", -1, min=0), put(b"order", b"mine"), otherwise=[add(b"stock", -1, min=0)])
     assert answer(machine.transact(order)).succeeded
-    sold_out = answer(machine.transact(part(add(b"stock", -1, min=0), delete(b"order"), otherwise=[add(b"stock", -1, min=0)])))
+    sold_out = answer(
+        machine.transact(
+            part(add(b"stock", -1, min=0), delete(b"order"), otherwise=[add(b"stock", -1, min=0)])
+        )
+    )
     assert (sold_out.succeeded, machine.value(b"stock"), machine.value(b"order")) == (False, b"0", b"mine")
     (held,) = sold_out.results
     assert (held.increment.value, held.increment.out_of_bounds) == (0, True)

@@ -12,7 +12,8 @@ from kvnode.shard.state_machine import WriteResult
 from kvnode.types import Origin
 from tests.support.pure_cluster import PureCluster
 
-Command, PutCommand = replication_pb2.Command, replication_pb2.PutCommand
+Command = replication_pb2.Command
+PutCommand = replication_pb2.PutCommand
 
 
 def put(key: bytes = b"k", value: bytes = b"v") -> replication_pb2.Command:
@@ -98,10 +99,13 @@ def test_write_of_a_deposed_leader_is_unknown_after_a_while() -> None:
     assert isinstance(cluster.outcomes["w"], OutcomeUnknown)
 
 
-def test_write_whose_place_the_same_leader_gives_away_later_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_write_whose_place_the_same_leader_gives_away_later_is_unknown(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Leading again, a node may get a write before it has looked at those of its earlier term. Their bytes wait no more."""
     cluster = led()
-    replica, drain = cluster.nodes["1"].replica, cluster.drain
+    replica = cluster.nodes["1"].replica
+    drain = cluster.drain
     for token in ("taken", "term start", "given away"):
         cluster.propose("1", put(), token)
     cluster.network.clear()
@@ -115,7 +119,9 @@ def test_write_whose_place_the_same_leader_gives_away_later_is_unknown(monkeypat
     cluster.beat("2")
     cluster.settle()
     cluster.time += 0.9
-    monkeypatch.setattr(cluster, "drain", lambda node: None if node.replica is replica and replica.is_leader else drain(node))
+    monkeypatch.setattr(
+        cluster, "drain", lambda node: None if node.replica is replica and replica.is_leader else drain(node)
+    )
     cluster.campaign("1")
     cluster.settle()
     assert (replica.is_leader, sorted(replica.waiting.by_index)) == (True, [3, 4])
@@ -168,7 +174,8 @@ def test_eventual_write_is_answered_once_durable_and_stamped_above_what_it_shows
     cluster.accept("2", b"k", b"2", "e2")
     assert "e1" not in cluster.outcomes
     cluster.durable("2")
-    first, second = cluster.outcomes["e1"], cluster.outcomes["e2"]
+    first = cluster.outcomes["e1"]
+    second = cluster.outcomes["e2"]
     version = cluster.nodes["2"].replica.machine.version(b"k")
     assert version is not None
     assert (first.base, first.sequence, second.sequence) == (2, 1, 2)
@@ -355,7 +362,8 @@ def test_leader_that_has_not_applied_its_predecessors_entries_bounds_nothing() -
     cluster = led()
     replica = cluster.nodes["1"].replica
     assert replica.staleness(cluster.now("1")) is not None
-    replica.raft.term_start_index, replica.raft.commit = 5, 5
+    replica.raft.term_start_index = 5
+    replica.raft.commit = 5
     assert replica.staleness(cluster.now("1")) is None
     assert not replica.caught_up or replica.freshness.at is not None
 

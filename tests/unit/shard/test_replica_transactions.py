@@ -26,7 +26,9 @@ def cluster() -> PureCluster:
     made.settle()
     made.beat("1")
     made.settle()
-    prepare = replication_pb2.PrepareCommand(transaction=named(ONE), anchor=0, participants=[0, 1], part=part(get()))
+    prepare = replication_pb2.PrepareCommand(
+        transaction=named(ONE), anchor=0, participants=[0, 1], part=part(get())
+    )
     made.propose("1", Command(prepare=prepare), "vote")
     settle(made)
     assert isinstance(made.outcomes["vote"], Vote)
@@ -123,7 +125,9 @@ def test_tombstones_that_a_waiting_write_has_not_seen_are_not_collected(cluster:
     assert leader.machine.tombstones == 0
 
 
-def test_leader_with_too_many_waiting_writes_sequences_none(cluster: PureCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_with_too_many_waiting_writes_sequences_none(
+    cluster: PureCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They stay held, where their number is bounded, too; when the transaction has ended they go on."""
     monkeypatch.setattr(limits, "TRANSACTION_WAITING_EVENTUAL_MAX", 1)
     cluster.accept("1", b"k", b"1", "e1")
@@ -155,7 +159,9 @@ def test_eventual_write_after_a_waiting_one_was_shown_is_stamped_above_it(cluste
     assert version.value == b"later"
 
 
-def test_leader_with_too_large_waiting_writes_sequences_none(cluster: PureCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_with_too_large_waiting_writes_sequences_none(
+    cluster: PureCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Their bytes are in every replica's memory."""
     monkeypatch.setattr(limits, "TRANSACTION_WAITING_EVENTUAL_SIZE_BYTES_MAX", 100)
     cluster.accept("1", b"k", bytes(99), "e1")

@@ -45,7 +45,13 @@ def test_delete_of_an_absent_key_succeeds_and_is_remembered() -> None:
 
 @pytest.mark.parametrize(
     ("before", "if_revision", "succeeds", "actual"),
-    [("none", 0, True, 0), ("none", 1, False, 0), ("put", 1, True, 1), ("put", 0, False, 1), ("deleted", 0, True, 0)],
+    [
+        ("none", 0, True, 0),
+        ("none", 1, False, 0),
+        ("put", 1, True, 1),
+        ("put", 0, False, 1),
+        ("deleted", 0, True, 0),
+    ],
 )
 def test_compare_and_set_succeeds_only_at_the_expected_revision(
     before: str, if_revision: int, succeeds: bool, actual: int
@@ -124,7 +130,11 @@ def test_eventual_write_superseded_by_a_strong_one_is_remembered() -> None:
     machine.sequence(eventual(1, base=0, hlc=NOW + 5))
     assert machine.value() == b"v"
     record = machine.superseded[B, 1]
-    assert (record.revision, record.outcome, record.key) == (2, (kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 1), b"k")
+    assert (record.revision, record.outcome, record.key) == (
+        2,
+        (kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 1),
+        b"k",
+    )
     assert (machine.superseded_total, machine.sequenced[B]) == (1, 1)
 
 
@@ -180,7 +190,10 @@ def test_collected_tombstone_is_forgotten_behind_the_horizon() -> None:
     machine.collect(2)
     assert (machine.version(b"k"), machine.tombstones, machine.horizon) == (None, 0, 2)
     machine.sequence(eventual(1, base=1))
-    assert (machine.value(), machine.superseded[B, 1].outcome) == (None, (kv_pb2.SUPERSEDED_REASON_HORIZON, 0))
+    assert (machine.value(), machine.superseded[B, 1].outcome) == (
+        None,
+        (kv_pb2.SUPERSEDED_REASON_HORIZON, 0),
+    )
     machine.sequence(eventual(2, base=2))
     version = machine.version(b"k")
     assert version is not None
@@ -244,9 +257,19 @@ def test_placed_ring_over_its_bound_forgets_the_oldest(monkeypatch: pytest.Monke
 
 COMMANDS = st.lists(
     st.one_of(
-        st.tuples(st.just("put"), st.sampled_from([b"a", b"b"]), st.binary(max_size=3), st.none() | st.integers(0, 9)),
+        st.tuples(
+            st.just("put"),
+            st.sampled_from([b"a", b"b"]),
+            st.binary(max_size=3),
+            st.none() | st.integers(0, 9),
+        ),
         st.tuples(st.just("delete"), st.sampled_from([b"a", b"b"])),
-        st.tuples(st.just("eventual"), st.sampled_from([b"a", b"b"]), st.none() | st.binary(max_size=3), st.integers(0, 30)),
+        st.tuples(
+            st.just("eventual"),
+            st.sampled_from([b"a", b"b"]),
+            st.none() | st.binary(max_size=3),
+            st.integers(0, 30),
+        ),
         st.tuples(st.just("collect"), st.integers(0, 30)),
     ),
     max_size=30,
@@ -270,7 +293,9 @@ def play(machine: Machine, commands: list[tuple[object, ...]], first: int = 0) -
 
 
 @given(COMMANDS, st.integers(0, 30))
-def test_same_entries_applied_give_the_same_rows_and_hash(commands: list[tuple[object, ...]], cut: int) -> None:
+def test_same_entries_applied_give_the_same_rows_and_hash(
+    commands: list[tuple[object, ...]], cut: int
+) -> None:
     """Invariant 13, also over a reload at any moment: a restart, or a snapshot on another node."""
     straight = Machine()
     play(straight, commands)
@@ -288,7 +313,13 @@ def test_same_entries_applied_give_the_same_rows_and_hash(commands: list[tuple[o
 def test_different_entries_applied_give_different_hashes() -> None:
     """The hash sees values, keys and order."""
     hashes = []
-    for commands in ([("put", b"a", b"1")], [("put", b"a", b"2")], [("put", b"b", b"1")], [("delete", b"a")], []):
+    for commands in (
+        [("put", b"a", b"1")],
+        [("put", b"a", b"2")],
+        [("put", b"b", b"1")],
+        [("delete", b"a")],
+        [],
+    ):
         machine = Machine()
         play(machine, commands)  # type: ignore[arg-type]
         hashes.append(machine.state_hash)
@@ -305,7 +336,12 @@ def test_position_of_a_flushed_row_is_what_was_applied() -> None:
 
 
 @pytest.mark.slow
-@given(st.integers(0, 1023), st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,20}", fullmatch=True), st.integers(1), st.integers(1))
+@given(
+    st.integers(0, 1023),
+    st.from_regex(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,20}", fullmatch=True),
+    st.integers(1),
+    st.integers(1),
+)
 def test_operation_id_parsed_is_itself(shard: int, node: str, incarnation: int, sequence: int) -> None:
     """Dots in a node's name do no harm."""
     assert parse_operation_id(operation_id(shard, Origin(node, incarnation), sequence)) == (

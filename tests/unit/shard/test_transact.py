@@ -21,7 +21,9 @@ def test_transaction_whose_comparisons_hold_takes_its_first_branch() -> None:
     """All its writes have one revision, that of its entry."""
     machine = Machine()
     machine.put(b"a")
-    one = part(put(b"a", b"1"), put(b"b", b"2"), compare=[Compare(key=b"a", exists=True)], otherwise=[put(b"c")])
+    one = part(
+        put(b"a", b"1"), put(b"b", b"2"), compare=[Compare(key=b"a", exists=True)], otherwise=[put(b"c")]
+    )
     answer = response(machine.transact(one))
     assert (answer.succeeded, [result.put.revision for result in answer.results]) == (True, [2, 2])
     versions = [machine.version(key) for key in (b"a", b"b", b"c")]
@@ -45,7 +47,9 @@ def test_transaction_reads_the_state_before_its_writes() -> None:
     """Whatever their order: gets, ranges, and what a deletion found."""
     machine = Machine()
     machine.put(b"a", b"old")
-    answer = response(machine.transact(part(put(b"a", b"new"), get(b"a"), put(b"b"), ranged(b""), delete(b"c"), put(b"d"))))
+    answer = response(
+        machine.transact(part(put(b"a", b"new"), get(b"a"), put(b"b"), ranged(b""), delete(b"c"), put(b"d")))
+    )
     assert answer.results[1].get.value == b"old"
     assert [(item.key, item.value) for item in answer.results[3].range.items] == [(b"a", b"old")]
     assert (answer.results[4].delete.found, machine.value(b"a"), machine.keys) == (False, b"new", 3)

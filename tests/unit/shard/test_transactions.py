@@ -16,7 +16,9 @@ from kvnode.shard.apply_result import Decision
 from kvnode.shard.transaction_table import AlreadyResolved, Locked, TxnOutcome, Vote
 from tests.support.state_machine import NOW, Compare, Machine, delete, get, part, put, ranged, txn
 
-ONE, TWO, THREE = txn(1), txn(2), txn(3)
+ONE = txn(1)
+TWO = txn(2)
+THREE = txn(3)
 ABSENT = Compare(key=b"k", exists=False)
 
 
@@ -50,7 +52,9 @@ def test_vote_says_what_each_branch_would_answer_with_its_index_as_revision() ->
     assert (vote.index, vote.matched, len(vote.then), len(vote.otherwise)) == (2, True, 2, 1)
     assert (vote.then[0].put.revision, vote.then[1].get.value) == (2, b"read")
     assert (vote.otherwise[0].delete.found, vote.otherwise[0].delete.revision) == (True, 2)
-    failing = machine.prepare(TWO, part(put(b"x"), compare=[Compare(key=b"y", exists=True)], otherwise=[get(b"y")]))
+    failing = machine.prepare(
+        TWO, part(put(b"x"), compare=[Compare(key=b"y", exists=True)], otherwise=[get(b"y")])
+    )
     assert isinstance(failing, Vote)
     assert (failing.matched, failing.then, len(failing.otherwise)) == (False, [], 1)
 
@@ -66,7 +70,9 @@ def test_vote_asked_for_again_is_the_same(reload: bool) -> None:
     machine.prepare(TWO, part(get(b"r")))
     machine = machine.reloaded() if reload else machine
     assert machine.prepare(ONE, one) == first
-    assert machine.transactions.locks.held(ONE) == Locks((b"a",), (b"k", b"r"), machine.transactions.locks.held(ONE).ranges)
+    assert machine.transactions.locks.held(ONE) == Locks(
+        (b"a",), (b"k", b"r"), machine.transactions.locks.held(ONE).ranges
+    )
 
 
 def test_vote_in_the_way_of_a_lock_is_none_and_takes_nothing() -> None:
@@ -96,7 +102,9 @@ def test_strong_write_in_the_way_of_a_lock_is_not_done(write: str) -> None:
     assert attempts[write]() != Locked((ONE,))
 
 
-def test_vote_that_would_answer_too_much_is_refused_and_takes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vote_that_would_answer_too_much_is_refused_and_takes_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """In either branch that may be taken; of a branch that cannot be taken nothing is read."""
     machine = Machine()
     machine.put(b"large", bytes(100))
@@ -151,7 +159,9 @@ def test_votes_up_to_their_number_of_ranges_are_taken(monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize("anchor", [True, False])
 @pytest.mark.parametrize(("succeeded", "key"), [(True, b"then"), (False, b"else")])
-def test_committed_transaction_writes_its_branch_and_gives_its_locks_back(anchor: bool, succeeded: bool, key: bytes) -> None:
+def test_committed_transaction_writes_its_branch_and_gives_its_locks_back(
+    anchor: bool, succeeded: bool, key: bytes
+) -> None:
     """The revision is the vote's index, the strong index the end's: who had read between the two has not seen it."""
     machine = Machine()
     machine.prepare(ONE, part(put(b"then"), otherwise=[put(b"else")]), anchor=0 if anchor else 1)
@@ -163,7 +173,11 @@ def test_committed_transaction_writes_its_branch_and_gives_its_locks_back(anchor
     version = machine.version(key)
     assert version is not None
     assert (version.revision, version.create_revision, version.strong_index, version.place) == (1, 1, 3, 3)
-    assert (machine.keys, bool(machine.transactions.locks), states(machine, ONE)) == (2, False, [State.COMMITTED])
+    assert (machine.keys, bool(machine.transactions.locks), states(machine, ONE)) == (
+        2,
+        False,
+        [State.COMMITTED],
+    )
 
 
 @pytest.mark.parametrize("anchor", [True, False])
@@ -172,7 +186,11 @@ def test_aborted_transaction_writes_nothing_and_gives_its_locks_back(anchor: boo
     machine = Machine()
     machine.prepare(ONE, part(put()))
     (machine.decide if anchor else machine.resolve)(ONE, commit=False)
-    assert (machine.value(), bool(machine.transactions.locks), states(machine, ONE)) == (None, False, [State.ABORTED])
+    assert (machine.value(), bool(machine.transactions.locks), states(machine, ONE)) == (
+        None,
+        False,
+        [State.ABORTED],
+    )
 
 
 def test_transaction_ends_with_the_decisions_stamp() -> None:
@@ -183,7 +201,11 @@ def test_transaction_ends_with_the_decisions_stamp() -> None:
     machine.resolve(ONE, committed_at=NOW + 7, hlc=NOW + 50)
     machine.prepare(TWO, part(put(b"anchored")))
     machine.decide(TWO, hlc=NOW + 60)
-    assert [machine.version(key).hlc for key in (b"k", b"newer", b"anchored")] == [NOW + 7, NOW + 101, NOW + 60]  # type: ignore[union-attr]
+    assert [machine.version(key).hlc for key in (b"k", b"newer", b"anchored")] == [
+        NOW + 7,
+        NOW + 101,
+        NOW + 60,
+    ]  # type: ignore[union-attr]
 
 
 def test_deletion_of_a_transaction_is_collected_by_its_end_and_not_its_vote() -> None:
@@ -205,7 +227,12 @@ def test_deletion_of_a_transaction_is_collected_by_its_end_and_not_its_vote() ->
 
 @pytest.mark.parametrize(
     ("first", "then", "committed"),
-    [("commit", "abort", True), ("abort", "commit", False), ("commit", "commit", True), ("abort", "abort", False)],
+    [
+        ("commit", "abort", True),
+        ("abort", "commit", False),
+        ("commit", "commit", True),
+        ("abort", "abort", False),
+    ],
 )
 @pytest.mark.parametrize("reload", [False, True])
 def test_first_decision_in_the_anchors_log_wins(first: str, then: str, committed: bool, reload: bool) -> None:
@@ -219,7 +246,9 @@ def test_first_decision_in_the_anchors_log_wins(first: str, then: str, committed
     assert isinstance(decided, Decision)
     assert later == decided
     assert decided.end.committed is committed
-    assert decided.end == (TxnOutcome(True, True, NOW + 1, (4,), 1) if committed else TxnOutcome(False, number=1))
+    assert decided.end == (
+        TxnOutcome(True, True, NOW + 1, (4,), 1) if committed else TxnOutcome(False, number=1)
+    )
     assert machine.version(b"k") == version
 
 

@@ -15,7 +15,20 @@ from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.state_machine import WriteResult
 from kvnode.shard.transaction_table import Locked, Vote
 from kvnode.types import Txn
-from tests.support.state_machine import NOW, Compare, Machine, Part, delete, eventual, get, part, put, ranged, request, txn
+from tests.support.state_machine import (
+    NOW,
+    Compare,
+    Machine,
+    Part,
+    delete,
+    eventual,
+    get,
+    part,
+    put,
+    ranged,
+    request,
+    txn,
+)
 
 KEYS = st.sampled_from([b"a", b"ab", b"b"])
 OPERATIONS = st.one_of(
@@ -31,10 +44,15 @@ def written(operation: kv_pb2.BatchOperation) -> bytes:
     return operation.put.key or operation.delete.key
 
 
-BRANCHES = st.lists(OPERATIONS, max_size=2, unique_by=lambda operation: written(operation) or operation.SerializeToString())
+BRANCHES = st.lists(
+    OPERATIONS, max_size=2, unique_by=lambda operation: written(operation) or operation.SerializeToString()
+)
 COMPARES = st.lists(st.builds(Compare, key=KEYS, exists=st.booleans()), max_size=1)
 PARTS = st.builds(
-    lambda then, compare, otherwise: part(*then, compare=compare, otherwise=otherwise), BRANCHES, COMPARES, BRANCHES
+    lambda then, compare, otherwise: part(*then, compare=compare, otherwise=otherwise),
+    BRANCHES,
+    COMPARES,
+    BRANCHES,
 )
 NUMBERS = st.integers(1, 5)
 COMMANDS = st.lists(
@@ -106,18 +124,25 @@ class Player:
 
 
 @given(COMMANDS)
-def test_replicas_that_apply_the_same_commands_are_equal_whenever_they_reload(commands: list[tuple[Any, ...]]) -> None:
+def test_replicas_that_apply_the_same_commands_are_equal_whenever_they_reload(
+    commands: list[tuple[Any, ...]],
+) -> None:
     """Invariant 13 with transactions: the same answers, rows and hash; small bounds, so that ends and votes are refused."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "TRANSACTIONS_ENDED_PER_SHARD_MAX", 2)
         patch.setattr(limits, "TRANSACTIONS_PREPARED_PER_SHARD_MAX", 3)
-        live, other, player = Machine(), Machine(), Player()
+        live = Machine()
+        other = Machine()
+        player = Player()
         for what, *rest in commands:
             if what == "reload":
                 other = other.reloaded()
                 continue
-            command = player.command(lambda number: live.transactions.state_of(transaction(number)), what, *rest)
-            first, second = command(live), command(other)
+            command = player.command(
+                lambda number: live.transactions.state_of(transaction(number)), what, *rest
+            )
+            first = command(live)
+            second = command(other)
             assert type(first) is type(second)
             if isinstance(first, Locked):
                 assert isinstance(second, Locked)
@@ -132,7 +157,8 @@ def test_replicas_that_apply_the_same_commands_are_equal_whenever_they_reload(co
 
 def check(machine: Machine) -> None:
     """What must hold in every state."""
-    transactions, locks = machine.transactions, machine.transactions.locks
+    transactions = machine.transactions
+    locks = machine.transactions.locks
     for one, prepared in transactions.prepared.items():
         assert one not in transactions.ended
         assert one not in transactions.spreading
@@ -155,7 +181,9 @@ def run_branch(state: dict[bytes, bytes], operations: Any) -> list[object]:
         if operation.HasField("get"):
             answers.append(state.get(operation.get.key))
         elif operation.HasField("range"):
-            answers.append(sorted(item for item in state.items() if item[0].startswith(operation.range.prefix)))
+            answers.append(
+                sorted(item for item in state.items() if item[0].startswith(operation.range.prefix))
+            )
         elif operation.HasField("delete"):
             answers.append(operation.delete.key in state)
         else:
@@ -199,9 +227,12 @@ STRONG = st.lists(
 
 
 @given(STRONG)
-def test_transactions_that_overlap_answer_as_if_one_came_after_the_other(steps: list[tuple[Any, ...]]) -> None:
+def test_transactions_that_overlap_answer_as_if_one_came_after_the_other(
+    steps: list[tuple[Any, ...]],
+) -> None:
     """A transaction's answer, given at its vote, is what a dictionary answers at its end, and so is what it leaves behind."""
-    machine, state = Machine(), dict[bytes, bytes]()
+    machine = Machine()
+    state = dict[bytes, bytes]()
     votes: dict[int, tuple[Vote, Part]] = {}
     for what, *rest in steps:
         if what == "put":

@@ -11,7 +11,8 @@ from kvnode.shard.version import Version, decode_version, encode_version
 
 U64 = st.integers(0, 2**64 - 1)
 NODES = st.text(max_size=63).filter(lambda text: len(text.encode()) < 256)
-VALUES, ZERO = st.binary(max_size=300), st.just(0)
+VALUES = st.binary(max_size=300)
+ZERO = st.just(0)
 ENDS = ((st.none() | VALUES, ZERO, ZERO), (VALUES, U64, ZERO), (VALUES, ZERO, U64))
 """Value, expiry and lease."""
 

@@ -12,7 +12,8 @@ from kvnode.shard.blocked_writes import BlockedWrites
 from kvnode.types import Origin
 from tests.support.state_machine import NOW, Machine, delete, eventual, get, part, put, ranged, txn
 
-ONE, TWO = txn(1), txn(2)
+ONE = txn(1)
+TWO = txn(2)
 B = Origin("b", 1)
 STRONG_WRITE = kv_pb2.SUPERSEDED_REASON_STRONG_WRITE
 LATER_WRITE = kv_pb2.SUPERSEDED_REASON_LATER_WRITE
@@ -175,13 +176,20 @@ def test_deletions_of_one_key_that_waited_together_leave_one_tombstone() -> None
 def test_queue_gives_out_free_keys_in_the_order_of_their_numbers() -> None:
     """Of all keys that were released and are free; the rest stays in its order, and its numbers stay."""
     waiting = BlockedWrites()
-    numbers = [waiting.add(write_of(eventual(sequence, key))) for sequence, key in enumerate((b"x", b"y", b"x", b"z"), 1)]
+    numbers = [
+        waiting.add(write_of(eventual(sequence, key)))
+        for sequence, key in enumerate((b"x", b"y", b"x", b"z"), 1)
+    ]
     assert numbers == [1, 2, 3, 4]
     released = Locks(writes=(b"x",), reads=(b"y",), ranges=(Interval(b"z", None),))
     assert waiting.take_unlocked(Locks(writes=(b"other",)), lambda key: False) == []
     taken = waiting.take_unlocked(released, lambda key: key == b"y")
     assert [(number, write.key) for number, write in taken] == [(1, b"x"), (3, b"x"), (4, b"z")]
-    assert (len(waiting), waiting.at_key(b"x"), [write.sequence for write in waiting.at_key(b"y")]) == (1, [], [2])
+    assert (len(waiting), waiting.at_key(b"x"), [write.sequence for write in waiting.at_key(b"y")]) == (
+        1,
+        [],
+        [2],
+    )
     assert waiting.add(write_of(eventual(5, b"y"))) == 3
     assert waiting.take_unlocked(released, lambda key: True) == []
 

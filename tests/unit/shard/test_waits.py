@@ -13,8 +13,12 @@ def tokens(replies: list[object]) -> list[object]:
     return [reply.token for reply in replies]  # type: ignore[attr-defined]
 
 
-@pytest.mark.parametrize(("applied", "holds_more", "woken"), [(5, False, []), (6, False, ["x"]), (5, True, ["x"])])
-def test_waiter_for_a_change_is_woken_by_entries_and_held_writes(applied: int, holds_more: bool, woken: list[str]) -> None:
+@pytest.mark.parametrize(
+    ("applied", "holds_more", "woken"), [(5, False, []), (6, False, ["x"]), (5, True, ["x"])]
+)
+def test_waiter_for_a_change_is_woken_by_entries_and_held_writes(
+    applied: int, holds_more: bool, woken: list[str]
+) -> None:
     """Whatever brought them: an entry, a snapshot, a peer. Once."""
     waits = ShardWaiters(5)
     waits.for_change("x")
@@ -44,12 +48,15 @@ def test_waiters_for_a_leader_are_woken_by_another_view_only() -> None:
 
 def test_waiters_for_anything_are_told_that_the_node_stops() -> None:
     """Nothing that they wait for will happen here."""
-    waits, why = ShardWaiters(0), Unavailable("n1 is stopping")
+    waits = ShardWaiters(0)
+    why = Unavailable("n1 is stopping")
     waits.for_applied(3, "a")
     waits.for_change("b")
     waits.for_end("c")
     waits.for_leader("d")
-    assert [(reply.token, reply.result) for reply in waits.released_by_stop(why)] == [(token, why) for token in "abcd"]
+    assert [(reply.token, reply.result) for reply in waits.released_by_stop(why)] == [
+        (token, why) for token in "abcd"
+    ]
     assert waits.released_by_stop(why) == []
     assert waits.released_by_state(9, True) == []
 
@@ -72,7 +79,10 @@ def test_waiters_for_an_end_are_woken_by_the_next_one_only() -> None:
     waits.for_end("x")
     waits.for_end("y")
     assert waits.released_by_state(7, True, releases=0) == []
-    assert [(r.token, r.result) for r in waits.released_by_state(8, False, releases=1)] == [("x", None), ("y", None)]
+    assert [(r.token, r.result) for r in waits.released_by_state(8, False, releases=1)] == [
+        ("x", None),
+        ("y", None),
+    ]
     assert waits.released_by_state(9, False, releases=2) == []
 
 

@@ -25,9 +25,13 @@ OWN = {"log-spare": 64 * MIB, "ballast": 16 * MIB, "store": 920 * MIB}
         (1_000_000, 0, 65_536, "storage.store_size_bytes_max"),
     ],
 )
-def test_capacity_follows_the_smallest_bound(free_mib: int, quota_mib: int, size_mib: int, bound: str) -> None:
+def test_capacity_follows_the_smallest_bound(
+    free_mib: int, quota_mib: int, size_mib: int, bound: str
+) -> None:
     """Two segments, the ballast and other programs' files are subtracted, also if the quota is below the file's size."""
-    capacity = capacity_of(DiskUsage(free_mib * MIB, quota_mib * MIB, {**OWN, "filler": 100 * MIB}), Storage())
+    capacity = capacity_of(
+        DiskUsage(free_mib * MIB, quota_mib * MIB, {**OWN, "filler": 100 * MIB}), Storage()
+    )
     assert (capacity.size_bytes, capacity.bound) == (size_mib * MIB, bound)
     assert capacity.reserve_bytes == max(64 * MIB, size_mib * MIB // 10)
 
@@ -38,7 +42,9 @@ def test_only_puts_and_grants_add_data_outside_transactions() -> None:
     for field in Command.DESCRIPTOR.oneofs_by_name["operation"].fields:
         growths[field.name] = growth_of(Command(**{field.name: {}}), lambda key: False)  # type: ignore[arg-type]
     assert {name for name, growth in growths.items() if growth is Growth.ADDS} == {"put", "grant"}
-    essential = "term_start sequence collect decide resolve forget configure cluster retire revoke expire made_up"
+    essential = (
+        "term_start sequence collect decide resolve forget configure cluster retire revoke expire made_up"
+    )
     assert {name for name, growth in growths.items() if growth is Growth.ESSENTIAL} == set(essential.split())
 
 

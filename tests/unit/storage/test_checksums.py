@@ -31,8 +31,11 @@ def directory(tmp_path: Path) -> Path:
 
 def flip(directory: Path, row: int, bit: int) -> None:
     """A bit of one row of shard 1, counted from its end."""
-    file, stored = directory / "data.mdb", b"\0\1" + b"".join(ROWS[row])
-    file.write_bytes(file.read_bytes().replace(stored, (int.from_bytes(stored) ^ 1 << bit).to_bytes(len(stored))))
+    file = directory / "data.mdb"
+    stored = b"\0\1" + b"".join(ROWS[row])
+    file.write_bytes(
+        file.read_bytes().replace(stored, (int.from_bytes(stored) ^ 1 << bit).to_bytes(len(stored)))
+    )
 
 
 def scrubbed(store: LmdbStore) -> set[int]:
@@ -64,7 +67,9 @@ def test_flipped_value_is_refused_and_its_neighbours_are_served(directory: Path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("row", [0, 10, 150, 299])
-def test_flip_anywhere_in_a_key_gives_no_wrong_answer_and_is_gone_with_a_snapshot(directory: Path, row: int) -> None:
+def test_flip_anywhere_in_a_key_gives_no_wrong_answer_and_is_gone_with_a_snapshot(
+    directory: Path, row: int
+) -> None:
     """No key seems absent, none of the old ones outlives the snapshot, and the other shards lose nothing."""
     whole = (directory / "data.mdb").read_bytes()
     for bit in range(48):
@@ -82,5 +87,9 @@ def test_flip_anywhere_in_a_key_gives_no_wrong_answer_and_is_gone_with_a_snapsho
                     assert next(store.scan(shard, key, None)) == (key, value)
             store.replace(1, b"l", ROWS[:100])
             for shard, rows in enumerate((ROWS, ROWS[:100], ROWS)):
-                assert list(store.scan(shard, b"", None)) == [(key, store.get(shard, key)) for key, _ in rows] == rows
+                assert (
+                    list(store.scan(shard, b"", None))
+                    == [(key, store.get(shard, key)) for key, _ in rows]
+                    == rows
+                )
             assert not scrubbed(store)

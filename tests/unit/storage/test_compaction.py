@@ -59,7 +59,9 @@ def test_compaction_shrinks_the_file_to_the_bytes_in_use(store: LmdbStore) -> No
         assert len(rows(store)) == 100
 
 
-def test_compaction_keeps_commits_between_its_steps_and_survives_a_crash_at_each(store: LmdbStore, tmp_path: Path) -> None:
+def test_compaction_keeps_commits_between_its_steps_and_survives_a_crash_at_each(
+    store: LmdbStore, tmp_path: Path
+) -> None:
     """The files as they are after any step, and after a commit to the new file, hold exactly the committed rows."""
     rng = random.Random(1)
     expected = rows(store)
@@ -135,5 +137,7 @@ def test_store_takes_no_commit_after_its_file_could_not_be_replaced(
     store.discard_compaction()
     with pytest.raises(DiskFailed, match="cannot replace the store"):
         store.commit({0: [(b"later", b"1")]})
-    with closing(LmdbStore(shutil.copytree(tmp_path / "store", tmp_path / "restart"), MAP_SIZE_BYTES)) as restarted:
+    with closing(
+        LmdbStore(shutil.copytree(tmp_path / "store", tmp_path / "restart"), MAP_SIZE_BYTES)
+    ) as restarted:
         assert rows(restarted) == expected

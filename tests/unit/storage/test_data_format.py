@@ -67,7 +67,9 @@ def age_segment(disk: Disk, version: int) -> None:
 def test_format_of_a_new_directory_is_written_and_found_again(machine: Machine) -> None:
     """A new directory says its format and the release that made it; the next start reads it and writes nothing."""
     settle(machine.disk, WHERE)
-    assert machine.disk.read(FORMAT_NAME) == f"kvnode data format 1\nwritten by kvnode {__version__}\n".encode()
+    assert (
+        machine.disk.read(FORMAT_NAME) == f"kvnode data format 1\nwritten by kvnode {__version__}\n".encode()
+    )
     before = machine.content()
     assert list(before) == [FORMAT_NAME]
     settle(machine.restart(), WHERE)
@@ -96,7 +98,10 @@ def test_format_of_an_earlier_releases_directory_counts_as_one_and_is_written(ma
             "Install kvnode 3.4.0. (Do not start a copy from before that",
         ),
         (b"kvnode data format 7\nwhat nobody knows yet", "Install a release of kvnode that reads format 7"),
-        (b"kvnode data format 9\nwritten by kvnode \x1b[31m\n", "Install a release of kvnode that reads format 9"),
+        (
+            b"kvnode data format 9\nwritten by kvnode \x1b[31m\n",
+            "Install a release of kvnode that reads format 9",
+        ),
         (b"\0", "data/FORMAT does not say which format the data directory has: it begins with b'\\x00'"),
         (b"kvnode data format 0\n", "does not say"),
         (b"kvnode data format 1", "does not say"),
@@ -104,7 +109,9 @@ def test_format_of_an_earlier_releases_directory_counts_as_one_and_is_written(ma
         (b"x" * 100_000, "begins with b'xxxx"),
     ],
 )
-def test_format_that_is_unknown_is_refused_and_nothing_is_changed(machine: Machine, content: bytes, words: str) -> None:
+def test_format_that_is_unknown_is_refused_and_nothing_is_changed(
+    machine: Machine, content: bytes, words: str
+) -> None:
     """The message has what was found, what this release reads and what to do, and never calls it corrupt."""
     write_log(machine.disk)
     put(machine.disk, FORMAT_NAME, content)
@@ -122,7 +129,9 @@ def test_format_file_that_is_empty_is_refused(machine: Machine) -> None:
     """An empty file is not a mark, and no crash of ours leaves one: it must not pass for a new directory."""
     machine.disk.preallocate(FORMAT_NAME, 1)
     machine.truncate(FORMAT_NAME, 0)
-    with pytest.raises(UnknownFormat, match="FORMAT does not say which format the data directory has: it is empty"):
+    with pytest.raises(
+        UnknownFormat, match="FORMAT does not say which format the data directory has: it is empty"
+    ):
         settle(machine.restart(), WHERE)
 
 

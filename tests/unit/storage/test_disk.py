@@ -130,7 +130,9 @@ def test_real_disk_quota_counts_blocks_of_files_in_subdirectories(tmp_path: Path
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
-def test_real_disk_after_an_io_error_every_write_fails(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+def test_real_disk_after_an_io_error_every_write_fails(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
     """An error of a write or a sync is final, although the operating system would accept the next one; reads go on."""
     disk = RealDisk(tmp_path)
     disk.preallocate("a", 512)
@@ -242,7 +244,9 @@ FAILING_CALLS: dict[str, Callable[[RealDisk], object]] = {
 
 
 @pytest.mark.parametrize("call", FAILING_CALLS)
-def test_real_disk_io_error_of_a_directory_change_is_final(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str) -> None:
+def test_real_disk_io_error_of_a_directory_change_is_final(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
     """The disk refuses later writes with the first error, although the operating system would accept them."""
     disk = RealDisk(tmp_path)
     disk.preallocate("a", 512)
@@ -256,7 +260,9 @@ def test_real_disk_io_error_of_a_directory_change_is_final(tmp_path: Path, monke
     disk.close_all()
 
 
-def test_real_disk_reservation_that_cannot_be_undone_is_a_failure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_real_disk_reservation_that_cannot_be_undone_is_a_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """`OutOfSpace` promises that nothing has changed, which is unknown if the file cannot be truncated again."""
     disk = RealDisk(tmp_path)
     disk.preallocate("a", 512)
@@ -268,7 +274,9 @@ def test_real_disk_reservation_that_cannot_be_undone_is_a_failure(tmp_path: Path
     disk.close_all()
 
 
-def test_real_disk_without_a_free_inode_is_out_of_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_real_disk_without_a_free_inode_is_out_of_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A file that cannot be created leaves nothing to undo, and the disk stays usable."""
     disk = RealDisk(tmp_path)
     with monkeypatch.context() as patch:

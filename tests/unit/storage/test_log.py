@@ -15,7 +15,9 @@ from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine
 
 
 def entries(first: int, count: int, shard: int = 1, size_bytes: int = 150) -> list[Record]:
-    return [EntryRecord(shard, first + i, 2, 1, (b"%d." % (first + i)) * (size_bytes // 4)) for i in range(count)]
+    return [
+        EntryRecord(shard, first + i, 2, 1, (b"%d." % (first + i)) * (size_bytes // 4)) for i in range(count)
+    ]
 
 
 def test_log_new_recovers_nothing_and_has_one_segment(machine: Machine) -> None:
@@ -130,7 +132,9 @@ def test_log_cut_keeps_hard_states_and_node_records(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize("is_in_later_segment", [False, True])
-def test_log_cut_ignores_entries_that_a_later_record_replaces(machine: Machine, is_in_later_segment: bool) -> None:
+def test_log_cut_ignores_entries_that_a_later_record_replaces(
+    machine: Machine, is_in_later_segment: bool
+) -> None:
     """A segment is kept for the entries below a conflict, and not for those that the conflict removed."""
     log, _ = machine.recovered()
     log.write(entries(48, 5) if is_in_later_segment else [*entries(48, 5), *entries(50, 1)])
@@ -237,7 +241,9 @@ def test_log_with_a_missing_segment_is_corrupt(machine: Machine) -> None:
     for i in range(1, 300, 10):
         log.write(entries(i, 10))
     machine.disk.remove("log-0000000000000002")
-    with pytest.raises(Corrupt, match="log-0000000000000002 is damaged at byte 0: the file is missing") as caught:
+    with pytest.raises(
+        Corrupt, match="log-0000000000000002 is damaged at byte 0: the file is missing"
+    ) as caught:
         machine.recovered()
     assert caught.value.metadata["file"] == "log-0000000000000002"
 

@@ -18,7 +18,8 @@ from kvnode.storage.wal import Wal
 from tests.sim.disk import SimulatedDisk
 from tests.unit.storage.conftest import SEGMENT_SIZE_BYTES, Machine
 
-FIRST, SECOND = "log-0000000000000001", "log-0000000000000002"
+FIRST = "log-0000000000000001"
+SECOND = "log-0000000000000002"
 
 
 class PowerFailure(BaseException):
@@ -78,7 +79,9 @@ def test_log_with_flipped_bits_recovers_everything_or_is_corrupt(
     """Everything was synced, so nothing may be missing, and nothing may be invented, wherever the damage is."""
     rng = random.Random(seed)
     disk = SimulatedDisk(rng)
-    batches = [[entry(n * 10 + i, size, rng) for i, size in enumerate(batch)] for n, batch in enumerate(sizes)]
+    batches = [
+        [entry(n * 10 + i, size, rng) for i, size in enumerate(batch)] for n, batch in enumerate(sizes)
+    ]
     log = new_log(disk, batches)
     names = [name for name in disk.names() if name.startswith("log-0")]
     total = log.size_bytes + SECTOR_SIZE_BYTES
@@ -109,7 +112,9 @@ def test_log_with_a_shortened_segment_is_corrupt(size_bytes: int, last: bool) ->
     zeros=st.booleans(),
 )
 @settings(max_examples=70, deadline=None)
-def test_log_with_a_torn_tail_recovers_what_was_synced(size_bytes: int, kept: set[int] | int, zeros: bool) -> None:
+def test_log_with_a_torn_tail_recovers_what_was_synced(
+    size_bytes: int, kept: set[int] | int, zeros: bool
+) -> None:
     """Whatever sectors of the last write are missing, or wherever it ends, also within a sector: it is cut and not an error,
     unless it is complete. Then the log goes on, and recovers again."""
     disk = SimulatedDisk(random.Random(size_bytes))
@@ -141,7 +146,9 @@ def test_log_with_a_torn_tail_recovers_what_was_synced(size_bytes: int, kept: se
     bit=st.integers(0, 8 * 2000),
 )
 @settings(max_examples=50, deadline=None)
-def test_log_with_a_torn_tail_and_damage_before_it_is_corrupt(size_bytes: int, kept: set[int], bit: int) -> None:
+def test_log_with_a_torn_tail_and_damage_before_it_is_corrupt(
+    size_bytes: int, kept: set[int], bit: int
+) -> None:
     """A trace of the unsynced frame proves that the one before was durable: its damage is found although it has become the last
     frame that could be read."""
     disk = SimulatedDisk(random.Random(size_bytes))
@@ -169,7 +176,8 @@ def test_log_with_damage_in_the_middle_is_corrupt_and_left_alone(machine: Machin
     machine.flip_bit(FIRST, 8 * 3 * SECTOR_SIZE_BYTES + 2000)
     before = machine.content()
     with pytest.raises(
-        Corrupt, match=rf"{FIRST} is damaged at byte 1536: frame 4 is damaged, and more .* restore the whole data directory"
+        Corrupt,
+        match=rf"{FIRST} is damaged at byte 1536: frame 4 is damaged, and more .* restore the whole data directory",
     ):
         machine.recovered()
     assert machine.content() == before
@@ -283,7 +291,9 @@ def test_log_through_power_failures_keeps_every_acknowledged_record_in_order(see
     rng = random.Random(seed)
     disk = SimulatedDisk(random.Random(seed + 1000))
     acknowledged: list[tuple[int, Record]] = []
-    cut_below, term, index = 0, 0, 0
+    cut_below = 0
+    term = 0
+    index = 0
     under_way: list[Record] = []
 
     def fail_sometimes(_: str) -> None:
@@ -299,7 +309,8 @@ def test_log_through_power_failures_keeps_every_acknowledged_record_in_order(see
             everything = [record for _, record in acknowledged]
             if under_way and found[-len(under_way) :] == under_way:
                 acknowledged += [(log.active_segment, record) for record in under_way]
-                kept, everything = kept + under_way, everything + under_way
+                kept = kept + under_way
+                everything = everything + under_way
             under_way = []
             assert found[len(found) - len(kept) :] == kept
             added = [record for record in found if record not in everything]

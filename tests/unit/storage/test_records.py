@@ -19,7 +19,9 @@ from kvnode.storage.records import (
     encode_into,
 )
 
-U16, U64, U8 = st.integers(0, 2**16 - 1), st.integers(0, 2**64 - 1), st.integers(0, 255)
+U16 = st.integers(0, 2**16 - 1)
+U64 = st.integers(0, 2**64 - 1)
+U8 = st.integers(0, 255)
 RECORDS: st.SearchStrategy[Record] = st.one_of(
     st.builds(EntryRecord, U16, U64, U64, U8, st.binary(max_size=300)),
     st.builds(HardStateRecord, U16, U64, st.text(max_size=20), U64),

@@ -26,12 +26,16 @@ def append_all(staging: Staging, chunks: list[bytes]) -> None:
 
 @given(ROWS, st.integers(1, 2000))
 @settings(max_examples=80)
-def test_chunks_decoded_are_the_rows_and_no_longer_than_asked_for(rows: list[tuple[bytes, bytes]], size_bytes: int) -> None:
+def test_chunks_decoded_are_the_rows_and_no_longer_than_asked_for(
+    rows: list[tuple[bytes, bytes]], size_bytes: int
+) -> None:
     """Each chunk is whole rows; only a single row may be longer than a chunk."""
     chunks = list(encode_chunks(rows, size_bytes))
     decoded = [decode_chunk(chunk) for chunk in chunks]
     assert [row for chunk in decoded for row in chunk] == rows
-    assert all(len(chunk) <= size_bytes or len(rows) == 1 for chunk, rows in zip(chunks, decoded, strict=True))
+    assert all(
+        len(chunk) <= size_bytes or len(rows) == 1 for chunk, rows in zip(chunks, decoded, strict=True)
+    )
     assert all(decoded)
 
 

@@ -72,7 +72,9 @@ def test_store_takes_the_longest_keys_and_values(store: Store) -> None:
 def test_store_commit_takes_any_iterable_and_many_rows(store: Store) -> None:
     """Rows may come from a generator, and are more than one chunk; a later change of a key counts."""
     store.commit({1: ((b"%06d" % i, b"%d" % i) for i in range(1000)), 2: {b"x": None, b"y": b"1"}.items()})
-    store.commit({1: [(b"%06d" % i, None) for i in range(0, 1000, 2)] + [(b"000001", b"a"), (b"000001", b"b")]})
+    store.commit(
+        {1: [(b"%06d" % i, None) for i in range(0, 1000, 2)] + [(b"000001", b"a"), (b"000001", b"b")]}
+    )
     assert len(list(store.scan(1, b"", None))) == 500
     assert store.get(1, b"000001") == b"b"
     assert list(store.scan(2, b"", None)) == [(b"y", b"1")]
@@ -80,7 +82,19 @@ def test_store_commit_takes_any_iterable_and_many_rows(store: Store) -> None:
 
 def test_store_commit_applies_changes_of_one_key_in_order(store: Store) -> None:
     """A deletion followed by a put leaves the put, and the other way round nothing."""
-    store.commit({1: [(b"a", None), (b"a", b"1"), (b"b", b"1"), (b"b", None), (b"c", b"1"), (b"c", None), (b"c", b"2")]})
+    store.commit(
+        {
+            1: [
+                (b"a", None),
+                (b"a", b"1"),
+                (b"b", b"1"),
+                (b"b", None),
+                (b"c", b"1"),
+                (b"c", None),
+                (b"c", b"2"),
+            ]
+        }
+    )
     assert list(store.scan(1, b"", None)) == [(b"a", b"1"), (b"c", b"2")]
 
 
@@ -152,7 +166,9 @@ def test_store_replace_deletes_all_but_the_kept_prefix(store: Store, keep: bytes
     commits=st.lists(
         st.dictionaries(
             st.integers(0, 2),
-            st.lists(st.tuples(st.binary(min_size=1, max_size=3), st.none() | st.binary(max_size=4)), max_size=8),
+            st.lists(
+                st.tuples(st.binary(min_size=1, max_size=3), st.none() | st.binary(max_size=4)), max_size=8
+            ),
         ),
         max_size=5,
     ),
@@ -177,7 +193,11 @@ def test_store_lmdb_and_memory_agree(
         for shard in range(3):
             rows = list(real.scan(shard, start, end))
             assert rows == list(fake.scan(shard, start, end))
-            assert rows[::-1] == list(real.scan(shard, start, end, reverse=True)) == list(fake.scan(shard, start, end, True))
+            assert (
+                rows[::-1]
+                == list(real.scan(shard, start, end, reverse=True))
+                == list(fake.scan(shard, start, end, True))
+            )
 
 
 def test_store_lmdb_reopened_has_what_was_committed(tmp_path: Path) -> None:
@@ -194,7 +214,9 @@ def test_store_lmdb_syncs_that_its_files_are_there(tmp_path: Path, monkeypatch: 
     """Else a power failure might leave synced rows without a name, while the log was cut already. A store that is only read
     syncs nothing and makes nothing."""
     synced: list[tuple[str, list[str]]] = []
-    monkeypatch.setattr(store_module, "sync_entries", lambda path: synced.append((path, sorted(os.listdir(path)))))
+    monkeypatch.setattr(
+        store_module, "sync_entries", lambda path: synced.append((path, sorted(os.listdir(path))))
+    )
     LmdbStore(tmp_path / "store", 1024**3).close()
     assert synced == [(str(tmp_path / "store"), ["data.mdb", "lock.mdb"])]
     (tmp_path / "store" / "lock.mdb").unlink()
@@ -255,7 +277,9 @@ def test_store_lmdb_errors_become_ours(tmp_path: Path, error: lmdb.Error, raised
     store.close()
 
 
-def test_store_lmdb_write_cut_short_by_a_full_disk_is_out_of_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_lmdb_write_cut_short_by_a_full_disk_is_out_of_space(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """LMDB calls it an input/output error; that the disk is full tells it from one."""
     store = LmdbStore(tmp_path, MIB)
     environment = store._env
@@ -349,15 +373,24 @@ READS: dict[str, Callable[[LmdbStore], object]] = {
 
 
 @pytest.mark.parametrize("read", READS)
-def test_store_lmdb_page_that_is_lost_is_corrupt_and_other_pages_stay_readable(tmp_path: Path, read: str) -> None:
+def test_store_lmdb_page_that_is_lost_is_corrupt_and_other_pages_stay_readable(
+    tmp_path: Path, read: str
+) -> None:
     """LMDB refuses every further read of the transaction that met the page, and all reads share one transaction."""
     with closing(LmdbStore(tmp_path, 8 * MIB)) as store:
         store.add_checksums()
-        store.commit({1: [(b"%04d" % number, b"value of %04d" % number) for number in range(1000)], 2: [(b"k", b"whole")]})
+        store.commit(
+            {
+                1: [(b"%04d" % number, b"value of %04d" % number) for number in range(1000)],
+                2: [(b"k", b"whole")],
+            }
+        )
         page_bytes = store.usage().page_bytes
     data = (tmp_path / "data.mdb").read_bytes()
     pages = (data[start : start + page_bytes] for start in range(0, len(data), page_bytes))
-    (tmp_path / "data.mdb").write_bytes(b"".join(bytes(page_bytes) if b"value of 0500" in page else page for page in pages))
+    (tmp_path / "data.mdb").write_bytes(
+        b"".join(bytes(page_bytes) if b"value of 0500" in page else page for page in pages)
+    )
     with closing(LmdbStore(tmp_path, 8 * MIB)) as store:
         for _ in range(2):
             with pytest.raises(Corrupt, match="cannot read the store"):

@@ -37,7 +37,12 @@ def test_table_put_and_delete_hide_the_rows_below() -> None:
         b"memory",
         None,
     ]
-    assert list(table.scan(b"", None)) == [(b"a", b"memory"), (b"b", b"memory"), (b"c", b"store"), (b"e", b"memory")]
+    assert list(table.scan(b"", None)) == [
+        (b"a", b"memory"),
+        (b"b", b"memory"),
+        (b"c", b"store"),
+        (b"e", b"memory"),
+    ]
     assert list(table.scan(b"b", b"e")) == [(b"b", b"memory"), (b"c", b"store")]
 
 
@@ -167,14 +172,20 @@ class TableModel(RuleBasedStateMachine):
 
     @rule(start=st.binary(max_size=2), end=st.none() | KEYS)
     def scan(self, start: bytes, end: bytes | None) -> None:
-        expected = [(key, self.model[key]) for key in sorted(self.model) if key >= start and (end is None or key < end)]
+        expected = [
+            (key, self.model[key])
+            for key in sorted(self.model)
+            if key >= start and (end is None or key < end)
+        ]
         assert list(self.table.scan(start, end)) == expected
         assert list(self.table.scan(start, end, reverse=True)) == expected[::-1]
 
     @invariant()
     def size_is_the_sum(self) -> None:
         memory = self.table._memory
-        assert self.table.size_bytes == sum(len(key) + len(value or b"") + ROW_OVERHEAD_BYTES for key, value in memory.items())
+        assert self.table.size_bytes == sum(
+            len(key) + len(value or b"") + ROW_OVERHEAD_BYTES for key, value in memory.items()
+        )
 
 
 TestTableModel = TableModel.TestCase

@@ -28,5 +28,7 @@ async def test_resolve_to_commit_without_a_vote_is_refused_and_halts_nobody(harn
 @simulated
 async def test_resolve_to_abort_without_a_vote_leaves_a_tombstone(harness: TwoPhaseHarness) -> None:
     """A vote that comes later finds it."""
-    await harness.two_phase.participants.serve(two_phase_commit_pb2.ResolveRequest(transaction=named(ONE), shard=0))
+    await harness.two_phase.participants.serve(
+        two_phase_commit_pb2.ResolveRequest(transaction=named(ONE), shard=0)
+    )
     assert harness.state(ONE) is State.ABORTED

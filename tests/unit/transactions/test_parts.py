@@ -23,15 +23,21 @@ def key_of(shard: int, name: bytes = b"") -> bytes:
     return next(key for n in range(99) if MAP.shard_of(key := b"{%d}%b" % (n, name)) == shard)
 
 
-def txn(*then: kv_pb2.BatchOperation, compare: tuple[Compare, ...] = (), otherwise: object = ()) -> kv_pb2.TxnRequest:
+def txn(
+    *then: kv_pb2.BatchOperation, compare: tuple[Compare, ...] = (), otherwise: object = ()
+) -> kv_pb2.TxnRequest:
     """A checked request."""
     return kv_pb2.TxnRequest(then=then, compare=compare, otherwise=otherwise)  # type: ignore[arg-type]
 
 
 def test_request_split_gives_each_shard_what_is_its_own() -> None:
     """In the request's order; each operation has its place in the answer."""
-    a, b, c = key_of(0), key_of(1), key_of(2)
-    request = txn(put(a), get(b), put(b), compare=(Compare(key=c, exists=True),), otherwise=[get(a), delete(a)])
+    a = key_of(0)
+    b = key_of(1)
+    c = key_of(2)
+    request = txn(
+        put(a), get(b), put(b), compare=(Compare(key=c, exists=True),), otherwise=[get(a), delete(a)]
+    )
     parts = split(request, MAP)
     assert parts.parts == {
         0: part(put(a), otherwise=[get(a), delete(a)]),
@@ -83,7 +89,9 @@ def test_request_reads_only_if_no_branch_writes(request_: kv_pb2.TxnRequest, rea
     assert split(request_, MAP).reads_only is reads_only
 
 
-@pytest.mark.parametrize(("prefix", "shards"), [(b"p", 4), (b"{p", 4), (b"{}", 4), (b"{p}", 1), (b"x{p}y", 1)])
+@pytest.mark.parametrize(
+    ("prefix", "shards"), [(b"p", 4), (b"{p", 4), (b"{}", 4), (b"{p}", 1), (b"x{p}y", 1)]
+)
 def test_range_has_a_part_in_every_shard_where_its_keys_may_be(prefix: bytes, shards: int) -> None:
     """A complete tag decides the shard of all its keys."""
     parts = split(txn(ranged(prefix)), MAP)
@@ -141,7 +149,8 @@ def test_pages_without_a_limit_have_the_default() -> None:
 
 def test_answer_takes_each_result_from_its_place() -> None:
     """Of the branch that was taken; the other branch's answers are not looked at."""
-    a, b = key_of(0), key_of(1)
+    a = key_of(0)
+    b = key_of(1)
     request = txn(put(a), otherwise=[get(b), get(a), get(b)])
     results = [kv_pb2.BatchResult(get=kv_pb2.GetResponse(found=True, revision=n)) for n in range(3)]
     found = {0: Answer(otherwise=[results[0]]), 1: Answer(otherwise=[results[1], results[2]])}
@@ -149,7 +158,9 @@ def test_answer_takes_each_result_from_its_place() -> None:
     assert (response.succeeded, [one.get.revision for one in response.results]) == (False, [1, 0, 2])
 
 
-KEYS = st.sampled_from([key_of(shard, name) for shard in range(SHARDS) for name in (b"", b"1")] + [b"p", b"p1", b"p2", b"q"])
+KEYS = st.sampled_from(
+    [key_of(shard, name) for shard in range(SHARDS) for name in (b"", b"1")] + [b"p", b"p1", b"p2", b"q"]
+)
 OPERATIONS = st.one_of(
     st.builds(put, KEYS),
     st.builds(delete, KEYS),
@@ -165,10 +176,14 @@ OPERATIONS = st.one_of(
     st.lists(st.builds(Compare, key=KEYS, exists=st.booleans()), max_size=2),
 )
 def test_request_over_shards_answers_as_in_one_shard(
-    present: list[bytes], then: list[kv_pb2.BatchOperation], otherwise: list[kv_pb2.BatchOperation], compare: list[Compare]
+    present: list[bytes],
+    then: list[kv_pb2.BatchOperation],
+    otherwise: list[kv_pb2.BatchOperation],
+    compare: list[Compare],
 ) -> None:
     """Whatever it asks: the parts' comparisons, results and pages, joined, are those of one state with all keys."""
-    whole, shards = Machine(), [Machine() for _ in range(SHARDS)]
+    whole = Machine()
+    shards = [Machine() for _ in range(SHARDS)]
     for key in present:
         whole.put(key)
         shards[MAP.shard_of(key)].put(key)
@@ -178,7 +193,8 @@ def test_request_over_shards_answers_as_in_one_shard(
     assert succeeded == ReadSet(whole).matches(compare)
     found = {
         shard: Answer(
-            then=ReadSet(shards[shard]).results(one.then, 1), otherwise=ReadSet(shards[shard]).results(one.otherwise, 1)
+            then=ReadSet(shards[shard]).results(one.then, 1),
+            otherwise=ReadSet(shards[shard]).results(one.otherwise, 1),
         )
         for shard, one in parts.parts.items()
     }

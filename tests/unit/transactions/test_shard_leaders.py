@@ -29,7 +29,8 @@ from tests.sim.loop import run
 NODES = ("1", "2", "3")
 REQUEST = two_phase_commit_pb2.ResolveRequest
 ANSWER = two_phase_commit_pb2.ResolveResponse()
-LOST, REFUSED = PeerUnreachable("lost"), PeerUnreachable("nobody listens", refused=True)
+LOST = PeerUnreachable("lost")
+REFUSED = PeerUnreachable("nobody listens", refused=True)
 
 
 class World:
@@ -64,7 +65,13 @@ class World:
             shard_map = ShardMap(1, dict.fromkeys(NODES, "h:1"), (NODES,))
             transport: Any = self
             leaders = LeaderClient(
-                "1", shard_map, lambda shard: self.leader, {REQUEST: handler}, transport, loop, random.Random(1)
+                "1",
+                shard_map,
+                lambda shard: self.leader,
+                {REQUEST: handler},
+                transport,
+                loop,
+                random.Random(1),
             )
             try:
                 return await leaders.ask(0, REQUEST(shard=0), loop.time() + seconds)
@@ -133,7 +140,9 @@ def test_error_that_no_other_attempt_would_mend_is_raised(error: KvnodeError) ->
         ([KvnodeError("an error that nobody foresaw")], InDoubt),
     ],
 )
-def test_request_out_of_time_says_whether_an_attempt_may_be_in_a_log(errors: list[BaseException], kind: type[NotSent]) -> None:
+def test_request_out_of_time_says_whether_an_attempt_may_be_in_a_log(
+    errors: list[BaseException], kind: type[NotSent]
+) -> None:
     """One lost answer is enough, whatever was said since; a COMMIT in doubt must not be followed by an ABORT."""
     world = World(*errors)
     outcome = world.ask()

@@ -18,13 +18,17 @@ from kvnode.types import Txn
 from tests.support.state_machine import Compare, get, named, part, put, ranged, request, txn
 from tests.support.two_phase_harness import PUSH_AFTER, TwoPhaseHarness, simulated, turns
 
-ONE, TWO = txn(1, 10), txn(2, 20)
+ONE = txn(1, 10)
+TWO = txn(2, 20)
 CLIENT = bytes(16)
 PREPARED = two_phase_commit_pb2.TRANSACTION_STATE_PREPARED
-COMMITTED, ABORTED = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED, two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
+COMMITTED = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTED
+ABORTED = two_phase_commit_pb2.TRANSACTION_STATE_ABORTED
 
 
-def run_txn(harness: TwoPhaseHarness, *then: Any, seconds: float = 5.0, **fields: Any) -> asyncio.Task[kv_pb2.TxnResponse]:
+def run_txn(
+    harness: TwoPhaseHarness, *then: Any, seconds: float = 5.0, **fields: Any
+) -> asyncio.Task[kv_pb2.TxnResponse]:
     """A transaction begins."""
     one = kv_pb2.TxnRequest(then=then, **fields)
     return asyncio.ensure_future(harness.two_phase.router.txn(one, harness.context(seconds)))
@@ -46,9 +50,12 @@ def is_quiet(harness: TwoPhaseHarness) -> bool:
 
 
 @simulated
-async def test_transaction_over_two_shards_is_answered_at_its_decision_and_applied_by_both(harness: TwoPhaseHarness) -> None:
+async def test_transaction_over_two_shards_is_answered_at_its_decision_and_applied_by_both(
+    harness: TwoPhaseHarness,
+) -> None:
     """In the background it is resolved and forgotten; each key has its vote's index as revision."""
-    a, b = harness.key(0), harness.key(1)
+    a = harness.key(0)
+    b = harness.key(1)
     response = await run_txn(harness, put(a, b"1"), get(b), put(b, b"2"))
     assert (response.succeeded, response.results[1].get.found) == (True, False)
     await asyncio.sleep(0.5)
@@ -60,19 +67,27 @@ async def test_transaction_over_two_shards_is_answered_at_its_decision_and_appli
 
 
 @simulated
-async def test_transaction_whose_comparison_fails_in_one_shard_takes_the_other_branch_in_both(harness: TwoPhaseHarness) -> None:
+async def test_transaction_whose_comparison_fails_in_one_shard_takes_the_other_branch_in_both(
+    harness: TwoPhaseHarness,
+) -> None:
     """All comparisons of all shards must hold."""
-    a, b = harness.key(0), harness.key(1)
+    a = harness.key(0)
+    b = harness.key(1)
     compare = [Compare(key=a, exists=False), Compare(key=b, exists=True)]
-    response = await run_txn(harness, put(a, b"then"), compare=compare, otherwise=[put(a, b"else"), put(b, b"else")])
+    response = await run_txn(
+        harness, put(a, b"then"), compare=compare, otherwise=[put(a, b"else"), put(b, b"else")]
+    )
     await asyncio.sleep(0.5)
     assert (response.succeeded, value(harness, a), value(harness, b)) == (False, b"else", b"else")
 
 
 @simulated
-async def test_token_of_a_transaction_covers_every_shard_and_the_callers_own(harness: TwoPhaseHarness) -> None:
+async def test_token_of_a_transaction_covers_every_shard_and_the_callers_own(
+    harness: TwoPhaseHarness,
+) -> None:
     """The last one served covers all: what the session saw before, each vote, and the decision; each shard once."""
-    a, b = harness.key(0), harness.key(1)
+    a = harness.key(0)
+    b = harness.key(1)
     before = kv_pb2.SessionToken(positions=[kv_pb2.SessionPosition(shard=1, revision=77)]).SerializeToString()
     response = await run_txn(harness, put(a), put(b), session=before)
     token = session.decode(response.served[-1].session)
@@ -87,7 +102,8 @@ async def test_token_of_a_transaction_covers_every_shard_and_the_callers_own(har
 @simulated
 async def test_retry_of_a_transaction_is_answered_as_the_first(harness: TwoPhaseHarness) -> None:
     """Under another name at the anchor, whose entry remembers the client's request; it changes nothing."""
-    a, b = harness.key(0), harness.key(1)
+    a = harness.key(0)
+    b = harness.key(1)
     name = request(CLIENT, 1, started=1 << 16)
     first = await run_txn(harness, put(a), get(b), put(b), request=name)
     await asyncio.sleep(0.5)
@@ -101,18 +117,24 @@ async def test_retry_of_a_transaction_is_answered_as_the_first(harness: TwoPhase
 @simulated
 async def test_transactions_of_the_same_keys_end_one_after_the_other(harness: TwoPhaseHarness) -> None:
     """Each reads what the one before it wrote: none is lost."""
-    a, b = harness.key(0), harness.key(1)
-    tasks = [run_txn(harness, get(a), get(b), put(a, b"%d" % n), put(b, b"%d" % n), seconds=30.0) for n in range(6)]
+    a = harness.key(0)
+    b = harness.key(1)
+    tasks = [
+        run_txn(harness, get(a), get(b), put(a, b"%d" % n), put(b, b"%d" % n), seconds=30.0) for n in range(6)
+    ]
     responses = [await task for task in tasks]
     reads = [(one.results[0].get.value, one.results[1].get.value) for one in responses]
     assert all(first == second for first, second in reads)
-    assert sorted(first for first, _ in reads) == sorted({b"", *(b"%d" % n for n in range(6))} - {value(harness, a)})
+    assert sorted(first for first, _ in reads) == sorted(
+        {b"", *(b"%d" % n for n in range(6))} - {value(harness, a)}
+    )
 
 
 @simulated
 async def test_transaction_that_cannot_vote_in_time_leaves_no_locks(harness: TwoPhaseHarness) -> None:
     """An older one holds a key for ever: it is aborted, and tried again, until its client's time is over."""
-    a, b = harness.key(0), harness.key(1)
+    a = harness.key(0)
+    b = harness.key(1)
     await harness.prepare(Txn(1, b"old"), part(put(b)), shard=1)
     with pytest.raises(Conflict) as lost:
         await run_txn(harness, put(a), put(b), seconds=2.5)
@@ -125,7 +147,8 @@ async def test_transaction_that_cannot_vote_in_time_leaves_no_locks(harness: Two
 @simulated
 async def test_transaction_whose_caller_goes_away_leaves_no_locks(harness: TwoPhaseHarness) -> None:
     """Cancelled while it waits for a vote."""
-    a, b = harness.key(0), harness.key(1)
+    a = harness.key(0)
+    b = harness.key(1)
     await harness.prepare(Txn(1, b"old"), part(put(b)), shard=1)
     going = run_txn(harness, put(a), put(b))
     await asyncio.sleep(0.1)
@@ -138,7 +161,8 @@ async def test_transaction_whose_caller_goes_away_leaves_no_locks(harness: TwoPh
 @simulated
 async def test_transaction_that_reads_too_much_is_refused_for_good(harness: TwoPhaseHarness) -> None:
     """By the shard that would answer it, or by the coordinator for all together; no other attempt would mend it."""
-    a, b = harness.key(0), harness.key(1)
+    a = harness.key(0)
+    b = harness.key(1)
     await run_txn(harness, put(a, bytes(400)), put(b, bytes(400)))
     await asyncio.sleep(0.5)
     with pytest.MonkeyPatch.context() as patch:
@@ -158,7 +182,8 @@ async def test_transaction_that_reads_too_much_is_refused_for_good(harness: TwoP
 @simulated
 async def test_transaction_below_a_shards_horizon_starts_again_above_it(harness: TwoPhaseHarness) -> None:
     """Its coordinator's clock is behind: it learns where to start, once."""
-    a, b = harness.key(0), harness.key(1)
+    a = harness.key(0)
+    b = harness.key(1)
     ahead = Txn(harness._clock() + (1 << 30), b"ahead")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(limits, "TRANSACTIONS_ENDED_PER_SHARD_MAX", 0)
@@ -186,7 +211,9 @@ async def test_read_only_transaction_writes_no_log(harness: TwoPhaseHarness, sha
 
 @pytest.mark.parametrize("shards", [1, 2])
 @simulated
-async def test_read_only_transaction_waits_for_the_end_of_one_that_writes(harness: TwoPhaseHarness, shards: int) -> None:
+async def test_read_only_transaction_waits_for_the_end_of_one_that_writes(
+    harness: TwoPhaseHarness, shards: int
+) -> None:
     """It may be committed in another shard already."""
     keys = [harness.key(shard) for shard in range(shards)]
     await harness.lock(ONE, put(keys[0], b"new"))
@@ -198,7 +225,9 @@ async def test_read_only_transaction_waits_for_the_end_of_one_that_writes(harnes
 
 
 @simulated
-async def test_read_only_transaction_whose_leader_is_deposed_meanwhile_asks_the_next_one(harness: TwoPhaseHarness) -> None:
+async def test_read_only_transaction_whose_leader_is_deposed_meanwhile_asks_the_next_one(
+    harness: TwoPhaseHarness,
+) -> None:
     """As a strong read does."""
     harness.answers_rounds = False
     reading = run_txn(harness, get(harness.key(0)))
@@ -211,7 +240,8 @@ async def test_read_only_transaction_whose_leader_is_deposed_meanwhile_asks_the_
 @simulated
 async def test_read_only_transaction_of_one_shard_sees_one_state(harness: TwoPhaseHarness) -> None:
     """Its vote came after the read's index, and another write after that: both or neither."""
-    a, b = harness.key(0, b"a"), harness.key(0, b"b")
+    a = harness.key(0, b"a")
+    b = harness.key(0, b"b")
     harness.answers_rounds = False
     reading = run_txn(harness, get(a), get(b))
     await turns()
@@ -225,9 +255,12 @@ async def test_read_only_transaction_of_one_shard_sees_one_state(harness: TwoPha
 
 
 @simulated
-async def test_read_only_transaction_of_keys_that_change_all_the_time_takes_locks(harness: TwoPhaseHarness) -> None:
+async def test_read_only_transaction_of_keys_that_change_all_the_time_takes_locks(
+    harness: TwoPhaseHarness,
+) -> None:
     """After some collections that differ: it ends, with one state of both shards."""
-    a, b = harness.key(0), harness.key(1)
+    a = harness.key(0)
+    b = harness.key(1)
     stopped = False
 
     async def write_on() -> None:
@@ -249,7 +282,9 @@ async def test_read_only_transaction_of_keys_that_change_all_the_time_takes_lock
 
 def prepare_request(one: Txn, work: Any, shard: int = 0) -> two_phase_commit_pb2.PrepareRequest:
     """A coordinator's request."""
-    return two_phase_commit_pb2.PrepareRequest(transaction=named(one), shard=shard, anchor=0, participants=[0, 1], part=work)
+    return two_phase_commit_pb2.PrepareRequest(
+        transaction=named(one), shard=shard, anchor=0, participants=[0, 1], part=work
+    )
 
 
 @simulated
@@ -278,7 +313,9 @@ async def test_request_for_a_shard_that_is_not_led_here_names_who_leads(harness:
 
 
 @simulated
-async def test_status_asked_for_says_what_the_anchor_knows_and_decides_only_with_a_push(harness: TwoPhaseHarness) -> None:
+async def test_status_asked_for_says_what_the_anchor_knows_and_decides_only_with_a_push(
+    harness: TwoPhaseHarness,
+) -> None:
     """A push where nothing is known leaves a tombstone; one where it is decided changes nothing."""
     participants = harness.two_phase.participants
 
@@ -310,22 +347,32 @@ async def test_collection_of_keys_that_are_always_locked_is_a_conflict(harness: 
 
 
 @simulated
-async def test_transaction_whose_coordinator_died_before_the_decision_is_aborted(harness: TwoPhaseHarness) -> None:
+async def test_transaction_whose_coordinator_died_before_the_decision_is_aborted(
+    harness: TwoPhaseHarness,
+) -> None:
     """After the push time-out, from whichever shard: the locks go everywhere."""
-    a, b = harness.key(0), harness.key(1)
+    a = harness.key(0)
+    b = harness.key(1)
     await harness.prepare(ONE, part(put(a)), shard=0)
     await harness.prepare(ONE, part(put(b)), shard=1)
     harness.recovers = True
     await asyncio.sleep(PUSH_AFTER * 0.9)
     assert not is_quiet(harness)
     await asyncio.sleep(PUSH_AFTER)
-    assert (is_quiet(harness), harness.state(ONE, 0), harness.state(ONE, 1)) == (True, State.ABORTED, State.ABORTED)
+    assert (is_quiet(harness), harness.state(ONE, 0), harness.state(ONE, 1)) == (
+        True,
+        State.ABORTED,
+        State.ABORTED,
+    )
 
 
 @simulated
-async def test_transaction_whose_coordinator_died_after_the_decision_is_committed(harness: TwoPhaseHarness) -> None:
+async def test_transaction_whose_coordinator_died_after_the_decision_is_committed(
+    harness: TwoPhaseHarness,
+) -> None:
     """Its anchor spreads the decision, and forgets it when all have applied it."""
-    a, b = harness.key(0), harness.key(1)
+    a = harness.key(0)
+    b = harness.key(1)
     await harness.prepare(ONE, part(put(a)), shard=0)
     await harness.prepare(ONE, part(put(b)), shard=1)
     await harness.decide(ONE)
@@ -347,7 +394,9 @@ async def test_strong_write_blocked_by_a_dead_coordinators_lock_goes_on(harness:
 
 
 @simulated
-async def test_transaction_ended_by_an_operator_ends_wherever_it_is_under_way(harness: TwoPhaseHarness) -> None:
+async def test_transaction_ended_by_an_operator_ends_wherever_it_is_under_way(
+    harness: TwoPhaseHarness,
+) -> None:
     """And says how."""
     for shard in (0, 1):
         await harness.prepare(ONE, part(put(harness.key(shard))), shard=shard)
@@ -418,7 +467,8 @@ async def test_transaction_beyond_the_coordinators_limit_is_refused(
 ) -> None:
     """The refusal is definite, and the node accepts transactions again when the earlier one has ended."""
     monkeypatch.setattr(limits, "TRANSACTIONS_COORDINATED_MAX", 1)
-    a, b = harness.key(0), harness.key(1)
+    a = harness.key(0)
+    b = harness.key(1)
     first, second = (run_txn(harness, put(a, data), put(b, data)) for data in (b"1", b"2"))
     with pytest.raises(Overloaded, match="transactions are in progress"):
         await second

@@ -60,12 +60,17 @@ def test_availability_shows_system_nodes_and_shards(run: Run, told: World) -> No
     assert len(shards) == 4
 
 
-def test_availability_says_of_what_time_requests_are_counted(run: Run, told: World, cluster: AdminCluster) -> None:
+def test_availability_says_of_what_time_requests_are_counted(
+    run: Run, told: World, cluster: AdminCluster
+) -> None:
     """Who started again in this time has lost its counts."""
     out = run("availability").out
     assert "since each node's start: n1 1 min 0 s, n2 30.0 s, n3 1 min 0 s" in out
     assert "(n2 lost its counts when it started again at 2023-11-14T22:13:50" in out
-    since = {node["name"]: node["requests_since"]["at_ms"] for node in run("availability", "-o", "json").json["nodes"]}
+    since = {
+        node["name"]: node["requests_since"]["at_ms"]
+        for node in run("availability", "-o", "json").json["nodes"]
+    }
     assert since == {name: node.availability.started_ms for name, node in cluster.nodes.items()}
     for node in cluster.nodes.values():
         node.availability.started_ms = EPOCH_MS
@@ -87,7 +92,9 @@ def test_availability_draws_a_line_for_each(run: Run, told: World) -> None:
     assert "█ failed" in lines[lines.index(axis) + 1]
 
 
-def test_availability_on_a_terminal_is_coloured(run: Run, told: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_availability_on_a_terminal_is_coloured(
+    run: Run, told: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Failures are red; the same characters."""
     screen = Screen(is_terminal=True)
     monkeypatch.setattr(sys, "stdout", screen)
@@ -101,7 +108,12 @@ def test_availability_as_json_has_all_of_it(run: Run, told: World) -> None:
     found = run("availability", "-o", "json").json
     assert (found["observers"], found["missing"]) == (["n1", "n2", "n3"], {})
     node = found["nodes"][1]
-    assert (node["name"], node["state"], node["failures"], node["mttf_ms"]) == ("n2", "ACTIVE", 1, node["up_ms"])
+    assert (node["name"], node["state"], node["failures"], node["mttf_ms"]) == (
+        "n2",
+        "ACTIVE",
+        1,
+        node["up_ms"],
+    )
     (outage,) = node["outages"]
     assert outage["duration_ms"] == node["mttr_ms"] == node["longest_ms"]
     assert datetime.fromisoformat(outage["from"]).timestamp() * 1000 == outage["from_ms"]
@@ -116,7 +128,12 @@ def test_availability_as_json_has_all_of_it(run: Run, told: World) -> None:
     assert [led["leader"] for led in shard["led"]] == ["n2", "n1", "n2"]
     assert (found["system"]["failures"], found["nodes"][0]["mttr_ms"]) == (1, None)
     (puts,) = found["requests"]
-    assert (puts["operation"], puts["consistency"], puts["answered"], puts["unanswered"]) == ("put", "STRONG", 297, 3)
+    assert (puts["operation"], puts["consistency"], puts["answered"], puts["unanswered"]) == (
+        "put",
+        "STRONG",
+        297,
+        3,
+    )
     assert puts["share"] == 0.99
 
 
@@ -143,7 +160,9 @@ def test_availability_lists_outages_with_their_reasons(run: Run, told: World) ->
     assert "n1 handed over to n2" in out
 
 
-def test_availability_without_a_node_says_so_and_goes_on(run: Run, cluster: AdminCluster, told: World) -> None:
+def test_availability_without_a_node_says_so_and_goes_on(
+    run: Run, cluster: AdminCluster, told: World
+) -> None:
     """Its own record is missing; the others' are not."""
     cluster.nodes["n2"].refuses_availability = True
     result = run("availability")
@@ -165,7 +184,8 @@ def test_availability_that_no_node_tells_is_an_error(run: Run, cluster: AdminClu
 
 def test_availability_of_a_window_is_cut_to_it(run: Run, told: World) -> None:
     """--from is --since; times without a zone are UTC."""
-    begin, end = "2023-11-14T22:13:45", "2023-11-14T22:13:55Z"
+    begin = "2023-11-14T22:13:45"
+    end = "2023-11-14T22:13:55Z"
     for option in ("--since", "--from"):
         found = run("availability", option, begin, "--to", end, "-o", "json").json
         assert (found["window"]["from_ms"], found["window"]["duration_ms"]) == (EPOCH_MS + 25_000, 10_000)
@@ -181,9 +201,17 @@ def test_availability_before_the_first_record_is_an_error(run: Run, told: World)
 
 
 @pytest.mark.parametrize(
-    "arguments", [("--since", "yesterday"), ("--to", "soon"), ("--since", "1h", "--to", "2h"), ("--since", "1h", "--to", "60m")]
+    "arguments",
+    [
+        ("--since", "yesterday"),
+        ("--to", "soon"),
+        ("--since", "1h", "--to", "2h"),
+        ("--since", "1h", "--to", "60m"),
+    ],
 )
-def test_availability_of_no_time_is_a_usage_error(run: Run, cluster: AdminCluster, arguments: tuple[str, ...]) -> None:
+def test_availability_of_no_time_is_a_usage_error(
+    run: Run, cluster: AdminCluster, arguments: tuple[str, ...]
+) -> None:
     """What is neither a span of time nor a time, or ends before it begins."""
     result = run("availability", *arguments)
     assert result.code == 2
@@ -201,12 +229,18 @@ def test_share_is_never_rounded_up_to_everything() -> None:
     ]
 
 
-def test_availability_as_clients_saw_it_counts_their_operations(run: Run, told: World, tmp_path: Path) -> None:
+def test_availability_as_clients_saw_it_counts_their_operations(
+    run: Run, told: World, tmp_path: Path
+) -> None:
     """A span an operation, with all its attempts, within the window; neither RPCs that carried several, nor the nodes' own."""
     scene = Scene()
     for number in range(8):
         scene.client(
-            "Put", 25_000 + number, 25_005, kvnode__attempts=2, **({"error__type": "NO_LEADER"} if number == 0 else {})
+            "Put",
+            25_000 + number,
+            25_005,
+            kvnode__attempts=2,
+            **({"error__type": "NO_LEADER"} if number == 0 else {}),
         )
     scene.client("Put", 70_000, 70_005, kvnode__attempts=1)
     scene.client("Batch", 25_000, 25_010)
@@ -215,7 +249,11 @@ def test_availability_as_clients_saw_it_counts_their_operations(run: Run, told: 
     write(path, [*scene.spans, scene.spans[1]])
     arguments = ("--traces", str(path), "--to", "2023-11-14T22:14:20Z")
     (puts,) = run("availability", *arguments, "-o", "json").json["clients"]
-    assert (puts["operation"], puts["consistency"], puts["outcomes"]) == ("put", "STRONG", {"NO_LEADER": 1, "OK": 7})
+    assert (puts["operation"], puts["consistency"], puts["outcomes"]) == (
+        "put",
+        "STRONG",
+        {"NO_LEADER": 1, "OK": 7},
+    )
     assert "Operations as clients saw them" in run("availability", *arguments).out
 
 

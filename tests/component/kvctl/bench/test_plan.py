@@ -12,7 +12,15 @@ from tests.support.kvctl_runner import Run
 
 @pytest.mark.parametrize(
     ("text", "seconds"),
-    [("10s", 10.0), ("10", 10.0), ("500ms", 0.5), ("1.5min", 90.0), ("2m", 120.0), (" 1 h ", 3600.0), (".5s", 0.5)],
+    [
+        ("10s", 10.0),
+        ("10", 10.0),
+        ("500ms", 0.5),
+        ("1.5min", 90.0),
+        ("2m", 120.0),
+        (" 1 h ", 3600.0),
+        (".5s", 0.5),
+    ],
 )
 def test_durations_with_and_without_units_are_seconds(text: str, seconds: float) -> None:
     """What people write."""
@@ -59,7 +67,12 @@ def test_value_sizes_are_one_number_or_two_bounds() -> None:
     assert parse_sizes("100") == (100, 100)
     assert parse_sizes("64 - 4096") == (64, 4096)
     assert parse_sizes("0") == (0, 0)
-    for text, words in (("4096-64", "4096 is more than 64"), ("1-", "neither"), ("-5", "neither"), ("1048577", "at most")):
+    for text, words in (
+        ("4096-64", "4096 is more than 64"),
+        ("1-", "neither"),
+        ("-5", "neither"),
+        ("1048577", "at most"),
+    ):
         with pytest.raises(CliError) as failed:
             parse_sizes(text)
         assert words in failed.value.message

@@ -30,7 +30,9 @@ PR_GET_TIMERSLACK = 30
 def keys_in(cluster: FakeCluster) -> dict[bytes, bytes]:
     """What the cluster holds."""
     tables = [shard.tables[-1] for shard in cluster.shards]
-    return {key: record.value for table in tables for key, record in table.items() if record.value is not None}
+    return {
+        key: record.value for table in tables for key, record in table.items() if record.value is not None
+    }
 
 
 async def work(
@@ -85,13 +87,16 @@ async def test_worker_loads_measures_and_cleans_up_its_own_keys_only() -> None:
     assert others_said == [Ready, Ready, Finished, Ready, Ready]
 
 
-@pytest.mark.parametrize("levels", [{}, {"read_consistency": "session", "write_consistency": "eventual", "acks": 2}])
+@pytest.mark.parametrize(
+    "levels", [{}, {"read_consistency": "session", "write_consistency": "eventual", "acks": 2}]
+)
 async def test_worker_does_every_kind_of_operation_without_an_error(levels: dict[str, Any]) -> None:
     """Reads, writes, deletions, compare-and-sets, transactions and ranges; strong, and as weak as they can be."""
     async with FakeCluster() as cluster:
         mix = {kind: 1 / len(KINDS) for kind in KINDS}
         said = await work(at(cluster, mix=mix, concurrency=1, operations=120, rate=1e6, load=True, **levels))
-    counted, errors = Counter[str](), Counter[str]()
+    counted = Counter[str]()
+    errors = Counter[str]()
     for sample in said:
         if isinstance(sample, Sample):
             for kind, found in sample.kinds.items():
@@ -139,14 +144,28 @@ async def test_worker_told_to_stop_in_the_warm_up_measures_nothing() -> None:
 
 
 @pytest.mark.parametrize(("ratio", "spans"), [(1.0, 30), (0.0, 0)])
-async def test_worker_writes_spans_of_measured_operations_alone(tmp_path: Path, ratio: float, spans: int) -> None:
+async def test_worker_writes_spans_of_measured_operations_alone(
+    tmp_path: Path, ratio: float, spans: int
+) -> None:
     """Neither loading nor the warm-up is traced; what is chosen is written, with the service's name."""
     path = tmp_path / "spans.jsonl"
     async with FakeCluster() as cluster:
-        planned = at(cluster, mix={"read": 1.0}, operations=30, load=True, warmup_s=0.05, traces=str(path), sample_ratio=ratio)
+        planned = at(
+            cluster,
+            mix={"read": 1.0},
+            operations=30,
+            load=True,
+            warmup_s=0.05,
+            traces=str(path),
+            sample_ratio=ratio,
+        )
         await work(planned)
-    resources = [resource for line in path.read_text().splitlines() for resource in json.loads(line)["resourceSpans"]]
-    names = [span["name"] for resource in resources for scope in resource["scopeSpans"] for span in scope["spans"]]
+    resources = [
+        resource for line in path.read_text().splitlines() for resource in json.loads(line)["resourceSpans"]
+    ]
+    names = [
+        span["name"] for resource in resources for scope in resource["scopeSpans"] for span in scope["spans"]
+    ]
     assert names.count("Get") == spans
     assert {name for name in names if not name.startswith("client.")} <= {"Get", "Batch"}
     name = {"key": "service.name", "value": {"stringValue": "kvctl bench"}}
@@ -157,7 +176,11 @@ def test_flush_moments_include_the_ends_of_intervals_and_of_the_run() -> None:
     """Each with the interval that it belongs to."""
     moments = list(itertools.islice(flush_moments(100.0, 1.0, 101.3), 7))
     assert moments == [(100.25, 0), (100.5, 0), (100.75, 0), (101.0, 0), (101.25, 1), (101.3, 1), (101.5, 1)]
-    assert list(itertools.islice(flush_moments(0.0, 0.1, 0.2), 3)) == [(0.1, 0), (0.2, 1), (pytest.approx(0.3), 2)]
+    assert list(itertools.islice(flush_moments(0.0, 0.1, 0.2), 3)) == [
+        (0.1, 0),
+        (0.2, 1),
+        (pytest.approx(0.3), 2),
+    ]
 
 
 def test_flushes_after_the_measured_time_say_so() -> None:

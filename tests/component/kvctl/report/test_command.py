@@ -35,7 +35,9 @@ def cluster(run: Run, monkeypatch: pytest.MonkeyPatch) -> Iterator[AdminCluster]
     fake.nodes = {name: ReportNode(fake, name) for name in fake.nodes}
     for name, node in fake.nodes.items():
         assert isinstance(node, ReportNode)
-        node.latency = observability_pb2.LatencyResponse(node=name, incarnation=1, at_ms=AT_MS + 60_000, since_ms=AT_MS)
+        node.latency = observability_pb2.LatencyResponse(
+            node=name, incarnation=1, at_ms=AT_MS + 60_000, since_ms=AT_MS
+        )
         node.latency.series.add(
             operation="put", consistency=kv_pb2.CONSISTENCY_STRONG, histogram=histogram([2000] * 1000).to_pb()
         )
@@ -49,14 +51,23 @@ def cluster(run: Run, monkeypatch: pytest.MonkeyPatch) -> Iterator[AdminCluster]
 def record(name: str) -> cluster_pb2.AvailabilityResponse:
     """Of one node."""
     made = cluster_pb2.AvailabilityResponse(node=name, at_ms=AT_MS + 60_000, started_ms=AT_MS)
-    active, failed = message_pb2.NODE_STATE_ACTIVE, message_pb2.NODE_STATE_FAILED
+    active = message_pb2.NODE_STATE_ACTIVE
+    failed = message_pb2.NODE_STATE_FAILED
     for other in ("n1", "n2", "n3"):
         made.events.add(node=other, to=active, at_ms=AT_MS + 100, incarnation=1, why="heard")
     if name != "n2":
         made.events.add(
-            node="n2", **{"from": active}, to=failed, at_ms=AT_MS + 20_000, incarnation=1, why="silent", silent_ms=0
+            node="n2",
+            **{"from": active},
+            to=failed,
+            at_ms=AT_MS + 20_000,
+            incarnation=1,
+            why="silent",
+            silent_ms=0,
         )
-        made.events.add(node="n2", **{"from": failed}, to=active, at_ms=AT_MS + 30_000, incarnation=1, why="heard")
+        made.events.add(
+            node="n2", **{"from": failed}, to=active, at_ms=AT_MS + 30_000, incarnation=1, why="heard"
+        )
     made.outcomes.add(operation="put", consistency=kv_pb2.CONSISTENCY_STRONG, outcome="OK", count=999)
     made.outcomes.add(operation="put", consistency=kv_pb2.CONSISTENCY_STRONG, outcome="NO_LEADER", count=1)
     return made
@@ -79,7 +90,10 @@ def test_report_of_a_file_is_one_page(run: Run, file: Path, tmp_path: Path) -> N
     assert [one.name for one in target.parent.iterdir()] == ["page.html"]
     text = Seen(target.read_text()).all("main")[0].text
     text = text.replace("\u00a0", " ")
-    assert "42 of 52 ms waiting for fsync on n2 (usually 0.52 ms); n3 was FAILED, so n2 was needed for the quorum." in text
+    assert (
+        "42 of 52 ms waiting for fsync on n2 (usually 0.52 ms); n3 was FAILED, so n2 was needed for the quorum."
+        in text
+    )
     assert "Left out: files of traces do not tell" in text
 
 
@@ -94,7 +108,10 @@ def test_report_for_programs_names_its_file(run: Run, file: Path, tmp_path: Path
 def test_report_goes_to_standard_output_if_wanted(file: Path) -> None:
     """With -o -, byte for byte."""
     made = subprocess.run(
-        [sys.executable, "-m", "kvctl", "report", str(file), "-o", "-"], capture_output=True, check=True, timeout=60
+        [sys.executable, "-m", "kvctl", "report", str(file), "-o", "-"],
+        capture_output=True,
+        check=True,
+        timeout=60,
     )
     assert made.stdout.startswith(b"<!doctype html>")
     assert made.stdout.endswith(b"</html>\n")
@@ -138,7 +155,11 @@ def test_report_of_a_cluster_has_all_of_it(run: Run, cluster: AdminCluster, tmp_
     assert any(row.startswith("putstrong99.9 %2,9973OK 2,997 NO_LEADER 3") for row in rows)
     assert "n2 failed at 2023-11-14T22:13:40.000Z and was down for 10.0\u00a0s" in seen.all("header")[0].text
     assert len(seen.all("details", "slow")) == 3
-    (lane,) = [rect.attributes["data-tip"] or "" for rect in seen.all("rect", "failed") if "data-tip" in rect.attributes]
+    (lane,) = [
+        rect.attributes["data-tip"] or ""
+        for rect in seen.all("rect", "failed")
+        if "data-tip" in rect.attributes
+    ]
     assert lane.startswith("n2 down\n\t22:13:40.000Z – 22:13:50.000Z\t10.0 s\n\t\tsilent")
 
 
@@ -191,7 +212,5 @@ def test_report_draws_as_many_as_are_wanted(run: Run, file: Path, tmp_path: Path
 
 def test_report_help_does_not_load_what_draws() -> None:
     """Neither DuckDB nor gRPC is imported before the command runs."""
-    code = (
-        "import sys; import kvctl.app; sys.exit(any(name in sys.modules for name in ('duckdb', 'grpc', 'kvctl.report.page')))"
-    )
+    code = "import sys; import kvctl.app; sys.exit(any(name in sys.modules for name in ('duckdb', 'grpc', 'kvctl.report.page')))"
     assert subprocess.run([sys.executable, "-c", code], timeout=60).returncode == 0

@@ -101,9 +101,13 @@ def test_latency_of_traces_is_exact() -> None:
 
 def _serve(cluster: AdminCluster, name: str, values_us: Iterable[int], incarnation: int = 1) -> None:
     """What a fake node tells from now on."""
-    answer = observability_pb2.LatencyResponse(node=name, incarnation=incarnation, at_ms=61_000, since_ms=1_000)
+    answer = observability_pb2.LatencyResponse(
+        node=name, incarnation=incarnation, at_ms=61_000, since_ms=1_000
+    )
     for stage in ("", "log_write"):
-        answer.series.add(operation="put", consistency=STRONG, stage=stage, histogram=histogram(values_us).to_pb())
+        answer.series.add(
+            operation="put", consistency=STRONG, stage=stage, histogram=histogram(values_us).to_pb()
+        )
     answer.series.add(operation="cluster.Status", stage="", histogram=histogram([5]).to_pb())
     cluster.nodes[name].latency = answer
 
@@ -143,10 +147,18 @@ def test_latency_command_names_who_does_not_answer(run: Run, cluster: AdminClust
     }
 
 
-def test_latency_watch_shows_each_interval(run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_latency_watch_shows_each_interval(
+    run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """What came between two answers; a node that restarted counts from its start; Ctrl-C ends it."""
     _serve(cluster, "n1", [1000] * 5)
-    steps = iter([lambda: _serve(cluster, "n1", [1000] * 5 + [9000] * 2), lambda: _serve(cluster, "n1", [4000], 2), None])
+    steps = iter(
+        [
+            lambda: _serve(cluster, "n1", [1000] * 5 + [9000] * 2),
+            lambda: _serve(cluster, "n1", [4000], 2),
+            None,
+        ]
+    )
     slept = []
 
     def sleep(seconds: float) -> None:
@@ -165,7 +177,9 @@ def test_latency_watch_shows_each_interval(run: Run, cluster: AdminCluster, monk
     assert [(one["count"], one["p50_ms"]) for one in second["series"]] == [(1, 4.0)]
 
 
-def test_latency_watch_goes_on_when_nobody_answers(run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_latency_watch_goes_on_when_nobody_answers(
+    run: Run, cluster: AdminCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A cluster that restarts is watched, not given up."""
     _serve(cluster, "n1", [1000])
     slept: list[float] = []
@@ -180,7 +194,10 @@ def test_latency_watch_goes_on_when_nobody_answers(run: Run, cluster: AdminClust
 
     monkeypatch.setattr("kvctl.commands.latency.time.sleep", sleep)
     lines = run("latency", "-w", "-o", "json").out.splitlines()
-    assert [sorted(one["node"] for one in json.loads(line)["silent"]) for line in lines] == [["n1", "n2", "n3"], []]
+    assert [sorted(one["node"] for one in json.loads(line)["silent"]) for line in lines] == [
+        ["n1", "n2", "n3"],
+        [],
+    ]
 
 
 def test_latency_after_a_restart_says_how_long_each_node_has_counted(run: Run, cluster: AdminCluster) -> None:
@@ -188,7 +205,9 @@ def test_latency_after_a_restart_says_how_long_each_node_has_counted(run: Run, c
     for name in cluster.nodes:
         _serve(cluster, name, [1000])
     cluster.nodes["n2"].latency.since_ms = 56_000
-    assert run("latency").out.splitlines()[0] == "since each node's start: n1 1 min 0 s, n2 5.0 s, n3 1 min 0 s"
+    assert (
+        run("latency").out.splitlines()[0] == "since each node's start: n1 1 min 0 s, n2 5.0 s, n3 1 min 0 s"
+    )
 
 
 def test_latency_of_an_unknown_operation_is_refused(run: Run, cluster: AdminCluster) -> None:

@@ -10,7 +10,16 @@ import pytest
 
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
-from tests.support.synthetic_traces import TRACE, Follower, Put, as_line, slow_put, trace_id_of, usual_puts, write
+from tests.support.synthetic_traces import (
+    TRACE,
+    Follower,
+    Put,
+    as_line,
+    slow_put,
+    trace_id_of,
+    usual_puts,
+    write,
+)
 
 
 @pytest.fixture
@@ -55,23 +64,38 @@ def test_list_for_programs_has_whole_ids_and_milliseconds(run: Run, file: str) -
 
 def test_list_takes_filters(run: Run, file: str) -> None:
     """Each narrows, and none found is said, not an error."""
-    assert [one["trace_id"] for one in run("trace", "list", file, "--kept", "slow", "-o", "json").json["requests"]] == [TRACE]
-    assert run("trace", "list", file, "--min-ms", "5", "--node", "n1", "--operation", "put", "-o", "json").json["total"] == 1
+    assert [
+        one["trace_id"] for one in run("trace", "list", file, "--kept", "slow", "-o", "json").json["requests"]
+    ] == [TRACE]
+    assert (
+        run("trace", "list", file, "--min-ms", "5", "--node", "n1", "--operation", "put", "-o", "json").json[
+            "total"
+        ]
+        == 1
+    )
     assert run("trace", "list", file, "--where", "shard=3", "-o", "json").json["total"] == 31
     result = run("trace", "list", file, "--errors")
-    assert (result.code, result.out, result.err) == (0, "", "none of the 31 requests that left spans failed\n")
+    assert (result.code, result.out, result.err) == (
+        0,
+        "",
+        "none of the 31 requests that left spans failed\n",
+    )
     assert run("trace", "explain", file, "--errors").err == result.err
     assert "is one of these" in run("trace", "critical-path", file, "--operation", "get").err
 
 
 def test_list_of_nodes_without_spans_says_which_they_keep(run: Run, cluster: AdminCluster) -> None:
     """Tracing is always on: that no request failed is good news, and no question."""
-    assert run("trace", "list", "--errors").err.startswith("no request failed, as far as is known: nodes keep")
+    assert run("trace", "list", "--errors").err.startswith(
+        "no request failed, as far as is known: nodes keep"
+    )
     assert "tracing.sample_ratio" in run("trace", "list").err
 
 
 @pytest.mark.parametrize("command", ["list", "explain", "critical-path"])
-def test_trace_filters_by_what_does_not_exist_are_refused(run: Run, file: str, cluster: AdminCluster, command: str) -> None:
+def test_trace_filters_by_what_does_not_exist_are_refused(
+    run: Run, file: str, cluster: AdminCluster, command: str
+) -> None:
     """Nothing found would look as if there was nothing; a node without spans exists, and so does any operation."""
     result = run("trace", command, file, "--node", "n9")
     assert (result.code, result.err) == (2, "error: there is no node n9\nhint: the nodes are n1\n")
@@ -120,7 +144,10 @@ def test_show_of_an_unknown_trace_says_where_to_look(run: Run, file: str) -> Non
     """Exit code 1, as for a key that is not there."""
     result = run("trace", "show", "5bf9", file)
     assert result.code == 1
-    assert result.err == "error: no trace begins with '5bf9'\nhint: kvctl trace list shows those that are known\n"
+    assert (
+        result.err
+        == "error: no trace begins with '5bf9'\nhint: kvctl trace list shows those that are known\n"
+    )
 
 
 def test_explain_of_one_and_of_the_slowest_agree(run: Run, file: str) -> None:
@@ -175,7 +202,9 @@ def test_diff_of_two_conditions_compares_leaders(run: Run, tmp_path: Path) -> No
     assert "within noise" in run("trace", "diff", path, "--a", "node=n1", "--b", "node=n2").out
     assert run("trace", "diff", path, "--a", "node=n1").code == 2
     assert run("trace", "diff", path).code == 2
-    assert "no kind of request in common" in run("trace", "diff", path, "--a", "node=n1", "--b", "node=n9").err
+    assert (
+        "no kind of request in common" in run("trace", "diff", path, "--a", "node=n1", "--b", "node=n9").err
+    )
 
 
 def test_sql_answers_questions_of_ones_own(run: Run, file: str) -> None:

@@ -40,13 +40,18 @@ async def waiting_get(cluster: SimulatedCluster) -> kv_pb2.GetRequest:
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
 @on_simulated_cluster()
-async def test_waiting_reads_do_not_keep_writes_out(cluster: SimulatedCluster, kv: AsyncClient, node: str) -> None:
+async def test_waiting_reads_do_not_keep_writes_out(
+    cluster: SimulatedCluster, kv: AsyncClient, node: str
+) -> None:
     """This holds for single reads and batches, and also after a follower has forwarded them to the leader."""
     get = await waiting_get(cluster)
     stub = cluster.stub(node)
     calls = []
     for _ in range(10):
-        calls += [stub.Get(get, timeout=20), stub.Batch(kv_pb2.BatchRequest(operations=[{"get": get}]), timeout=20)]
+        calls += [
+            stub.Get(get, timeout=20),
+            stub.Batch(kv_pb2.BatchRequest(operations=[{"get": get}]), timeout=20),
+        ]
         await asyncio.sleep(0.05)
     for _ in range(2):
         assert await outcome(stub.Put(PUT, timeout=1)) == "OK"
@@ -66,7 +71,9 @@ async def test_writes_that_wait_for_a_missing_replica_do_not_keep_others_out(
     stub = cluster.stub("n1")
     calls = []
     for _ in range(13):
-        calls.append(stub.Put(kv_pb2.PutRequest(key=KEY, consistency=kv_pb2.CONSISTENCY_EVENTUAL, acks=3), timeout=20))
+        calls.append(
+            stub.Put(kv_pb2.PutRequest(key=KEY, consistency=kv_pb2.CONSISTENCY_EVENTUAL, acks=3), timeout=20)
+        )
         await asyncio.sleep(0.2)
     assert await outcome(stub.Put(PUT, timeout=1)) == "OK"
     assert await outcome(calls.pop()) == "OUTCOME_UNKNOWN"
@@ -110,7 +117,10 @@ async def test_forwarded_reads_that_wait_for_a_turn_count_for_their_user(
     node = cluster.node("n2")
     security = node.config.security.model_copy(update={"waiting_per_user_max": 6})
     node.config = node.config.model_copy(update={"security": security})
-    gets = [kv_pb2.GetRequest(key=KEY, turn=kv_pb2.Turn(transaction=b"%016d" % number, wait=True)) for number in range(8)]
+    gets = [
+        kv_pb2.GetRequest(key=KEY, turn=kv_pb2.Turn(transaction=b"%016d" % number, wait=True))
+        for number in range(8)
+    ]
     batch = cluster.stub("n2").Batch(batch_of(*gets), metadata=greedy.metadata, timeout=20)
     await asyncio.sleep(0.2)
     assert await outcome(cluster.stub("n2").Put(PUT, timeout=1)) == "OK"
@@ -118,7 +128,9 @@ async def test_forwarded_reads_that_wait_for_a_turn_count_for_their_user(
 
 
 @pytest.mark.parametrize(
-    ("limit", "node"), [("FORWARDS_IN_FLIGHT_MAX", "n2"), ("LOCK_WAITERS_PER_SHARD_MAX", "n1")], ids=["forwards", "locks"]
+    ("limit", "node"),
+    [("FORWARDS_IN_FLIGHT_MAX", "n2"), ("LOCK_WAITERS_PER_SHARD_MAX", "n1")],
+    ids=["forwards", "locks"],
 )
 @on_simulated_cluster()
 async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
@@ -142,7 +154,10 @@ async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
         await asyncio.sleep(0.2)
     assert await outcome(stub.Renew(kv_pb2.RenewRequest(leases=[lease]), timeout=1)) == "OK"
     local.locks.give_back(local.replicas[0], holder)
-    assert [reasons(await batch) for batch in batches] == [{"OK": 32, "OVERLOADED": 8}, {"OK": 2, "OVERLOADED": 38}]
+    assert [reasons(await batch) for batch in batches] == [
+        {"OK": 32, "OVERLOADED": 8},
+        {"OK": 2, "OVERLOADED": 38},
+    ]
 
 
 @on_simulated_cluster()
@@ -200,7 +215,9 @@ async def test_waiting_batch_keeps_no_more_results_than_it_may_answer(
     finally:
         tracemalloc.stop()
     assert held < 12_000_000
-    assert 7_900_000 < cluster.node("n1").kv.overload.parked_bytes.total < limits.BATCH_RESPONSE_SIZE_BYTES_MAX
+    assert (
+        7_900_000 < cluster.node("n1").kv.overload.parked_bytes.total < limits.BATCH_RESPONSE_SIZE_BYTES_MAX
+    )
     batch.cancel()
     await cluster.until(lambda: cluster.node("n1").kv.overload.parked_bytes.total == 0)
 
@@ -218,7 +235,13 @@ async def test_waiting_requests_hold_a_limited_number_of_bytes(
     with_large_request = batch_of(get)
     with_large_request.operations.add().delete.key = bytes(100_000)
     batches = []
-    for request in (batch_of(LARGE, LARGE, get), batch_of(LARGE, get), batch_of(get, LARGE), with_large_request, batch_of(get)):
+    for request in (
+        batch_of(LARGE, LARGE, get),
+        batch_of(LARGE, get),
+        batch_of(get, LARGE),
+        with_large_request,
+        batch_of(get),
+    ):
         batches.append(stub.Batch(request, timeout=timeout))
         await asyncio.sleep(0.1)
     assert reasons(await stub.Batch(batch_of(LARGE, LARGE, LARGE), timeout=timeout)) == {"OK": 3}
@@ -228,7 +251,9 @@ async def test_waiting_requests_hold_a_limited_number_of_bytes(
 
 
 @on_simulated_cluster()
-async def test_user_has_a_limited_number_of_waiting_operations(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_user_has_a_limited_number_of_waiting_operations(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Each operation of a batch counts. The error names the setting, and other users are not affected."""
     admin = Admin(cluster)
     greedy = await admin.add_user("greedy", read=[PREFIX])
@@ -238,10 +263,14 @@ async def test_user_has_a_limited_number_of_waiting_operations(cluster: Simulate
     security = node.config.security.model_copy(update={"waiting_per_user_max": 5})
     node.config = node.config.model_copy(update={"security": security})
     stub = cluster.stub("n1")
-    batch = stub.Batch(kv_pb2.BatchRequest(operations=5 * [{"get": get}]), metadata=greedy.metadata, timeout=20)
+    batch = stub.Batch(
+        kv_pb2.BatchRequest(operations=5 * [{"get": get}]), metadata=greedy.metadata, timeout=20
+    )
     other = stub.Get(get, metadata=modest.metadata, timeout=20)
     await cluster.until(lambda: node.kv.in_flight == 2)
-    with pytest.raises(grpc.RpcError, match=r"user greedy has 5 .* security\.waiting_per_user_max") as refused:
+    with pytest.raises(
+        grpc.RpcError, match=r"user greedy has 5 .* security\.waiting_per_user_max"
+    ) as refused:
         await stub.Get(get, metadata=greedy.metadata, timeout=20)
     assert getattr(from_rpc_error(refused.value), "retry_after_ms", None)
     await advance(kv)
@@ -273,7 +302,9 @@ async def test_user_with_few_requests_is_admitted_while_another_fills_the_node(
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_server_bounds_a_wait_and_the_sdk_asks_again(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_server_bounds_a_wait_and_the_sdk_asks_again(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The caller's deadline is far later than the bound."""
     get = await waiting_get(cluster)
     raw = [cluster.stub("n1").Get(get, timeout=3_000)]
@@ -343,11 +374,15 @@ async def test_user_gets_a_watch_while_another_holds_all_filters_under_a_prefix(
 
 async def grant(cluster: SimulatedCluster, node: str = "n1") -> int:
     """Return the id of a new lease."""
-    return int((await cluster.stub(node).Grant(kv_pb2.GrantRequest(key=KEY, ttl_ms=600_000), timeout=5)).lease)
+    return int(
+        (await cluster.stub(node).Grant(kv_pb2.GrantRequest(key=KEY, ttl_ms=600_000), timeout=5)).lease
+    )
 
 
 @on_simulated_cluster()
-async def test_unknown_and_repeated_leases_take_no_room_in_the_log(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_unknown_and_repeated_leases_take_no_room_in_the_log(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The unknown leases are reported as ended."""
     lease = await grant(cluster)
     unknown = [lease + (number << 20) for number in range(1, 2_000)]
@@ -359,7 +394,9 @@ async def test_unknown_and_repeated_leases_take_no_room_in_the_log(cluster: Simu
 
 
 @on_simulated_cluster()
-async def test_deposed_leader_does_not_report_a_newer_lease_as_ended(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_deposed_leader_does_not_report_a_newer_lease_as_ended(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The old leader has not yet noticed that another node leads."""
     cluster.cut_off("n1")
     cluster.nodes["n1"].group.pause()  # type: ignore[union-attr]
@@ -367,7 +404,9 @@ async def test_deposed_leader_does_not_report_a_newer_lease_as_ended(cluster: Si
     lease = await grant(cluster, cluster.leader().name)
     old = cluster.node("n1")
     assert old.replicas[0].is_leader
-    renewal = asyncio.ensure_future(old.kv.renew(kv_pb2.RenewRequest(leases=[lease]), RequestContext(old.loop.time() + 5)))
+    renewal = asyncio.ensure_future(
+        old.kv.renew(kv_pb2.RenewRequest(leases=[lease]), RequestContext(old.loop.time() + 5))
+    )
     await asyncio.sleep(0.1)
     cluster.network.heal()
     cluster.nodes["n1"].group.resume()  # type: ignore[union-attr]
@@ -376,7 +415,9 @@ async def test_deposed_leader_does_not_report_a_newer_lease_as_ended(cluster: Si
 
 
 @on_simulated_cluster()
-async def test_new_leader_renews_a_lease_whose_grant_it_has_not_applied_yet(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_new_leader_renews_a_lease_whose_grant_it_has_not_applied_yet(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The renewal waits for the first entry of the new term."""
     lease = await grant(cluster)
     cluster.nodes["n1"].kill()
@@ -413,9 +454,13 @@ async def test_renewal_counts_for_its_caller_until_all_of_its_parts_have_ended(
     monkeypatch.setattr(limits, "RENEWALS_PER_CALLER_MAX", 4 * limits.RENEW_CALL_WEIGHT)
     for shard, name in ((1, "n2"), (2, "n3")):
         leader.start_transfer(cluster.node("n1").replicas[shard].raft, name, cluster.loop.now)
-    await cluster.until(lambda: [cluster.node("n1").router.leader_of(shard) for shard in range(3)] == ["n1", "n2", "n3"])
+    await cluster.until(
+        lambda: [cluster.node("n1").router.leader_of(shard) for shard in range(3)] == ["n1", "n2", "n3"]
+    )
     stub = cluster.stub("n1")
-    grants = [await stub.Grant(kv_pb2.GrantRequest(key=b"%d" % key, ttl_ms=600_000), timeout=5) for key in range(12)]
+    grants = [
+        await stub.Grant(kv_pb2.GrantRequest(key=b"%d" % key, ttl_ms=600_000), timeout=5) for key in range(12)
+    ]
     assert {granted.served.node for granted in grants} == {"n1", "n2", "n3"}
     request = kv_pb2.RenewRequest(leases=[granted.lease for granted in grants])
 

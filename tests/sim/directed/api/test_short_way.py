@@ -18,15 +18,19 @@ from kvnode.routing.context import RequestContext
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
 from tests.support.state_machine import named, part, put, txn
 
-STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
+STRONG = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 DEADLINE_S = 5.0
 
 
 class Call:
     """As much of `kvwire.ServerCall` as a prompt needs."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, metadata: tuple[Any, ...] = (), timeout: float = DEADLINE_S) -> None:
-        self.head, self.link = SimpleNamespace(metadata=metadata), SimpleNamespace(peer="ipv4:127.0.0.1:5555")
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, metadata: tuple[Any, ...] = (), timeout: float = DEADLINE_S
+    ) -> None:
+        self.head = SimpleNamespace(metadata=metadata)
+        self.link = SimpleNamespace(peer="ipv4:127.0.0.1:5555")
         self.deadline = loop.time() + timeout
         self.ended: asyncio.Future[tuple[int, bytes, str]] = loop.create_future()
         self.handed_over = False
@@ -89,11 +93,17 @@ async def test_answers_are_those_of_the_ordinary_way(nodes: InMemoryCluster) -> 
         )
         context = RequestContext(node.loop.time() + DEADLINE_S)
         ordinary = await served_by.kv.dispatch(type(request).FromString(request.SerializeToString()), context)
-        assert {field.name for field, _ in short.ListFields()} == {field.name for field, _ in ordinary.ListFields()}
+        assert {field.name for field, _ in short.ListFields()} == {
+            field.name for field, _ in ordinary.ListFields()
+        }
         assert (short.served.node, short.served.role) == (ordinary.served.node, ordinary.served.role)
         assert short.served.consistency == ordinary.served.consistency
         if method == "get":
-            assert (short.found, short.value, short.revision) == (ordinary.found, ordinary.value, ordinary.revision)
+            assert (short.found, short.value, short.revision) == (
+                ordinary.found,
+                ordinary.value,
+                ordinary.revision,
+            )
 
 
 @on_in_memory_cluster
@@ -101,13 +111,18 @@ async def test_whatever_is_unusual_is_left_to_the_ordinary_way(nodes: InMemoryCl
     """Before anything has changed."""
     leader = leader_of(nodes, b"k")
     follower = next(node for node in nodes.nodes.values() if node is not leader)
-    put, get = kv_pb2.PutRequest(key=b"k", value=b"v"), kv_pb2.GetRequest(key=b"k")
+    put = kv_pb2.PutRequest(key=b"k", value=b"v")
+    get = kv_pb2.GetRequest(key=b"k")
     for node, request, options in (
         (follower, put, {}),
         (follower, get, {}),
         (leader, kv_pb2.PutRequest(), {}),
         (leader, kv_pb2.PutRequest(key=b"k", request={}), {}),
-        (leader, kv_pb2.PutRequest(key=b"k", consistency=EVENTUAL, request={"session": bytes(16), "sequence": 1}), {}),
+        (
+            leader,
+            kv_pb2.PutRequest(key=b"k", consistency=EVENTUAL, request={"session": bytes(16), "sequence": 1}),
+            {},
+        ),
         (leader, kv_pb2.PutRequest(key=b"k", session=b"nonsense"), {}),
         (leader, kv_pb2.PutRequest(key=b"k", consistency=EVENTUAL, acks=2), {}),
         (leader, kv_pb2.GetRequest(key=b"k", text=True), {}),
@@ -130,11 +145,15 @@ async def test_key_that_a_transaction_locks_is_left_to_the_ordinary_way(nodes: I
     vote = replication_pb2.PrepareCommand(
         transaction=named(txn(1, 10)), anchor=shard, participants=[shard], part=part(put(b"k", b"new"))
     )
-    context, way = RequestContext(node.loop.time() + DEADLINE_S), FastPath(node.kv)
-    voting = asyncio.ensure_future(way.local.propose(way.local.replicas[shard], replication_pb2.Command(prepare=vote), context))
+    context = RequestContext(node.loop.time() + DEADLINE_S)
+    way = FastPath(node.kv)
+    voting = asyncio.ensure_future(
+        way.local.propose(way.local.replicas[shard], replication_pb2.Command(prepare=vote), context)
+    )
     await asyncio.sleep(0)
     assert not voting.done()
-    writing, reading = Call(node.loop), Call(node.loop)
+    writing = Call(node.loop)
+    reading = Call(node.loop)
     assert way.put(writing, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
     await voting
     assert way.get(reading, kv_pb2.GetRequest(key=b"k").SerializeToString())  # type: ignore[arg-type]
@@ -173,7 +192,9 @@ async def test_batch_has_the_outcome_of_each_operation(nodes: InMemoryCluster) -
     kinds = [result.WhichOneof("result") for result in response.results]
     assert kinds == ["put"] * len(keys) + ["error", "range", "error"]
     assert node.kv.in_flight == 0
-    got = kv_pb2.BatchRequest(operations=[kv_pb2.BatchOperation(get=kv_pb2.GetRequest(key=key)) for key in keys])
+    got = kv_pb2.BatchRequest(
+        operations=[kv_pb2.BatchOperation(get=kv_pb2.GetRequest(key=key)) for key in keys]
+    )
     answer = kv_pb2.BatchResponse.FromString((await shortly(node, got)).ended.result()[1])
     assert [result.get.value for result in answer.results] == keys
 
@@ -205,10 +226,13 @@ async def test_answer_that_cannot_be_made_fails_its_caller_alone(nodes: InMemory
     store.get = damaged
     for consistency in (STRONG, EVENTUAL):
         call = Call(node.loop)
-        taken = FastPath(node.kv).get(call, kv_pb2.GetRequest(key=b"k", consistency=consistency).SerializeToString())  # type: ignore[arg-type]
+        taken = FastPath(node.kv).get(
+            call, kv_pb2.GetRequest(key=b"k", consistency=consistency).SerializeToString()
+        )  # type: ignore[arg-type]
         if taken:
             assert (await call.ended)[0] == Corrupt.code
-    way, calls = FastPath(node.kv), [Call(node.loop) for _ in range(100)]
+    way = FastPath(node.kv)
+    calls = [Call(node.loop) for _ in range(100)]
     with capture_logs() as logs:
         for call in calls:
             assert way.get(call, kv_pb2.GetRequest(key=b"other", consistency=EVENTUAL).SerializeToString())  # type: ignore[arg-type]
@@ -222,7 +246,9 @@ async def test_answer_that_cannot_be_made_fails_its_caller_alone(nodes: InMemory
 async def test_batch_counts_as_one_request_under_way(nodes: InMemoryCluster) -> None:
     """However many operations it has: others are not refused for it."""
     node = leader_of(nodes, b"k")
-    batch = kv_pb2.BatchRequest(operations=[kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"k", value=b"v"))] * 1_000)
+    batch = kv_pb2.BatchRequest(
+        operations=[kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=b"k", value=b"v"))] * 1_000
+    )
     call = Call(node.loop)
     assert FastPath(node.kv).batch(call, batch.SerializeToString())  # type: ignore[arg-type]
     assert node.kv.in_flight == 1
@@ -233,7 +259,8 @@ async def test_batch_counts_as_one_request_under_way(nodes: InMemoryCluster) -> 
 @on_in_memory_cluster
 async def test_connection_that_was_refused_leaves_room_for_others(nodes: InMemoryCluster) -> None:
     """Its calls are shed, and counted, until half of the room is free; the others' are served as soon as there is any."""
-    node, get = leader_of(nodes, b"k"), kv_pb2.GetRequest(key=b"k")
+    node = leader_of(nodes, b"k")
+    get = kv_pb2.GetRequest(key=b"k")
     node.kv.overload.under_way = UNDER_WAY_MIN
     refused = await shortly(node, get)
     node.kv.overload.under_way = UNDER_WAY_MIN // 2

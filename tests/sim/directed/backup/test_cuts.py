@@ -44,8 +44,14 @@ async def test_backup_read_later_shows_nothing_that_was_written_or_flushed_since
     await kv.put_many(dict.fromkeys(("flushed", "deleted", "expires", "new"), "2"))
     await cluster.node("n1").flusher.flush()
     chunks = list(await read_backup(stub, begun))
-    assert {key: seen.value for key, seen in contents(chunks).items()} == {b"flushed": b"1", b"expires": b"1", b"leased": b"1"}
-    ttls = {key: round(ttl / 1000) for chunk in chunks for key, ttl in zip(chunk.keys, chunk.ttls_ms, strict=True)}
+    assert {key: seen.value for key, seen in contents(chunks).items()} == {
+        b"flushed": b"1",
+        b"expires": b"1",
+        b"leased": b"1",
+    }
+    ttls = {
+        key: round(ttl / 1000) for chunk in chunks for key, ttl in zip(chunk.keys, chunk.ttls_ms, strict=True)
+    }
     assert ttls == {b"flushed": 0, b"expires": 100, b"leased": 20}
 
 
@@ -55,16 +61,20 @@ async def test_transaction_cut_at_any_step_is_whole_or_absent_with_its_own_revis
 ) -> None:
     """Puts, additions and deletions on two leaders, while one cut follows the other."""
     await lead(cluster, 1, "n2")
-    stub, (a, b, c, d) = backup_stub(cluster, "n3"), spread(b"k", 4, 2)
+    stub = backup_stub(cluster, "n3")
+    (a, b, c, d) = spread(b"k", 4, 2)
     states = [{}]
 
     async def write() -> None:
         for number in range(30):
             rest = (Delete(c), Put(d, "x")) if number % 2 else (Put(c, "x"), Delete(d))
             await kv.txn().then(Increment(a), Increment(b), *rest).run()
-            states.append({one.key: (one.value, one.revision, one.version) async for one in kv.range(prefix="k")})
+            states.append(
+                {one.key: (one.value, one.revision, one.version) async for one in kv.range(prefix="k")}
+            )
 
-    writer, cuts = asyncio.create_task(write()), []
+    writer = asyncio.create_task(write())
+    cuts = []
     while not writer.done():
         cuts.append(contents(await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))))
     await writer
@@ -73,7 +83,9 @@ async def test_transaction_cut_at_any_step_is_whole_or_absent_with_its_own_revis
 
 
 @on_simulated_cluster()
-async def test_hold_that_nobody_releases_ends_by_itself_and_gives_no_cut(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_hold_that_nobody_releases_ends_by_itself_and_gives_no_cut(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """A write waits for 50 ms, and no longer."""
     handlers = cluster.node("n1").backups.cuts.handlers
     await handlers[cuts_pb2.HoldRequest](cuts_pb2.HoldRequest(cut=1, hold_ms=50))
@@ -85,9 +97,13 @@ async def test_hold_that_nobody_releases_ends_by_itself_and_gives_no_cut(cluster
 
 
 @on_simulated_cluster()
-async def test_write_during_a_hold_is_seen_by_no_replica_and_reads_go_on(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_write_during_a_hold_is_seen_by_no_replica_and_reads_go_on(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Else what somebody does about it could be in the backup without it."""
-    await cluster.node("n1").backups.cuts.handlers[cuts_pb2.HoldRequest](cuts_pb2.HoldRequest(cut=1, hold_ms=300))
+    await cluster.node("n1").backups.cuts.handlers[cuts_pb2.HoldRequest](
+        cuts_pb2.HoldRequest(cut=1, hold_ms=300)
+    )
     writing = asyncio.create_task(kv.put("k", "v"))
     await asyncio.sleep(0.25)
     assert await kv.get("k") is None
@@ -124,7 +140,9 @@ async def test_backup_lasts_while_it_is_read_and_not_when_its_caller_is_gone(
 
 
 @on_simulated_cluster()
-async def test_new_backup_evicts_only_a_backup_whose_client_is_silent(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_new_backup_evicts_only_a_backup_whose_client_is_silent(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Reads and heartbeats both protect a backup, also when they arrive through another node than the leader."""
     await kv.put("k", "v")
     stub = backup_stub(cluster, "n2")
@@ -166,7 +184,9 @@ async def test_new_leader_gives_no_backup_before_it_knows_what_the_last_one_answ
     """It has the entry, but has not heard that it is committed."""
     await kv.put("k", "v")
     cluster.nodes["n1"].kill()
-    while not (leaders := [cluster.node(name) for name in ("n2", "n3") if cluster.node(name).replicas[0].is_leader]):
+    while not (
+        leaders := [cluster.node(name) for name in ("n2", "n3") if cluster.node(name).replicas[0].is_leader]
+    ):
         await asyncio.sleep(0.0001)
     assert not leaders[0].replicas[0].machine.keys
     with pytest.raises(Unavailable, match="no cut of shard 0"):
@@ -174,7 +194,9 @@ async def test_new_leader_gives_no_backup_before_it_knows_what_the_last_one_answ
 
 
 @on_simulated_cluster(nodes=1)
-async def test_backup_in_the_middle_of_a_flush_has_its_rows(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_backup_in_the_middle_of_a_flush_has_its_rows(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """They have left the memory table, and are not in the store yet."""
     await kv.put("k", "v")
     node = cluster.node("n1")
@@ -196,4 +218,6 @@ async def test_backup_with_one_lease_among_many_keys_names_that_key(
     await kv.put(leased_key, "v", lease=kv.lease(20))
     stub = backup_stub(cluster, "n1")
     (chunk,) = await read_backup(stub, await stub.BeginBackup(BeginBackupRequest()))
-    assert [key for key, lease in zip(chunk.keys, chunk.leases, strict=True) if lease] == [leased_key.encode()]
+    assert [key for key, lease in zip(chunk.keys, chunk.leases, strict=True) if lease] == [
+        leased_key.encode()
+    ]

@@ -25,7 +25,9 @@ async def damage(cluster: SimulatedCluster, kv: AsyncClient, *names: str) -> Non
 
 async def await_repair(cluster: SimulatedCluster, value: bytes, *names: str) -> None:
     """Until these are repaired; all replicas are the same then, and both keys have the value."""
-    await cluster.until(lambda: all(cluster.node(name).repairs.repaired for name in names), within=FIRST_SCRUB_AFTER + 20)
+    await cluster.until(
+        lambda: all(cluster.node(name).repairs.repaired for name in names), within=FIRST_SCRUB_AFTER + 20
+    )
     await asyncio.sleep(1)
     machines = [cluster.node(name).replicas[0].machine for name in cluster.nodes]
     assert len({machine.state_hash for machine in machines}) == 1
@@ -44,7 +46,9 @@ async def test_damage_that_nobody_reads_is_found_by_the_scrub(
 
 
 @on_simulated_cluster()
-async def test_read_of_a_damaged_row_is_answered_by_another_replica(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_read_of_a_damaged_row_is_answered_by_another_replica(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """And the repair begins at once."""
     await damage(cluster, kv, "n1")
     assert (await kv.get("b")).value == b"1"
@@ -65,7 +69,9 @@ async def test_write_that_meets_a_damaged_row_takes_effect_once_everywhere(
 
 
 @on_simulated_cluster()
-async def test_half_applied_entry_is_neither_read_nor_flushed(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_half_applied_entry_is_neither_read_nor_flushed(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """One entry adds to both keys. Were its first half flushed, a restart would add twice."""
     await damage(cluster, kv, "n2")
     node = cluster.node("n2")
@@ -83,7 +89,9 @@ async def test_half_applied_entry_is_neither_read_nor_flushed(cluster: Simulated
 
 
 @on_simulated_cluster(nodes=1)
-async def test_only_copy_with_a_damaged_row_serves_all_other_keys(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_only_copy_with_a_damaged_row_serves_all_other_keys(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """A write of that key is refused before it gets into the log."""
     await damage(cluster, kv, "n1")
     for ask in (lambda: kv.put("b", "2"), lambda: kv.get("b"), lambda: kv.increment("b")):
@@ -94,7 +102,9 @@ async def test_only_copy_with_a_damaged_row_serves_all_other_keys(cluster: Simul
 
 
 @on_simulated_cluster()
-async def test_damaged_row_of_expiry_is_not_passed_over_at_the_second_look(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_damaged_row_of_expiry_is_not_passed_over_at_the_second_look(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The replica would keep a key that the others delete."""
     await kv.put("k", "v", ttl=100)
     node = cluster.node("n1")

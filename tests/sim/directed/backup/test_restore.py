@@ -35,8 +35,12 @@ async def filled_backup(cluster: SimulatedCluster, kv: AsyncClient) -> Backup:
     return await take_backup(cluster)
 
 
-@pytest.mark.parametrize(("old_shards", "new_shards", "is_older"), [(8, 3, False), (2, 7, False), (4, 4, False), (2, 7, True)])
-def test_tokens_of_the_lost_cluster_are_recognized_in_every_shard(old_shards: int, new_shards: int, is_older: bool) -> None:
+@pytest.mark.parametrize(
+    ("old_shards", "new_shards", "is_older"), [(8, 3, False), (2, 7, False), (4, 4, False), (2, 7, True)]
+)
+def test_tokens_of_the_lost_cluster_are_recognized_in_every_shard(
+    old_shards: int, new_shards: int, is_older: bool
+) -> None:
     """Each token names one shard. That shard may be gone, or hold other keys now. Older tokens lack the generation."""
 
     async def before(cluster: SimulatedCluster, kv: AsyncClient) -> Any:
@@ -108,7 +112,11 @@ def test_restored_lock_can_be_revoked_but_not_renewed_by_its_old_holder() -> Non
     async def after(cluster: SimulatedCluster) -> None:
         async with await cluster.client() as kv:
             (ticket,) = [item async for item in kv.range(prefix="lock/")]
-            assert ticket.lease not in {0, None, *(lease for chunk in backup.chunks for lease in chunk.leases)}
+            assert ticket.lease not in {
+                0,
+                None,
+                *(lease for chunk in backup.chunks for lease in chunk.leases),
+            }
             assert not await kv.lock("nightly").acquire(timeout=1)
             await kv.revoke(ticket.lease)
             async with kv.lock("nightly", timeout=1) as lock:
@@ -122,7 +130,9 @@ def test_restored_lock_can_be_revoked_but_not_renewed_by_its_old_holder() -> Non
 
 
 @pytest.mark.parametrize("serves_alone", [False, True])
-def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_emptied(serves_alone: bool) -> None:
+def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_emptied(
+    serves_alone: bool,
+) -> None:
     """No request gets through, from the first moment on. Status and errors say what to do, and that repairs it."""
     backup = in_cluster(filled_backup)
     requests = [
@@ -168,7 +178,9 @@ def test_majority_of_a_restored_cluster_goes_on_beside_a_stray_restore() -> None
         await asyncio.sleep(3)
         cluster.nodes["n3"].start()
         await cluster.until(
-            lambda: cluster.node("n1").split_restore.conflicting and cluster.node("n3").split_restore.conflicting
+            lambda: (
+                cluster.node("n1").split_restore.conflicting and cluster.node("n3").split_restore.conflicting
+            )
         )
         await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"key/0", value=b"new"), timeout=5)
         with pytest.raises(grpc.RpcError, match="separate clusters"):
@@ -219,7 +231,9 @@ def test_restored_node_that_reaches_nobody_takes_no_eventual_write() -> None:
         await asyncio.sleep(3)
         assert (await cluster.stub("n1").Get(kv_pb2.GetRequest(key=b"key/0"), timeout=5)).value == b"saved"
         with pytest.raises(grpc.RpcError, match="when all copies are there"):
-            await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=5)
+            await cluster.stub("n1").Put(
+                kv_pb2.PutRequest(key=b"k", consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=5
+            )
 
     in_restored_cluster(in_cluster(filled_backup), after, nodes=3)
 
@@ -264,14 +278,18 @@ def test_backup_after_a_wrong_clock_has_its_true_date_and_restores(ahead_ms: int
 
 
 @on_simulated_cluster(nodes=1)
-async def test_change_of_roles_after_a_wrong_clock_keeps_the_tokens(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_change_of_roles_after_a_wrong_clock_keeps_the_tokens(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The rules are large enough for expired tokens to be dropped, and only the expired one is."""
 
     async def change(**fields: Any) -> None:
         await cluster.node("n1").keeper.on_change(members_pb2.ChangeRequest(access=fields))
 
     for name, expires_ms in (("a", EPOCH_MS + DAY_MS), ("b", EPOCH_MS - 40 * DAY_MS)):
-        await change(add_token={"id": name * 12, "user": "admin", "sha256": bytes(32), "expires_ms": expires_ms})
+        await change(
+            add_token={"id": name * 12, "user": "admin", "sha256": bytes(32), "expires_ms": expires_ms}
+        )
     await run_ahead_once(cluster, "n1", 200 * DAY_MS)
     cluster.nodes["n1"].clock_offset_ms = 200 * DAY_MS
     await change(set_role={"name": "small"})
@@ -285,7 +303,10 @@ async def test_change_of_roles_after_a_wrong_clock_keeps_the_tokens(cluster: Sim
 def test_first_index_is_above_the_lost_time_whatever_the_clock_says(clock_error_ms: int) -> None:
     """The lost cluster was itself restored on a host whose clock was ahead, and then took a million entries."""
     last_known = (EPOCH_MS + 400 * DAY_MS) * 1000
-    assert generation.first_index(last_known, EPOCH_MS, EPOCH_MS + 60_000 + clock_error_ms) > last_known + 1_000_000
+    assert (
+        generation.first_index(last_known, EPOCH_MS, EPOCH_MS + 60_000 + clock_error_ms)
+        > last_known + 1_000_000
+    )
 
 
 def configuration(name: str, members: tuple[str, ...] = NODES) -> Config:
@@ -300,20 +321,29 @@ def configuration(name: str, members: tuple[str, ...] = NODES) -> Config:
 
 def header_after_removal() -> BackupHeader:
     """Return the header of a backup of n1 and n4, taken after n2 was removed. It has the user alice, with a token."""
-    access = access_pb2.AccessRules(epoch=3, users=[{"name": "alice", "roles": ["admin"]}], tokens=[{"id": "a" * 12}])
-    old_map = ClusterMap(members=[{"name": "n1"}, {"name": "n4~2"}], taken=["n1", "n2", "n4~2"], access=access)
+    access = access_pb2.AccessRules(
+        epoch=3, users=[{"name": "alice", "roles": ["admin"]}], tokens=[{"id": "a" * 12}]
+    )
+    old_map = ClusterMap(
+        members=[{"name": "n1"}, {"name": "n4~2"}], taken=["n1", "n2", "n4~2"], access=access
+    )
     return header_of("old", old_map, 0, EPOCH_MS)
 
 
 @pytest.mark.parametrize("members", [("n1", "n3"), NODES])
-async def test_nodes_that_were_removed_or_left_behind_are_no_members_after_a_restore(members: tuple[str, ...]) -> None:
+async def test_nodes_that_were_removed_or_left_behind_are_no_members_after_a_restore(
+    members: tuple[str, ...],
+) -> None:
     """A configuration file that still lists the removed node does not bring it back, and that node cannot restore."""
     header = header_after_removal()
     new_map = restore.first_map(configuration("n1", members), header, "uid", 1, EPOCH_MS, False, False)
     guard = Authenticator(Security(), Audit(asyncio.get_running_loop()))
     guard.follow(new_map)
     assert [member.name for member in new_map.members] == ["n1", "n3"]
-    assert [name for name in (*NODES, "n4", "added-and-removed-later") if not guard.is_removed(name)] == ["n1", "n3"]
+    assert [name for name in (*NODES, "n4", "added-and-removed-later") if not guard.is_removed(name)] == [
+        "n1",
+        "n3",
+    ]
     with pytest.raises(ConfigError, match="n2, which was removed from old"):
         restore.check(configuration("n2"), header)
 
@@ -321,8 +351,13 @@ async def test_nodes_that_were_removed_or_left_behind_are_no_members_after_a_res
 @pytest.mark.parametrize("trust_users", [False, True])
 def test_restore_drops_tokens_and_suspends_users_unless_they_are_trusted(trust_users: bool) -> None:
     """The backup cannot know who was deleted after it."""
-    access = restore.first_map(configuration("n1"), header_after_removal(), "uid", 1, EPOCH_MS, False, trust_users).access
-    assert ([(user.name, user.suspended) for user in access.users], list(access.tokens)) == ([("alice", not trust_users)], [])
+    access = restore.first_map(
+        configuration("n1"), header_after_removal(), "uid", 1, EPOCH_MS, False, trust_users
+    ).access
+    assert ([(user.name, user.suspended) for user in access.users], list(access.tokens)) == (
+        [("alice", not trust_users)],
+        [],
+    )
 
 
 def test_restore_in_several_commits_keeps_every_key(monkeypatch: pytest.MonkeyPatch) -> None:

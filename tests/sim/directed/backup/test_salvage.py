@@ -29,7 +29,9 @@ def remains(cluster: SimulatedCluster, name: str) -> SurvivingDataDir:
 
 
 @on_simulated_cluster()
-async def test_salvage_of_several_disks_takes_the_best_log(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_salvage_of_several_disks_takes_the_best_log(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """In whichever order they are given; none of another founding."""
     await kv.put("k", "old")
     await asyncio.sleep(0.5)
@@ -44,22 +46,29 @@ async def test_salvage_of_several_disks_takes_the_best_log(cluster: SimulatedClu
 
 
 @on_simulated_cluster(shards=2)
-async def test_transaction_whose_logs_end_anywhere_is_whole_absent_or_named(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_transaction_whose_logs_end_anywhere_is_whole_absent_or_named(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Every pair of lengths of the two logs, and a shard that is lost altogether."""
     await kv.txn().then(*(Put(key, "v") for key in KEYS)).run()
     await asyncio.sleep(2)
-    left, seen = remains(cluster, "n2"), set()
+    left = remains(cluster, "n2")
+    seen = set()
     logs = [left.recovered.shard(shard) for shard in (0, 1)]
     whole = [list(log.entries) for log in logs]
     for lengths in itertools.product(*(range(len(entries) + 1) for entries in whole)):
         for log, entries, length in zip(logs, whole, lengths, strict=True):
             log.entries = entries[:length]
         found = Salvage([left])
-        keys, words = list(contents(found.chunks())), " ".join(found.header.losses)
+        keys = list(contents(found.chunks()))
+        words = " ".join(found.header.losses)
         seen.add(len(keys))
         assert ("ALL ITS KEYS ARE LOST" in words) == (0 in lengths)
         assert ("missing in shard" in words) == (len(keys) == 1), (lengths, words)
-        assert len(keys) != 1 or f"(keys: {keys[0].decode()!r}) and missing in shard {1 - KEYS.index(keys[0])}" in words
+        assert (
+            len(keys) != 1
+            or f"(keys: {keys[0].decode()!r}) and missing in shard {1 - KEYS.index(keys[0])}" in words
+        )
     assert seen == {0, 1, 2}
 
 
@@ -77,7 +86,9 @@ async def flushed_remains(cluster: SimulatedCluster, kv: AsyncClient, name: str)
 
 
 @on_simulated_cluster()
-async def test_salvage_without_a_whole_log_takes_the_latest_flush(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_salvage_without_a_whole_log_takes_the_latest_flush(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The order of the directories does not matter, and the losses name each damaged log."""
     older = await flushed_remains(cluster, kv, "n3")
     newer = await flushed_remains(cluster, kv, "n2")

@@ -51,11 +51,15 @@ def writes_of(kv: AsyncClient) -> dict[str, Write]:
     return {
         "plain put": lambda key, **options: kv.put(key, "2", **options),
         "plain eventual put": lambda key, **options: kv.put(key, "2", consistency="eventual", **options),
-        "plain eventual put, 2 acks": lambda key, **options: kv.put(key, "2", consistency="eventual", acks=2, **options),
+        "plain eventual put, 2 acks": lambda key, **options: kv.put(
+            key, "2", consistency="eventual", acks=2, **options
+        ),
         "plain put_many": lambda key, **options: kv.put_many({key: "2"}, **options),
         "plain batch put": lambda key, **options: kv.batch().put(key, "2", **options).get("other/0").run(),
         "plain Put": lambda key, **options: kv.txn().then(Put(key, "2", **options)).run(),
-        "plain Put, two phases": lambda key, **options: kv.txn().then(Put(key, "2", **options), *OTHER_SHARDS).run(),
+        "plain Put, two phases": lambda key, **options: (
+            kv.txn().then(Put(key, "2", **options), *OTHER_SHARDS).run()
+        ),
         "plain t.put": blind_put,
         "compare_and_set": compare_and_set,
         "put if_revision": conditional_put,
@@ -100,11 +104,15 @@ async def test_every_write_takes_ttl_and_keep_ttl(
         await write(key, **options)
     await asyncio.sleep(0.3)
     assert {value.text for value in (await kv.get_many(writes)).values()} == {"2"}
-    assert await ttls_of(kv, writes) == {key: after_plain if key.startswith("plain") else after_others for key in writes}
+    assert await ttls_of(kv, writes) == {
+        key: after_plain if key.startswith("plain") else after_others for key in writes
+    }
 
 
 @on_simulated_cluster(shards=2)
-async def test_ttl_alone_replaces_the_old_one_except_in_increments(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_ttl_alone_replaces_the_old_one_except_in_increments(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """A conditional write with `ttl` refreshes a session, and an increment with `ttl` does not extend a window."""
     writes = writes_of(kv)
     await kv.put_many(dict.fromkeys(writes, "1"), ttl=100)
@@ -120,7 +128,9 @@ async def test_kept_expiry_time_is_exact_on_every_replica(cluster: SimulatedClus
     """The stored time does not move, also when a follower forwards the write, and watchers see the key expire."""
 
     def stored() -> list[int]:
-        machines = [replica.machine for name in cluster.nodes for replica in cluster.node(name).replicas.values()]
+        machines = [
+            replica.machine for name in cluster.nodes for replica in cluster.node(name).replicas.values()
+        ]
         return [version.expires for machine in machines if (version := machine.version(b"k"))]
 
     await kv.put("k", "1", ttl=5)
@@ -153,15 +163,20 @@ async def test_kept_lease_takes_the_key_with_it(cluster: SimulatedCluster, kv: A
 
 
 @on_simulated_cluster()
-async def test_tentative_value_shows_the_ttl_that_it_will_have(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_tentative_value_shows_the_ttl_that_it_will_have(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The accepting node is cut off, and restarts before the writes reach the log."""
     await kv.put_many({"kept": "1", "removed": "1"}, ttl=1_000)
     await asyncio.sleep(0.3)
     cluster.cut_off("n3")
-    stub, eventual = cluster.stub("n3"), kv_pb2.CONSISTENCY_EVENTUAL
+    stub = cluster.stub("n3")
+    eventual = kv_pb2.CONSISTENCY_EVENTUAL
     await stub.Put(kv_pb2.PutRequest(key=b"kept", value=b"2", consistency=eventual, keep_ttl=True))
     await stub.Increment(kv_pb2.IncrementRequest(key=b"removed", consistency=eventual, keep_ttl=False))
-    shown = [await stub.Get(kv_pb2.GetRequest(key=key, consistency=eventual)) for key in (b"kept", b"removed")]
+    shown = [
+        await stub.Get(kv_pb2.GetRequest(key=key, consistency=eventual)) for key in (b"kept", b"removed")
+    ]
     assert [(one.tentative, one.HasField("ttl_ms")) for one in shown] == [(True, True), (True, False)]
     cluster.nodes["n3"].kill()
     cluster.nodes["n3"].start()
@@ -172,7 +187,9 @@ async def test_tentative_value_shows_the_ttl_that_it_will_have(cluster: Simulate
 
 
 @on_simulated_cluster()
-async def test_transaction_keeps_what_its_own_earlier_write_left(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_transaction_keeps_what_its_own_earlier_write_left(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Only the last write of a key is sent, but the result is that of all writes in order."""
     keys = ["given", "removed", "deleted", "twice", "replaced", "added"]
     await kv.put_many(dict.fromkeys(keys, "1"), ttl=100)

@@ -15,7 +15,9 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
 @on_simulated_cluster(shards=3)
-async def test_key_with_a_ttl_ends_on_time_however_it_was_written(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_key_with_a_ttl_ends_on_time_however_it_was_written(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """And every read says what is left."""
     await kv.put("starts the clocks", "", ttl=100)
     await asyncio.sleep(0.5)
@@ -23,12 +25,22 @@ async def test_key_with_a_ttl_ends_on_time_however_it_was_written(cluster: Simul
     await kv.put("k1", "v", ttl=timedelta(seconds=2))
     await kv.put("k2", "v", ttl=2, consistency="eventual")
     await kv.put_many({"k3": "v"}, ttl=2)
-    await kv.batch().put("k4", "v", ttl=2).increment("k5", ttl=2).increment("k6", ttl=2, consistency="eventual").run()
+    await (
+        kv.batch()
+        .put("k4", "v", ttl=2)
+        .increment("k5", ttl=2)
+        .increment("k6", ttl=2, consistency="eventual")
+        .run()
+    )
     await kv.txn().then(Put("k7", json=1, ttl=2), Increment("k8", ttl=2)).run()
     async with kv.transaction() as transaction:
         transaction.put("k9", "v", ttl=2)
     await asyncio.sleep(began + 1.95 - cluster.loop.now)
-    read = [*[item async for item in kv.range(prefix="k")], await kv.get("k1"), *(await kv.txn().then(Get("k7")).run()).results]
+    read = [
+        *[item async for item in kv.range(prefix="k")],
+        await kv.get("k1"),
+        *(await kv.txn().then(Get("k7")).run()).results,
+    ]
     assert [0 < one.ttl < 1.2 for one in read] == [True] * 11
     await asyncio.sleep(0.25)
     assert await kv.count(prefix="k") == 0
@@ -71,7 +83,9 @@ async def test_lease_keeps_keys_on_all_shards_through_a_rolling_restart(
 
 
 @on_simulated_cluster(shards=3)
-async def test_lease_that_loses_one_part_gives_up_the_others(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_lease_that_loses_one_part_gives_up_the_others(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """With its next renewal."""
     async with kv.lease(30) as lease:
         await asyncio.gather(*(kv.put(f"k{number}", "v", lease=lease) for number in range(30)))
@@ -123,10 +137,13 @@ async def test_sequential_keys_sort_the_newest_first(cluster: SimulatedCluster, 
 
 
 @on_simulated_cluster(nodes=1)
-async def test_cluster_of_the_level_before_proposes_nothing_that_expires(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_cluster_of_the_level_before_proposes_nothing_that_expires(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Its nodes may go back to a release that would not understand it."""
     node = cluster.node("n1")
-    node.shard_map.level, applied = 1, node.replicas[0].applied
+    node.shard_map.level = 1
+    applied = node.replicas[0].applied
     for attempt in (
         kv.put("k", "v", ttl=1),
         kv.put("k", "v", ttl=1, consistency="eventual"),
@@ -171,7 +188,8 @@ async def test_key_that_transactions_keep_reading_ends_all_the_same(
     cluster: SimulatedCluster, kv: AsyncClient, is_revoked: bool
 ) -> None:
     """Their shared locks overlap."""
-    lease, began = kv.lease(60), cluster.loop.now
+    lease = kv.lease(60)
+    began = cluster.loop.now
     await (kv.put("k", "v", lease=lease) if is_revoked else kv.put("k", "v", ttl=0.1))
 
     async def read(number: int) -> None:
@@ -181,4 +199,6 @@ async def test_key_that_transactions_keep_reading_ends_all_the_same(
             if number < 4 and cluster.loop.now - began > 0.2:
                 await lease.revoke()
 
-    await asyncio.gather(*(read(number) for number in range(40) if shard_of(b"o%d" % number, 2) != shard_of(b"k", 2)))
+    await asyncio.gather(
+        *(read(number) for number in range(40) if shard_of(b"o%d" % number, 2) != shard_of(b"k", 2))
+    )

@@ -35,7 +35,9 @@ async def test_lock_outlives_the_task_that_entered_it(cluster: SimulatedCluster,
 
 
 @on_simulated_cluster(nodes=1)
-async def test_lock_entered_by_a_finished_task_reports_its_loss_when_left(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_lock_entered_by_a_finished_task_reports_its_loss_when_left(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """There is no task to cancel, so leaving the block raises."""
     stack = contextlib.AsyncExitStack()
     lock = await asyncio.create_task(stack.enter_async_context(kv.lock("job", ttl=5)))
@@ -48,12 +50,17 @@ async def test_lock_entered_by_a_finished_task_reports_its_loss_when_left(cluste
 @on_simulated_cluster(nodes=1)
 async def test_acquire_and_release_work_as_in_threading(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """The object can be used again, is not reentrant, and can be released by another task."""
-    lock, other = kv.lock("job"), kv.lock("job")
+    lock = kv.lock("job")
+    other = kv.lock("job")
     assert (await lock.locked(), lock.owned()) == (False, False)
     assert await lock.acquire()
     first_token = lock.token
     assert (await other.locked(), other.owned(), lock.owned()) == (True, False, True)
-    assert [await other.acquire(blocking=False), await other.acquire(timeout=1), await lock.acquire(timeout=1)] == [False] * 3
+    assert [
+        await other.acquire(blocking=False),
+        await other.acquire(timeout=1),
+        await lock.acquire(timeout=1),
+    ] == [False] * 3
     with pytest.raises(errors.InvalidArgument, match="does not hold it"):
         await other.release()
     await asyncio.create_task(lock.release())
@@ -78,7 +85,9 @@ async def test_acquired_lock_that_is_lost_cancels_nothing_and_raises_at_release(
 
 
 @on_simulated_cluster(nodes=1)
-async def test_caller_may_acquire_a_lost_lock_again_without_releasing_it(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_caller_may_acquire_a_lost_lock_again_without_releasing_it(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """That is the loop `if not lock.owned(): lock.acquire()`. One release then frees the lock."""
     lock = kv.lock("job", ttl=5)
     await lock.acquire()
@@ -94,7 +103,8 @@ async def test_users_of_one_lock_object_take_turns_until_the_client_is_closed(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """A task that locks again at once does not overtake one that waits."""
-    lock, order = kv.lock("job"), []
+    lock = kv.lock("job")
+    order = []
 
     async def work(name: str) -> None:
         for _ in range(3):
@@ -126,7 +136,9 @@ async def test_block_whose_lock_was_released_early_does_not_release_the_next_hol
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["acquired", "entered", "lease"])
 @on_simulated_cluster(nodes=1)
-async def test_holder_that_is_garbage_collected_is_released(cluster: SimulatedCluster, kv: AsyncClient, kind: str) -> None:
+async def test_holder_that_is_garbage_collected_is_released(
+    cluster: SimulatedCluster, kv: AsyncClient, kind: str
+) -> None:
     """That does not take its TTL."""
     holder: Any = kv.lease(60) if kind == "lease" else kv.lock("job", ttl=60)
     await (holder.acquire() if kind == "acquired" else holder.__aenter__())
@@ -141,7 +153,9 @@ async def test_holder_that_is_garbage_collected_is_released(cluster: SimulatedCl
 
 
 @on_simulated_cluster(nodes=1)
-async def test_lease_that_was_never_entered_lives_without_a_reference(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_lease_that_was_never_entered_lives_without_a_reference(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The application may keep only its id."""
     await kv.put("k", "v", lease=await kv.lease(5).id_for("k"))
     gc.collect()
@@ -150,10 +164,13 @@ async def test_lease_that_was_never_entered_lives_without_a_reference(cluster: S
 
 
 @on_simulated_cluster(shards=3)
-async def test_closing_a_client_releases_its_locks_and_leases(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_closing_a_client_releases_its_locks_and_leases(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Only a lock with a delay is left to expire."""
     other = await cluster.client("other")
-    lock, delayed = other.lock("job", ttl=60), other.lock("delayed", ttl=60, delay=1)
+    lock = other.lock("job", ttl=60)
+    delayed = other.lock("delayed", ttl=60, delay=1)
     await asyncio.gather(lock.acquire(), delayed.acquire(), other.put("k", "v", lease=other.lease(60)))
     await other.close()
     assert [item.key[:15] async for item in kv.range()] == [b"lock/{delayed}/"]
@@ -163,7 +180,9 @@ async def test_closing_a_client_releases_its_locks_and_leases(cluster: Simulated
 
 @pytest.mark.parametrize("role", ["holder", "waiter", "lease", "barrier", "client"])
 @on_simulated_cluster()
-async def test_release_inside_a_cancelled_scope_still_happens(cluster: SimulatedCluster, kv: AsyncClient, role: str) -> None:
+async def test_release_inside_a_cancelled_scope_still_happens(
+    cluster: SimulatedCluster, kv: AsyncClient, role: str
+) -> None:
     """An anyio scope cancels every await until it is left, also those of the cleanup."""
     async with kv.lock("busy"):
         with anyio.move_on_after(0.5) as scope:
@@ -186,7 +205,9 @@ async def test_release_inside_a_cancelled_scope_still_happens(cluster: Simulated
 
 @pytest.mark.slow
 @on_simulated_cluster(shards=8)
-async def test_leaving_leases_during_an_outage_takes_one_timeout_in_all(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_leaving_leases_during_an_outage_takes_one_timeout_in_all(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The revocations continue in the background, and succeed when the cluster is back."""
     async with kv.lease(60) as outer, kv.lease(60) as inner:
         for number in range(40):
@@ -252,11 +273,15 @@ async def test_waiter_whose_ticket_expires_joins_the_queue_again(
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_waiter_does_not_hold_before_its_lease_is_renewed(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_waiter_does_not_hold_before_its_lease_is_renewed(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Its ticket reaches the head of the queue after its own deadline, so only a renewal can show that it lives."""
-    first, standby = kv.lock("job", ttl=60), kv.lock("job", ttl=5)
+    first = kv.lock("job", ttl=60)
+    standby = kv.lock("job", ttl=5)
     await first.acquire()
-    execute, unblocked = kv._execute_at_once, asyncio.Event()
+    execute = kv._execute_at_once
+    unblocked = asyncio.Event()
 
     async def lose_responses(call: Call, *arguments: Any) -> Any:
         response = await execute(call, *arguments)
@@ -278,7 +303,9 @@ async def test_waiter_does_not_hold_before_its_lease_is_renewed(cluster: Simulat
 @pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["outage", "cut off"])
 @on_simulated_cluster()
-async def test_barrier_counts_a_party_once_across_an_outage(cluster: SimulatedCluster, kv: AsyncClient, trouble: str) -> None:
+async def test_barrier_counts_a_party_once_across_an_outage(
+    cluster: SimulatedCluster, kv: AsyncClient, trouble: str
+) -> None:
     """It keeps waiting whether its ticket survives or not."""
     parties = [asyncio.create_task(kv.barrier("phase", 3, ttl=5)) for _ in range(2)]
     await asyncio.sleep(1)
@@ -294,7 +321,9 @@ async def test_barrier_counts_a_party_once_across_an_outage(cluster: SimulatedCl
 
 
 @on_simulated_cluster(nodes=1)
-async def test_barrier_does_not_count_a_ticket_whose_response_was_lost(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_barrier_does_not_count_a_ticket_whose_response_was_lost(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The party removes that ticket before it joins again. It would otherwise open a barrier for two by itself."""
     execute = kv._execute_by
 
@@ -344,7 +373,9 @@ async def test_timeout_during_an_outage_names_the_outage(cluster: SimulatedClust
 @pytest.mark.slow
 @pytest.mark.parametrize(("timeout", "limit"), [(0, 1), (0.01, 1), (0, 2)])
 @on_simulated_cluster()
-async def test_tries_never_join_the_queue(cluster: SimulatedCluster, kv: AsyncClient, timeout: float, limit: int) -> None:
+async def test_tries_never_join_the_queue(
+    cluster: SimulatedCluster, kv: AsyncClient, timeout: float, limit: int
+) -> None:
     """Of many at once `limit` succeed, and only they have written a ticket."""
     async with kv.watch(prefix="lock/{job}/", only="put") as tickets:
         for _ in range(3):
@@ -360,7 +391,9 @@ async def test_tries_never_join_the_queue(cluster: SimulatedCluster, kv: AsyncCl
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_renewal_that_hangs_is_repeated_on_a_new_connection(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_renewal_that_hangs_is_repeated_on_a_new_connection(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The application's connections are other ones, and stay."""
     async with kv.lock("job", ttl=5):
         await asyncio.sleep(2)

@@ -21,9 +21,13 @@ async def hold(kv: AsyncClient, seconds: float, **options: Any) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 3])
 @on_simulated_cluster(shards=2)
-async def test_line_is_served_in_order_and_a_release_wakes_few(cluster: SimulatedCluster, kv: AsyncClient, limit: int) -> None:
+async def test_line_is_served_in_order_and_a_release_wakes_few(
+    cluster: SimulatedCluster, kv: AsyncClient, limit: int
+) -> None:
     """Never more than `limit` hold, and so many do."""
-    tokens, inside, most = [], set(), 0
+    tokens = []
+    inside = set()
+    most = 0
 
     async def work(number: int) -> None:
         nonlocal most
@@ -40,7 +44,9 @@ async def test_line_is_served_in_order_and_a_release_wakes_few(cluster: Simulate
 
 
 @on_simulated_cluster()
-async def test_holder_that_is_cut_off_is_cancelled_before_its_ticket_goes(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_holder_that_is_cut_off_is_cancelled_before_its_ticket_goes(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """By its own clock; the task goes on as one that nobody has cancelled."""
     cluster.outside(3, cluster.network.isolate, "c")
     with pytest.raises(LockLost, match=r"lock/{job} is lost: it was not renewed within 5 s"):
@@ -59,7 +65,9 @@ async def test_holder_that_only_wants_to_be_told_goes_on(cluster: SimulatedClust
 
 
 @on_simulated_cluster(nodes=1)
-async def test_body_that_blocked_for_too_long_raises_in_the_end(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_body_that_blocked_for_too_long_raises_in_the_end(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Nothing could renew, and nothing could cancel it."""
     with pytest.raises(LockLost):
         async with kv.lock("job", ttl=5):
@@ -67,7 +75,9 @@ async def test_body_that_blocked_for_too_long_raises_in_the_end(cluster: Simulat
 
 
 @on_simulated_cluster()
-async def test_caller_that_is_cancelled_at_any_moment_leaves_no_ticket(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_caller_that_is_cancelled_at_any_moment_leaves_no_ticket(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Waiting or holding, and it is a cancellation that comes out."""
     async with kv.lock("job"):
         for step in range(40):
@@ -124,7 +134,9 @@ async def test_election_is_seen_leader_by_leader(cluster: SimulatedCluster, kv: 
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_barrier_lets_whole_parties_pass_round_after_round(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_barrier_lets_whole_parties_pass_round_after_round(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Nobody is a round ahead; of seven that come at once one is left."""
     rounds: list[int] = []
 
@@ -136,13 +148,19 @@ async def test_barrier_lets_whole_parties_pass_round_after_round(cluster: Simula
 
     await asyncio.gather(*map(party, (0, 0, 0.3)))
     assert rounds == sorted(rounds)
-    ends = await asyncio.gather(*(kv.barrier("step", 3, timeout=40) for _ in range(7)), return_exceptions=True)
+    ends = await asyncio.gather(
+        *(kv.barrier("step", 3, timeout=40) for _ in range(7)), return_exceptions=True
+    )
     assert [type(end) for end in ends if end] == [LockTimeout]
 
 
-@pytest.mark.parametrize("options", [{"name": "a}b"}, {"ttl": 1}, {"limit": 0}, {"timeout": -1}, {"on_loss": "ignore"}])
+@pytest.mark.parametrize(
+    "options", [{"name": "a}b"}, {"ttl": 1}, {"limit": 0}, {"timeout": -1}, {"on_loss": "ignore"}]
+)
 @on_simulated_cluster(nodes=1)
-async def test_lock_with_wrong_arguments_names_the_field(cluster: SimulatedCluster, kv: AsyncClient, options: Any) -> None:
+async def test_lock_with_wrong_arguments_names_the_field(
+    cluster: SimulatedCluster, kv: AsyncClient, options: Any
+) -> None:
     """Before anything is sent."""
     with pytest.raises(errors.InvalidArgument) as refused:
         kv.lock(**{"name": "job", **options})
@@ -150,7 +168,9 @@ async def test_lock_with_wrong_arguments_names_the_field(cluster: SimulatedClust
 
 
 @on_simulated_cluster()
-async def test_barrier_counts_nobody_twice_whose_ticket_lingers(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_barrier_counts_nobody_twice_whose_ticket_lingers(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Who opened it had a shorter lease."""
     await kv.put("barrier/{b}/~", "of one that has died", ttl=60)
     await kv.barrier("b", 2, ttl=5, timeout=1)

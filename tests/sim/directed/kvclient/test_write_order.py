@@ -10,13 +10,17 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
 @on_simulated_cluster()
-async def test_batch_does_not_send_a_write_behind_one_that_timed_out(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_batch_does_not_send_a_write_behind_one_that_timed_out(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The first write could still overtake it, and each further write would wait for a timeout of its own."""
     for name in ("n2", "n3"):
         cluster.nodes[name].kill()
     first, *later = await kv.batch().put("k", "1").put("k", "2").delete("k").run()
     assert isinstance(first, errors.OutcomeUnknown)
-    assert [(type(error), error.definite, error.__cause__) for error in later] == [(errors.NotSentInTime, True, first)] * 2
+    assert [(type(error), error.definite, error.__cause__) for error in later] == [
+        (errors.NotSentInTime, True, first)
+    ] * 2
 
 
 @on_simulated_cluster()
@@ -45,7 +49,12 @@ async def test_last_eventual_write_wins_on_a_node_with_a_slower_clock(
         if way == "put_many":
             await kv.put_many([("k", "old"), ("k", "new")], consistency="eventual")
         else:
-            await kv.batch().put("k", "old", consistency="eventual").put("k", "new", consistency="eventual").run()
+            await (
+                kv.batch()
+                .put("k", "old", consistency="eventual")
+                .put("k", "new", consistency="eventual")
+                .run()
+            )
     cluster.network.heal()
     await cluster.until(lambda: not cluster.node("n3").replicas[0].holder.size)
     assert (await kv.get("k")).text == "new"
@@ -54,7 +63,9 @@ async def test_last_eventual_write_wins_on_a_node_with_a_slower_clock(
 @on_simulated_cluster(nodes=1)
 async def test_put_many_item_may_have_a_ttl_of_its_own(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """A key that occurs twice gets its last TTL, or with `keep_ttl` its first, as with single puts."""
-    await kv.put_many([("a", "1", 100), ("a", "2", 200), ("b", "1", 100), ("b", "2", None), ("c", "1")], ttl=300)
+    await kv.put_many(
+        [("a", "1", 100), ("a", "2", 200), ("b", "1", 100), ("b", "2", None), ("c", "1")], ttl=300
+    )
     await kv.put_many([("d", "1"), ("d", "2", 100), ("d", "3", 200), ("d", "4")], keep_ttl=True)
     found = [(item.text, item.ttl and round(item.ttl, -2)) async for item in kv.range()]
     assert found == [("2", 200), ("2", None), ("1", 300), ("4", 100)]

@@ -69,7 +69,9 @@ def test_the_map_follows_nodes_that_move(nodes: int, addresses: dict[str, str]) 
 
 
 @on_simulated_cluster(shards=3)
-async def test_a_client_follows_nodes_that_move_one_by_one(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_a_client_follows_nodes_that_move_one_by_one(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Only the file of the node that moves is edited. In the end no address that the client was given is in use."""
     cluster.listed = {name: dict(cluster.network.addresses) for name in cluster.nodes}
     for name in cluster.nodes:
@@ -81,7 +83,9 @@ async def test_a_client_follows_nodes_that_move_one_by_one(cluster: SimulatedClu
 
 
 @on_simulated_cluster(nodes=5, shards=5)
-async def test_nodes_that_the_other_files_lack_move_with_the_cluster(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_nodes_that_the_other_files_lack_move_with_the_cluster(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """n4 and n5 were added later: each knows the first three nodes, and no other file names it."""
     cluster.listed = {node: {name: NEW[name] for name in ("n1", "n2", "n3")} for node in cluster.nodes}
     restart(cluster, NEW)
@@ -89,7 +93,9 @@ async def test_nodes_that_the_other_files_lack_move_with_the_cluster(cluster: Si
 
 
 @on_simulated_cluster()
-async def test_a_node_that_was_down_finds_the_nodes_that_moved_meanwhile(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_a_node_that_was_down_finds_the_nodes_that_moved_meanwhile(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Its map and its file have only old addresses of the others."""
     cluster.listed = {"n3": dict(cluster.network.addresses)}
     cluster.nodes["n3"].kill()
@@ -100,7 +106,9 @@ async def test_a_node_that_was_down_finds_the_nodes_that_moved_meanwhile(cluster
 
 
 @on_simulated_cluster()
-async def test_a_stale_file_does_not_replace_a_working_address(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_a_stale_file_does_not_replace_a_working_address(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The file's address is tried only while n2 is down, and no client's request is forwarded there."""
     cluster.listed = {"n1": {**cluster.network.addresses, "n2": NEW["n2"]}}
     restart(cluster, {"n1": OLD["n1"]})
@@ -131,7 +139,9 @@ async def test_an_advertised_address_that_does_not_work_stays_out_of_the_map(
     assert problems[0].startswith(f"n2 advertises {NEW['n2']}, but the cluster map has {OLD['n2']}")
 
 
-def next_start_of(cluster: SimulatedCluster, name: str, address: str) -> failure_detection_pb2.HeartbeatRequest:
+def next_start_of(
+    cluster: SimulatedCluster, name: str, address: str
+) -> failure_detection_pb2.HeartbeatRequest:
     """Return the first heartbeat to n1 from a copy of a node's data directory that is started at `address`."""
     node = cluster.node(name)
     request = failure_detection_pb2.HeartbeatRequest(address=address, lives=[*node.identity.marks, 12345])

@@ -33,12 +33,18 @@ async def test_change_without_a_majority_names_the_silent_voters(cluster: InMemo
 
 
 @on_simulated_cluster()
-async def test_list_shows_invited_and_waiting_nodes_with_the_next_step(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_list_shows_invited_and_waiting_nodes_with_the_next_step(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """n3 has come back with an empty directory, n4 is invited, and n5 has come without an invitation."""
-    await admin(cluster).change(cluster_pb2.ChangeMembersRequest(add={"name": "n4", "address": "127.0.0.1:7404"}))
+    await admin(cluster).change(
+        cluster_pb2.ChangeMembersRequest(add={"name": "n4", "address": "127.0.0.1:7404"})
+    )
     for name in ("n3", "n5"):
         sender = {"from_node": name, "from_uid": f"empty-{name}"}
-        await cluster.node("n1").keeper.on_introduce(members_pb2.IntroduceRequest(message=sender, address=f"{name}:1"))
+        await cluster.node("n1").keeper.on_introduce(
+            members_pb2.IntroduceRequest(message=sender, address=f"{name}:1")
+        )
     listed = await admin(cluster).nodes(cluster_pb2.NodesRequest())
     advice = [(one.member.name, one.waits_for.rpartition(": ")[2]) for one in listed.nodes if one.waits_for]
     assert advice == [("n4", "start it"), ("n3", "kvctl node replace n3"), ("n5", "kvctl node add n5=n5:1")]

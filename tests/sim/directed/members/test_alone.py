@@ -74,7 +74,12 @@ def test_survivor_serves_all_that_it_has_as_a_cluster_of_one() -> None:
         await nodes.stop()
         lost = nodes.nodes["n2"]
         log, survivor = opened(lost)
-        assert (survivor.me, survivor.cluster_id, survivor.others, survivor.missing) == ("n2", "unit", ["n1", "n3"], [])
+        assert (survivor.me, survivor.cluster_id, survivor.others, survivor.missing) == (
+            "n2",
+            "unit",
+            ["n1", "n3"],
+            [],
+        )
         force_new_cluster(survivor, log, lost.store, NEW_HISTORY, lost.ports.wall_ms(), False)
         log.close()
         nodes.cut_off = {"n1", "n3"}
@@ -87,7 +92,9 @@ def test_survivor_serves_all_that_it_has_as_a_cluster_of_one() -> None:
         assert await get(again, b"new") == b"1"
         assert [member.name for member in again.map.members] == ["n2"]
         assert (again.map.history, validate_map(again.map, SHARDS)) == (NEW_HISTORY, None)
-        assert again.replicas[0].machine.place.cluster_map == again.map, "the next change starts from this one"
+        assert again.replicas[0].machine.place.cluster_map == again.map, (
+            "the next change starts from this one"
+        )
         await again.stop()
 
     in_virtual_time(test)
@@ -118,7 +125,9 @@ def test_map_of_one_replaces_every_map_that_the_lost_nodes_know() -> None:
         assert [list(shard.now.voters) for shard in after.cluster_map.shards] == [["n3"]] * SHARDS
         for shard, (term, index) in before.ends.items():
             assert after.ends[shard][0] > term, "else it might vote again where the lost ones have voted"
-            assert after.ends[shard][1] > index + 1_000_000, "else it would give out revisions of the lost time again"
+            assert after.ends[shard][1] > index + 1_000_000, (
+                "else it would give out revisions of the lost time again"
+            )
             hard = after.recovered.shard(shard).hard_state
             assert (hard.term, hard.vote) == (after.ends[shard][0], "n3")
 

@@ -22,10 +22,13 @@ from tests.sim.workloads.txn import spread
 
 
 @on_simulated_cluster()
-async def test_replica_that_comes_back_gives_no_number_twice(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_replica_that_comes_back_gives_no_number_twice(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """A write with the number of an earlier one would be acknowledged, and then dropped as its duplicate."""
     node = cluster.node("n3")
-    holdings, context = node.holdings, RequestContext(cluster.loop.now + 60)
+    holdings = node.holdings
+    context = RequestContext(cluster.loop.now + 60)
     put = kv_pb2.PutRequest(key=b"k", value=b"v", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
     first = await node.kv.put(put, context)
     await cluster.until(lambda: not node.replicas[0].holder.size)
@@ -41,12 +44,16 @@ async def test_replica_that_comes_back_gives_no_number_twice(cluster: SimulatedC
 
 
 @on_simulated_cluster(shards=2)
-async def test_range_whose_shard_leaves_meanwhile_is_told_to_try_again(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_range_whose_shard_leaves_meanwhile_is_told_to_try_again(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Its part was ready to be read here, while another one was waited for."""
     node = cluster.node("n3")
     node.replicas[1].awaits_repair = True
     await kv.put_many({f"k{number}": "v" for number in range(20)})
-    reading = asyncio.ensure_future(node.kv.range(kv_pb2.RangeRequest(prefix=b"k"), RequestContext(cluster.loop.now + 60)))
+    reading = asyncio.ensure_future(
+        node.kv.range(kv_pb2.RangeRequest(prefix=b"k"), RequestContext(cluster.loop.now + 60))
+    )
     await asyncio.sleep(0.02)
     assert not reading.done()
     node.holdings.give_up(0)
@@ -57,12 +64,17 @@ async def test_range_whose_shard_leaves_meanwhile_is_told_to_try_again(cluster: 
 
 
 @on_simulated_cluster()
-async def test_flush_while_a_shard_leaves_keeps_what_is_not_handed_on(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_flush_while_a_shard_leaves_keeps_what_is_not_handed_on(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Invariant 11: the writes fill segments of the log, which the flush cuts; nobody else has them."""
-    node, context = cluster.node("n3"), RequestContext(cluster.loop.now + 60)
+    node = cluster.node("n3")
+    context = RequestContext(cluster.loop.now + 60)
     cluster.cut_off("n3")
     for key in (b"a", b"b", b"c"):
-        await node.kv.put(kv_pb2.PutRequest(key=key, value=bytes(600_000), consistency=kv_pb2.CONSISTENCY_EVENTUAL), context)
+        await node.kv.put(
+            kv_pb2.PutRequest(key=key, value=bytes(600_000), consistency=kv_pb2.CONSISTENCY_EVENTUAL), context
+        )
     node.holdings.give_up(0)
     await asyncio.sleep(1)
     assert await node.flusher.flush()
@@ -76,7 +88,8 @@ async def test_shard_that_leaves_a_full_disk_keeps_its_rows_until_its_log_is_voi
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """A log that goes on behind rows that are gone would be taken for damage: the node would never start again."""
-    node, machine = cluster.node("n3"), cluster.nodes["n3"]
+    node = cluster.node("n3")
+    machine = cluster.nodes["n3"]
     for _ in range(3):
         await kv.put("k", bytes(600_000))
     await node.flusher.flush()
@@ -88,7 +101,9 @@ async def test_shard_that_leaves_a_full_disk_keeps_its_rows_until_its_log_is_voi
     machine.lose_power()
     machine.disk.capacity_bytes = 1 << 30
     machine.start()
-    await cluster.until(lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied)
+    await cluster.until(
+        lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied
+    )
 
 
 @on_simulated_cluster()
@@ -96,7 +111,8 @@ async def test_snapshot_for_a_shard_that_has_left_meanwhile_is_not_installed(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its mark would stand in the log behind the one that voids it, over rows that are gone."""
-    node, machine = cluster.node("n3"), cluster.nodes["n3"]
+    node = cluster.node("n3")
+    machine = cluster.nodes["n3"]
     cluster.cut_off("n3")
     await kv.put_many({f"k{number}": "v" for number in range(20)})
     for name in ("n1", "n2"):
@@ -112,7 +128,9 @@ async def test_snapshot_for_a_shard_that_has_left_meanwhile_is_not_installed(
     await cluster.until(lambda: 0 not in node.tables)
     machine.lose_power()
     machine.start()
-    await cluster.until(lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied)
+    await cluster.until(
+        lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied
+    )
 
 
 @on_simulated_cluster()
@@ -123,7 +141,8 @@ async def test_stop_while_the_rows_of_a_shard_go_leaves_no_position_without_them
     node = cluster.node("n3")
     await kv.put("k", "v")
     await cluster.until(lambda: node.replicas[0].machine.version(b"k"))
-    replace, stopping = node.store.replace, []
+    replace = node.store.replace
+    stopping = []
 
     def replace_and_stop(*arguments: Any) -> None:
         replace(*arguments)

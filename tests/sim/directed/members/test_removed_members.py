@@ -25,11 +25,15 @@ def keys_naming(name: str, root: object) -> Iterator[str]:
             queue.extend((where, item) for item in value.values())
         elif type(value).__module__.startswith(("kvnode.", "kvclient.")):
             attributes = getattr(value, "__dict__", {})
-            queue.extend((f"{type(value).__name__}.{attribute}", item) for attribute, item in attributes.items())
+            queue.extend(
+                (f"{type(value).__name__}.{attribute}", item) for attribute, item in attributes.items()
+            )
 
 
 @on_simulated_cluster(nodes=4, shards=4)
-async def test_no_table_of_a_node_keeps_an_entry_for_a_removed_member(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_no_table_of_a_node_keeps_an_entry_for_a_removed_member(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The member has received appends, eventual writes, snapshots and maps before it is removed."""
     cluster.nodes["n4"].kill()
     for number in range(16):
@@ -46,7 +50,9 @@ async def test_no_table_of_a_node_keeps_an_entry_for_a_removed_member(cluster: S
 
 
 @on_simulated_cluster(nodes=4)
-async def test_a_replica_votes_although_a_voter_in_its_log_was_removed(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_a_replica_votes_although_a_voter_in_its_log_was_removed(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """One voter misses the replacement of a second one. When it returns the third is down, and the new voter needs its vote."""
     await kv.put("key", "before")
     third, removed, absent = sorted(cluster.node("n1").map.shards[0].now.voters)

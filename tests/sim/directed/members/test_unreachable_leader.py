@@ -23,18 +23,26 @@ def terms(cluster: SimulatedCluster) -> list[int]:
 
 
 @on_simulated_cluster(shards=3)
-async def test_an_unreachable_leader_hands_over_once_and_is_reported(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_an_unreachable_leader_hands_over_once_and_is_reported(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Clients are served by the other two nodes, no election follows, and the logs and `kvctl health` name the address."""
     with capture_logs() as logs:
         cluster.network.set_callable("n1", False)
-        await cluster.until(lambda: not any(replica.is_leader for replica in cluster.node("n1").replicas.values()))
+        await cluster.until(
+            lambda: not any(replica.is_leader for replica in cluster.node("n1").replicas.values())
+        )
     for number in range(12):
         await kv.put(f"key/{number}", "x")
     before = terms(cluster)
     await asyncio.sleep(12)
     assert terms(cluster) == before
     reports = [(line["log_level"], line["address"]) for line in logs if "firewall" in line["event"]]
-    assert sorted(reports) == [("error", "127.0.0.1:7401"), ("warning", "127.0.0.1:7401"), ("warning", "127.0.0.1:7401")]
+    assert sorted(reports) == [
+        ("error", "127.0.0.1:7401"),
+        ("warning", "127.0.0.1:7401"),
+        ("warning", "127.0.0.1:7401"),
+    ]
     services = {name: ClusterService(cluster.node(name)) for name in ("n2", "n3")}
     answers = {name: await service.status(cluster_pb2.StatusRequest()) for name, service in services.items()}
     problems = judge(await services["n2"].topology(cluster_pb2.TopologyRequest()), answers).problems
@@ -59,7 +67,9 @@ async def test_an_unreachable_node_gets_no_leadership_until_it_can_be_called(
 
 
 @on_simulated_cluster()
-async def test_an_unreachable_node_lets_the_others_campaign_first(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_an_unreachable_node_lets_the_others_campaign_first(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Its log is as long as theirs, and it is the preferred leader with the shortest election timeout."""
     preferred = cluster.node("n1").replicas[0].raft.voters[0]
     cluster.network.set_callable(preferred, False)
@@ -115,11 +125,15 @@ async def test_an_unreachable_node_leads_in_the_end_if_the_others_do_not_campaig
     cluster.network.set_callable("n1", False)
     await cluster.until(lambda: raft.is_unreachable)
     raft.step_down(cluster.loop.now)
-    await cluster.until(lambda: cluster.node("n1").replicas[0].is_leader and leader.has_committed_in_term(raft))
+    await cluster.until(
+        lambda: cluster.node("n1").replicas[0].is_leader and leader.has_committed_in_term(raft)
+    )
 
 
 @on_simulated_cluster()
-async def test_a_restart_and_a_short_block_are_not_reported(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_a_restart_and_a_short_block_are_not_reported(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Neither the time in which a node was down nor two seconds without inbound calls count as being unreachable."""
     with capture_logs() as logs:
         cluster.nodes["n2"].kill()

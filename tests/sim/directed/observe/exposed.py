@@ -21,7 +21,8 @@ from kvnode.observability.metrics.registry import Metrics, as_text
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
 
-STRONG, EVENTUAL = kv_pb2.CONSISTENCY_STRONG, kv_pb2.CONSISTENCY_EVENTUAL
+STRONG = kv_pb2.CONSISTENCY_STRONG
+EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
 
 
 def histogram(*values_us: int) -> Histogram:
@@ -41,8 +42,13 @@ class Recorded:
             ("put", STRONG, "log_write"): histogram(500, 2_000, 60_000),
             ("get", EVENTUAL, ""): histogram(40),
         }
-        self.outcomes = {("put", STRONG, "OK"): 2, ("put", STRONG, "NO_LEADER"): 1, ("get", EVENTUAL, "OK"): 1}
-        self.write_durations, self.fsync_durations = histogram(1_100), histogram(900)
+        self.outcomes = {
+            ("put", STRONG, "OK"): 2,
+            ("put", STRONG, "NO_LEADER"): 1,
+            ("get", EVENTUAL, "OK"): 1,
+        }
+        self.write_durations = histogram(1_100)
+        self.fsync_durations = histogram(900)
         self.batch_sizes = histogram(1, 3, 200)
 
 
@@ -50,7 +56,11 @@ class Wire:
     """A server that counts."""
 
     def __init__(self) -> None:
-        self.in_flight, self.calls, self.connections_opened, self.connections, self.buffered_bytes = 1, 20, 3, 2, 4_096
+        self.in_flight = 1
+        self.calls = 20
+        self.connections_opened = 3
+        self.connections = 2
+        self.buffered_bytes = 4_096
         self.refusals = {"streams": 0, "memory": 2}
 
 

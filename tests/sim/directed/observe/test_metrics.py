@@ -10,7 +10,15 @@ from kvnode import limits
 from kvnode.observability.metrics.definitions import DURATION_BOUNDS_US, FAMILIES, UNITS
 from kvnode.observability.metrics.registry import Metrics
 from kvnode.routing.context import RequestContext
-from tests.sim.directed.observe.exposed import EVENTUAL, Recorded, exposed, histogram, metrics_of, parsed, value
+from tests.sim.directed.observe.exposed import (
+    EVENTUAL,
+    Recorded,
+    exposed,
+    histogram,
+    metrics_of,
+    parsed,
+    value,
+)
 from tests.support.in_memory_cluster import EPOCH_MS, SHARDS, InMemoryCluster, on_in_memory_cluster
 
 LABELS = {
@@ -21,7 +29,16 @@ LABELS = {
     "consistency": {"strong", "eventual"},
     "outcome": {"OK", "NO_LEADER", "ok", "failed"},
     "stage": {"log_write"},
-    "queue": {"proposals", "reads", "locks", "eventual", "forwards", "leader", "transactions", "proposed_bytes"},
+    "queue": {
+        "proposals",
+        "reads",
+        "locks",
+        "eventual",
+        "forwards",
+        "leader",
+        "transactions",
+        "proposed_bytes",
+    },
     "limit": {"streams", "memory"},
     "node": {"n1"},
     "cluster": {"unit"},
@@ -34,10 +51,17 @@ LABELS = {
 async def test_metrics_of_a_leader_are_the_whole_catalogue(nodes: InMemoryCluster) -> None:
     """Every family of the catalogue has values, and nothing is shown that is not in it."""
     node = nodes.leader(0)
-    await nodes.until(lambda: all(replica.staleness(nodes.loop.time()) is not None for replica in node.replicas.values()))
+    await nodes.until(
+        lambda: all(replica.staleness(nodes.loop.time()) is not None for replica in node.replicas.values())
+    )
     shown = exposed(metrics_of(node).read())
     assert [name for name in shown if name.startswith("kvnode_")] == [family.name for family in FAMILIES]
-    assert {"process_cpu_seconds", "process_resident_memory_bytes", "process_open_fds", "python_gc_collections"} <= shown.keys()
+    assert {
+        "process_cpu_seconds",
+        "process_resident_memory_bytes",
+        "process_open_fds",
+        "python_gc_collections",
+    } <= shown.keys()
 
 
 @on_in_memory_cluster
@@ -70,7 +94,9 @@ async def test_metrics_labels_have_few_values_and_never_keys(nodes: InMemoryClus
     count = sum(len(family.samples) for family in before.values())
     assert count < 500
     await nodes.put(b"secret-more")
-    assert sum(len(family.samples) for family in exposed(metrics_of(nodes.nodes["n1"]).read()).values()) == count
+    assert (
+        sum(len(family.samples) for family in exposed(metrics_of(nodes.nodes["n1"]).read()).values()) == count
+    )
 
 
 @on_in_memory_cluster
@@ -93,7 +119,10 @@ async def test_metrics_histograms_are_cumulative_and_in_seconds(nodes: InMemoryC
             assert counts[-1] == value(shown, f"{family.name}_count", **named)
     put = {"operation": "put", "consistency": "strong"}
     assert value(shown, "kvnode_request_duration_seconds_sum", **put) == 0.0739
-    within = {bound: value(shown, "kvnode_request_duration_seconds_bucket", le=bound, **put) for bound in ("0.0005", "0.001")}
+    within = {
+        bound: value(shown, "kvnode_request_duration_seconds_bucket", le=bound, **put)
+        for bound in ("0.0005", "0.001")
+    }
     assert within == {"0.0005": 0, "0.001": 1}
     assert value(shown, "kvnode_request_duration_seconds_bucket", le="0.1", **put) == 3
     assert value(shown, "kvnode_log_batch_records_bucket", le="4.0") == 2
@@ -113,7 +142,8 @@ async def test_metrics_of_requests_say_how_they_ended(nodes: InMemoryCluster) ->
 @on_in_memory_cluster
 async def test_metrics_of_a_consistency_nobody_knows_make_one_series(nodes: InMemoryCluster) -> None:
     """An enumeration is open: a client may send any number, and all of them count as none."""
-    metrics, recorded = metrics_of(nodes.nodes["n1"]), Recorded()
+    metrics = metrics_of(nodes.nodes["n1"])
+    recorded = Recorded()
     for invented in (0, 77, 78):
         recorded.outcomes["put", invented, "INVALID_ARGUMENT"] = 5  # type: ignore[index]
         recorded.latency["put", invented, ""] = histogram(10, 20)  # type: ignore[index]
@@ -142,7 +172,9 @@ async def test_metrics_of_replication_agree_over_the_nodes(nodes: InMemoryCluste
         won = {name for name in shown if value(shown[name], "kvnode_elections_won_total", shard=shard)}
         assert leads <= won
         begun = {name: value(shown[name], "kvnode_elections_started_total", shard=shard) for name in won}
-        assert all(begun[name] >= value(shown[name], "kvnode_elections_won_total", shard=shard) for name in won)
+        assert all(
+            begun[name] >= value(shown[name], "kvnode_elections_won_total", shard=shard) for name in won
+        )
         assert all(value(one, "kvnode_shard_leader_known", shard=shard) == 1 for one in shown.values())
         assert all(value(one, "kvnode_shard_term", shard=shard) >= 1 for one in shown.values())
     shard = nodes.nodes["n1"].shard_map.shard_of(b"k")
@@ -161,7 +193,8 @@ async def test_metrics_of_a_node_without_its_peers_show_what_waits(nodes: InMemo
     """Cut off, a leader's writes wait: the queue has their number, the followers lag by them, and its peers fall silent."""
     shard = nodes.nodes["n1"].shard_map.shard_of(b"k")
     leader = nodes.leader(shard)
-    name, now = leader.me.node, nodes.loop.time()
+    name = leader.me.node
+    now = nodes.loop.time()
     nodes.cut_off = {name}
     writes = [asyncio.ensure_future(nodes.put(b"k", at=name)) for _ in range(5)]
     await nodes.until(lambda: len(leader.replicas[shard].waiting) == 5)
@@ -214,11 +247,16 @@ async def test_metrics_of_transactions_count_locks_where_the_shard_is_led(nodes:
     """A transaction whose end does not come holds its locks at the leader, and ages there."""
     shard_map = nodes.nodes["n1"].shard_map
     keys = {shard_map.shard_of(key): key for key in (b"k%d" % number for number in range(40))}
-    first, second = keys[0], keys[1]
+    first = keys[0]
+    second = keys[1]
     for node in nodes.nodes.values():
         node.two_phase.coordinators.resolve = lambda machine, actions: None  # type: ignore[method-assign]
-    operations = [kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=key, value=b"v")) for key in (first, second)]
-    await nodes.nodes["n1"].kv.dispatch(kv_pb2.TxnRequest(then=operations), RequestContext(nodes.loop.time() + 5.0))
+    operations = [
+        kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=key, value=b"v")) for key in (first, second)
+    ]
+    await nodes.nodes["n1"].kv.dispatch(
+        kv_pb2.TxnRequest(then=operations), RequestContext(nodes.loop.time() + 5.0)
+    )
     shown = {name: exposed(metrics_of(node).read()) for name, node in nodes.nodes.items()}
     held = {name: value(one, "kvnode_transactions_prepared") for name, one in shown.items()}
     assert sum(held.values()) == 1  # The anchor's own share has ended with its decision.
@@ -236,7 +274,9 @@ async def test_metrics_of_flushes_and_superseded_writes_grow(nodes: InMemoryClus
     shard = node.shard_map.shard_of(b"k")
     await nodes.put(b"k", consistency=EVENTUAL)
     await nodes.put(b"k")
-    await nodes.until(lambda: all(one.replicas[shard].machine.superseded_total == 1 for one in nodes.nodes.values()))
+    await nodes.until(
+        lambda: all(one.replicas[shard].machine.superseded_total == 1 for one in nodes.nodes.values())
+    )
     assert await node.flusher.flush()
     shown = exposed(metrics_of(node).read())
     assert value(shown, "kvnode_superseded_writes_total", shard=str(shard)) == 1
@@ -258,7 +298,8 @@ async def test_metrics_of_snapshots_count_at_both_ends(nodes: InMemoryCluster) -
     behind = leader.replicas[shard].applied
     await nodes.until(lambda: away.replicas[shard].applied >= behind and not away.replicas[shard].installing)
     await nodes.until(lambda: leader.snapshots.sent > 0)
-    sent, installed = exposed(metrics_of(leader).read()), exposed(metrics_of(away).read())
+    sent = exposed(metrics_of(leader).read())
+    installed = exposed(metrics_of(away).read())
     assert value(sent, "kvnode_snapshots_sent_total", outcome="ok") >= 1
     assert value(sent, "kvnode_snapshots_installed_total", outcome="ok") == 0
     assert value(installed, "kvnode_snapshots_installed_total", outcome="ok") >= 1
@@ -279,7 +320,9 @@ async def test_readings_made_before_do_not_move_afterwards(nodes: InMemoryCluste
 
 
 @on_in_memory_cluster
-async def test_metrics_as_text_are_openmetrics_of_the_moment_they_were_asked_for(nodes: InMemoryCluster) -> None:
+async def test_metrics_as_text_are_openmetrics_of_the_moment_they_were_asked_for(
+    nodes: InMemoryCluster,
+) -> None:
     """What `Cluster.Stats` answers: the values as they were then, made into text by another thread."""
     metrics = metrics_of(nodes.nodes["n1"])
     making = asyncio.ensure_future(metrics.text())
@@ -295,4 +338,7 @@ async def test_metrics_as_text_are_openmetrics_of_the_moment_they_were_asked_for
 def test_bounds_of_durations_grow_and_reach_ten_seconds() -> None:
     """From a tenth of a millisecond to a default deadline."""
     assert list(DURATION_BOUNDS_US) == sorted(set(DURATION_BOUNDS_US))
-    assert (DURATION_BOUNDS_US[0], DURATION_BOUNDS_US[-1]) == (100, limits.REQUEST_TIMEOUT_S_DEFAULT * 1_000_000)
+    assert (DURATION_BOUNDS_US[0], DURATION_BOUNDS_US[-1]) == (
+        100,
+        limits.REQUEST_TIMEOUT_S_DEFAULT * 1_000_000,
+    )

@@ -76,7 +76,9 @@ def test_stop_with_a_disk_that_hangs_ends_in_time_and_says_what_is_left_out(
 
 
 @on_in_memory_cluster
-async def test_stop_with_connections_that_do_not_close_is_in_good_order_all_the_same(nodes: InMemoryCluster) -> None:
+async def test_stop_with_connections_that_do_not_close_is_in_good_order_all_the_same(
+    nodes: InMemoryCluster,
+) -> None:
     """All is flushed and closed that matters; what is left ends with the process."""
     n1 = await with_writes(nodes)
     ended = asyncio.Event()

@@ -39,7 +39,9 @@ def changed(config: Config, **sections: dict[str, Any]) -> Config:
 def running(nodes: InMemoryCluster) -> reload.Running:
     """One node, on a disk that has a quota."""
     node = nodes.nodes["n1"]
-    certificates = CertificateReloader(node.config, Authenticator(node.config.security, Audit(node.loop)), lambda: None)
+    certificates = CertificateReloader(
+        node.config, Authenticator(node.config.security, Audit(node.loop)), lambda: None
+    )
     return reload.Running(node, RealDisk.__new__(RealDisk), certificates)
 
 
@@ -71,7 +73,12 @@ async def test_reload_leaves_what_fits_only_others_that_take_a_restart(nodes: In
     target.disk.quota_bytes = before = target.node.config.storage.quota_bytes
     wanted = changed(
         target.node.config,
-        storage={"ballast_size_bytes": 0, "segment_size_bytes": 1 << 16, "quota_bytes": 3 << 17, "flush_interval_s": 7.0},
+        storage={
+            "ballast_size_bytes": 0,
+            "segment_size_bytes": 1 << 16,
+            "quota_bytes": 3 << 17,
+            "flush_interval_s": 7.0,
+        },
     )
     applied, waiting = reload.apply(target, wanted)
     assert [change.setting for change in applied] == ["storage.flush_interval_s"]

@@ -17,7 +17,9 @@ async def test_status_of_a_serving_node_has_role_term_and_lag(nodes: InMemoryClu
     """What it leads, the highest term, and nothing that is wrong."""
     await nodes.put(b"a")
     node = nodes.leader(0)
-    await nodes.until(lambda: all(replica.applied == replica.raft.commit for replica in node.replicas.values()))
+    await nodes.until(
+        lambda: all(replica.applied == replica.raft.commit for replica in node.replicas.values())
+    )
     leads = sum(replica.is_leader for replica in node.replicas.values())
     term = max(replica.raft.term for replica in node.replicas.values())
     assert line_of(node) == f"ACTIVE: leads {leads} of {SHARDS} shards, term {term}, lag 0 entries"

@@ -34,6 +34,8 @@ async def test_count_fails_when_a_shard_moves_away(
     for _ in range(10):
         await asyncio.sleep(0)
     node.holdings.give_up(shard)
-    node.store.replace(shard, NOTHING, ())  # Virtual time stands still during the count, so the store's thread would not run.
+    node.store.replace(
+        shard, NOTHING, ()
+    )  # Virtual time stands still during the count, so the store's thread would not run.
     with pytest.raises(NoLeader, match=f"shard {shard} has moved away"):
         pytest.fail(f"counted {(await counting).count} of {KEYS} keys")

@@ -12,7 +12,9 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
 @on_simulated_cluster()
-async def test_second_attempt_outlasts_a_shard_without_a_leader(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_second_attempt_outlasts_a_shard_without_a_leader(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The attempt after a conflict reads in calls of 4.5 s, and the outage is longer than one of them."""
     attempts = 0
 
@@ -27,7 +29,9 @@ async def test_second_attempt_outlasts_a_shard_without_a_leader(cluster: Simulat
     running = asyncio.create_task(kv.run_in_transaction(body, timeout=60))
     replica = cluster.node("n1").replicas[0]
     applied = replica.applied
-    while replica.applied < applied + 2 and not running.done():  # The put, and the commit that conflicts with it.
+    while (
+        replica.applied < applied + 2 and not running.done()
+    ):  # The put, and the commit that conflicts with it.
         await asyncio.sleep(0.00001)
     cluster.network.partition(["n1"], ["n2", "n3"])
     cluster.nodes["n2"].kill("the test")
@@ -39,7 +43,9 @@ async def test_second_attempt_outlasts_a_shard_without_a_leader(cluster: Simulat
 
 @pytest.mark.parametrize("fails", [False, True])
 @on_simulated_cluster(nodes=1)
-async def test_attempt_that_writes_nothing_gives_up_its_turn(cluster: SimulatedCluster, kv: AsyncClient, fails: bool) -> None:
+async def test_attempt_that_writes_nothing_gives_up_its_turn(
+    cluster: SimulatedCluster, kv: AsyncClient, fails: bool
+) -> None:
     """The next transaction in the key's queue does not have to wait until the turn expires."""
     turns = cluster.node("n1").local.turns
     held: list[bool] = []

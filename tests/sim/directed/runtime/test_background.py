@@ -23,7 +23,8 @@ from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluste
 
 def test_work_has_one_share_while_callers_are_served_and_else_all_the_time() -> None:
     """Slices of a millisecond, a share of a tenth."""
-    now, served = 1.0, 0
+    now = 1.0
+    served = 0
     background = Pacer(lambda: now, lambda: served, 0.1)
     assert background.pause(now - 0.001) == 0
     served += 1
@@ -65,7 +66,8 @@ async def test_flush_that_finds_space_for_one_shard_keeps_the_other_in_memory_an
     written = {b"key/%d" % number: bytes(2_000) for number in range(50)}
     await kv.put_many(written)
     node = cluster.node("n1")
-    node.flusher.memtable_size_bytes, commit = 256 * 1024, node.store.commit
+    node.flusher.memtable_size_bytes = 256 * 1024
+    commit = node.store.commit
 
     def only_the_first(rows: Any) -> None:
         if 1 in rows:
@@ -80,9 +82,13 @@ async def test_flush_that_finds_space_for_one_shard_keeps_the_other_in_memory_an
 
 
 @on_simulated_cluster(shards=1)
-async def test_node_that_receives_a_shard_is_given_no_leadership_meanwhile(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_node_that_receives_a_shard_is_given_no_leadership_meanwhile(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Callers would wait for it."""
-    moving = ClusterMap(shards=[{"now": {"voters": ["n2"]}, "next": {"voters": ["n1", "n2"]}}, {"now": {"voters": ["n3"]}}])
+    moving = ClusterMap(
+        shards=[{"now": {"voters": ["n2"]}, "next": {"voters": ["n1", "n2"]}}, {"now": {"voters": ["n3"]}}]
+    )
     assert receivers(moving) == ["n1"]
     preferred, other, _ = cluster.node("n1").replicas[0].raft.voters
     second = cluster.node(other).replicas[0]
@@ -100,8 +106,11 @@ async def test_snapshot_that_the_log_has_outrun_is_followed_by_one_at_full_speed
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """At the same pace the shard would lack a copy for as long as its writers go on."""
-    sender, receiver = cluster.node("n1"), cluster.node("n3").snapshots
-    install, sent, installed = receiver._install, [], []
+    sender = cluster.node("n1")
+    receiver = cluster.node("n3").snapshots
+    install = receiver._install
+    sent = []
+    installed = []
 
     async def outrun() -> None:
         await kv.put_many({"a": "1", "b": "2"})

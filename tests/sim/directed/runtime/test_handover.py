@@ -16,7 +16,8 @@ from kvnode.routing.context import RequestContext
 from kvnode.routing.local_replicas import FATE_WAIT_MAX
 from tests.support.in_memory_cluster import SHARDS, InMemoryCluster, on_in_memory_cluster
 
-ACTIVE, RECOVERING = message_pb2.NODE_STATE_ACTIVE, message_pb2.NODE_STATE_RECOVERING
+ACTIVE = message_pb2.NODE_STATE_ACTIVE
+RECOVERING = message_pb2.NODE_STATE_RECOVERING
 
 
 def leads(node: Node) -> list[int]:
@@ -75,7 +76,8 @@ async def test_node_that_leaves_gives_away_all_it_leads_and_writes_go_on(nodes: 
 @on_in_memory_cluster
 async def test_node_that_leaves_stays_and_serves_while_a_peer_catches_up(nodes: InMemoryCluster) -> None:
     """Two of three must have a complete log when it goes; until then it is as it was."""
-    n1, n3 = await lead_all(nodes, "n1"), nodes.nodes["n3"]
+    n1 = await lead_all(nodes, "n1")
+    n3 = nodes.nodes["n3"]
     n3.replicas[0].installing = True
     await hears(nodes, "n1", "n3", RECOVERING)
     leaving = asyncio.create_task(n1.hand_over())
@@ -93,7 +95,8 @@ async def test_node_that_leaves_stays_and_serves_while_a_peer_catches_up(nodes: 
 @on_in_memory_cluster
 async def test_node_that_leaves_waits_for_a_peer_no_longer_than_a_moment(nodes: InMemoryCluster) -> None:
     """One that is full, say, is RECOVERING for days."""
-    n1, n3 = await lead_all(nodes, "n1"), nodes.nodes["n3"]
+    n1 = await lead_all(nodes, "n1")
+    n3 = nodes.nodes["n3"]
     n3.replicas[0].installing = True
     await hears(nodes, "n1", "n3", RECOVERING)
     assert CATCH_UP_WAIT_MAX <= await took(nodes, n1) < CATCH_UP_WAIT_MAX + 0.2
@@ -104,7 +107,8 @@ async def test_node_that_leaves_waits_for_a_peer_no_longer_than_a_moment(nodes: 
 @on_in_memory_cluster
 async def test_leadership_that_is_refused_is_offered_to_the_other_follower(nodes: InMemoryCluster) -> None:
     """n2 leaves, too, and n1 has not heard of it yet."""
-    n1, n2 = await lead_all(nodes, "n1"), nodes.nodes["n2"]
+    n1 = await lead_all(nodes, "n1")
+    n2 = nodes.nodes["n2"]
     for replica in n2.replicas.values():
         replica.raft.on_leaving(nodes.loop.time())
     assert await took(nodes, n1) < 0.3
@@ -115,7 +119,8 @@ async def test_leadership_that_is_refused_is_offered_to_the_other_follower(nodes
 async def test_node_that_leaves_does_not_take_a_leadership_that_comes_then(nodes: InMemoryCluster) -> None:
     """The leader, which hands it to the preferred replica, is refused, and takes writes again at once."""
     await lead_all(nodes, "n2")
-    n1, n2 = nodes.nodes["n1"], nodes.nodes["n2"]
+    n1 = nodes.nodes["n1"]
+    n2 = nodes.nodes["n2"]
     await n1.hand_over()
     began = nodes.loop.time()
     assert leader.start_transfer(n2.replicas[0].raft, "n1", began)
@@ -150,7 +155,9 @@ async def test_node_whose_peers_are_gone_leaves_in_time(nodes: InMemoryCluster) 
 
 
 @on_in_memory_cluster
-async def test_calls_that_wait_at_a_node_that_stops_serving_are_answered_at_once(nodes: InMemoryCluster) -> None:
+async def test_calls_that_wait_at_a_node_that_stops_serving_are_answered_at_once(
+    nodes: InMemoryCluster,
+) -> None:
     """A strong read and one of a session wait for entries, which do not come any more; neither do those that come then wait in
     vain."""
     await lead_all(nodes, "n1")
@@ -179,7 +186,9 @@ async def test_calls_that_wait_at_a_node_that_stops_serving_are_answered_at_once
 
 
 @on_in_memory_cluster
-async def test_write_whose_fate_a_node_that_stops_will_not_hear_is_unknown_at_once(nodes: InMemoryCluster) -> None:
+async def test_write_whose_fate_a_node_that_stops_will_not_hear_is_unknown_at_once(
+    nodes: InMemoryCluster,
+) -> None:
     """It was deposed with the write in its log; the caller asks elsewhere, under the write's name."""
     n1 = await lead_all(nodes, "n1")
     nodes.cut_off.add("n1")

@@ -13,7 +13,9 @@ from kvnode.protocol.raft import leader
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 
-async def crash_before_the_mark(cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+async def crash_before_the_mark(
+    cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Give n1 entries that a snapshot contradicts, and restart it after the snapshot's rows are stored."""
     n1 = cluster.node("n1")
     replica = n1.replicas[0]
@@ -28,10 +30,15 @@ async def crash_before_the_mark(cluster: SimulatedCluster, kv: AsyncClient, monk
     for name in ("n2", "n3"):
         await cluster.node(name).flusher.flush()
     marks: list[Any] = []
-    monkeypatch.setattr(n1.driver, "write_snapshot_mark", lambda *mark: marks.append(mark) or cluster.loop.create_future())
+    monkeypatch.setattr(
+        n1.driver, "write_snapshot_mark", lambda *mark: marks.append(mark) or cluster.loop.create_future()
+    )
     cluster.network.heal()
     await cluster.until(lambda: marks)
-    for sim in (cluster.nodes["n1"], cluster.leader()):  # The simulated snapshot stream does not notice the end of n1.
+    for sim in (
+        cluster.nodes["n1"],
+        cluster.leader(),
+    ):  # The simulated snapshot stream does not notice the end of n1.
         sim.kill("the test")
         sim.start()
     await asyncio.sleep(5)

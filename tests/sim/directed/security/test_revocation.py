@@ -18,7 +18,12 @@ from tests.sim.directed.steps import KEY, advance, future_session, outcome
 from tests.sim.workloads.backups import backup_stub
 from tests.sim.workloads.revocation import PREFIX, SESSION, Admin, Token
 
-ENDINGS = {"token": "UNAUTHENTICATED", "user": "UNAUTHENTICATED", "role": "PERMISSION_DENIED", "expiry": "UNAUTHENTICATED"}
+ENDINGS = {
+    "token": "UNAUTHENTICATED",
+    "user": "UNAUTHENTICATED",
+    "role": "PERMISSION_DENIED",
+    "expiry": "UNAUTHENTICATED",
+}
 
 
 async def end_right(cluster: SimulatedCluster, admin: Admin, token: Token, how: str) -> None:
@@ -38,7 +43,9 @@ async def end_right(cluster: SimulatedCluster, admin: Admin, token: Token, how: 
 
 @pytest.mark.parametrize("how", ENDINGS)
 @on_simulated_cluster()
-async def test_waiting_reads_end_as_soon_as_the_right_ends(cluster: SimulatedCluster, kv: AsyncClient, how: str) -> None:
+async def test_waiting_reads_end_as_soon_as_the_right_ends(
+    cluster: SimulatedCluster, kv: AsyncClient, how: str
+) -> None:
     """Gets, ranges, counts and batches end on the leader and on a follower, although nothing wakes them."""
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[PREFIX])
@@ -49,7 +56,9 @@ async def test_waiting_reads_end_as_soon_as_the_right_ends(cluster: SimulatedClu
     for stub in (cluster.stub("n1"), cluster.stub("n2")):
         calls.append(stub.Get(get, **options))
         for count_only in (False, True):
-            request = kv_pb2.RangeRequest(prefix=PREFIX, consistency=SESSION, session=session, count_only=count_only)
+            request = kv_pb2.RangeRequest(
+                prefix=PREFIX, consistency=SESSION, session=session, count_only=count_only
+            )
             calls.append(stub.Range(request, **options))
         calls.append(stub.Batch(kv_pb2.BatchRequest(operations=[{"get": get}]), **options))
     await cluster.until(lambda: cluster.node("n1").kv.in_flight == cluster.node("n2").kv.in_flight == 4)
@@ -61,7 +70,9 @@ async def test_waiting_reads_end_as_soon_as_the_right_ends(cluster: SimulatedClu
 
 
 @on_simulated_cluster()
-async def test_read_is_not_answered_just_after_its_token_has_expired(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_read_is_not_answered_just_after_its_token_has_expired(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The answer is ready before the periodic check for expired credentials runs."""
     token = await Admin(cluster).add_user("app", read=[PREFIX])
     request = kv_pb2.GetRequest(key=KEY, consistency=SESSION, session=await future_session(cluster, 1))
@@ -73,7 +84,9 @@ async def test_read_is_not_answered_just_after_its_token_has_expired(cluster: Si
 
 
 @on_simulated_cluster()
-async def test_change_that_leaves_the_right_does_not_disturb_a_waiting_read(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_change_that_leaves_the_right_does_not_disturb_a_waiting_read(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The user loses another prefix and another token."""
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[PREFIX, b"other/"])
@@ -88,7 +101,9 @@ async def test_change_that_leaves_the_right_does_not_disturb_a_waiting_read(clus
 
 @pytest.mark.parametrize("node", ["n1", "n2"])
 @on_simulated_cluster()
-async def test_writes_that_wait_for_a_lock_are_never_proposed(cluster: SimulatedCluster, kv: AsyncClient, node: str) -> None:
+async def test_writes_that_wait_for_a_lock_are_never_proposed(
+    cluster: SimulatedCluster, kv: AsyncClient, node: str
+) -> None:
     """This holds on the leader, and for writes that a follower has forwarded."""
     admin = Admin(cluster)
     token = await admin.add_user("app", write=[PREFIX])
@@ -135,7 +150,9 @@ async def test_fast_path_withholds_its_answers_and_does_not_call_a_proposed_writ
 
 @pytest.mark.parametrize("how", ENDINGS)
 @on_simulated_cluster()
-async def test_idle_watch_ends_as_soon_as_the_right_ends(cluster: SimulatedCluster, kv: AsyncClient, how: str) -> None:
+async def test_idle_watch_ends_as_soon_as_the_right_ends(
+    cluster: SimulatedCluster, kv: AsyncClient, how: str
+) -> None:
     """The node frees the watch without waiting for its next event."""
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[PREFIX])
@@ -150,7 +167,9 @@ async def test_idle_watch_ends_as_soon_as_the_right_ends(cluster: SimulatedClust
 
 
 @on_simulated_cluster()
-async def test_backup_that_is_being_read_ends_when_its_token_is_revoked(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_backup_that_is_being_read_ends_when_its_token_is_revoked(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The chunk is on its way from the shard's leader when the entry node learns of the revocation."""
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[b""])
@@ -159,18 +178,24 @@ async def test_backup_that_is_being_read_ends_when_its_token_is_revoked(cluster:
     await kv.put(KEY, "secret")
     begun = await stub.BeginBackup(backup_pb2.BeginBackupRequest(), metadata=token.metadata, timeout=5)
     cluster.network.cut("n2", "n3")
-    read = stub.ReadBackup(backup_pb2.ReadBackupRequest(backup=begun.backup), metadata=token.metadata, timeout=20)
+    read = stub.ReadBackup(
+        backup_pb2.ReadBackupRequest(backup=begun.backup), metadata=token.metadata, timeout=20
+    )
     await admin.change(revoke_token=token.id)
     assert await outcome(read) == "UNAUTHENTICATED"
 
 
 @on_simulated_cluster()
-async def test_admin_who_revokes_its_own_token_gets_the_answer(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_admin_who_revokes_its_own_token_gets_the_answer(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The answer names the nodes that do not know of the revocation, so it must not be withheld."""
     admin = Admin(cluster)
     token = await admin.add_token("admin")
     stub: Any = access_pb2_grpc.AccessStub(admin.channel("n2"))
-    response = await stub.ChangeAccess(access_pb2.ChangeAccessRequest(revoke_token=token.id), metadata=token.metadata)
+    response = await stub.ChangeAccess(
+        access_pb2.ChangeAccessRequest(revoke_token=token.id), metadata=token.metadata
+    )
     assert response.changed
 
 
@@ -179,7 +204,11 @@ async def test_admin_who_revokes_its_own_token_gets_the_answer(cluster: Simulate
 
 @pytest.mark.parametrize(
     "cuts",
-    [[("n1", "n4"), ("n4", "n1")], [(name, "n4") for name in ("n1", "n2", "n3")], [("n4", "n1"), ("n1", "n4"), ("n3", "n4")]],
+    [
+        [("n1", "n4"), ("n4", "n1")],
+        [(name, "n4") for name in ("n1", "n2", "n3")],
+        [("n4", "n1"), ("n1", "n4"), ("n3", "n4")],
+    ],
     ids=["one link", "all links to it", "all but one peer"],
 )
 @on_simulated_cluster(nodes=4)
@@ -198,7 +227,9 @@ async def test_rules_reach_a_node_through_any_peer(
 
 
 @on_simulated_cluster()
-async def test_node_confirms_a_map_only_when_it_is_durable(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_node_confirms_a_map_only_when_it_is_durable(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The node has the map from a heartbeat already, but a crash would still make it forget the map."""
     node = cluster.node("n3")
     newer = successor(node.map)
@@ -209,7 +240,9 @@ async def test_node_confirms_a_map_only_when_it_is_durable(cluster: SimulatedClu
 
 
 @on_simulated_cluster(nodes=4)
-async def test_rules_reach_a_node_that_answers_calls_but_makes_none(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_rules_reach_a_node_that_answers_calls_but_makes_none(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The link to the leader of shard 0 is cut, so another peer has to send them."""
     cluster.node("n4").heartbeats.stop()
     cluster.network.partition(["n1"], ["n4"])
@@ -225,7 +258,9 @@ async def test_strong_read_is_not_served_under_older_rules_than_its_quorum_knows
     """The node has missed a newer map, and the read is its first contact with a peer that has it."""
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[b""])
-    key = next(key for number in range(99) if cluster.node("n1").shard_map.shard_of(key := b"%d" % number) == 1)
+    key = next(
+        key for number in range(99) if cluster.node("n1").shard_map.shard_of(key := b"%d" % number) == 1
+    )
     await cluster.transfer(1, "n2")
     stub = kv_pb2_grpc.KVStub(admin.channel(node))
     await stub.Get(kv_pb2.GetRequest(key=key), metadata=token.metadata, timeout=5)
@@ -239,11 +274,16 @@ async def test_strong_read_is_not_served_under_older_rules_than_its_quorum_knows
     if node == "n3":  # The map must come with the read, so the heartbeats must not be faster.
         for name in ("n2", "n3"):
             cluster.node(name).heartbeats.on_response = lambda peer, response: None
-    assert await outcome(stub.Get(kv_pb2.GetRequest(key=key), metadata=token.metadata, timeout=5)) == "UNAUTHENTICATED"
+    assert (
+        await outcome(stub.Get(kv_pb2.GetRequest(key=key), metadata=token.metadata, timeout=5))
+        == "UNAUTHENTICATED"
+    )
 
 
 @on_simulated_cluster()
-async def test_forwarded_read_is_not_answered_under_older_rules(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_forwarded_read_is_not_answered_under_older_rules(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The node that serves it does not know the user, so the entry node has to authorize it again."""
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[PREFIX])
@@ -270,4 +310,7 @@ async def test_node_that_restarts_with_old_rules_learns_them_from_a_follower(
     cluster.nodes["n3"].start()
     await asyncio.sleep(1)
     request = kv_pb2.GetRequest(key=KEY, consistency=kv_pb2.CONSISTENCY_EVENTUAL)
-    assert await outcome(cluster.stub("n3").Get(request, metadata=token.metadata, timeout=5)) == "UNAUTHENTICATED"
+    assert (
+        await outcome(cluster.stub("n3").Get(request, metadata=token.metadata, timeout=5))
+        == "UNAUTHENTICATED"
+    )

@@ -14,12 +14,17 @@ from tests.support.state_machine import NOW, Machine, eventual, get, part, put, 
 
 
 @on_simulated_cluster()
-async def test_each_eventual_increment_has_a_revision_of_its_own(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_each_eventual_increment_has_a_revision_of_its_own(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """A compare-and-set with the revision of an earlier sum therefore fails."""
     async with kv.watch("clicks") as watch:
         await asyncio.gather(*(kv.increment("clicks", consistency="eventual") for _ in range(50)))
         items = [(await watch.next(5)).item for _ in range(50)]
-    assert ([int(item.text) for item in items], len({item.revision for item in items})) == (list(range(1, 51)), 50)
+    assert ([int(item.text) for item in items], len({item.revision for item in items})) == (
+        list(range(1, 51)),
+        50,
+    )
     with pytest.raises(errors.CompareFailed):
         await kv.compare_and_set("clicks", "0", items[-2].revision)
 
@@ -42,4 +47,6 @@ def test_writes_released_by_one_transaction_get_increasing_revisions(transaction
         assert revisions == sorted(set(revisions))
         assert revisions[-1] == machine.version(key).revision
         assert writes[-1].old.revision == revisions[-2]
-        assert [machine.place_of(Origin("b", 1), sequence)[0] for sequence in range(first_sequence, 9, 2)] == revisions[-4:]
+        assert [
+            machine.place_of(Origin("b", 1), sequence)[0] for sequence in range(first_sequence, 9, 2)
+        ] == revisions[-4:]

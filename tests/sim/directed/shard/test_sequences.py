@@ -21,7 +21,9 @@ SEQUENTIAL_PUT = Operation(put=kv_pb2.PutRequest(key=PREFIX, value=b"new", seque
 
 def put_sequentially(machine: Machine, **more: Any) -> bytes:
     """Apply a sequential put, and return the name in the response."""
-    result: Any = machine.do(Command(put=replication_pb2.PutCommand(key=PREFIX, value=b"new", sequential=True)), **more)
+    result: Any = machine.do(
+        Command(put=replication_pb2.PutCommand(key=PREFIX, value=b"new", sequential=True)), **more
+    )
     return sequential_key(PREFIX, result.revision + result.sequence_offset)
 
 
@@ -39,7 +41,9 @@ async def test_new_keys_are_newer_than_imported_ones_and_replace_none(
         if how == "put":
             written.append((await kv.put(PREFIX, "new", sequential=True)).key)
         else:
-            written.append((await kv.txn().then(Put(PREFIX, "new", sequential=True), *others).run()).results[0].key)
+            written.append(
+                (await kv.txn().then(Put(PREFIX, "new", sequential=True), *others).run()).results[0].key
+            )
     found = [(item.key, item.text) async for item in kv.range(prefix=PREFIX, reverse=True)]
     assert found == [(key, "old") for key in imported] + [(key, "new") for key in written]
 
@@ -90,18 +94,26 @@ def test_taken_name_is_skipped_where_the_search_gives_up(monkeypatch: pytest.Mon
 
 @pytest.mark.parametrize("how", ["put", "transaction"])
 @on_simulated_cluster(nodes=1)
-async def test_sequential_put_waits_for_a_lock_on_its_full_name(cluster: SimulatedCluster, kv: AsyncClient, how: str) -> None:
+async def test_sequential_put_waits_for_a_lock_on_its_full_name(
+    cluster: SimulatedCluster, kv: AsyncClient, how: str
+) -> None:
     """The locked range covers the names but not the bare prefix. The put must not fill the log with attempts meanwhile."""
     node = cluster.node("n1")
     replica = node.replicas[0]
     locked = part(Operation(range=kv_pb2.RangeRequest(prefix=PREFIX + b"ff")))
     transaction = {"start": node.stamp(), "id": bytes(16)}
-    vote = Command(hlc=node.stamp(), prepare={"transaction": transaction, "participants": [0], "part": locked})
+    vote = Command(
+        hlc=node.stamp(), prepare={"transaction": transaction, "participants": [0], "part": locked}
+    )
     replica.propose([(cluster.loop.create_future(), vote.SerializeToString())], cluster.loop.time())
     node.driver.wake(0)
     await cluster.until(lambda: replica.machine.transactions.locks)
     applied = replica.applied
-    write = kv.put(PREFIX, "v", sequential=True) if how == "put" else kv.txn().then(Put(PREFIX, "v", sequential=True)).run()
+    write = (
+        kv.put(PREFIX, "v", sequential=True)
+        if how == "put"
+        else kv.txn().then(Put(PREFIX, "v", sequential=True)).run()
+    )
     writing = asyncio.ensure_future(write)
     await asyncio.sleep(0.5)
     assert (writing.done(), replica.applied) == (False, applied)

@@ -32,7 +32,9 @@ async def write_behind_its_back(cluster: SimulatedCluster, kv: AsyncClient, keys
 
 
 @on_simulated_cluster(shards=2)
-async def test_follower_takes_a_backlog_that_fits_in_steps(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_follower_takes_a_backlog_that_fits_in_steps(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The backlog is larger than a log segment and the reserve, and needs no snapshot."""
     await write_behind_its_back(cluster, kv, keys_of(0, 45))
     assert cluster.node("n3").replicas[0].machine.keys == 45
@@ -65,7 +67,9 @@ async def test_follower_without_room_for_its_backlog_gets_a_snapshot_after_delet
     keys = keys_of(0, 150)
     await write_behind_its_back(cluster, kv, keys)
     await empty(cluster, kv, keys)
-    await cluster.until(lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied)
+    await cluster.until(
+        lambda: cluster.node("n3").replicas[0].applied == cluster.node("n1").replicas[0].applied
+    )
 
 
 @pytest.mark.slow

@@ -67,13 +67,17 @@ async def empty(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str], **o
     for key in keys:
         await kv.delete(key, **options)
     await eventually(lambda: kv.put("again", VALUE))
-    await cluster.until(lambda: all(cluster.node(sim.name).space.has_room(sim.name) for sim in cluster.live()))
+    await cluster.until(
+        lambda: all(cluster.node(sim.name).space.has_room(sim.name) for sim in cluster.live())
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["strong", "eventual"])
 @on_simulated_cluster(shards=2)
-async def test_full_store_is_emptied_by_deletes(cluster: SimulatedCluster, kv: AsyncClient, consistency: str) -> None:
+async def test_full_store_is_emptied_by_deletes(
+    cluster: SimulatedCluster, kv: AsyncClient, consistency: str
+) -> None:
     """Deletes are accepted at the limit, and writes resume by themselves."""
     await limit(cluster, SMALL)
     keys = await fill(kv, consistency=consistency)
@@ -84,7 +88,9 @@ async def test_full_store_is_emptied_by_deletes(cluster: SimulatedCluster, kv: A
 
 @pytest.mark.slow
 @on_simulated_cluster(shards=2)
-async def test_full_store_rejects_every_write_that_adds_data(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_full_store_rejects_every_write_that_adds_data(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The fast path, the ordinary path, transactions and leases get the same answer, with the numbers."""
     await limit(cluster, SMALL)
     keys = await fill(kv)
@@ -104,14 +110,18 @@ async def test_full_store_rejects_every_write_that_adds_data(cluster: SimulatedC
         lambda: kv.lock("new").acquire(),
     ]
     for write in writes:
-        with pytest.raises(NoSpace, match=r"uses \d.\d MiB, and the file system limits it to 2.0 MiB.*Delete keys"):
+        with pytest.raises(
+            NoSpace, match=r"uses \d.\d MiB, and the file system limits it to 2.0 MiB.*Delete keys"
+        ):
             await write()
     assert await kv.count(prefix="fill/") == len(keys)
 
 
 @pytest.mark.slow
 @on_simulated_cluster(shards=2)
-async def test_full_store_keeps_transactions_locks_and_elections_working(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_full_store_keeps_transactions_locks_and_elections_working(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """A lock outlives its TTL and a lost leader, and a transaction reads and deletes across shards."""
     await limit(cluster, SMALL)
     async with kv.lock("held", ttl=10) as lock:
@@ -142,7 +152,9 @@ async def test_full_store_is_emptied_by_expiry(cluster: SimulatedCluster, kv: As
 
 @pytest.mark.slow
 @on_simulated_cluster(nodes=1)
-async def test_full_store_cuts_its_log_under_endless_deletes(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_full_store_cuts_its_log_under_endless_deletes(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Deletes of missing keys write more to the log than the disk holds, well within one flush interval."""
     await limit(cluster, SMALL)
     await fill(kv)
@@ -160,7 +172,9 @@ async def test_full_store_cuts_its_log_under_endless_deletes(cluster: SimulatedC
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_uncollected_tombstones_cannot_use_up_the_reserve(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_uncollected_tombstones_cannot_use_up_the_reserve(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """A follower that takes no entries holds up collection. Deletes that free nothing stop, and real ones continue."""
     await limit(cluster, SMALL)
     keys = await fill(kv)
@@ -189,7 +203,9 @@ async def test_leader_with_room_does_not_fill_a_majority(cluster: SimulatedClust
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_one_small_node_falls_behind_and_catches_up_after_deletes(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_one_small_node_falls_behind_and_catches_up_after_deletes(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """It hands over its leadership and keeps its reserve, while the others fill up to their own limit."""
     await limit(cluster, 8 * MIB)
     await limit(cluster, SMALL, "n1")
@@ -222,7 +238,9 @@ async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(
 
 @pytest.mark.interpreted
 @on_simulated_cluster()
-async def test_snapshot_that_waits_for_the_log_does_not_block_flushes(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_snapshot_that_waits_for_the_log_does_not_block_flushes(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """On a full disk the snapshot's mark needs a flush to cut the log. That flush must keep the snapshot's rows."""
     sim = cluster.nodes["n3"]
     await kv.put("key", "old")
@@ -253,7 +271,9 @@ async def test_snapshot_that_waits_for_the_log_does_not_block_flushes(cluster: S
 
 @pytest.mark.slow
 @on_simulated_cluster(nodes=1)
-async def test_node_that_restarts_on_an_exhausted_disk_gets_out_by_itself(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_node_that_restarts_on_an_exhausted_disk_gets_out_by_itself(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Another program has taken the space of the log's next segment, and the only segment fills up."""
     sim = cluster.nodes["n1"]
     await limit(cluster, SMALL)
@@ -273,7 +293,9 @@ async def test_node_that_restarts_on_an_exhausted_disk_gets_out_by_itself(cluste
 
 
 @on_simulated_cluster(nodes=1)
-async def test_deletes_are_accepted_while_flushes_do_not_fit(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_deletes_are_accepted_while_flushes_do_not_fit(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The disk shrinks under unflushed writes. Deleting them lets the flush succeed."""
     keys = [f"fill/{number}" for number in range(10)]
     for key in keys:
@@ -303,7 +325,9 @@ async def test_node_starts_although_its_log_is_exhausted(cluster: SimulatedClust
 
 
 @on_simulated_cluster(nodes=1)
-async def test_store_without_a_usable_limit_names_the_settings(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_store_without_a_usable_limit_names_the_settings(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Deleting keys cannot help when the log's segments take the whole disk."""
     await limit(cluster, 2 * MIB + 10_000)
     with pytest.raises(NoSpace, match=r"storage\.segment_size_bytes.*storage\.ballast_size_bytes") as raised:
@@ -312,7 +336,9 @@ async def test_store_without_a_usable_limit_names_the_settings(cluster: Simulate
 
 
 @on_simulated_cluster(nodes=1)
-async def test_revocation_waits_for_a_flush_that_is_behind(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_revocation_waits_for_a_flush_that_is_behind(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Its deletes would make the next flush larger than the space that is left."""
     stub = cluster.stub("n1")
     node = cluster.node("n1")
@@ -346,7 +372,9 @@ async def test_shard_is_given_up_although_its_rows_cannot_be_deleted_at_once(
 
 @pytest.mark.slow
 @on_simulated_cluster(shards=2)
-async def test_node_short_of_space_stages_one_snapshot_at_a_time(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_node_short_of_space_stages_one_snapshot_at_a_time(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """A second snapshot waits for the first. If the first is abandoned, its file is removed and the second begins."""
     await limit(cluster, SMALL)
     await fill(kv)
@@ -357,7 +385,9 @@ async def test_node_short_of_space_stages_one_snapshot_at_a_time(cluster: Simula
 
     async def offer(shard: int) -> list[str]:
         raft = follower.replicas[shard].raft
-        part = InstallSnapshotRequest(shard=shard, term=raft.term, last_index=10_000, data=b"x", crc32c=crc32c(b"x"))
+        part = InstallSnapshotRequest(
+            shard=shard, term=raft.term, last_index=10_000, data=b"x", crc32c=crc32c(b"x")
+        )
         part.message.from_node = raft.leader or ""
         await follower.snapshots.on_part(part)
         return [name for name in follower.disk.names() if name.startswith("snapshot")]

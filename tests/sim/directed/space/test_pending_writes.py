@@ -13,14 +13,19 @@ from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.space.test_full_store import MIB, SMALL, VALUE, empty, fill, limit
 
 
-async def fill_alone(cluster: SimulatedCluster, name: str, value: bytes = VALUE, count_max: int = 500) -> list[str]:
+async def fill_alone(
+    cluster: SimulatedCluster, name: str, value: bytes = VALUE, count_max: int = 500
+) -> list[str]:
     """Send eventual puts to one node until it is full, and return the acknowledged keys."""
     stub = cluster.stub(name)
     keys: list[str] = []
     while len(keys) < count_max:
         key = f"pending/{name}/{len(keys)}"
         try:
-            await stub.Put(kv_pb2.PutRequest(key=key.encode(), value=value, consistency=kv_pb2.CONSISTENCY_EVENTUAL), timeout=2)
+            await stub.Put(
+                kv_pb2.PutRequest(key=key.encode(), value=value, consistency=kv_pb2.CONSISTENCY_EVENTUAL),
+                timeout=2,
+            )
         except grpc.RpcError:
             break
         keys.append(key)
@@ -48,7 +53,9 @@ async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> 
             await asyncio.sleep(0.5)
     await empty(cluster, kv, [])
     await cluster.until(
-        lambda: not any(one.holder.size for name in cluster.nodes for one in cluster.node(name).replicas.values())
+        lambda: (
+            not any(one.holder.size for name in cluster.nodes for one in cluster.node(name).replicas.values())
+        )
     )
 
 
@@ -77,7 +84,9 @@ async def test_writes_of_a_returning_node_wait_until_a_full_majority_has_room(
 
 @pytest.mark.slow
 @on_simulated_cluster(shards=2)
-async def test_nodes_that_are_all_full_of_pending_writes_can_be_emptied(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_nodes_that_are_all_full_of_pending_writes_can_be_emptied(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """The reserve lets a few writes at a time into the log, and deleting those makes room for the next."""
     await limit(cluster, SMALL)
     cluster.network.partition(["n1"], ["n2"], ["n3"])
@@ -108,12 +117,16 @@ async def test_pending_writes_do_not_keep_the_tombstones_that_leave_no_room_for_
     await asyncio.sleep(5)
     for key in keys:
         await kv.delete(key)
-    await cluster.until(lambda: not cluster.node(cluster.leader().name).replicas[0].machine.tombstones, within=10)
+    await cluster.until(
+        lambda: not cluster.node(cluster.leader().name).replicas[0].machine.tombstones, within=10
+    )
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
 @on_simulated_cluster()
-async def test_pending_writes_count_once(cluster: SimulatedCluster, kv: AsyncClient, is_flushed: bool) -> None:
+async def test_pending_writes_count_once(
+    cluster: SimulatedCluster, kv: AsyncClient, is_flushed: bool
+) -> None:
     """They are in use from the moment they are accepted, and a flush writes only those that the store lacks."""
     cluster.cut_off("n3")
     await fill_alone(cluster, "n3", count_max=10)

@@ -26,7 +26,9 @@ def sparse_store(cluster: SimulatedCluster, directory: Path) -> Iterator[tuple[L
     assert worker is not None
     with closing(LmdbStore(directory, 64 * MIB)) as store:
         make_sparse(store)
-        node.compaction = Compaction(node.driver, node.disk, store, worker, node.space, node.flusher, node.background(1.0))
+        node.compaction = Compaction(
+            node.driver, node.disk, store, worker, node.space, node.flusher, node.background(1.0)
+        )
         yield store, node.compaction
 
 

@@ -57,7 +57,9 @@ async def test_session_watch_starts_at_the_oldest_read(
 
 
 @on_simulated_cluster(nodes=1, shards=2)
-async def test_session_watch_after_a_paged_range_starts_at_its_first_page(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_session_watch_after_a_paged_range_starts_at_its_first_page(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Reading everything again replaces that knowledge, so that a loop of reads and watches repeats nothing."""
     await kv.put_many({f"user/{number:03}": "old" for number in range(600)})
     session = kv.session()
@@ -94,7 +96,9 @@ async def test_session_watch_after_a_transaction_starts_where_it_read(
 
 @pytest.mark.parametrize("end", ["mirror was closed", "client was closed", "task was cancelled"])
 @on_simulated_cluster(nodes=1)
-async def test_mirror_that_has_ended_raises_from_every_accessor(cluster: SimulatedCluster, kv: AsyncClient, end: str) -> None:
+async def test_mirror_that_has_ended_raises_from_every_accessor(
+    cluster: SimulatedCluster, kv: AsyncClient, end: str
+) -> None:
     """So does `wait_for`, even if its condition is true."""
     await kv.put("flag/a", "on")
     mirror = await kv.mirror("flag/").open()
@@ -127,7 +131,9 @@ def test_mirror_whose_event_loop_does_not_run_raises_from_every_accessor() -> No
 
 
 @on_simulated_cluster(nodes=1)
-async def test_mirror_that_is_dropped_ends_but_a_task_that_waits_is_kept(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_mirror_that_is_dropped_ends_but_a_task_that_waits_is_kept(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """asyncio itself keeps only weak references to tasks."""
     seen = []
 

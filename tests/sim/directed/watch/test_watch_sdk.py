@@ -63,17 +63,27 @@ async def test_watch_of_some_keys_tells_of_no_others(
 
 
 @on_simulated_cluster()
-async def test_watch_with_options_gets_kinds_and_values_as_asked(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_watch_with_options_gets_kinds_and_values_as_asked(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Watches of the same key share nothing that they do not both want."""
-    async with kv.watch("k", only="delete", previous=True) as deletions, kv.watch("k", keys_only=True) as keys:
+    async with (
+        kv.watch("k", only="delete", previous=True) as deletions,
+        kv.watch("k", keys_only=True) as keys,
+    ):
         await kv.put("k", "v")
         await kv.delete("k")
         assert [(one.kind, one.previous.value) for one in await told(deletions)] == [("delete", b"v")]
-        assert [(one.kind, one.value, one.previous) for one in await told(keys)] == [("put", b"", None), ("delete", b"", None)]
+        assert [(one.kind, one.value, one.previous) for one in await told(keys)] == [
+            ("put", b"", None),
+            ("delete", b"", None),
+        ]
 
 
 @on_simulated_cluster()
-async def test_watch_of_a_session_begins_behind_what_that_has_read(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_watch_of_a_session_begins_behind_what_that_has_read(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Read, then watch: nothing in between is missed."""
     session = kv.session()
     await session.put("k", "seen")
@@ -83,7 +93,9 @@ async def test_watch_of_a_session_begins_behind_what_that_has_read(cluster: Simu
 
 
 @on_simulated_cluster()
-async def test_watch_whose_history_one_replica_has_goes_on_there(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_watch_whose_history_one_replica_has_goes_on_there(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Rows are the last resort."""
     token = await missed(cluster, kv)
     forget(cluster, "n1", "n2")
@@ -92,7 +104,9 @@ async def test_watch_whose_history_one_replica_has_goes_on_there(cluster: Simula
 
 
 @on_simulated_cluster()
-async def test_watch_whose_history_nobody_has_gets_what_is_different(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_watch_whose_history_nobody_has_gets_what_is_different(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Or an error, if it prefers one; and who takes a `Resync` for a change hears what to do."""
     token = await missed(cluster, kv)
     forget(cluster, "n1", "n2", "n3")
@@ -152,7 +166,9 @@ async def test_watch_whose_node_hangs_goes_on_elsewhere(cluster: SimulatedCluste
 
 
 @on_simulated_cluster(shards=2)
-async def test_mirror_without_a_cluster_is_there_and_says_how_stale(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_mirror_without_a_cluster_is_there_and_says_how_stale(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """And follows again when the cluster is back."""
     await kv.put_many({"f/a": "1", "f/b": "2", "other": "3"})
     async with kv.mirror("f/") as flags:
@@ -172,7 +188,8 @@ async def test_mirror_without_a_cluster_is_there_and_says_how_stale(cluster: Sim
 @on_simulated_cluster()
 async def test_watch_that_is_closed_lets_its_consumer_go(cluster: SimulatedCluster, kv: AsyncClient) -> None:
     """Quietly; with an error where it was the client that was closed."""
-    first, second = await kv.watch("k").open(), await kv.watch("k").open()
+    first = await kv.watch("k").open()
+    second = await kv.watch("k").open()
     waiting = [asyncio.ensure_future(watch.next()) for watch in (first, second)]
     await asyncio.sleep(1)
     await first.close()
@@ -194,7 +211,9 @@ async def test_watch_that_is_closed_lets_its_consumer_go(cluster: SimulatedClust
     ],
 )
 @on_simulated_cluster(nodes=1)
-async def test_watch_with_wrong_arguments_is_refused_at_once(cluster: SimulatedCluster, kv: AsyncClient, options: Any) -> None:
+async def test_watch_with_wrong_arguments_is_refused_at_once(
+    cluster: SimulatedCluster, kv: AsyncClient, options: Any
+) -> None:
     """Whether the client sees it or the node."""
     began = cluster.loop.now
     with pytest.raises(errors.InvalidArgument):
@@ -203,7 +222,9 @@ async def test_watch_with_wrong_arguments_is_refused_at_once(cluster: SimulatedC
 
 
 @on_simulated_cluster(nodes=1, shards=3)
-async def test_watch_that_fails_to_open_keeps_the_token_of_all_shards(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_watch_that_fails_to_open_keeps_the_token_of_all_shards(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Some shards have answered by then."""
     async with kv.watch(prefix="") as watch:
         token = kv_pb2.SessionToken.FromString(watch.token)

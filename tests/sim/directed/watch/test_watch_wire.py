@@ -26,7 +26,8 @@ async def begin(call: Any, **fields: Any) -> kv_pb2.WatchResponse:
 
 def counted(monkeypatch: pytest.MonkeyPatch, method: str) -> list[object]:
     """Grows with each call of a filter's method."""
-    calls, original = list[object](), getattr(Filter, method)
+    calls = list[object]()
+    original = getattr(Filter, method)
     monkeypatch.setattr(Filter, method, lambda *arguments: (calls.append(None), original(*arguments))[1])
     return calls
 
@@ -37,11 +38,15 @@ async def test_event_for_many_is_encoded_once_and_sent_in_turns(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Invariant 21; and watches of other keys are not even looked at."""
-    watches, calls = cluster.node("n1").watches, [cluster.stub("n1").Watch() for _ in range(400)]
+    watches = cluster.node("n1").watches
+    calls = [cluster.stub("n1").Watch() for _ in range(400)]
     for number, call in enumerate(calls):
         await begin(call, key=b"hot")
         await begin(call, watch=1, key=b"%d" % number)
-    encoded, asked, sent, turn = counted(monkeypatch, "show_event"), counted(monkeypatch, "has"), [0], watches._turn
+    encoded = counted(monkeypatch, "show_event")
+    asked = counted(monkeypatch, "has")
+    sent = [0]
+    turn = watches._turn
     monkeypatch.setattr(watches, "_turn", lambda: (turn(), sent.append(watches.events_sent)))
     await kv.put("hot", "v")
     assert {(await call.read()).events[0].item.value for call in calls} == {b"v"}
@@ -50,19 +55,27 @@ async def test_event_for_many_is_encoded_once_and_sent_in_turns(
 
 
 @on_simulated_cluster(nodes=1)
-async def test_equal_watches_of_a_stream_get_one_response_if_they_ask(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_equal_watches_of_a_stream_get_one_response_if_they_ask(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Others get one each."""
     call = cluster.stub("n1").Watch()
     for number in range(4):
         await begin(call, watch=number, key=b"k", combine=number > 0)
     await kv.put("k", "v")
-    assert [(one.watch, list(one.also)) for one in (await call.read(), await call.read())] == [(0, []), (1, [2, 3])]
+    assert [(one.watch, list(one.also)) for one in (await call.read(), await call.read())] == [
+        (0, []),
+        (1, [2, 3]),
+    ]
 
 
 @on_simulated_cluster()
-async def test_follower_with_a_watch_hears_of_commits_at_once(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_follower_with_a_watch_hears_of_commits_at_once(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Whether or not its own disk was the one that counted."""
-    call, waits = cluster.stub("n3").Watch(), []
+    call = cluster.stub("n3").Watch()
+    waits = []
     await begin(call)
     for _ in range(20):
         await kv.put("k", "v")
@@ -74,7 +87,9 @@ async def test_follower_with_a_watch_hears_of_commits_at_once(cluster: Simulated
 
 
 @on_simulated_cluster(nodes=4)
-async def test_node_without_the_shard_is_fed_by_one_replica_after_the_other(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_node_without_the_shard_is_fed_by_one_replica_after_the_other(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Unless its caller would rather go there itself."""
     call = cluster.stub(next(name for name in cluster.nodes if not cluster.node(name).replicas)).Watch()
     assert (await begin(call, direct=True)).error.reason == "WRONG_SHARD"
@@ -85,9 +100,12 @@ async def test_node_without_the_shard_is_fed_by_one_replica_after_the_other(clus
 
 
 @on_simulated_cluster(shards=2)
-async def test_watch_leaves_out_one_writer_also_in_transactions(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_watch_leaves_out_one_writer_also_in_transactions(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """A participant knows the writer from the vote."""
-    call, other = cluster.stub("n1").Watch(), cluster.stub("n1").Watch()
+    call = cluster.stub("n1").Watch()
+    other = cluster.stub("n1").Watch()
     await begin(call, key=b"0")
     await kv.put("0", "mine")
     await begin(other, not_writer=(await call.read()).events[0].writer)
@@ -100,10 +118,13 @@ async def test_watch_leaves_out_one_writer_also_in_transactions(cluster: Simulat
 
 @pytest.mark.parametrize("position", [{"revision": 1_000}, {"revision": 1, "history": 7}])
 @on_simulated_cluster()
-async def test_token_of_another_history_is_never_waited_for(cluster: SimulatedCluster, kv: AsyncClient, position: Any) -> None:
+async def test_token_of_another_history_is_never_waited_for(
+    cluster: SimulatedCluster, kv: AsyncClient, position: Any
+) -> None:
     """All rows come again, with their values."""
     await kv.put("k", "v")
-    call, token = cluster.stub("n2").Watch(), kv_pb2.SessionToken(positions=[position]).SerializeToString()
+    call = cluster.stub("n2").Watch()
+    token = kv_pb2.SessionToken(positions=[position]).SerializeToString()
     assert (await begin(call, resume=token)).error.reason == "COMPACTED"
     assert (await begin(call, resume=token, resync=True)).again
     assert (await call.read()).events[0].item.value == b"v"
@@ -124,7 +145,9 @@ async def test_watch_beyond_a_limit_is_refused_until_another_stops(
 
 
 @on_simulated_cluster()
-async def test_stream_that_is_half_closed_ends_with_its_last_watch(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_stream_that_is_half_closed_ends_with_its_last_watch(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """With that one's error as its status, so that grpcurl ends, and says why."""
     call = cluster.stub("n3").Watch()
     await begin(call)
@@ -139,11 +162,14 @@ async def test_stream_that_is_half_closed_ends_with_its_last_watch(cluster: Simu
 
 @pytest.mark.slow
 @on_simulated_cluster()
-async def test_snapshot_of_a_shard_that_moves_away_is_not_called_complete(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_snapshot_of_a_shard_that_moves_away_is_not_called_complete(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Invariant 18: its rows are deleted before the next tick."""
     await kv.put_many({f"k{number}": "v" for number in range(600)})
     await asyncio.sleep(70)
-    node, call = cluster.node("n3"), cluster.stub("n3").Watch()
+    node = cluster.node("n3")
+    call = cluster.stub("n3").Watch()
     await begin(call, snapshot=True, credit=1, direct=True)
     await call.read()
     ticks = node.ticks
@@ -163,7 +189,9 @@ async def test_large_requests_take_bounded_memory_and_time(
     monkeypatch.setattr(limits, "WATCH_REQUESTS_SIZE_BYTES_MAX", 2 * len(token))
     call = cluster.stub("n1").Watch()
     for _ in range(2):
-        assert 0 < len((await begin(call, resume=token, consistency="CONSISTENCY_EVENTUAL")).served.session) < 50
+        assert (
+            0 < len((await begin(call, resume=token, consistency="CONSISTENCY_EVENTUAL")).served.session) < 50
+        )
         assert (await begin(call, watch=1, resume=token)).error.reason == "OVERLOADED"
         await call.write(kv_pb2.WatchRequest(stop=True))
 
@@ -184,13 +212,16 @@ async def test_large_entry_is_not_held_against_every_filter_at_once(
 
 
 @on_simulated_cluster(nodes=1)
-async def test_mark_of_a_watch_that_lags_is_not_ahead_of_its_events(cluster: SimulatedCluster, kv: AsyncClient) -> None:
+async def test_mark_of_a_watch_that_lags_is_not_ahead_of_its_events(
+    cluster: SimulatedCluster, kv: AsyncClient
+) -> None:
     """Invariant 17; nor does it claim to be fresh."""
     call = cluster.stub("n1").Watch()
     await begin(call, credit=1, mark_ms=1_000)
     await kv.put("told", "")
     await kv.put("without credit", "")
-    told, mark = await call.read(), await call.read()
+    told = await call.read()
+    mark = await call.read()
     assert (mark.state, mark.served.session) == (kv_pb2.WATCH_STATE_MARK, told.served.session)
     assert not mark.served.HasField("staleness_ms")
 
@@ -198,20 +229,26 @@ async def test_mark_of_a_watch_that_lags_is_not_ahead_of_its_events(cluster: Sim
 @pytest.mark.slow
 @pytest.mark.parametrize("consistency", ["STRONG", "SESSION", "EVENTUAL"])
 @on_simulated_cluster(nodes=1)
-async def test_tokens_with_extreme_numbers_stop_no_node(cluster: SimulatedCluster, kv: AsyncClient, consistency: str) -> None:
+async def test_tokens_with_extreme_numbers_stop_no_node(
+    cluster: SimulatedCluster, kv: AsyncClient, consistency: str
+) -> None:
     """Also what lies before the first entry. Each watch gets as far as the last write."""
     await kv.put("k", "v")
-    most, field = 2**64 - 1, "session" if consistency == "SESSION" else "resume"
+    most = 2**64 - 1
+    field = "session" if consistency == "SESSION" else "resume"
     life = cluster.node("n1").me
     for revision, ordinal, synced, history, sequence in itertools.product(
         (0, 1, 2, most), (0, 1, 2**32 - 1), (None, 0, most), (0, most), (0, most)
     ):
         at = kv_pb2.SessionPosition(revision=revision, ordinal=ordinal, synced=synced, history=history)
         at.origins.add(node=life.node, incarnation=life.incarnation, sequence=sequence)
-        call, token = cluster.stub("n1").Watch(), kv_pb2.SessionToken(positions=[at]).SerializeToString()
+        call = cluster.stub("n1").Watch()
+        token = kv_pb2.SessionToken(positions=[at]).SerializeToString()
         response = await begin(call, resync=True, consistency=f"CONSISTENCY_{consistency}", **{field: token})
         await kv.put("k", token, consistency="eventual")
-        while response.error.reason != "SESSION_LOST" and token not in [event.item.value for event in response.events]:
+        while response.error.reason != "SESSION_LOST" and token not in [
+            event.item.value for event in response.events
+        ]:
             response = await asyncio.wait_for(call.read(), 5)
         call.cancel()
 

@@ -17,7 +17,9 @@ LATE_MS = HEARTBEAT_MS + 2 * STEP_MS
 Told = list[tuple[str, int, int]]
 
 
-def found_of(world: World, *without: str, window: tuple[int | None, int | None] = (None, None)) -> Availability:
+def found_of(
+    world: World, *without: str, window: tuple[int | None, int | None] = (None, None)
+) -> Availability:
     """What the records say; `window` since the beginning."""
     placed = tuple(None if at_ms is None else EPOCH_MS + at_ms for at_ms in window)
     missing = dict.fromkeys(without, "it does not answer")
@@ -152,7 +154,11 @@ def test_restart_seen_only_as_a_greater_incarnation_is_counted_without_a_length(
     world.run(30_000)
     answers = world.answers("n2")
     for answer in answers:
-        quick = [event for event in answer.events if event.node == "n2" and 11_000 < event.at_ms - EPOCH_MS < 12_000]
+        quick = [
+            event
+            for event in answer.events
+            if event.node == "n2" and 11_000 < event.at_ms - EPOCH_MS < 12_000
+        ]
         for event in quick:
             answer.events.remove(event)
     found = availability(answers, {"n2": "it does not answer"})
@@ -278,7 +284,12 @@ def test_window_cuts_outages_at_both_ends() -> None:
     world.run(60_000)
     found = found_of(world, window=(15_000, 30_000))
     (first,), (second,) = node(found, "n2").outages, node(found, "n3").outages
-    assert (first.began_before, first.ongoing, second.began_before, second.ongoing) == (True, False, False, True)
+    assert (first.began_before, first.ongoing, second.began_before, second.ongoing) == (
+        True,
+        False,
+        False,
+        True,
+    )
     assert (first.span.from_ms, second.span.to_ms) == (EPOCH_MS + 15_000, EPOCH_MS + 30_000)
     assert [node(found, name).figures.failures for name in ("n1", "n2", "n3")] == [0, 1, 1]
     assert [node(found, name).state for name in ("n1", "n2", "n3")] == ["ACTIVE", "ACTIVE", "FAILED"]
@@ -360,7 +371,11 @@ def played(world: World, faults: list[tuple[str, str, int, int]]) -> Told:
     return sorted(truth)
 
 
-@given(faults=schedules(3, 1), seed=st.integers(0, 1000), skews=st.lists(st.integers(-250, 250), min_size=3, max_size=3))
+@given(
+    faults=schedules(3, 1),
+    seed=st.integers(0, 1000),
+    skews=st.lists(st.integers(-250, 250), min_size=3, max_size=3),
+)
 @settings(max_examples=40, deadline=None, phases=PHASES)
 def test_any_schedule_of_one_fault_at_a_time_is_told_as_it_was(
     faults: list[tuple[str, str, int, int]], seed: int, skews: list[int]
@@ -399,7 +414,9 @@ ANYTHING = st.lists(
 
 @given(faults=ANYTHING, seed=st.integers(0, 1000), without=st.sampled_from(("", "n1")))
 @settings(max_examples=40, deadline=None, phases=PHASES)
-def test_any_records_give_figures_that_add_up(faults: list[tuple[str, str, int, int]], seed: int, without: str) -> None:
+def test_any_records_give_figures_that_add_up(
+    faults: list[tuple[str, str, int, int]], seed: int, without: str
+) -> None:
     """Whatever happens to whom: outages are in order, within what was observed, and nothing is counted twice."""
     world = World(4, (), seed)
     played(world, [(what, name, begin, begin + length) for what, name, begin, length in faults])
@@ -412,7 +429,9 @@ def test_any_records_give_figures_that_add_up(faults: list[tuple[str, str, int, 
             assert one.figures.up_ms + one.figures.down_ms == sum(span.ms for span in one.observed)
             assert_in_order(one.outages)
             for outage in one.outages:
-                assert any(s.from_ms <= outage.span.from_ms and outage.span.to_ms <= s.to_ms for s in one.observed)
+                assert any(
+                    s.from_ms <= outage.span.from_ms and outage.span.to_ms <= s.to_ms for s in one.observed
+                )
 
 
 def assert_in_order(outages: tuple[Outage, ...]) -> None:

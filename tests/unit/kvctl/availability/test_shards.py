@@ -246,7 +246,13 @@ def test_outcomes_are_added_up_over_nodes_and_answers_are_no_debt() -> None:
     for nobodys in ("cluster.Status", "txn/prepare"):
         answers[0].outcomes.add(operation=nobodys, consistency=2, outcome="NOT_LEADER", count=1)
     get, put = availability(answers).outcomes
-    assert (put.operation, put.consistency, put.answered, put.unanswered, put.share) == ("put", "STRONG", 190, 10, 0.95)
+    assert (put.operation, put.consistency, put.answered, put.unanswered, put.share) == (
+        "put",
+        "STRONG",
+        190,
+        10,
+        0.95,
+    )
     assert put.counts == {"OK": 180, "COMPARE_FAILED": 10, "NO_LEADER": 10, "CANCELLED": 14}
     assert (get.consistency, get.share) == ("EVENTUAL", 0.0)
 

@@ -16,7 +16,9 @@ DRAWS = 200_000
 
 def chi_square(counts: list[int], expected: list[float]) -> float:
     """Pearson's statistic, divided by its degrees of freedom: about 1 where the law holds."""
-    return sum((count - mean) ** 2 / mean for count, mean in zip(counts, expected, strict=True)) / (len(counts) - 1)
+    return sum((count - mean) ** 2 / mean for count, mean in zip(counts, expected, strict=True)) / (
+        len(counts) - 1
+    )
 
 
 def test_uniform_keys_are_all_drawn_alike() -> None:

@@ -29,7 +29,10 @@ def us(milliseconds: Sequence[float]) -> bytes:
 
 
 def noted(
-    milliseconds: Sequence[float], services: Sequence[float] = (), errors: dict[str, int] | None = None, absent: int = 0
+    milliseconds: Sequence[float],
+    services: Sequence[float] = (),
+    errors: dict[str, int] | None = None,
+    absent: int = 0,
 ) -> KindSample:
     """What a process noted of one kind."""
     return KindSample(us(milliseconds), us(services), errors or {}, absent)
@@ -73,7 +76,8 @@ def test_latencies_are_exact_at_their_ends_and_right_to_three_digits_between() -
 
 def test_latency_of_nothing_has_no_figures() -> None:
     """Rather than zeros."""
-    empty, other = Latency(), Latency()
+    empty = Latency()
+    other = Latency()
     empty.add(other)
     empty.record(array(LATENCY_CODE))
     assert empty.summary() is None
@@ -92,7 +96,9 @@ def test_latency_beyond_a_day_counts_as_a_day_in_the_histogram() -> None:
 def test_recorder_of_two_processes_merges_and_counts_what_ended_in_time() -> None:
     """The rate is of the successes within the measured time; all operations are in the counts and percentiles."""
     recorder = Recorder(plan(processes=2, duration_s=2.0, operations=None))
-    recorder.on_message(0, Sample(0, True, {"read": noted([1, 2, 3]), "write": noted([10], errors={"OVERLOADED": 1})}))
+    recorder.on_message(
+        0, Sample(0, True, {"read": noted([1, 2, 3]), "write": noted([10], errors={"OVERLOADED": 1})})
+    )
     recorder.on_message(1, Sample(0, True, {"read": noted([4], absent=1)}))
     recorder.on_message(0, Sample(2, False, {"read": noted([5])}))
     for process in (0, 1):
@@ -136,7 +142,9 @@ def test_hdr_log_is_read_back_by_tag_and_interval(tmp_path: Path) -> None:
         begin_s = histogram.get_start_time_stamp() / 1e3 - reader.get_start_time_sec()
         length_s = (histogram.get_end_time_stamp() - histogram.get_start_time_stamp()) / 1e3
         worst = histogram.get_value_at_percentile(100) / 1e6
-        found.append((histogram.get_tag(), round(begin_s, 3), round(length_s, 3), histogram.get_total_count(), worst))
+        found.append(
+            (histogram.get_tag(), round(begin_s, 3), round(length_s, 3), histogram.get_total_count(), worst)
+        )
     reader.close()
     assert reader.get_start_time_sec() == 1_700_000_000.25
     assert [line[:4] for line in found] == [
@@ -165,7 +173,9 @@ def test_timeline_has_an_interval_a_line_with_its_own_rate() -> None:
 
 def overloaded() -> Recorder:
     """An open loop at a cluster that takes four fifths of it."""
-    recorder = Recorder(plan(rate=5_000.0, concurrency=1_024, duration_s=10.0, operations=None, mix={"read": 1.0}))
+    recorder = Recorder(
+        plan(rate=5_000.0, concurrency=1_024, duration_s=10.0, operations=None, mix={"read": 1.0})
+    )
     recorder.on_message(0, Sample(0, True, {"read": noted([500] * 39_120, [200] * 39_120)}))
     recorder.on_message(0, finished(10.2, {"read": us([900] * 10_880)}))
     return recorder
@@ -174,7 +184,10 @@ def overloaded() -> Recorder:
 def test_report_of_an_overloaded_open_loop_says_what_was_taken() -> None:
     """In words: how much of the load, that waiting counts, what was left over, and how long operations took once begun."""
     said = " ".join(report(overloaded()).sentences())
-    assert "The cluster took 3,912 of 5,000 operations/s; latencies include the time that operations waited" in said
+    assert (
+        "The cluster took 3,912 of 5,000 operations/s; latencies include the time that operations waited"
+        in said
+    )
     assert "10,880 operations could not be started before the end" in said
     assert "Once begun, operations took 200 ms (p50) and 200 ms (p99)" in said
     assert "1,024 may be under way" in said
@@ -271,13 +284,17 @@ def test_report_of_a_busy_generator_warns(cpu: float, late: list[float], words: 
 def test_report_of_failures_alone_has_their_exit_code() -> None:
     """As other commands; an interrupted run has its own."""
     recorder = Recorder(plan(operations=3))
-    recorder.on_message(0, Sample(0, True, {"read": noted([1, 1, 1], errors={"NO_LEADER": 2, "OVERLOADED": 1})}))
+    recorder.on_message(
+        0, Sample(0, True, {"read": noted([1, 1, 1], errors={"NO_LEADER": 2, "OVERLOADED": 1})})
+    )
     recorder.on_message(0, finished(1.0))
     assert report(recorder).exit_code is ExitCode.UNAVAILABLE
     assert report(recorder, interrupted=True).exit_code is ExitCode.INTERRUPTED
 
 
-def test_report_interrupted_before_anything_was_measured_has_no_table(capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_interrupted_before_anything_was_measured_has_no_table(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     """A table of dashes says nothing."""
     recorder = Recorder(plan(duration_s=10.0, operations=None))
     recorder.on_message(0, finished(0.0))
@@ -287,17 +304,33 @@ def test_report_interrupted_before_anything_was_measured_has_no_table(capsys: py
     assert "P99" not in out
 
 
-def test_report_as_a_table_has_a_row_for_each_kind_and_one_for_all(capsys: pytest.CaptureFixture[str]) -> None:
+def test_report_as_a_table_has_a_row_for_each_kind_and_one_for_all(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     """In the order of the mix, with units once."""
     recorder = Recorder(plan(rate=2.0, duration_s=2.0, operations=None))
-    recorder.on_message(0, Sample(0, True, {"read": noted([1.25, 1.25], [1.0, 1.0]), "write": noted([20.5, 1_500], [20, 20])}))
+    recorder.on_message(
+        0, Sample(0, True, {"read": noted([1.25, 1.25], [1.0, 1.0]), "write": noted([20.5, 1_500], [20, 20])})
+    )
     recorder.on_message(0, finished(2.0))
     show(report(recorder).answer(), Output.TABLE)
     lines = capsys.readouterr().out.splitlines()
     assert lines[0] == "2 s, an open loop of 2 operations/s (Poisson): 50 % read, 50 % write"
     assert lines[1] == "100 keys bench/… (uniform), values of 10 B to 20 B, strong reads, strong writes"
     assert " ".join(lines[3].split()) == "OPERATION COUNT OPS/S AVERAGE MIN P50 P95 P99 P99.9 MAX ERRORS"
-    assert lines[4].split() == ["read", "2", "1.00", "1.25", "1.25", "1.25", "1.25", "1.25", "1.25", "1.25", "0"]
+    assert lines[4].split() == [
+        "read",
+        "2",
+        "1.00",
+        "1.25",
+        "1.25",
+        "1.25",
+        "1.25",
+        "1.25",
+        "1.25",
+        "1.25",
+        "0",
+    ]
     assert lines[5].split()[:5] == ["write", "2", "1.00", "760", "20.5"]
     assert lines[6].split()[:5] == ["all", "4", "2.00", "381", "1.25"]
     assert "from the moment when an operation was due" in lines[8]
@@ -310,8 +343,16 @@ def test_report_as_json_holds_the_whole_workload(capsys: pytest.CaptureFixture[s
     shown = json.loads(capsys.readouterr().out)
     assert shown["workload"]["seed"] == 1
     assert shown["workload"]["prefix"] == "bench/"
-    assert (shown["latency_from"], shown["intended_per_second"], shown["measured_s"]) == ("intended start", 5_000.0, 10.0)
-    assert (shown["total"]["count"], shown["total"]["not_started"], shown["total"]["per_second"]) == (39_120, 10_880, 3_912.0)
+    assert (shown["latency_from"], shown["intended_per_second"], shown["measured_s"]) == (
+        "intended start",
+        5_000.0,
+        10.0,
+    )
+    assert (shown["total"]["count"], shown["total"]["not_started"], shown["total"]["per_second"]) == (
+        39_120,
+        10_880,
+        3_912.0,
+    )
     assert shown["total"]["latency_ms"]["max"] == 900.0
     assert shown["total"]["service_ms"]["max"] == 200.0
     assert "timeline" not in shown
@@ -333,7 +374,13 @@ def test_figures_read_well() -> None:
     assert [ms_text(value) for value in values] == ["0.85", "9.99", "12.3", "99.9", "432", "1,240"]
     assert [span_text(value) for value in (0.8512, 432.1, 1_240.0)] == ["0.85 ms", "432 ms", "1.24 s"]
     assert [rate_text(value) for value in (0.0, 0.39, 39.1, 3_912.4)] == ["0", "0.39", "39.1", "3,912"]
-    assert [round_rate(value) for value in (0.4, 7.0, 98.0, 1_301.5, 45_678.0)] == ["1", "7", "98", "1300", "45000"]
+    assert [round_rate(value) for value in (0.4, 7.0, 98.0, 1_301.5, 45_678.0)] == [
+        "1",
+        "7",
+        "98",
+        "1300",
+        "45000",
+    ]
     assert sparkline([1.0, 8.0, 0.0, 4.0]) == "▂█·▅"
     assert sparkline([0.0]) == "·"
     assert sparkline([1.0] * 100 + [2.0] * 100) == "▅" * 25 + "█" * 25

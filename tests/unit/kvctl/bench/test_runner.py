@@ -39,7 +39,8 @@ def measured(turns_of: Any, callers: int) -> tuple[Notes, ArrivalSchedule]:
     """What so many callers note at a server that stalls."""
 
     async def main(loop: SimulatedLoop) -> tuple[Notes, ArrivalSchedule]:
-        notes, turns = Notes(["read"]), turns_of(loop)
+        notes = Notes(["read"])
+        turns = turns_of(loop)
         runner = Runner([None] * callers, lambda: "read", {"read": StallingServer(loop).read})  # type: ignore[list-item]
         await runner.run(turns, notes)
         return notes, turns
@@ -58,7 +59,8 @@ def test_open_loop_at_a_stalled_server_shows_the_stall() -> None:
     From their actual start only the four under way seem to have met it, and the 99th percentile knows nothing of it.
     """
     notes, turns = measured(lambda loop: OpenLoop(loop, even(0.0, RATE), until=10.0), callers=4)
-    latencies, services = notes.latencies["read"], notes.services["read"]
+    latencies = notes.latencies["read"]
+    services = notes.services["read"]
     assert len(latencies) == len(services) == 1_000
     assert percentile_s(latencies, 99) == pytest.approx(0.9, abs=0.03)
     assert percentile_s(latencies, 95) == pytest.approx(0.5, abs=0.03)

@@ -33,7 +33,9 @@ def test_poisson_arrivals_have_the_rate_and_the_chance_of_the_law() -> None:
     gaps = [later - earlier for earlier, later in itertools.pairwise(alone)]
     assert statistics.fmean(gaps) == pytest.approx(1e-3, rel=0.02)
     assert statistics.pstdev(gaps) == pytest.approx(1e-3, rel=0.02)
-    together = sorted(itertools.chain(*(first(poisson(0.0, 250.0, random.Random(seed)), 25_000) for seed in range(4))))
+    together = sorted(
+        itertools.chain(*(first(poisson(0.0, 250.0, random.Random(seed)), 25_000) for seed in range(4)))
+    )
     for arrivals in (alone, together):
         counts = Counter(int(at / 0.05) for at in arrivals if at < 95.0)
         numbers = [counts[window] for window in range(1_900)]
@@ -45,7 +47,8 @@ def test_open_loop_gives_each_turn_at_its_time_to_whoever_waited_longest() -> No
     """Three callers that are always free take turns in turn, each at the very moment."""
 
     async def main(loop: SimulatedLoop) -> list[tuple[str, float, float]]:
-        turns, taken = OpenLoop(loop, iter([1.0, 1.5, 1.5, 4.0, 9.0]), until=9.0), []
+        turns = OpenLoop(loop, iter([1.0, 1.5, 1.5, 4.0, 9.0]), until=9.0)
+        taken = []
 
         async def caller(name: str) -> None:
             while (due := await turns.take()) is not None:
@@ -64,7 +67,8 @@ def test_open_loop_with_busy_callers_keeps_the_intended_starts() -> None:
     """One caller, busy for a second, then takes what has become due meanwhile, in order, with the times when it was due."""
 
     async def main(loop: SimulatedLoop) -> list[tuple[float, float]]:
-        turns, taken = OpenLoop(loop, iter([0.1, 0.2, 0.3, 1.2])), []
+        turns = OpenLoop(loop, iter([0.1, 0.2, 0.3, 1.2]))
+        taken = []
         while (due := await turns.take()) is not None:
             taken.append((due, round(loop.time(), 3)))
             await asyncio.sleep(1.0 if due == 0.1 else 0.0)

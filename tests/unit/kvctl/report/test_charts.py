@@ -43,7 +43,9 @@ def test_percentile_line_goes_right_and_up(values_us: list[int]) -> None:
     line = points(charts.percentile_path(made, across, Log(10, 10_000_000), 200))
     assert line[0][0] == 0
     rarest = across.share(100 * (1 - 1 / made.count))
-    assert line[-1] == pytest.approx((1000 * rarest, 200 * (1 - Log(10, 10_000_000).share(made.max_us))), abs=0.01)
+    assert line[-1] == pytest.approx(
+        (1000 * rarest, 200 * (1 - Log(10, 10_000_000).share(made.max_us))), abs=0.01
+    )
     for (x, y), (later_x, later_y) in itertools.pairwise(line):
         assert later_x >= x
         assert later_y <= y
@@ -52,19 +54,30 @@ def test_percentile_line_goes_right_and_up(values_us: list[int]) -> None:
 
 def test_percentile_line_of_many_requests_is_short() -> None:
     """Points nearer than a pixel are left out: a page has many lines."""
-    line = points(charts.percentile_path(histogram(range(100, 200_000, 3)), Nines(5), Log(10, 1_000_000), 240))
+    line = points(
+        charts.percentile_path(histogram(range(100, 200_000, 3)), Nines(5), Log(10, 1_000_000), 240)
+    )
     assert len(line) < 300
 
 
 def test_percentile_chart_has_a_line_a_kind_and_none_for_parts() -> None:
     """Colour by operation, dashes by consistency; the axis ends where the most frequent kind does."""
-    eventual, prepare = Kind("put", "eventual"), Kind("txn/prepare", "strong")
-    page = Seen(charts.percentile_chart({kind: histogram(range(1, 2001)) for kind in (PUT, eventual, prepare)}))
+    eventual = Kind("put", "eventual")
+    prepare = Kind("txn/prepare", "strong")
+    page = Seen(
+        charts.percentile_chart({kind: histogram(range(1, 2001)) for kind in (PUT, eventual, prepare)})
+    )
     lines = page.all("path", "line")
     assert [line.attributes["data-series"] for line in lines] == ["put strong", "put eventual"]
     assert [line.attributes.get("stroke-dasharray") for line in lines] == [None, "2 4"]
     assert all("o-put" in (line.attributes["class"] or "") for line in lines)
-    assert [text.text for text in page.all("text") if "%" in text.text] == ["0 %", "50 %", "90 %", "99 %", "99.9 %"]
+    assert [text.text for text in page.all("text") if "%" in text.text] == [
+        "0 %",
+        "50 %",
+        "90 %",
+        "99 %",
+        "99.9 %",
+    ]
 
 
 def test_percentile_chart_tells_only_what_a_kind_is_frequent_enough_for() -> None:
@@ -90,10 +103,14 @@ def test_ridge_has_the_shape_of_the_distribution() -> None:
     made = histogram([1000] * 98 + [100_000] * 2)
     across = charts.ridge_axis([made])
     page = Seen(charts.ridge(made, across, "puts", "o-put"))
-    heights = [float(height) for height in re.findall(r"v-([\d.]+)", page.all("path")[0].attributes["d"] or "")]
+    heights = [
+        float(height) for height in re.findall(r"v-([\d.]+)", page.all("path")[0].attributes["d"] or "")
+    ]
     assert heights == [charts.RIDGE_HEIGHT, 1.0]
     median, p99 = page.all("line")
-    assert float((p99.attributes["x1"] or "").rstrip("%")) > float((median.attributes["x1"] or "").rstrip("%"))
+    assert float((p99.attributes["x1"] or "").rstrip("%")) > float(
+        (median.attributes["x1"] or "").rstrip("%")
+    )
     assert charts.ridge(histogram([]), across, "puts", "o-put") == ""
     assert charts.ridge_axis([]).high > charts.ridge_axis([]).low
 
@@ -154,7 +171,12 @@ def test_strip_counts_requests_on_the_scale_of_the_most() -> None:
 def test_axis_labels_stay_inside_the_picture() -> None:
     """The first begins at the edge, the last ends there; every other one may be left out where it is narrow."""
     page = Seen(charts.axis([(0, "a"), (0.25, "b"), (0.5, "c"), (1, "d")]))
-    assert [text.attributes["text-anchor"] for text in page.all("text")] == ["start", "middle", "middle", "end"]
+    assert [text.attributes["text-anchor"] for text in page.all("text")] == [
+        "start",
+        "middle",
+        "middle",
+        "end",
+    ]
     assert [text.text for text in page.all("text", "odd")] == ["b", "d"]
 
 
@@ -168,10 +190,20 @@ def test_time_marks_are_where_their_moment_is() -> None:
 def test_composition_lays_parts_end_to_end() -> None:
     """Each where the one before ends."""
     page = Seen(charts.composition([("s-fsync", "x", 0.5), ("s-network", "y", 0.25)], "what"))
-    assert [(rect.attributes["x"], rect.attributes["width"]) for rect in page.all("rect")] == [("0%", "50%"), ("50%", "25%")]
+    assert [(rect.attributes["x"], rect.attributes["width"]) for rect in page.all("rect")] == [
+        ("0%", "50%"),
+        ("50%", "25%"),
+    ]
 
 
 def test_axis_long_words_near_an_edge_end_there() -> None:
     """A time of day with milliseconds is wider than what a narrow window has beside 95 %: centred, it stood beyond the page."""
-    page = Seen(charts.axis([(0.05, "22:26:40.000"), (0.5, "22:26:44.000"), (0.9485, "22:26:48.500"), (0.95, "1 s")]))
-    assert [text.attributes["text-anchor"] for text in page.all("text")] == ["start", "middle", "end", "middle"]
+    page = Seen(
+        charts.axis([(0.05, "22:26:40.000"), (0.5, "22:26:44.000"), (0.9485, "22:26:48.500"), (0.95, "1 s")])
+    )
+    assert [text.attributes["text-anchor"] for text in page.all("text")] == [
+        "start",
+        "middle",
+        "end",
+        "middle",
+    ]

@@ -47,10 +47,14 @@ def test_findings_of_a_calm_cluster_say_so() -> None:
 def test_findings_after_restarts_do_not_say_that_all_was_answered() -> None:
     """n2 was down and has counted anew since: what it and its clients went through before is in no count."""
     found = replace(
-        availability(), counted={"n1": Interval(AT_MS - 1, AT_MS + 60_000), "n2": Interval(AT_MS + 31_000, AT_MS + 60_000)}
+        availability(),
+        counted={"n1": Interval(AT_MS - 1, AT_MS + 60_000), "n2": Interval(AT_MS + 31_000, AT_MS + 60_000)},
     )
     said = findings(report(availability=found, outcomes=success_rates({("put", "STRONG", "OK"): 7})))
-    assert "The nodes answered all 7 requests that they know of; what n2 counted before its last start is lost." in said
+    assert (
+        "The nodes answered all 7 requests that they know of; what n2 counted before its last start is lost."
+        in said
+    )
     some = findings(report(availability=found))[1]
     assert some.endswith("were not answered: NO_LEADER (10); what n2 counted before its last start is lost.")
 

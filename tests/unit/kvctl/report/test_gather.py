@@ -41,7 +41,11 @@ def test_over_time_means_sum_to_the_mean_duration(store: TraceStore) -> None:
     requests = store.requests("not background")
     assert sum(interval.requests for interval in found.intervals) == len(requests) == 31
     for interval in found.intervals:
-        inside = [one.duration_ns for one in requests if 0 <= one.start_ns // 1_000_000 - interval.start_ms < found.step_ms]
+        inside = [
+            one.duration_ns
+            for one in requests
+            if 0 <= one.start_ns // 1_000_000 - interval.start_ms < found.step_ms
+        ]
         assert interval.requests == len(inside)
         assert sum(interval.means_ns.values()) == pytest.approx(sum(inside) / len(inside))
     assert found.kept == {"sampled": 30, "slow": 1}
@@ -128,10 +132,16 @@ def test_latency_of_nodes_merges_them_and_leaves_operators_out() -> None:
     snapshot = Snapshot({"n1": NodeLatency(1, 10, AT_MS, series), "n2": NodeLatency(1, 10, AT_MS + 5, other)})
     found = gather.latency_of_nodes(snapshot)
     assert found is not None
-    assert list(found.distributions) == [Kind("put", "strong"), Kind("get", "strong"), Kind("txn/prepare", "strong")]
+    assert list(found.distributions) == [
+        Kind("put", "strong"),
+        Kind("get", "strong"),
+        Kind("txn/prepare", "strong"),
+    ]
     assert found.distributions[Kind("put", "strong")].count == 100
     assert found.distributions[Kind("put", "strong")].max_us == 5000
-    assert [(one.stage, one.summary.count) for one in found.stages[Kind("put", "strong")]] == [("log_write", 99)]
+    assert [(one.stage, one.summary.count) for one in found.stages[Kind("put", "strong")]] == [
+        ("log_write", 99)
+    ]
     assert found.since_ms == AT_MS
     assert gather.latency_of_nodes(Snapshot()) is None
 
@@ -146,7 +156,8 @@ def test_latency_of_spans_agrees_with_kvctl_latency(store: TraceStore) -> None:
         summary = rows[kind.operation, kind.consistency, "client" if kind.by_client else ""]
         assert distribution.count == summary.count == 31
         assert distribution.percentile(50) == pytest.approx(summary.p50, rel=1 / 32)
-    client, node = found.stages[PUT], found.stages[Kind("put", "strong")]
+    client = found.stages[PUT]
+    node = found.stages[Kind("put", "strong")]
     assert [one.stage for one in client] == ["client.queue", "client.call"]
     assert [one.stage for one in node][:3] == ["admission", "log_queue", "log_write"]
 
@@ -160,7 +171,10 @@ def test_latency_of_nodes_is_joined_by_the_clients_view(store: TraceStore) -> No
     assert counted is not None
     assert traced is not None
     found = gather.with_clients(counted, traced)
-    assert {kind: one.count for kind, one in found.distributions.items()} == {Kind("put", "strong"): 500, PUT: 31}
+    assert {kind: one.count for kind, one in found.distributions.items()} == {
+        Kind("put", "strong"): 500,
+        PUT: 31,
+    }
     assert found.since_ms == AT_MS
 
 

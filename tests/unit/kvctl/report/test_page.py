@@ -24,8 +24,40 @@ from tests.support.reports import AT_MS, PUT, Seen, availability, histogram, ove
 EVIL = "<img src=x onerror=alert(1)>\"'&</script><script>alert(1)</script>\x00\x1b[2J\u202e"
 SHOWN = EVIL.replace("\x00", "\\x00").replace("\x1b", "\\x1b").replace("\u202e", "\\u202e")
 ELEMENTS = {
-    *("html", "head", "meta", "title", "style", "body", "a", "nav", "main", "header", "section", "figure", "figcaption"),
-    *("h1", "h2", "h3", "p", "ul", "li", "dl", "dt", "dd", "div", "span", "b", "i", "strong", "small", "code", "time"),
+    *(
+        "html",
+        "head",
+        "meta",
+        "title",
+        "style",
+        "body",
+        "a",
+        "nav",
+        "main",
+        "header",
+        "section",
+        "figure",
+        "figcaption",
+    ),
+    *(
+        "h1",
+        "h2",
+        "h3",
+        "p",
+        "ul",
+        "li",
+        "dl",
+        "dt",
+        "dd",
+        "div",
+        "span",
+        "b",
+        "i",
+        "strong",
+        "small",
+        "code",
+        "time",
+    ),
     *("table", "caption", "thead", "tbody", "tr", "th", "td", "button", "details", "summary"),
     *("svg", "text", "line", "path", "rect", "script"),
 }
@@ -34,10 +66,27 @@ ELEMENTS = {
 def slow(rows: list[Row], name: str = "put", node: str = "n1", error: str = "") -> Slow:
     """A slow request with these rows."""
     request = Request(
-        "ab" * 16, "cd" * 8, name, "strong", node, 3, AT_MS * 10**6, 50_000_000, "slow", error, 1, True, False, "", "", 0
+        "ab" * 16,
+        "cd" * 8,
+        name,
+        "strong",
+        node,
+        3,
+        AT_MS * 10**6,
+        50_000_000,
+        "slow",
+        error,
+        1,
+        True,
+        False,
+        "",
+        "",
+        0,
     )
     explanation = Explanation("ab" * 16, name, node, 50_000_000, None, error, (), ())
-    return Slow(request, explanation, {Part("fsync", node): 40_000_000, Part(name, node): 10_000_000}, rows, 7)
+    return Slow(
+        request, explanation, {Part("fsync", node): 40_000_000, Part(name, node): 10_000_000}, rows, 7
+    )
 
 
 def evil() -> Report:
@@ -63,7 +112,12 @@ def evil_files() -> Report:
     """The same, without a cluster."""
     happening = Event(AT_MS, 5, EVIL, EVIL, 3, EVIL)
     return replace(
-        evil(), cluster_id="", availability=None, outcomes=(), outcomes_of_traces=evil().outcomes, happenings=[happening]
+        evil(),
+        cluster_id="",
+        availability=None,
+        outcomes=(),
+        outcomes_of_traces=evil().outcomes,
+        happenings=[happening],
     )
 
 
@@ -114,7 +168,9 @@ def test_page_has_every_section_and_its_link() -> None:
     seen = Seen(page(report()))
     ids = {element.attributes["id"] for element in seen.elements if "id" in element.attributes}
     assert {id_ for id_, _ in PARTS} <= ids
-    assert [link.attributes["href"] for link in seen.all("nav")[0:1] and seen.all("a")][1:] == [f"#{id_}" for id_, _ in PARTS]
+    assert [link.attributes["href"] for link in seen.all("nav")[0:1] and seen.all("a")][1:] == [
+        f"#{id_}" for id_, _ in PARTS
+    ]
     for section in seen.all("section"):
         assert section.attributes["aria-labelledby"] in ids
     assert len(ids) == len([element for element in seen.elements if "id" in element.attributes])

@@ -15,9 +15,21 @@ from kvctl.traces.latency import STAGES
 # Machado, Oliveira and Fernandes (2009), severity 1.0, on linear RGB.
 VISIONS = {
     "usual": ((1, 0, 0), (0, 1, 0), (0, 0, 1)),
-    "protanopia": ((0.152286, 1.052583, -0.204868), (0.114503, 0.786281, 0.099216), (-0.003882, -0.048116, 1.051998)),
-    "deuteranopia": ((0.367322, 0.860646, -0.227968), (0.280085, 0.672501, 0.047413), (-0.011820, 0.042940, 0.968881)),
-    "tritanopia": ((1.255528, -0.076749, -0.178779), (-0.078411, 0.930809, 0.147602), (0.004733, 0.691367, 0.303900)),
+    "protanopia": (
+        (0.152286, 1.052583, -0.204868),
+        (0.114503, 0.786281, 0.099216),
+        (-0.003882, -0.048116, 1.051998),
+    ),
+    "deuteranopia": (
+        (0.367322, 0.860646, -0.227968),
+        (0.280085, 0.672501, 0.047413),
+        (-0.011820, 0.042940, 0.968881),
+    ),
+    "tritanopia": (
+        (1.255528, -0.076749, -0.178779),
+        (-0.078411, 0.930809, 0.147602),
+        (0.004733, 0.691367, 0.303900),
+    ),
 }
 TOGETHER = {
     "put": ("network", "admission", "log_queue", "log_write", "fsync", "quorum", "append", "apply", "reply"),
@@ -38,7 +50,8 @@ def linear(colour: str) -> list[float]:
 def lab(colour: str, vision: str) -> list[float]:
     """CIELAB (D65) of what somebody sees."""
     red, green, blue = (
-        min(max(sum(weight * part for weight, part in zip(row, linear(colour), strict=True)), 0), 1) for row in VISIONS[vision]
+        min(max(sum(weight * part for weight, part in zip(row, linear(colour), strict=True)), 0), 1)
+        for row in VISIONS[vision]
     )
     xyz = (
         (0.4124 * red + 0.3576 * green + 0.1805 * blue) / 0.95047,

@@ -55,7 +55,14 @@ def test_log_around_values_holds_them(one: float, other: float) -> None:
 def test_nines_place_is_the_rarity() -> None:
     """Each nine is as long as the one before; what is rarer than the axis is at its end."""
     axis = Nines(3)
-    assert [round(axis.share(percent), 6) for percent in (0, 90, 99, 99.9, 99.99, 100)] == [0, 0.333333, 0.666667, 1, 1, 1]
+    assert [round(axis.share(percent), 6) for percent in (0, 90, 99, 99.9, 99.99, 100)] == [
+        0,
+        0.333333,
+        0.666667,
+        1,
+        1,
+        1,
+    ]
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,9 @@ from tests.support.reports import AT_MS, Element, Seen, availability
 WINDOW = Interval(AT_MS, AT_MS + 60_000)
 
 
-def node(*outages: Outage, observed: Interval = WINDOW, recovering: tuple[Interval, ...] = ()) -> NodeAvailability:
+def node(
+    *outages: Outage, observed: Interval = WINDOW, recovering: tuple[Interval, ...] = ()
+) -> NodeAvailability:
     """A node with these."""
     return NodeAvailability("n1", "ACTIVE", figures([observed], outages), outages, (observed,), recovering)
 
@@ -26,7 +28,11 @@ def test_node_line_shows_failures_stops_and_recovery_where_they_were() -> None:
     """Shares of the window; what is up is what is left."""
     failed = Outage(Interval(AT_MS + 15_000, AT_MS + 30_000), why="silent for 2 s")
     planned = Outage(Interval(AT_MS + 30_000, AT_MS + 36_000), planned=True)
-    page = Seen(timeline.node_line(node(failed, planned, recovering=(Interval(AT_MS + 36_000, AT_MS + 42_000),)), WINDOW))
+    page = Seen(
+        timeline.node_line(
+            node(failed, planned, recovering=(Interval(AT_MS + 36_000, AT_MS + 42_000),)), WINDOW
+        )
+    )
     assert [place(rect) for rect in page.all("rect", "failed")] == [("25%", "25%")]
     assert [place(rect) for rect in page.all("rect", "planned")] == [("50%", "10%")]
     assert [place(rect) for rect in page.all("rect", "recovering")] == [("60%", "10%")]

@@ -30,7 +30,13 @@ def test_share_is_never_rounded_to_all_or_nothing(share: float | None, words: st
 
 def test_axis_words_are_short_and_have_units() -> None:
     """Milliseconds below a second; times of day as fine as the step."""
-    assert [tick_duration(ns) for ns in (0, 1e4, 5e5, 2e6, 1e9)] == ["0 ms", "0.01 ms", "0.5 ms", "2 ms", "1 s"]
+    assert [tick_duration(ns) for ns in (0, 1e4, 5e5, 2e6, 1e9)] == [
+        "0 ms",
+        "0.01 ms",
+        "0.5 ms",
+        "2 ms",
+        "1 s",
+    ]
     assert [tick_time(AT_MS, step) for step in (100, 1000, 60_000, 86_400_000)] == [
         "22:13:20.000",
         "22:13:20",

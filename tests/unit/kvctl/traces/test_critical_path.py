@@ -70,7 +70,10 @@ def test_path_leaves_out_what_is_said_to_run_beside() -> None:
 def test_path_of_a_caller_that_gave_up_ends_in_what_was_still_running() -> None:
     """The call timed out at 10; the node waited for a leader until 50: up to 10 that is what the request waited for."""
     root = node(
-        "call", 0, 10, node("server", 1, 60, node("admission", 1, 3), node("leader_wait", 3, 50), node("reply", 50, 60))
+        "call",
+        0,
+        10,
+        node("server", 1, 60, node("admission", 1, 3), node("leader_wait", 3, 50), node("reply", 50, 60)),
     )
     assert path(root) == [("call", 0, 1), ("admission", 1, 3), ("leader_wait", 3, 10)]
 

@@ -15,7 +15,9 @@ PUT = ("put", "strong", True)
 def test_rank_test_gives_what_the_tables_give() -> None:
     """Against values computed by SciPy's mannwhitneyu (asymptotic, with continuity), with and without ties."""
     assert rank_test(range(1, 9), range(11, 19)).p_value == pytest.approx(0.000939, abs=1e-6)
-    assert rank_test([1, 1, 1, 2, 2, 2, 3, 3], [2, 2, 3, 3, 3, 4, 4, 5, 6]).p_value == pytest.approx(0.011592, abs=1e-6)
+    assert rank_test([1, 1, 1, 2, 2, 2, 3, 3], [2, 2, 3, 3, 3, 4, 4, 5, 6]).p_value == pytest.approx(
+        0.011592, abs=1e-6
+    )
     assert rank_test([1, 2, 3], [1, 2, 3]).p_value == 1
     assert rank_test([7] * 9, [7] * 9).p_value == 1
 
@@ -46,7 +48,8 @@ def test_rank_test_goes_by_ranks_not_by_means() -> None:
 
 def test_tail_test_gives_what_counting_gives() -> None:
     """Ten slow ones among two hundred, one and nine: against the hypergeometric distribution in whole numbers."""
-    before, after = [1.0] * 99 + [9.0], [1.0] * 91 + [9.0] * 9
+    before = [1.0] * 99 + [9.0]
+    after = [1.0] * 91 + [9.0] * 9
     ways = [math.comb(100, count) * math.comb(100, 10 - count) for count in range(11)]
     p_value = sum(way for way in ways if way <= ways[1]) / math.comb(200, 10)
     assert tail_test(before, after).p_value == pytest.approx(p_value)
@@ -80,7 +83,8 @@ def test_comparison_within_noise_says_so() -> None:
 
 def test_comparison_of_too_few_requests_says_how_many_it_takes() -> None:
     """One side has seven."""
-    before, after = Samples([1e6] * 7), Samples([9e6] * 100)
+    before = Samples([1e6] * 7)
+    after = Samples([9e6] * 100)
     (difference,) = compare({PUT: before}, {PUT: after})
     assert difference.whole.verdict is Verdict.TOO_FEW
     assert difference.text == (
@@ -91,7 +95,10 @@ def test_comparison_of_too_few_requests_says_how_many_it_takes() -> None:
 def test_comparison_tells_which_stages_explain_a_change() -> None:
     """By means, which sum: of four milliseconds more, three are the disk's; a new stage counts from zero."""
     before = Samples([2e6 + number for number in range(20)], {"fsync": [1e6] * 20, "apply": [1e6] * 20})
-    after = Samples([6e6 + number for number in range(20)], {"fsync": [4e6] * 20, "apply": [1e6] * 20, "lock_wait": [1e6] * 20})
+    after = Samples(
+        [6e6 + number for number in range(20)],
+        {"fsync": [4e6] * 20, "apply": [1e6] * 20, "lock_wait": [1e6] * 20},
+    )
     (difference,) = compare({PUT: before}, {PUT: after})
     assert difference.whole.verdict is Verdict.SLOWER
     assert [(one.stage, round(one.share, 2)) for one in difference.stages] == [
@@ -112,7 +119,8 @@ def test_comparison_tells_which_stages_explain_a_change() -> None:
 
 def test_comparison_takes_only_kinds_that_both_sides_have() -> None:
     """Clients' durations are not compared with nodes'; the most frequent kind comes first."""
-    get, of_nodes = ("get", "strong", True), ("put", "strong", False)
+    get = ("get", "strong", True)
+    of_nodes = ("put", "strong", False)
     before = {PUT: Samples([1.0] * 9), get: Samples([1.0] * 20), of_nodes: Samples([1.0])}
     after = {PUT: Samples([1.0] * 9), get: Samples([1.0] * 20)}
     assert [difference.operation for difference in compare(before, after)] == ["get", "put"]

@@ -23,7 +23,9 @@ def told(spans: Iterable[Span], typical: Typical | None = None, others: Iterable
     return explain(trace, trace.requests()[0], typical).text
 
 
-def one_stage(stage: str, length_ms: float = 41, others_ms: float = 3, operation: str = "Put", **attributes: Any) -> Scene:
+def one_stage(
+    stage: str, length_ms: float = 41, others_ms: float = 3, operation: str = "Put", **attributes: Any
+) -> Scene:
     """A request at n1 that spent its time in one stage."""
     scene = Scene()
     server = scene.server(operation, 0, length_ms + others_ms, None, "n1", **attributes)
@@ -46,9 +48,9 @@ def test_explain_slow_disk_of_a_needed_follower_says_who_was_failed() -> None:
 def test_explain_is_the_same_each_time() -> None:
     """The order of spans in a file does not matter."""
     spans = slow_put().scene().spans
-    assert {told(order, USUAL) for order in (spans, spans[::-1], sorted(spans, key=lambda span: span.name))} == {
-        told(spans, USUAL)
-    }
+    assert {
+        told(order, USUAL) for order in (spans, spans[::-1], sorted(spans, key=lambda span: span.name))
+    } == {told(spans, USUAL)}
 
 
 def test_explain_of_a_usual_request_says_so() -> None:
@@ -191,19 +193,28 @@ def test_explain_of_a_batch_tells_once_of_the_commits_that_its_operations_share(
     server = scene.server("Batch", 0, 30, None, "n1")
     for number in range(26):
         name, records = ("n1/1/7", 400) if number < 20 else ("n1/1/8", 100)
-        scene.stage("log_write", 0, 29, server, node="n1", kvnode__batch__id=name, kvnode__batch__records=records)
-    assert told(scene.spans).endswith("writing the log of n1; its 2 group commits on n1 together held 500 records.")
+        scene.stage(
+            "log_write", 0, 29, server, node="n1", kvnode__batch__id=name, kvnode__batch__records=records
+        )
+    assert told(scene.spans).endswith(
+        "writing the log of n1; its 2 group commits on n1 together held 500 records."
+    )
     alike = [span for span in scene.spans if span.batch_id != "n1/1/8"]
     assert told(alike).endswith("writing the log of n1; its group commit on n1 held 400 records.")
 
 
 def test_explain_merges_elections_of_many_shards_and_stalls_of_one_disk() -> None:
     """When a node dies, all its shards elect for the same reason; one clause has them all."""
-    others, scene = Scene(trace_id_of(9)), Scene()
+    others = Scene(trace_id_of(9))
+    scene = Scene()
     server = scene.server("Txn", 0, 1210, None, "n1")
     for shard in (3, 0, 5):
         scene.stage("leader_wait", 0, 1200, server, node="n1", kvnode__shard=shard)
-        facts = {"kvnode__leader": "n2", "kvnode__leader__previous": "n1", "kvnode__cause": "n1 was declared FAILED"}
+        facts = {
+            "kvnode__leader": "n2",
+            "kvnode__leader__previous": "n1",
+            "kvnode__cause": "n1 was declared FAILED",
+        }
         others.add("kvnode.election", 2, 40, node="n2", kvnode__shard=shard, kvnode__term=shard + 5, **facts)
     assert told(scene.spans, others=others.spans).endswith(
         "for a leader on n1; n2 was elected leader of shards 0, 3 and 5 after n1: n1 was declared FAILED."
@@ -212,7 +223,9 @@ def test_explain_merges_elections_of_many_shards_and_stalls_of_one_disk() -> Non
     for start_ms in (1, 800, 1500):
         others.add("kvnode.disk_stall", start_ms, start_ms + 500, node="n1")
     put = Put(fsync=2100, followers={"n2": Follower()})
-    assert told(put.scene().spans, others=others.spans).endswith("the disk of n1 stalled 3 times, for 1500 ms in all.")
+    assert told(put.scene().spans, others=others.spans).endswith(
+        "the disk of n1 stalled 3 times, for 1500 ms in all."
+    )
 
 
 def test_explain_of_retries_tells_what_went_wrong_before() -> None:
@@ -235,12 +248,16 @@ def test_explain_of_retries_tells_what_went_wrong_before() -> None:
 
 def test_explain_of_a_full_client_says_that_it_waited_there() -> None:
     """The node never saw it before."""
-    assert told(Put(queue=300).scene().spans) == "Put took 301 ms: 300 of 301 ms waiting in the client for a free slot."
+    assert (
+        told(Put(queue=300).scene().spans)
+        == "Put took 301 ms: 300 of 301 ms waiting in the client for a free slot."
+    )
 
 
 def test_explain_of_a_coalesced_operation_tells_of_its_batch() -> None:
     """It was done early, and its answer came with the last of 27."""
-    other, scene = Scene(trace_id_of(7)), Scene()
+    other = Scene(trace_id_of(7))
+    scene = Scene()
     first = other.client("Put", 0, 60)
     rpc = other.client("Batch", 0, 60, first, kvnode__batch__id="c/1")
     other.server("Batch", 1, 59, rpc, "n1")
@@ -260,7 +277,10 @@ def test_explain_of_a_forwarded_request_says_by_whom() -> None:
     first = scene.server("Put", 1, 49, call, "n1")
     forward = scene.stage("forward", 1, 49, first, node="n1", kvnode__node="n2")
     scene.server("Put", 40, 48, forward, "n2")
-    assert told(scene.spans) == "Put took 50 ms: 40 of 50 ms on the way between n1 and n2; n1 forwarded it to n2."
+    assert (
+        told(scene.spans)
+        == "Put took 50 ms: 40 of 50 ms on the way between n1 and n2; n1 forwarded it to n2."
+    )
 
 
 def test_explain_of_a_transaction_names_its_phase() -> None:
@@ -295,7 +315,8 @@ def test_explain_of_a_superseded_write_says_what_became_of_it() -> None:
     outcome = {"kvnode__outcome": "superseded", "kvnode__cause": "SUPERSEDED_REASON_STRONG_WRITE"}
     other = Scene(trace_id_of(9))
     applied = [
-        other.add("kvnode.eventual.apply", 60, 300, node=name, links=scene.spans[:1], **outcome) for name in ("n1", "n2")
+        other.add("kvnode.eventual.apply", 60, 300, node=name, links=scene.spans[:1], **outcome)
+        for name in ("n1", "n2")
     ]
     assert told(scene.spans, others=applied) == (
         "Put took 44 ms on n1: 41 of 44 ms writing the log of n1; it was superseded (STRONG_WRITE) and took no effect."
@@ -313,7 +334,9 @@ def test_explain_without_the_nodes_spans_says_what_is_missing() -> None:
 def test_explain_of_background_work_names_it() -> None:
     """An election is not a request, and may be slow, too."""
     scene = Scene()
-    scene.add("kvnode.election", 0, 1500, node="n2", kvnode__shard=3, kvnode__cause="the leader before was FAILED")
+    scene.add(
+        "kvnode.election", 0, 1500, node="n2", kvnode__shard=3, kvnode__cause="the leader before was FAILED"
+    )
     assert told(scene.spans) == (
         "Election took 1500 ms on n2: 1500 of 1500 ms without a leader that could serve; the leader before was FAILED."
     )
@@ -321,12 +344,19 @@ def test_explain_of_background_work_names_it() -> None:
 
 def test_words_of_durations_keep_two_digits() -> None:
     """Small ones in fractions, large ones whole, very large ones in seconds; a part in the unit of its whole."""
-    texts = [duration_words(ms * MS) for ms in (0, 0.0001, 0.004, 0.42, 0.999, 3.14, 9.99, 41.4, 9999, 12_345)]
+    texts = [
+        duration_words(ms * MS) for ms in (0, 0.0001, 0.004, 0.42, 0.999, 3.14, 9.99, 41.4, 9999, 12_345)
+    ]
     assert texts == [
         *("0 ms", "0 ms", "0.004 ms", "0.42 ms", "1.0 ms", "3.1 ms", "10 ms", "41 ms", "9999 ms", "12.3 s"),
     ]
     assert (of_words(41 * MS, 52 * MS), of_words(400 * MS, 12_000 * MS)) == ("41 of 52 ms", "0.4 of 12.0 s")
-    assert [listed(names) for names in ([], ["a"], ["a", "b"], ["a", "b", "c"])] == ["", "a", "a and b", "a, b and c"]
+    assert [listed(names) for names in ([], ["a"], ["a", "b"], ["a", "b", "c"])] == [
+        "",
+        "a",
+        "a and b",
+        "a, b and c",
+    ]
 
 
 def test_stage_with_braces_in_its_name_is_told_as_it_is() -> None:

@@ -74,7 +74,13 @@ def test_line_as_the_collectors_file_exporter_writes_it_is_read(tmp_path: Path) 
         '"status":{}}]}],"schemaUrl":"https://opentelemetry.io/schemas/1.37.0"}]}\n'
     )
     (span,) = read_files([path], Reading())
-    assert (span.node, span.kind, span.parent_id, span.shard, span.duration_ns) == ("n1", "server", "", 3, 1_000_000_000)
+    assert (span.node, span.kind, span.parent_id, span.shard, span.duration_ns) == (
+        "n1",
+        "server",
+        "",
+        3,
+        1_000_000_000,
+    )
 
 
 def test_path_without_traces_is_refused_by_name(tmp_path: Path) -> None:

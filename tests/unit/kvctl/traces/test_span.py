@@ -29,7 +29,9 @@ class _Collected(SpanExporter):
 
 def _line(span: dict[str, Any], resource: dict[str, Any] | None = None) -> str:
     attributes = [{"key": key, "value": {"stringValue": value}} for key, value in (resource or {}).items()]
-    return json.dumps({"resourceSpans": [{"resource": {"attributes": attributes}, "scopeSpans": [{"spans": [span]}]}]})
+    return json.dumps(
+        {"resourceSpans": [{"resource": {"attributes": attributes}, "scopeSpans": [{"spans": [span]}]}]}
+    )
 
 
 def _decoded(**fields: Any) -> Span:
@@ -43,7 +45,13 @@ def test_span_that_the_sdk_exports_comes_back_whole() -> None:
     provider.add_span_processor(SimpleSpanProcessor(collected))
     tracer = provider.get_tracer("test")
     other = tracer.start_span("other")
-    attributes: dict[str, Any] = {"kvnode.stage": "quorum", "n": 1 << 40, "x": 0.5, "b": True, "names": ["n2", "n3"]}
+    attributes: dict[str, Any] = {
+        "kvnode.stage": "quorum",
+        "n": 1 << 40,
+        "x": 0.5,
+        "b": True,
+        "names": ["n2", "n3"],
+    }
     with tracer.start_as_current_span("root") as root:
         link = Link(other.get_span_context())
         child = tracer.start_span("quorum", kind=SpanKind.SERVER, attributes=attributes, links=[link])
@@ -53,7 +61,12 @@ def test_span_that_the_sdk_exports_comes_back_whole() -> None:
     made = collected.spans[0]
     assert (span.trace_id, span.span_id) == (f"{made.context.trace_id:032x}", f"{made.context.span_id:016x}")
     assert span.parent_id == f"{root.get_span_context().span_id:016x}"
-    assert (span.name, span.kind, span.start_ns, span.end_ns) == ("quorum", "server", made.start_time, made.end_time)
+    assert (span.name, span.kind, span.start_ns, span.end_ns) == (
+        "quorum",
+        "server",
+        made.start_time,
+        made.end_time,
+    )
     assert dict(span.attributes) == attributes
     assert (span.stage, span.node, span.process) == ("quorum", "n1", "kvnode/n1")
     assert [link.span_id for link in span.links] == [f"{other.get_span_context().span_id:016x}"]
@@ -62,7 +75,12 @@ def test_span_that_the_sdk_exports_comes_back_whole() -> None:
 
 def test_span_as_other_exporters_write_it_is_read_alike() -> None:
     """Enums by name, ids in capitals, numbers as numbers, and fields that are left out, as JSON protobuf allows."""
-    span = _decoded(kind="SPAN_KIND_CLIENT", startTimeUnixNano=5, endTimeUnixNano="7", status={"code": "STATUS_CODE_ERROR"})
+    span = _decoded(
+        kind="SPAN_KIND_CLIENT",
+        startTimeUnixNano=5,
+        endTimeUnixNano="7",
+        status={"code": "STATUS_CODE_ERROR"},
+    )
     assert (span.trace_id, span.span_id, span.parent_id) == ("a" * 32, "b" * 16, "")
     assert (span.kind, span.duration_ns, span.failed) == ("client", 2, True)
     assert (span.service, span.node, dict(span.attributes), span.links) == ("", "", {}, ())
@@ -78,7 +96,9 @@ def test_span_of_a_kind_that_nobody_knows_is_unspecified() -> None:
 
 def test_span_of_an_application_has_no_node() -> None:
     """Only what says service.name=kvnode is one of ours, whatever its instance is called."""
-    line = _line({"traceId": "a" * 32, "spanId": "b" * 16}, {"service.name": "shop", "service.instance.id": "n1"})
+    line = _line(
+        {"traceId": "a" * 32, "spanId": "b" * 16}, {"service.name": "shop", "service.instance.id": "n1"}
+    )
     span = next(decode_line(line))
     assert (span.node, span.process) == ("", "shop/n1")
 
@@ -101,7 +121,10 @@ def test_span_error_is_the_reason_also_where_no_server_is_to_blame() -> None:
     """`error.type` where it is, else `db.response.status_code`; OK is none."""
 
     def error(**attributes: str) -> str:
-        pairs = [{"key": key.replace("__", "."), "value": {"stringValue": value}} for key, value in attributes.items()]
+        pairs = [
+            {"key": key.replace("__", "."), "value": {"stringValue": value}}
+            for key, value in attributes.items()
+        ]
         return _decoded(attributes=pairs).error
 
     assert error(error__type="NO_LEADER", db__response__status_code="NO_LEADER") == "NO_LEADER"
@@ -112,7 +135,12 @@ def test_span_error_is_the_reason_also_where_no_server_is_to_blame() -> None:
 
 @pytest.mark.parametrize(
     ("value", "shard"),
-    [({"intValue": "7"}, 7), ({"intValue": str(1 << 40)}, None), ({"intValue": "-1"}, None), ({"stringValue": "x"}, None)],
+    [
+        ({"intValue": "7"}, 7),
+        ({"intValue": str(1 << 40)}, None),
+        ({"intValue": "-1"}, None),
+        ({"stringValue": "x"}, None),
+    ],
 )
 def test_span_shard_is_a_number_that_a_shard_can_have(value: dict[str, Any], shard: int | None) -> None:
     """Anything else is as if it were not there."""

@@ -170,7 +170,10 @@ def test_words_of_the_command_line_are_ids_or_files(tmp_path: Path, monkeypatch:
     """What exists is a file, even if it looks like an id; hexadecimal digits are an id; the rest is told."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "beef").touch()
-    assert split(["4bf9", "beef", "a.jsonl", "d/e"]) == (["4bf9"], [Path("beef"), Path("a.jsonl"), Path("d/e")])
+    assert split(["4bf9", "beef", "a.jsonl", "d/e"]) == (
+        ["4bf9"],
+        [Path("beef"), Path("a.jsonl"), Path("d/e")],
+    )
     with pytest.raises(CliError, match="'traces' is neither a trace id nor a file"):
         split(["traces"])
 
@@ -194,20 +197,33 @@ def _where(text: str) -> tuple[str, list[object]]:
     return found.where, found.parameters
 
 
-TEXTS = st.text(max_size=8) | st.sampled_from(["kvnode", "kvnode.shard", "kvnode.stage", "db.operation.name", "a", "b", "\0"])
+TEXTS = st.text(max_size=8) | st.sampled_from(
+    ["kvnode", "kvnode.shard", "kvnode.stage", "db.operation.name", "a", "b", "\0"]
+)
 VALUES: st.SearchStrategy[object] = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | TEXTS,
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(TEXTS, inner, max_size=3),
     max_leaves=8,
 )
 NAMES = (
-    *("kvnode.stage", "kvnode.shard", "kvnode.attempts", "kvnode.node", "kvnode.batch.id", "kvnode.log.fsync_us"),
+    *(
+        "kvnode.stage",
+        "kvnode.shard",
+        "kvnode.attempts",
+        "kvnode.node",
+        "kvnode.batch.id",
+        "kvnode.log.fsync_us",
+    ),
     *("kvnode.append.network_us", "db.operation.name", "db.system.name", "error.type", "kvnode.nodes.failed"),
 )
 ATTRIBUTE_VALUES = st.dictionaries(
-    st.sampled_from(["intValue", "doubleValue", "stringValue", "arrayValue", "kvlistValue"]), VALUES, max_size=1
+    st.sampled_from(["intValue", "doubleValue", "stringValue", "arrayValue", "kvlistValue"]),
+    VALUES,
+    max_size=1,
 )
-ATTRIBUTES = st.lists(st.fixed_dictionaries({"key": st.sampled_from(NAMES), "value": ATTRIBUTE_VALUES}), max_size=4)
+ATTRIBUTES = st.lists(
+    st.fixed_dictionaries({"key": st.sampled_from(NAMES), "value": ATTRIBUTE_VALUES}), max_size=4
+)
 SPANS = st.fixed_dictionaries(
     {"traceId": st.sampled_from(["a", "b"]), "spanId": st.sampled_from(["1", "2", "3"])},
     optional={
@@ -231,7 +247,9 @@ def test_store_of_whatever_a_file_holds_answers(lines: list[list[object]], servi
     texts = []
     for spans in lines:
         resource = {"attributes": [{"key": "service.name", "value": {"stringValue": service}}]}
-        texts.append(json.dumps({"resourceSpans": [{"resource": resource, "scopeSpans": [{"spans": spans}]}]}))
+        texts.append(
+            json.dumps({"resourceSpans": [{"resource": resource, "scopeSpans": [{"spans": spans}]}]})
+        )
     reading = Reading()
     with TraceStore() as store:
         store.add(decode(texts, reading))

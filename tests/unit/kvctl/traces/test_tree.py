@@ -51,7 +51,9 @@ def test_tree_of_a_node_whose_clock_is_wrong_is_as_if_it_were_right(skew_ms: flo
     """The server's span is moved into the middle of the call, and all that this node did moves with it."""
     right = build(Put(network=2.0).scene().spans)
     wrong = build(Put(network=2.0).scene(skew_ms={"n1": skew_ms}).spans)
-    assert [(node.stage, *at_ms(node)) for node in wrong.walk()] == [(node.stage, *at_ms(node)) for node in right.walk()]
+    assert [(node.stage, *at_ms(node)) for node in wrong.walk()] == [
+        (node.stage, *at_ms(node)) for node in right.walk()
+    ]
 
 
 def test_tree_of_a_stage_with_several_children_guesses_no_network() -> None:
@@ -66,7 +68,9 @@ def test_tree_of_a_stage_with_several_children_guesses_no_network() -> None:
 def test_tree_of_clocks_that_differ_a_little_keeps_what_fits() -> None:
     """A child that lies within its parent is not moved: then the difference may be the network's."""
     trace = build(Put(network=2.0).scene(skew_ms={"n1": 0.5}).spans)
-    ways = [child.duration_ns / MS for child in find(trace, "client.call").children if child.stage == "network"]
+    ways = [
+        child.duration_ns / MS for child in find(trace, "client.call").children if child.stage == "network"
+    ]
     assert ways == pytest.approx([1.5, 0.5])
 
 
@@ -81,7 +85,10 @@ def test_tree_of_skewed_nodes_in_a_chain_moves_each_into_its_parent() -> None:
     trace = build(scene.spans)
     assert at_ms(find(trace, "forward")) == (2, 18)
     assert at_ms(find(trace, "server", "n2")) == (4, 16)
-    assert [at_ms(node) for node in find(trace, "forward").children if node.stage == "network"] == [(2, 4), (16, 18)]
+    assert [at_ms(node) for node in find(trace, "forward").children if node.stage == "network"] == [
+        (2, 4),
+        (16, 18),
+    ]
     request = trace.requests()[0]
     assert request.stage == "client"
     server = served(request)
@@ -105,7 +112,11 @@ def test_tree_of_a_quorum_tells_what_the_follower_did() -> None:
     quorum = find(trace, "quorum")
     (append,) = quorum.children
     assert (append.stage, append.where, append.derived) == ("append", "n2", True)
-    parts = {node.stage: node.duration_ns / MS for node in append.walk() if node.stage in ("log_queue", "log_write", "fsync")}
+    parts = {
+        node.stage: node.duration_ns / MS
+        for node in append.walk()
+        if node.stage in ("log_queue", "log_write", "fsync")
+    }
     assert parts == pytest.approx({"log_queue": 3, "log_write": 6, "fsync": 5})
     ways = [node.duration_ns / MS for node in append.children if node.stage == "network"]
     assert ways == pytest.approx([0.5, 1])  # half of the way there fell into the leader's own write
@@ -123,7 +134,10 @@ def test_tree_of_a_quorum_asks_the_follower_that_completed_it() -> None:
         for span in scene.spans
     ]
     assert [node.where for node in find(build(spans), "quorum").children] == ["n3"]
-    unnamed = [replace(span, attributes={"kvnode.stage": "quorum"}) if span.stage == "quorum" else span for span in spans]
+    unnamed = [
+        replace(span, attributes={"kvnode.stage": "quorum"}) if span.stage == "quorum" else span
+        for span in spans
+    ]
     assert [node.where for node in find(build(unnamed), "quorum").children] == ["n3"]
 
 
@@ -144,7 +158,13 @@ def test_tree_of_a_write_takes_the_fsync_from_its_group_commit() -> None:
     ]
     other = Scene(trace_id_of(7))
     commit = other.add(
-        "kvnode.log_batch", 0, 5, node="n1", kvnode__batch__id="n1/3/871", kvnode__log__fsync_us=4000, kvnode__stage="log_write"
+        "kvnode.log_batch",
+        0,
+        5,
+        node="n1",
+        kvnode__batch__id="n1/3/871",
+        kvnode__log__fsync_us=4000,
+        kvnode__stage="log_write",
     )
     assert not [node for node in build(spans).walk() if node.stage == "fsync" and node.where == "n1"]
     trace = build(spans, Related([commit]))
@@ -167,7 +187,8 @@ def _batched(batch_in: Scene, operation_in: Scene) -> None:
 @pytest.mark.parametrize("skew_ms", [0, 5000])
 def test_tree_of_a_coalesced_operation_shows_the_rest_of_its_batch(skew_ms: float) -> None:
     """The RPC is in another trace, and found by its id: what it took beyond the operation was no network."""
-    other, scene = Scene(trace_id_of(7), {"n1": skew_ms}), Scene(skew_ms={"n1": skew_ms})
+    other = Scene(trace_id_of(7), {"n1": skew_ms})
+    scene = Scene(skew_ms={"n1": skew_ms})
     _batched(other, scene)
     trace = build(scene.spans, Related(other.spans))
     batch = find(trace, "batch", "n1")
@@ -224,7 +245,8 @@ def test_tree_of_the_nodes_view_begins_with_the_server() -> None:
 def test_tree_of_spans_that_are_each_others_parents_ends(parents: tuple[str, str]) -> None:
     """Damaged data: every span is there once, and nothing runs in circles."""
     spans = [
-        Span("t", span_id, parent_id, span_id, "internal", 0, 1) for span_id, parent_id in zip(("a", "b"), parents, strict=True)
+        Span("t", span_id, parent_id, span_id, "internal", 0, 1)
+        for span_id, parent_id in zip(("a", "b"), parents, strict=True)
     ]
     trace = build(spans)
     assert sorted(node.span.span_id for node in trace.walk()) == ["a", "b"]

@@ -36,7 +36,9 @@ def test_waterfall_fits_its_terminal(width: int) -> None:
 def test_waterfall_nests_spans_and_marks_what_ran_beside() -> None:
     """Children are indented; an append has a sign."""
     lines = drawn(100)
-    indents = {line.split()[0]: len(line) - len(line.lstrip()) for line in lines if not line.lstrip().startswith("∥")}
+    indents = {
+        line.split()[0]: len(line) - len(line.lstrip()) for line in lines if not line.lstrip().startswith("∥")
+    }
     assert indents["Put"] < indents["client.call"] < indents["KV/Put"] < indents["quorum"] < indents["append"]
     assert [line.split()[1] for line in lines if line.lstrip().startswith("∥")] == ["append"]
 
@@ -45,7 +47,9 @@ def test_waterfall_rows_say_what_was_waited_for() -> None:
     """Self times on the critical path sum to the request's duration; what took no time has no row."""
     shown = rows(build(slow_put().scene().spans))
     assert sum(row.critical_ns for row in shown) == shown[0].duration_ns
-    assert next(row.critical_ns for row in shown if row.name == "fsync" and row.where == "n2") == round(41.6 * MS)
+    assert next(row.critical_ns for row in shown if row.name == "fsync" and row.where == "n2") == round(
+        41.6 * MS
+    )
     assert "log_queue" not in [row.name for row in shown]
 
 
@@ -55,7 +59,9 @@ def test_waterfall_of_an_error_shows_its_reason() -> None:
     root = scene.client("Get", 0, 10, error__type="NO_LEADER")
     scene.stage("client.call", 0, 10, root)
     out = io.StringIO()
-    Console(file=out, width=80, force_terminal=True, color_system="standard").print(draw(build(scene.spans), 80))
+    Console(file=out, width=80, force_terminal=True, color_system="standard").print(
+        draw(build(scene.spans), 80)
+    )
     assert "Get ! NO_LEADER" in out.getvalue()
     assert "\x1b[31mGet ! NO_LEADER" in out.getvalue()
 
@@ -66,7 +72,15 @@ def test_waterfall_of_a_large_batch_counts_most_of_its_operations() -> None:
     server = scene.server("Batch", 0, 100, None, "n1")
     scene.stages(server, "n1", 0, {"operations": 99, "reply": 1})
     for number in range(40):
-        scene.server("Put", 0, 10 + number if number != 3 else 98, server, "n1", kind="internal", kvnode__batch__index=number)
+        scene.server(
+            "Put",
+            0,
+            10 + number if number != 3 else 98,
+            server,
+            "n1",
+            kind="internal",
+            kvnode__batch__index=number,
+        )
     trace = build(scene.spans)
     few = rows(trace, 5)
     assert [row.name for row in few].count("Put") == 5

@@ -14,7 +14,8 @@ from kvnode.protocol.eventual.watermarks import Watermarks
 from kvnode.protocol.eventual.write import Write, write_of
 from kvnode.types import Origin
 
-ME, OTHER = Origin("a", 7), Origin("b", 3)
+ME = Origin("a", 7)
+OTHER = Origin("b", 3)
 
 
 def holder(held_max: int = 100) -> PendingWrites:
@@ -22,7 +23,9 @@ def holder(held_max: int = 100) -> PendingWrites:
     return PendingWrites(0, ME, held_max, relay_after=0.5)
 
 
-def write(sequence: int, key: bytes = b"k", origin: Origin = OTHER, base: int = 0) -> replication_pb2.EventualWrite:
+def write(
+    sequence: int, key: bytes = b"k", origin: Origin = OTHER, base: int = 0
+) -> replication_pb2.EventualWrite:
     """A write of another node."""
     return replication_pb2.EventualWrite(
         node=origin.node, incarnation=origin.incarnation, sequence=sequence, key=key, base=base
@@ -32,7 +35,9 @@ def write(sequence: int, key: bytes = b"k", origin: Origin = OTHER, base: int = 
 def batch(*sequences: int, sequenced: int = 0, origin: Origin = OTHER) -> replication_pb2.EventualBatch:
     """A peer's batch, each write with a key of its own."""
     writes = [write(sequence, b"k%d" % sequence, origin) for sequence in sequences]
-    return replication_pb2.EventualBatch(node=origin.node, incarnation=origin.incarnation, sequenced=sequenced, writes=writes)
+    return replication_pb2.EventualBatch(
+        node=origin.node, incarnation=origin.incarnation, sequenced=sequenced, writes=writes
+    )
 
 
 def placed(origin: Origin, sequence: int) -> Watermarks:
@@ -54,7 +59,8 @@ def accepted(count: int, start: PendingWrites | None = None, now: float = 0.0) -
 def test_accepted_writes_numbered_have_no_gaps() -> None:
     """From 1, for this shard and life; base, clock and deletion are the write's own."""
     made = holder()
-    first, second = made.accept(b"k", b"v", 5, 9, 0.0), made.accept(b"k", None, 6, 9, 0.0)
+    first = made.accept(b"k", b"v", 5, 9, 0.0)
+    second = made.accept(b"k", None, 6, 9, 0.0)
     assert (*first.origin, first.sequence, first.base, first.change is None) == ("a", 7, 1, 9, False)
     assert (second.sequence, second.hlc, second.change is None) == (2, 6, True)
     assert [w.sequence for w in made.held_at_key(b"k")] == [1, 2]
@@ -261,7 +267,10 @@ def test_next_to_sequence_takes_each_key_once_an_entry() -> None:
     made.on_batch(batch(1), 0, 0.0)
     first = made.next_to_sequence(Watermarks(), 10, 1000)
     assert [(w.origin.node, w.sequence) for w in first] == [("a", 1), ("a", 2), ("b", 1)]
-    assert [(w.origin.node, w.sequence) for w in made.next_to_sequence(Watermarks(), 10, 1000)] == [("a", 3), ("a", 4)]
+    assert [(w.origin.node, w.sequence) for w in made.next_to_sequence(Watermarks(), 10, 1000)] == [
+        ("a", 3),
+        ("a", 4),
+    ]
     assert made.next_to_sequence(Watermarks(), 10, 1000) == []
 
 
@@ -306,9 +315,12 @@ def test_new_leader_begins_with_what_the_log_holds() -> None:
 @given(st.integers(0, 2**32))
 def test_sequencing_at_random_gives_every_write_one_place_in_order(seed: int) -> None:
     """Accepts, batches, applies and changes of leadership in any order: one place each, no gap, no duplicate."""
-    dice, made = random.Random(seed), holder(held_max=30)
+    dice = random.Random(seed)
+    made = holder(held_max=30)
     log: list[list[Write]] = []
-    applied, sent, watermark = 0, 0, Watermarks()
+    applied = 0
+    sent = 0
+    watermark = Watermarks()
     for _ in range(120):
         what = dice.randrange(5)
         if what == 0 and not made.is_full:

@@ -11,7 +11,12 @@ from kvnode.types import Origin
 def marks() -> Watermarks:
     """Node a has lived three times, node b once."""
     made = Watermarks()
-    for origin, sequence in ((Origin("a", 1), 5), (Origin("a", 4), 6), (Origin("a", 9), 7), (Origin("b", 2), 8)):
+    for origin, sequence in (
+        (Origin("a", 1), 5),
+        (Origin("a", 4), 6),
+        (Origin("a", 9), 7),
+        (Origin("b", 2), 8),
+    ):
         made[origin] = sequence
     return made
 
@@ -21,13 +26,23 @@ def test_retired_lives_leave_one_number_for_the_node() -> None:
     made = marks()
     made.retire(Origin("a", 8))
     assert dict(made.items()) == {Origin("a", 8): EVERYTHING, Origin("a", 9): 7, Origin("b", 2): 8}
-    assert [made[Origin("a", life)] for life in (1, 3, 8, 9, 10)] == [EVERYTHING, EVERYTHING, EVERYTHING, 7, 0]
+    assert [made[Origin("a", life)] for life in (1, 3, 8, 9, 10)] == [
+        EVERYTHING,
+        EVERYTHING,
+        EVERYTHING,
+        7,
+        0,
+    ]
 
 
 def test_earlier_lives_are_missed_only_where_there_are_some() -> None:
     """So that nothing is proposed twice."""
     made = marks()
-    assert (made.has_before(Origin("a", 2)), made.has_before(Origin("a", 1)), made.has_before(Origin("b", 2))) == (
+    assert (
+        made.has_before(Origin("a", 2)),
+        made.has_before(Origin("a", 1)),
+        made.has_before(Origin("b", 2)),
+    ) == (
         True,
         False,
         False,

@@ -20,7 +20,9 @@ from kvnode.protocol.failure_detection.confirmation import Confirmation, Verdict
         ({"n9": False}, Verdict.PENDING, Verdict.UNANSWERED),
     ],
 )
-def test_verdict_of_answers(answers: dict[str, bool], before_timeout: Verdict, after_timeout: Verdict) -> None:
+def test_verdict_of_answers(
+    answers: dict[str, bool], before_timeout: Verdict, after_timeout: Verdict
+) -> None:
     """The whole table: one who reached it wins; all who answered must have failed; strangers do not count."""
     confirmation = Confirmation(("n2", "n3"), until=1.0)
     for helper, alive in answers.items():

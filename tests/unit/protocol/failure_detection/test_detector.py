@@ -45,7 +45,9 @@ class Observer:
         self.deadline = actions.deadline
         return actions
 
-    def hear(self, *peers: str, incarnation: int = 1, state: NodeState = NODE_STATE_ACTIVE, wait_ms: int = 0) -> None:
+    def hear(
+        self, *peers: str, incarnation: int = 1, state: NodeState = NODE_STATE_ACTIVE, wait_ms: int = 0
+    ) -> None:
         self.beats += 1
         for peer in peers:
             progress = Progress(self.beats, 0 if wait_ms else self.beats, wait_ms)
@@ -53,7 +55,8 @@ class Observer:
 
     def run(self, seconds: float, *beating: str) -> None:
         """Lets time pass with steps at every deadline and heartbeats of `beating` every 100 ms."""
-        end, next_beat = self.now + seconds, self.now
+        end = self.now + seconds
+        next_beat = self.now
         while self.now < end - 1e-9:
             if beating and self.now >= next_beat - 1e-9:
                 self.hear(*beating)
@@ -83,7 +86,9 @@ def test_peer_when_heard_takes_the_state_it_says() -> None:
         n1.step()
         assert n1.detector.state("n2") == state
     assert n1.to_states("n2") == [NODE_STATE_RECOVERING, NODE_STATE_ACTIVE, NODE_STATE_INACTIVE]
-    assert [round(n1.now - (transition.at or 0), 1) for transition in n1.transitions] == [0.3, 0.2, 0.0], "when it was heard"
+    assert [round(n1.now - (transition.at or 0), 1) for transition in n1.transitions] == [0.3, 0.2, 0.0], (
+        "when it was heard"
+    )
 
 
 def test_silence_below_the_floor_is_not_suspected_and_soon_after_it_is() -> None:
@@ -118,7 +123,9 @@ def test_suspect_that_all_helpers_call_dead_is_failed() -> None:
     assert n1.detector.state("n2") == NODE_STATE_FAILED
     failed = n1.transitions[-1]
     assert "confirmed by" in failed.why
-    assert (failed.incarnation, failed.silent_ms) == (1, 700), "last heard 100 ms before the silence was let begin"
+    assert (failed.incarnation, failed.silent_ms) == (1, 700), (
+        "last heard 100 ms before the silence was let begin"
+    )
     assert failed.at == n1.now
 
 

@@ -32,7 +32,8 @@ def test_phi_at_whole_deviations_is_that_of_the_tables(elapsed: float, expected:
 
 
 @pytest.mark.parametrize(
-    ("elapsed", "expected"), [(0.0, 0.0), (-1e308, 0.0), (1e9, PHI_MAX), (1e308, PHI_MAX), (math.inf, PHI_MAX)]
+    ("elapsed", "expected"),
+    [(0.0, 0.0), (-1e308, 0.0), (1e9, PHI_MAX), (1e308, PHI_MAX), (math.inf, PHI_MAX)],
 )
 def test_phi_at_extreme_silences_is_finite(elapsed: float, expected: float) -> None:
     """Neither underflow of the tail nor overflow of its square shows."""
@@ -55,13 +56,17 @@ def test_phi_without_deviation_breaks_an_invariant() -> None:
 
 @settings(max_examples=100, deadline=None)
 @given(st.floats(0, 1e6), st.floats(0, 1e6), st.floats(0, 1e3), st.floats(1e-3, 1e3))
-def test_phi_of_a_longer_silence_is_never_smaller(first: float, second: float, mean_s: float, std_s: float) -> None:
+def test_phi_of_a_longer_silence_is_never_smaller(
+    first: float, second: float, mean_s: float, std_s: float
+) -> None:
     """Phi is monotone and within its range, for any window."""
     shorter, longer = sorted((first, second))
     assert 0.0 <= phi(shorter, mean_s, std_s) <= phi(longer, mean_s, std_s) <= PHI_MAX
 
 
-@pytest.mark.parametrize(("threshold", "deviations"), [(1.0, 1.28155), (5.0, 4.26489), (8.0, 5.61200), (12.0, 7.03448)])
+@pytest.mark.parametrize(
+    ("threshold", "deviations"), [(1.0, 1.28155), (5.0, 4.26489), (8.0, 5.61200), (12.0, 7.03448)]
+)
 def test_deviations_at_a_threshold_invert_phi(threshold: float, deviations: float) -> None:
     """The quantiles of the normal distribution (tables), and phi of them is the threshold again."""
     assert deviations_at(threshold) == pytest.approx(deviations, abs=1e-4)

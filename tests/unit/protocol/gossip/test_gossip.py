@@ -13,7 +13,9 @@ NAMES = ("n1", "n2", "n3")
 
 
 def node(name: str, names: tuple[str, ...] = NAMES, incarnation: int = 1, fanout: int = 2) -> Gossip:
-    me = MemberRecord(name=name, address=f"{name}:7400", uid=f"u-{name}", incarnation=incarnation, state=NODE_STATE_ACTIVE)
+    me = MemberRecord(
+        name=name, address=f"{name}:7400", uid=f"u-{name}", incarnation=incarnation, state=NODE_STATE_ACTIVE
+    )
     return Gossip(me, names, GossipSettings(fanout=fanout), Random(name))
 
 
@@ -50,7 +52,8 @@ def idle(gossip: Gossip, now: float) -> float:
 
 def test_first_exchange_tells_both_about_each_other() -> None:
     """Push and pull: after one exchange both know both, and the sender knows that it is known."""
-    n1, n2 = node("n1"), node("n2")
+    n1 = node("n1")
+    n2 = node("n2")
     exchange(n1, "n1", n2, "n2", now=0.0)
     assert known(n1, "n2") == known(n2, "n2")
     assert known(n2, "n1") == known(n1, "n1")
@@ -91,7 +94,8 @@ def test_idle_rounds_carry_only_digests_and_come_rarely() -> None:
 
 def test_digests_alone_repair_what_pushes_missed() -> None:
     """When all pushes were lost, an idle round's digests still bring the news over, in both directions."""
-    n1, n2 = node("n1", ("n1", "n2")), node("n2", ("n1", "n2"))
+    n1 = node("n1", ("n1", "n2"))
+    n2 = node("n2", ("n1", "n2"))
     n2.update_self(leads=4)
     now = max(idle(n1, 0.0), idle(n2, 0.0)) + 10.0
     exchange(n1, "n1", n2, "n2", now)
@@ -170,7 +174,8 @@ def test_record_of_another_life_under_our_name_is_not_taken() -> None:
 
 def test_record_that_is_older_or_repeated_changes_nothing() -> None:
     """Late and duplicate messages leave everything as it is, and are not news to pass on."""
-    n1, n2 = node("n1"), node("n2")
+    n1 = node("n1")
+    n2 = node("n2")
     old = known(n2, "n2")
     n2.update_self(leads=5)
     new = known(n2, "n2")
@@ -183,7 +188,8 @@ def test_record_that_is_older_or_repeated_changes_nothing() -> None:
 
 def test_coverage_with_a_repeated_answer_counts_only_what_it_proves() -> None:
     """An answer to an earlier exchange, come late or twice, does not prove that the latest word was heard."""
-    n1, n2 = node("n1", ("n1", "n2")), node("n2", ("n1", "n2"))
+    n1 = node("n1", ("n1", "n2"))
+    n2 = node("n2", ("n1", "n2"))
     ((_, request),) = n1.step(0.0).exchange
     response = deliver("n1", request, n2)
     n1.on_exchange_response("n2", response, 0.0)
@@ -202,9 +208,12 @@ def test_coverage_with_a_repeated_answer_counts_only_what_it_proves() -> None:
 
 def test_coverage_with_a_peer_that_asks_for_our_record_waits_for_its_delivery() -> None:
     """A peer that was shown only a digest does not know the record yet."""
-    n1, n2 = node("n1", ("n1", "n2")), node("n2", ("n1", "n2"))
+    n1 = node("n1", ("n1", "n2"))
+    n2 = node("n2", ("n1", "n2"))
     now = idle(n1, 0.0) + 10.0
-    n1.on_exchange_response("n2", ExchangeResponse(), now)  # Of one of the lost exchanges: it proves the first word.
+    n1.on_exchange_response(
+        "n2", ExchangeResponse(), now
+    )  # Of one of the lost exchanges: it proves the first word.
     n1.update_self(leads=1)
     now = idle(n1, now) + 10.0
     n1.on_exchange_response("n2", ExchangeResponse(wanted=["n1"]), now)
@@ -249,7 +258,8 @@ def test_gossip_without_peers_has_no_deadline() -> None:
 
 def test_a_record_that_a_peer_asked_for_is_not_sent_after_its_member_is_removed() -> None:
     """The member is removed between the peer's request for its record and the step that would send the record."""
-    n1, n3 = node("n1"), node("n3")
+    n1 = node("n1")
+    n3 = node("n3")
     exchange(n1, "n1", n3, "n3", now=0.0)
     n1.on_exchange_response("n2", ExchangeResponse(wanted=["n3", "n1"]), 0.0)
     n1.set_peers(["n2"])

@@ -34,7 +34,9 @@ records = st.builds(
 
 @settings(max_examples=300, deadline=None)
 @given(records, records, records)
-def test_merge_is_commutative_associative_and_idempotent(a: MemberRecord, b: MemberRecord, c: MemberRecord) -> None:
+def test_merge_is_commutative_associative_and_idempotent(
+    a: MemberRecord, b: MemberRecord, c: MemberRecord
+) -> None:
     """The laws of a join semilattice, for any records, also for those no correct node makes."""
     assert merge(a, b) == merge(b, a)
     assert merge(merge(a, b), c) == merge(a, merge(b, c))

@@ -22,7 +22,15 @@ from kvnode.protocol.placement.changes import (
     may_be_forgotten,
     moved,
 )
-from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, InitialMember, found, member_of, successor, validate_map
+from kvnode.protocol.placement.cluster_map import (
+    REMOVE,
+    ClusterMap,
+    InitialMember,
+    found,
+    member_of,
+    successor,
+    validate_map,
+)
 
 SHARDS = 4
 Wish = cluster_pb2.ChangeMembersRequest
@@ -30,14 +38,18 @@ Wish = cluster_pb2.ChangeMembersRequest
 
 def cluster(nodes: int = 4, wanted: int = 3) -> ClusterMap:
     """Of n1, n2, …"""
-    founders = {f"n{number}": InitialMember(f"h{number}:1", f"disk{number}") for number in range(1, nodes + 1)}
+    founders = {
+        f"n{number}": InitialMember(f"h{number}:1", f"disk{number}") for number in range(1, nodes + 1)
+    }
     return found(founders, SHARDS, wanted, 7, 1)
 
 
 def view(down: Sequence[str] = (), waiting: Sequence[str] = (), members: int = 9) -> LivenessView:
     """All members answer but those; some nodes wait to be taken in."""
     names = frozenset(f"n{number}" for number in range(1, members + 1)) - frozenset(down)
-    return LivenessView(names, {name: JoinCandidate(f"new-disk-of-{name}", f"new-{name}:1") for name in waiting})
+    return LivenessView(
+        names, {name: JoinCandidate(f"new-disk-of-{name}", f"new-{name}:1") for name in waiting}
+    )
 
 
 def add(name: str, address: str = "") -> Wish:
@@ -67,17 +79,47 @@ def plans(known: ClusterMap) -> dict[str, cluster_pb2.MemberPlan]:
 @pytest.mark.parametrize(
     ("nodes", "wanted", "wish", "down", "says"),
     [
-        (3, 3, add("n2", "elsewhere:1"), (), "n2 is a member at h2:1 already: to move it, restart it with the new"),
+        (
+            3,
+            3,
+            add("n2", "elsewhere:1"),
+            (),
+            "n2 is a member at h2:1 already: to move it, restart it with the new",
+        ),
         (3, 3, add("n4", "h2:1"), (), "h2:1 is n2 already"),
         (limits.NODES_MAX, 3, add("new", "h:1"), (), f"the maximum is {limits.NODES_MAX}"),
         (3, 3, replace("n2"), (), "n2 answers and has its data: drain it instead"),
-        (3, 3, replace("n2", by="n7"), ("n2",), "n7 is no member, and does not wait to be one: start it, or add it first"),
-        (3, 3, replace("n2"), ("n2", "n3"), "shard 0 has 1 of 3 copies left, and nobody can decide: start the nodes"),
+        (
+            3,
+            3,
+            replace("n2", by="n7"),
+            ("n2",),
+            "n7 is no member, and does not wait to be one: start it, or add it first",
+        ),
+        (
+            3,
+            3,
+            replace("n2"),
+            ("n2", "n3"),
+            "shard 0 has 1 of 3 copies left, and nobody can decide: start the nodes",
+        ),
         (3, 1, replace("n1"), ("n1",), "has no copy but that of n1, which does not answer: start the nodes"),
         (1, 3, remove("n1"), (), "n1 is the last node that holds data: add another one first"),
         (1, 3, drain("n1", copies=1), (), "n1 is the last node that holds data"),
-        (3, 3, drain("n3"), (), "3 copies need 3 nodes and 2 would be left: add one first, or say --copies 1"),
-        (3, 3, remove("n3", copies=1), ("n2",), "n2 is down: without n3, shards 0, 1, 2, 3 would have no majority. Start n2"),
+        (
+            3,
+            3,
+            drain("n3"),
+            (),
+            "3 copies need 3 nodes and 2 would be left: add one first, or say --copies 1",
+        ),
+        (
+            3,
+            3,
+            remove("n3", copies=1),
+            ("n2",),
+            "n2 is down: without n3, shards 0, 1, 2, 3 would have no majority. Start n2",
+        ),
         (
             5,
             5,
@@ -115,7 +157,8 @@ def test_change_that_means_nothing_is_refused_with_its_field(wish: Wish, field: 
 
 
 @pytest.mark.parametrize(
-    "wish", [add("", "h:1"), add("n4~2", "h:1"), add("n 5", "h:1"), add("n5", "nowhere"), add("x" * 99, "h:1")]
+    "wish",
+    [add("", "h:1"), add("n4~2", "h:1"), add("n 5", "h:1"), add("n5", "nowhere"), add("x" * 99, "h:1")],
 )
 def test_node_that_no_configuration_can_describe_is_not_invited(wish: Wish) -> None:
     """It could never come; and a name that says which life it is could come a second time."""
@@ -143,14 +186,18 @@ def test_node_that_is_added_joins_now_or_when_it_starts() -> None:
     assert invited.said == "n5 is invited: it joins when it starts"
     come = admitted(invited.map, members_pb2.Admission(name="n5", uid="disk5", zone="x"))
     assert (come.members[-1].uid, come.members[-1].address, come.members[-1].zone) == ("disk5", "h5:1", "x")
-    for other in (members_pb2.Admission(name="n5", uid="other"), members_pb2.Admission(name="n6", uid="other")):
+    for other in (
+        members_pb2.Admission(name="n5", uid="other"),
+        members_pb2.Admission(name="n6", uid="other"),
+    ):
         with pytest.raises(ChangeRefused, match="not invited any more"):
             admitted(come, other)
 
 
 def test_lost_node_is_replaced_by_another_life_or_by_another_node() -> None:
     """The new data directory has a name of its own: the old one must never be taken for it."""
-    known, down = cluster(), ["n4"]
+    known = cluster()
+    down = ["n4"]
     later = decide(known, replace("n4"), view(down))
     assert later.said == "n4~2 takes the place of n4: start n4 with an empty data directory"
     assert plans(later.map) == {"n1": HOLDS, "n2": HOLDS, "n3": HOLDS, "n4": REMOVE, "n4~2": HOLDS}
@@ -210,8 +257,16 @@ REPEATED = {
     "add one that waits": (add("n5"), view(waiting=["n5"]), "n5 is a member already"),
     "invite": (add("n5", "h5:1"), view(), "n5 is a member already"),
     "replace": (replace("n4"), view(["n4"]), "n4 is being replaced already"),
-    "replace by one that waits": (replace("n4"), view(["n4"], waiting=["n4"]), "n4 is being replaced already"),
-    "replace by another": (replace("n4", by="n5"), view(["n4"], waiting=["n5"]), "n4 is being replaced already"),
+    "replace by one that waits": (
+        replace("n4"),
+        view(["n4"], waiting=["n4"]),
+        "n4 is being replaced already",
+    ),
+    "replace by another": (
+        replace("n4", by="n5"),
+        view(["n4"], waiting=["n5"]),
+        "n4 is being replaced already",
+    ),
     "drain": (drain("n4"), view(), "n4 is being drained already"),
     "remove": (remove("n4"), view(), "n4 is being removed already"),
     "copies": (Wish(copies=1), view(), "each shard has 1 copies already"),
@@ -239,13 +294,16 @@ WISHES = st.one_of(
 )
 
 
-@given(st.integers(1, 4), st.lists(st.tuples(WISHES, st.sets(NAMES), st.lists(NAMES, unique=True)), max_size=12))
+@given(
+    st.integers(1, 4), st.lists(st.tuples(WISHES, st.sets(NAMES), st.lists(NAMES, unique=True)), max_size=12)
+)
 def test_map_after_any_changes_is_one_that_a_cluster_can_have(
     nodes: int, steps: list[tuple[Wish, set[str], list[str]]]
 ) -> None:
     """Its epoch grows by one with each, somebody still holds the shards, and no name ever comes a second time."""
     known = cluster(nodes)
-    seen, there = set(plans(known)), set(plans(known))
+    seen = set(plans(known))
+    there = set(plans(known))
     for wish, down, waiting in steps:
         try:
             following = decide(known, wish, view(sorted(down), waiting)).map
@@ -258,7 +316,9 @@ def test_map_after_any_changes_is_one_that_a_cluster_can_have(
         assert any(member.plan == HOLDS and member.uid for member in following.members)
         new = set(plans(following)) - there
         assert not new & seen
-        known, there, seen = following, set(plans(following)), seen | new
+        known = following
+        there = set(plans(following))
+        seen = seen | new
 
 
 def test_member_is_found_by_its_nodes_name_in_its_latest_life() -> None:
@@ -266,7 +326,12 @@ def test_member_is_found_by_its_nodes_name_in_its_latest_life() -> None:
     known = successor(cluster())
     known.members.add(name="n4~2", address="h4:1")
     known.members.add(name="n4~3", address="h4:1")
-    for name, plan, found_ in (("n4", HOLDS, "n4"), ("n4", REMOVE, "n4~3"), ("n4~2", REMOVE, "n4~2"), ("n9", HOLDS, None)):
+    for name, plan, found_ in (
+        ("n4", HOLDS, "n4"),
+        ("n4", REMOVE, "n4~3"),
+        ("n4~2", REMOVE, "n4~2"),
+        ("n9", HOLDS, None),
+    ):
         known.members[3].plan = plan
         member = member_of(known, name)
         assert (member.name if member else None) == found_

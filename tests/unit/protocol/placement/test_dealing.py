@@ -12,13 +12,25 @@ from hypothesis import strategies as st
 from kvnode.protocol.placement.allocator import choose, copies, deal
 
 NODES = st.dictionaries(
-    st.from_regex(r"[a-z][0-9]?", fullmatch=True), st.sampled_from(["", "x", "y", "z"]), min_size=1, max_size=7
+    st.from_regex(r"[a-z][0-9]?", fullmatch=True),
+    st.sampled_from(["", "x", "y", "z"]),
+    min_size=1,
+    max_size=7,
 )
 
 
 @pytest.mark.parametrize(
     ("nodes", "wanted", "voters", "followers"),
-    [(1, 3, 1, 0), (2, 3, 1, 1), (3, 3, 3, 0), (9, 3, 3, 0), (4, 5, 3, 1), (2, 2, 2, 0), (3, 1, 1, 0), (6, 7, 5, 1)],
+    [
+        (1, 3, 1, 0),
+        (2, 3, 1, 1),
+        (3, 3, 3, 0),
+        (9, 3, 3, 0),
+        (4, 5, 3, 1),
+        (2, 2, 2, 0),
+        (3, 1, 1, 0),
+        (6, 7, 5, 1),
+    ],
 )
 def test_copies_of_a_shard_are_as_many_as_wanted_or_as_there_are_nodes_for(
     nodes: int, wanted: int, voters: int, followers: int

@@ -10,21 +10,29 @@ from hypothesis import strategies as st
 from kvapi.v1 import cluster_pb2, members_pb2
 from kvnode.protocol.placement.allocator import copies
 from kvnode.protocol.placement.changes import abandoned, moved
-from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, found, is_in_vain, replicas_of, successor
+from kvnode.protocol.placement.cluster_map import (
+    ClusterMap,
+    InitialMember,
+    found,
+    is_in_vain,
+    replicas_of,
+    successor,
+)
 from kvnode.protocol.placement.rebalancer import Move, next_moves
 from tests.unit.protocol.placement.test_dealing import zones_of
 
-HOLDS, DRAIN, REMOVE = (
-    cluster_pb2.MEMBER_PLAN_UNSPECIFIED,
-    cluster_pb2.MEMBER_PLAN_DRAIN,
-    cluster_pb2.MEMBER_PLAN_REMOVE,
-)
+HOLDS = cluster_pb2.MEMBER_PLAN_UNSPECIFIED
+DRAIN = cluster_pb2.MEMBER_PLAN_DRAIN
+REMOVE = cluster_pb2.MEMBER_PLAN_REMOVE
 ZONES = st.sampled_from(["", "", "x", "y", "z"])
 
 
 def cluster(zones: Sequence[str], shards: int, wanted: int = 3) -> ClusterMap:
     """Founded by n1, n2, … in these zones."""
-    founders = {f"n{number}": InitialMember(f"h{number}:1", f"disk{number}", zone) for number, zone in enumerate(zones, 1)}
+    founders = {
+        f"n{number}": InitialMember(f"h{number}:1", f"disk{number}", zone)
+        for number, zone in enumerate(zones, 1)
+    }
     return found(founders, shards, wanted, 7, 1)
 
 
@@ -70,10 +78,12 @@ def loads(known: ClusterMap) -> dict[str, int]:
 
 def check_under_way(known: ClusterMap) -> None:
     """A node that fills, or empties, does so one shard at a time."""
-    arriving, leaving = list[str](), list[str]()
+    arriving = list[str]()
+    leaving = list[str]()
     for shard in known.shards:
         if shard.HasField("next"):
-            before, after = holders(shard.now), holders(shard.next)
+            before = holders(shard.now)
+            after = holders(shard.next)
             assert before != after
             arriving += [name for name in after if name not in before]
             leaving += [name for name in before if name not in after]
@@ -81,7 +91,9 @@ def check_under_way(known: ClusterMap) -> None:
     assert len(dict.fromkeys(leaving)) == len(leaving)
 
 
-def settled(known: ClusterMap, well: Collection[str] | None = None, order: Sequence[int] = (0,)) -> ClusterMap:
+def settled(
+    known: ClusterMap, well: Collection[str] | None = None, order: Sequence[int] = (0,)
+) -> ClusterMap:
     """Lets everything move until nothing does; `order`: which of those under way arrives first."""
     for step in range(40 * len(known.shards) + 40):
         moves = next_moves(known, list(takers(known)) if well is None else well)
@@ -98,7 +110,8 @@ def settled(known: ClusterMap, well: Collection[str] | None = None, order: Seque
 
 def check_settled(known: ClusterMap) -> None:
     """Every shard has its copies, apart from each other; nobody could take a shard from a node that has two more."""
-    zones, load = takers(known), loads(known)
+    zones = takers(known)
+    load = loads(known)
     for shard in known.shards:
         held = holders(shard.now)
         assert set(held) <= set(zones)
@@ -108,7 +121,9 @@ def check_settled(known: ClusterMap) -> None:
             for taker in zones:
                 if taker not in held and load[giver] > load[taker] + 1:
                     others = [name for name in held if name != giver]
-                    assert zones_of([*others, taker], zones) < zones_of(held, zones), f"{giver} keeps too much: {load}"
+                    assert zones_of([*others, taker], zones) < zones_of(held, zones), (
+                        f"{giver} keeps too much: {load}"
+                    )
 
 
 ORDERS = st.lists(st.integers(0, 9), min_size=1, max_size=5)
@@ -136,7 +151,9 @@ def test_shards_move_until_members_that_came_and_went_have_their_part(
     assert max(load.values()) - min(load.values()) <= 1
 
 
-@given(st.lists(ZONES, min_size=1, max_size=5), st.lists(ZONES, max_size=3), st.integers(1, 8), ORDERS, st.data())
+@given(
+    st.lists(ZONES, min_size=1, max_size=5), st.lists(ZONES, max_size=3), st.integers(1, 8), ORDERS, st.data()
+)
 def test_shards_move_as_zones_demand_and_are_balanced_within_that(
     zones: list[str], more: list[str], shards: int, order: list[int], data: st.DataObject
 ) -> None:
@@ -182,7 +199,8 @@ def test_shard_keeps_its_copies_where_nobody_is_well_enough_to_take_one(
     well = data.draw(st.lists(st.sampled_from(names), unique=True))
     known = with_plans(known, dict.fromkeys(going, REMOVE))
     for move in next_moves(known, well):
-        before, after = holders(known.shards[move.shard].now), holders(move.replicas)
+        before = holders(known.shards[move.shard].now)
+        after = holders(move.replicas)
         assert all(name in well for name in after if name not in before)
         assert all(name in going or name in well for name in before if name not in after)
         assert len(after) >= min(len(before), sum(copies(len(takers(known)), wanted)))
@@ -234,7 +252,9 @@ def test_move_to_a_member_that_shall_go_is_abandoned() -> None:
     assert not is_in_vain(known, 0)
     known = with_plans(known, {"n4": REMOVE})
     assert is_in_vain(known, 0)
-    assert abandoned(known, 0, members_pb2.Replicas(voters=["n2", "n1", "n4"])) == known, "another move, long over"
+    assert abandoned(known, 0, members_pb2.Replicas(voters=["n2", "n1", "n4"])) == known, (
+        "another move, long over"
+    )
     after = abandoned(known, 0, target)
     assert (after.epoch, after.shards[0]) == (known.epoch + 1, before.shards[0])
 

@@ -35,7 +35,17 @@ class DrivenRaft:
         log = RaftLog(offset, term if offset and not terms else (terms[0] if offset else 0), entries)
         hard_state = HardState(term, vote, commit)
         options = RaftSettings(**settings)
-        core = Raft(0, me, Configuration(tuple(voters)), log, hard_state, options, random.Random(1), lambda: b"start", now)
+        core = Raft(
+            0,
+            me,
+            Configuration(tuple(voters)),
+            log,
+            hard_state,
+            options,
+            random.Random(1),
+            lambda: b"start",
+            now,
+        )
         object.__setattr__(self, "core", core)
         # Nobody was heard for long, unless a test says so.
         core.leader_heard_at = float("-inf")
@@ -48,7 +58,8 @@ class DrivenRaft:
 
     def write(self, now: float = 100.0) -> None:
         """The disk takes everything that is due."""
-        hard_state, entries = self.hard_state_due(), self.entries_due()
+        hard_state = self.hard_state_due()
+        entries = self.entries_due()
         index, term = (entries[-1].index, entries[-1].term) if entries else (0, 0)
         self.on_durable(index, term, hard_state.term if hard_state else 0, now)
 
@@ -81,14 +92,20 @@ class DrivenRaft:
     ) -> election_pb2.RequestVoteResponse:
         """A peer asks for a vote; the answer that would leave."""
         request = election_pb2.RequestVoteRequest(
-            term=term, last_log_index=last[0], last_log_term=last[1], pre_vote=pre, leadership_transfer=transfer
+            term=term,
+            last_log_index=last[0],
+            last_log_term=last[1],
+            pre_vote=pre,
+            leadership_transfer=transfer,
         )
         request.message.from_node = candidate
         self.on_request_vote(request, None, now)
         answer: election_pb2.RequestVoteResponse = self.answers()[-1]
         return answer
 
-    def voted(self, voter: str, term: int, granted: bool = True, pre: bool = False, now: float = 100.0) -> None:
+    def voted(
+        self, voter: str, term: int, granted: bool = True, pre: bool = False, now: float = 100.0
+    ) -> None:
         """A peer answers a question for a vote."""
         self.on_vote(voter, election_pb2.RequestVoteResponse(term=term, granted=granted, pre_vote=pre), now)
 
@@ -102,7 +119,9 @@ class DrivenRaft:
         now: float = 100.0,
     ) -> replication_pb2.ShardAppendResult:
         """A leader's entries arrive; the answer that would leave."""
-        request = replication_pb2.ShardAppend(term=term, previous_index=previous[0], previous_term=previous[1], commit=commit)
+        request = replication_pb2.ShardAppend(
+            term=term, previous_index=previous[0], previous_term=previous[1], commit=commit
+        )
         for one in terms:
             request.entries.add(term=one, kind=COMMAND)  # type: ignore[arg-type]
         self.on_append(sender, request, None, now)
@@ -116,9 +135,19 @@ class DrivenRaft:
 
     def heartbeat(self, sender: str, term: int, commit: int = 0, match: int = 0, now: float = 100.0) -> bool:
         """A leader's heartbeat arrives."""
-        return self.on_lead(sender, failure_detection_pb2.ShardLead(term=term, commit=commit, match=match), now)
+        return self.on_lead(
+            sender, failure_detection_pb2.ShardLead(term=term, commit=commit, match=match), now
+        )
 
-    def ack(self, peer: str, round_: int, sent_at: float, now: float, accepted: bool = True, term: int | None = None) -> None:
+    def ack(
+        self,
+        peer: str,
+        round_: int,
+        sent_at: float,
+        now: float,
+        accepted: bool = True,
+        term: int | None = None,
+    ) -> None:
         """A follower's answer to a heartbeat."""
         ack = failure_detection_pb2.ShardAck(term=self.term if term is None else term, accepted=accepted)
         self.on_lead_ack(peer, ack, round_, sent_at, now)

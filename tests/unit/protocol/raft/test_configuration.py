@@ -24,7 +24,8 @@ CONFIGURATIONS = st.builds(
     st.just(()) | GROUPS,
 )
 VOTES = st.dictionaries(st.sampled_from("abcdefgz"), st.booleans())
-THREE, JOINT = Configuration(("a", "b", "c")), Configuration(("a", "d", "e"), ("a", "b", "c"), ("f",))
+THREE = Configuration(("a", "b", "c"))
+JOINT = Configuration(("a", "d", "e"), ("a", "b", "c"), ("f",))
 
 
 def command(configuration: Configuration) -> bytes:
@@ -48,8 +49,12 @@ def test_vote_is_won_by_a_majority_of_each_side_and_lost_by_one_against_it(
 ) -> None:
     """Neither learners nor strangers count, and who has not answered counts for neither."""
     sides = [side for side in (known.voters, known.outgoing) if side]
-    assert known.has_won(votes) == all(sum(votes.get(name) is True for name in side) > len(side) // 2 for side in sides)
-    assert known.has_lost(votes) == any(sum(votes.get(name) is False for name in side) > len(side) // 2 for side in sides)
+    assert known.has_won(votes) == all(
+        sum(votes.get(name) is True for name in side) > len(side) // 2 for side in sides
+    )
+    assert known.has_lost(votes) == any(
+        sum(votes.get(name) is False for name in side) > len(side) // 2 for side in sides
+    )
     assert not (known.has_won(votes) and known.has_lost(votes))
 
 
@@ -61,7 +66,9 @@ def test_replicas_are_named_once_with_the_new_voters_first(known: Configuration)
     assert Configuration.of(replication_pb2.Command.FromString(command(known)).configure) == known
 
 
-@pytest.mark.parametrize(("yes", "won"), [("abc", False), ("ade", False), ("ab", False), ("bcde", True), ("abd", True)])
+@pytest.mark.parametrize(
+    ("yes", "won"), [("abc", False), ("ade", False), ("ab", False), ("bcde", True), ("abd", True)]
+)
 def test_joint_vote_needs_the_old_and_the_new_voters(yes: str, won: bool) -> None:
     """Three voters that were, and three that will be; one of them is in both."""
     assert JOINT.has_won(dict.fromkeys(yes, True)) is won
@@ -92,9 +99,13 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_configurations_follow_the_log_through_appends_and_truncations(steps: list[tuple[str, object]]) -> None:
+def test_configurations_follow_the_log_through_appends_and_truncations(
+    steps: list[tuple[str, object]],
+) -> None:
     """Always the last one that the log has; what is applied is never removed, and need not be remembered."""
-    known, log, applied = Configurations(0, THREE, []), [(0, THREE)], 0
+    known = Configurations(0, THREE, [])
+    log = [(0, THREE)]
+    applied = 0
     last = 0
     for step, argument in steps:
         if step == "append":
@@ -106,7 +117,8 @@ def test_configurations_follow_the_log_through_appends_and_truncations(steps: li
         elif step == "truncate" and isinstance(argument, int):
             first = max(applied, last - argument) + 1
             assert known.on_truncated(first) is (log[-1][0] >= first)
-            log, last = [one for one in log if one[0] < first], first - 1
+            log = [one for one in log if one[0] < first]
+            last = first - 1
         elif isinstance(argument, int):
             applied = min(last, applied + argument)
             known.on_applied(applied)
@@ -134,7 +146,8 @@ def test_leader_in_a_joint_configuration_commits_what_both_sides_have() -> None:
     leader.configure(raft.core, command(JOINT), 100.0)
     assert sorted(raft.progress) == ["b", "c", "d", "e", "f"]
     raft.write()
-    index, commit = raft.log.last_index, raft.commit
+    index = raft.log.last_index
+    commit = raft.commit
     for peer in "bcfd":
         assert raft.commit == commit
         assert not leader.may_configure(raft.core)

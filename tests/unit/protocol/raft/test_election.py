@@ -37,7 +37,9 @@ def test_deferred_first_campaign_waits_for_a_late_preferred_leader_but_not_forev
 
 
 @pytest.mark.parametrize(("voters", "term"), [("abc", 0), ("bac", 1)], ids=["preferred leader", "later term"])
-def test_first_campaign_is_not_deferred_for_the_preferred_leader_or_in_a_later_term(voters: str, term: int) -> None:
+def test_first_campaign_is_not_deferred_for_the_preferred_leader_or_in_a_later_term(
+    voters: str, term: int
+) -> None:
     """Neither the normal first election nor any failover becomes slower."""
     raft = DrivenRaft(voters=voters, term=term)
     deadline = raft.deadline
@@ -158,7 +160,9 @@ def test_learner_that_is_asked_for_a_vote_gives_it(pre: bool) -> None:
     assert DrivenRaft(voters="bcd").ask_vote("b", 1, pre=pre).granted
 
 
-@pytest.mark.parametrize(("last", "granted"), [((5, 2), True), ((9, 3), True), ((4, 2), False), ((9, 1), False)])
+@pytest.mark.parametrize(
+    ("last", "granted"), [((5, 2), True), ((9, 3), True), ((4, 2), False), ((9, 1), False)]
+)
 @pytest.mark.parametrize("pre", [False, True])
 def test_voter_that_gave_the_shard_away_once_votes_as_if_it_had_that_log(
     last: tuple[int, int], granted: bool, pre: bool
@@ -239,7 +243,8 @@ def test_restarted_voter_keeps_the_longest_promise_it_can_have_made() -> None:
     from kvnode.protocol.raft.log import RaftLog
     from kvnode.types import HardState
 
-    voter, voters = DrivenRaft(term=3), Configuration(("a", "b", "c"))
+    voter = DrivenRaft(term=3)
+    voters = Configuration(("a", "b", "c"))
     fresh = Raft(0, "a", voters, RaftLog(), HardState(3, "b", 0), voter.settings, voter.rng, bytes, 50.0)
     assert fresh.hears_leader(50.8)
     assert not fresh.hears_leader(50.81)
@@ -330,6 +335,10 @@ def test_word_to_campaign_in_another_term_is_void() -> None:
     raft.on_timeout_now(election_pb2.TimeoutNowRequest(term=2), 100.0)
     assert raft.role is Role.FOLLOWER
     raft.on_timeout_now(election_pb2.TimeoutNowRequest(term=3), 100.0)
-    assert (raft.role, raft.term, [m.leadership_transfer for _, m in raft.sent()]) == (Role.CANDIDATE, 4, [True, True])
+    assert (raft.role, raft.term, [m.leadership_transfer for _, m in raft.sent()]) == (
+        Role.CANDIDATE,
+        4,
+        [True, True],
+    )
     raft.on_timeout_now(election_pb2.TimeoutNowRequest(term=3), 100.0)
     assert raft.term == 4

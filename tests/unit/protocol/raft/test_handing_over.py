@@ -76,7 +76,8 @@ def test_candidate_that_leaves_gives_up_the_election(votes: str) -> None:
     if votes == "vote":
         raft.voted("b", 4, pre=True)
         raft.write()
-    term, vote = raft.term, raft.vote
+    term = raft.term
+    vote = raft.vote
     raft.on_leaving(101.0)
     raft.voted("b", 4, pre=votes == "promise", now=101.0)
     assert (raft.role, raft.term, raft.vote) == (Role.FOLLOWER, term, vote)
@@ -97,7 +98,9 @@ def test_word_to_campaign_that_is_taken_says_so() -> None:
     assert not raft.on_timeout_now(election_pb2.TimeoutNowRequest(term=3), 100.0)
 
 
-@pytest.mark.parametrize(("entries", "size", "close"), [(999, 100, True), (1_000, 100, False), (3, 500_000, False)])
+@pytest.mark.parametrize(
+    ("entries", "size", "close"), [(999, 100, True), (1_000, 100, False), (3, 500_000, False)]
+)
 def test_follower_is_close_while_one_append_brings_all_it_lacks(entries: int, size: int, close: bool) -> None:
     """Writes wait for the rest of it: neither many entries nor large ones may be on their way."""
     raft = led(voters="cab", me="a")

@@ -103,7 +103,9 @@ def test_log_slice_by_size_has_at_least_one_entry() -> None:
     ("last_index", "last_term", "expected"),
     [(3, 2, True), (4, 2, True), (2, 2, False), (1, 3, True), (9, 1, False)],
 )
-def test_log_compared_for_a_vote_the_later_term_then_the_longer_wins(last_index: int, last_term: int, expected: bool) -> None:
+def test_log_compared_for_a_vote_the_later_term_then_the_longer_wins(
+    last_index: int, last_term: int, expected: bool
+) -> None:
     """Section 3.6.1: later last term first, then length."""
     assert RaftLog(0, 0, entries(1, 1, 2)).is_up_to_date(last_index, last_term) is expected
 
@@ -112,7 +114,9 @@ def test_log_compared_for_a_vote_the_later_term_then_the_longer_wins(last_index:
     ("index", "limit", "expected"),
     [(6, 9, (6, 5)), (6, 4, (4, 3)), (6, 2, (2, 1)), (6, 0, (0, 0)), (99, 5, (6, 5)), (3, 3, (3, 3))],
 )
-def test_log_conflict_hint_with_a_term_skips_all_later_terms(index: int, limit: int, expected: tuple[int, int]) -> None:
+def test_log_conflict_hint_with_a_term_skips_all_later_terms(
+    index: int, limit: int, expected: tuple[int, int]
+) -> None:
     """Section 3.5: one step over a whole term."""
     assert RaftLog(0, 0, entries(1, 1, 3, 3, 5, 5)).conflict_hint(index, limit) == expected
 
@@ -127,7 +131,8 @@ def test_log_conflict_hints_exchanged_never_pass_the_last_match(mine: list[int],
     while common < min(len(mine), len(theirs)) and mine[common] == theirs[common]:
         common += 1
     # Behind the first difference nothing is common (Log Matching).
-    follower, leader = RaftLog(0, 0, entries(*theirs)), RaftLog(0, 0, entries(*mine))
+    follower = RaftLog(0, 0, entries(*theirs))
+    leader = RaftLog(0, 0, entries(*mine))
     previous = leader.last_index
     hint_index, hint_term = follower.conflict_hint(previous, leader.term(previous) or 0)
     assert hint_index >= common

@@ -18,7 +18,15 @@ def test_majority_of_voters_is_more_than_half(voters: int, expected: int) -> Non
 
 @pytest.mark.parametrize(
     ("values", "expected"),
-    [([7], 7), ([5, 3], 3), ([5, 3, 9], 5), ([9, 9, 0], 9), ([4, 3, 2, 1], 2), ([5, 4, 3, 2, 1], 3), ([0, 0, 8], 0)],
+    [
+        ([7], 7),
+        ([5, 3], 3),
+        ([5, 3, 9], 5),
+        ([9, 9, 0], 9),
+        ([4, 3, 2, 1], 2),
+        ([5, 4, 3, 2, 1], 3),
+        ([0, 0, 8], 0),
+    ],
 )
 def test_reached_by_majority_of_values_is_the_median_or_below(values: list[int], expected: int) -> None:
     """The table of what a majority has reached."""

@@ -29,7 +29,9 @@ PLACES = places()
 Place = tuple[tuple[str, ...], tuple[str, ...]]
 
 
-def path(known: Configuration, goal: Place, serving: Sequence[str], is_close: Callable[[str], bool]) -> list[Configuration]:
+def path(
+    known: Configuration, goal: Place, serving: Sequence[str], is_close: Callable[[str], bool]
+) -> list[Configuration]:
     """All configurations until nothing is to be changed, `known` first."""
     taken = [known]
     while (following := next_configuration(taken[-1], *goal, serving, is_close)) is not None:
@@ -54,7 +56,9 @@ def check_steps(taken: Sequence[Configuration]) -> None:
         for yes in groups(NAMES):
             if before.has_won(dict.fromkeys(yes, True)):
                 others = dict.fromkeys((name for name in NAMES if name not in yes), True)
-                assert not after.has_won(others), f"{yes} and {others} decide without each other in {before} and {after}"
+                assert not after.has_won(others), (
+                    f"{yes} and {others} decide without each other in {before} and {after}"
+                )
         if set(before.voters) != set(after.voters):
             assert (before.outgoing, after.outgoing) == ((), before.voters)
         if before.outgoing:
@@ -79,7 +83,9 @@ def test_replicas_of_a_shard_become_any_others_step_by_step(start: Place, goal: 
 
 
 @given(PLACES, PLACES, PLACES, st.integers(0, STEPS_MAX))
-def test_replicas_that_shall_be_others_meanwhile_become_those(start: Place, goal: Place, other: Place, steps: int) -> None:
+def test_replicas_that_shall_be_others_meanwhile_become_those(
+    start: Place, goal: Place, other: Place, steps: int
+) -> None:
     """What has begun is ended first."""
     serving = (*start[0], *start[1])
     begun = path(Configuration(start[0], (), start[1]), goal, serving, everybody)[: steps + 1]
@@ -92,7 +98,9 @@ def test_replicas_that_shall_be_others_meanwhile_become_those(start: Place, goal
 def test_newcomer_that_never_starts_blocks_nobody(start: Place, goal: Place, lost: tuple[str, ...]) -> None:
     """It learns, and no vote waits for it."""
     newcomers = [name for name in goal[0] if name not in start[0]]
-    taken = path(Configuration(start[0], (), start[1]), goal, (*start[0], *start[1]), lambda name: name not in lost)
+    taken = path(
+        Configuration(start[0], (), start[1]), goal, (*start[0], *start[1]), lambda name: name not in lost
+    )
     if any(name in lost for name in newcomers):
         assert all((one.voters, one.outgoing) == (start[0], ()) for one in taken)
         assert not is_reached(taken[-1], *goal, everybody)
@@ -101,7 +109,8 @@ def test_newcomer_that_never_starts_blocks_nobody(start: Place, goal: Place, los
 
 def test_replica_that_takes_the_place_of_another_does_it_in_four_steps() -> None:
     """As the module tells it."""
-    three, goal = Configuration(("n1", "n2", "n3")), (("n1", "n2", "n4"), ())
+    three = Configuration(("n1", "n2", "n3"))
+    goal = (("n1", "n2", "n4"), ())
     moving = path(three, goal, three.voters, everybody)
     assert moving[1:] == [
         Configuration(("n1", "n2", "n3"), (), ("n4",)),

@@ -41,7 +41,12 @@ def test_append_with_a_later_commit_commits_only_what_it_covers() -> None:
 
 @pytest.mark.parametrize(
     ("terms", "previous", "hint"),
-    [((1, 1), (5, 3), (2, 1)), ((1, 2, 2, 2), (4, 1), (1, 1)), ((1, 2, 2), (3, 3), (3, 2)), ((), (4, 2), (0, 0))],
+    [
+        ((1, 1), (5, 3), (2, 1)),
+        ((1, 2, 2, 2), (4, 1), (1, 1)),
+        ((1, 2, 2), (3, 3), (3, 2)),
+        ((), (4, 2), (0, 0)),
+    ],
 )
 def test_append_that_does_not_match_is_answered_with_a_hint(
     terms: tuple[int, ...], previous: tuple[int, int], hint: tuple[int, int]
@@ -284,7 +289,8 @@ def test_appends_on_their_way_may_make_a_snapshot_unnecessary() -> None:
     raft = led((1, 1, 1), term=1, commit=3)
     raft.write()
     raft.log.compact(3)
-    raft.progress["b"].mode, raft.progress["b"].next = Mode.SNAPSHOT, 1
+    raft.progress["b"].mode = Mode.SNAPSHOT
+    raft.progress["b"].next = 1
     raft.result("b", 2)
     assert raft.progress["b"].mode is Mode.SNAPSHOT
     raft.result("b", 4)

@@ -48,12 +48,16 @@ def test_append_that_a_leader_may_send_is_taken(one: replication_pb2.ShardAppend
         (append((3, 2), 3, data=b""), "not a command"),
     ],
 )
-def test_append_that_no_leader_sends_is_refused_with_the_reason(one: replication_pb2.ShardAppend, says: str) -> None:
+def test_append_that_no_leader_sends_is_refused_with_the_reason(
+    one: replication_pb2.ShardAppend, says: str
+) -> None:
     """What would truncate committed entries, cannot be a log, or cannot be applied."""
     assert says in (validation.validate_append(follower(), one) or "")
 
 
-@pytest.mark.parametrize(("kind", "data"), [(ENTRY_CONFIGURATION, DATA), (1, CONFIGURE), (ENTRY_CONFIGURATION, NOBODY)])
+@pytest.mark.parametrize(
+    ("kind", "data"), [(ENTRY_CONFIGURATION, DATA), (1, CONFIGURE), (ENTRY_CONFIGURATION, NOBODY)]
+)
 def test_entry_that_does_not_say_who_votes_as_it_claims_is_refused(kind: int, data: bytes) -> None:
     """Raft looks at the kind, the shard's state at the command: they must mean the same, and somebody must vote."""
     assert validation.validate_append(follower(), append((3, 2), 3, kind=kind, data=data))
@@ -75,7 +79,9 @@ def test_leader_that_cannot_be_is_refused_with_the_reason(sender: str, term: int
 def test_leader_of_the_term_of_a_later_one_or_of_one_that_is_over_is_heard() -> None:
     """Late messages are answered, not refused."""
     raft = follower(leader="n3")
-    assert [validation.validate_leader(raft, sender, term) for sender, term in (("n3", 3), ("n2", 4), ("n2", 2))] == [None] * 3
+    assert [
+        validation.validate_leader(raft, sender, term) for sender, term in (("n3", 3), ("n2", 4), ("n2", 2))
+    ] == [None] * 3
 
 
 def test_leader_that_is_no_voter_here_is_heard() -> None:

@@ -160,7 +160,9 @@ def test_coordinator_begun_twice_breaks_an_invariant() -> None:
         coordinator().begin()
 
 
-FEEDS = st.lists(st.tuples(st.sampled_from(list(EVENTS)), st.sampled_from(SHARDS), st.booleans()), max_size=20)
+FEEDS = st.lists(
+    st.tuples(st.sampled_from(list(EVENTS)), st.sampled_from(SHARDS), st.booleans()), max_size=20
+)
 
 
 def feed(machine: Coordinator, event: str, shard: int, flag: bool, resolving: set[int]) -> tuple[Action, ...]:
@@ -173,12 +175,16 @@ def feed(machine: Coordinator, event: str, shard: int, flag: bool, resolving: se
 
 
 @given(FEEDS)
-def test_coordinator_under_any_events_asks_to_commit_only_with_every_yes(events: list[tuple[str, int, bool]]) -> None:
+def test_coordinator_under_any_events_asks_to_commit_only_with_every_yes(
+    events: list[tuple[str, int, bool]],
+) -> None:
     """And tells nobody COMMITTED before the anchor said so, forgets only what all applied, and moves by the table alone."""
     machine = Coordinator(TXN, 2, SHARDS)
     machine.begin()
     moves = {(before, after) for (before, _), after in TRANSITIONS.items()}
-    yes, resolved, resolving = dict[int, bool](), {2}, set[int]()
+    yes = dict[int, bool]()
+    resolved = {2}
+    resolving = set[int]()
     anchor_said_commit = decided = False
     for event, shard, flag in events:
         before = machine.state

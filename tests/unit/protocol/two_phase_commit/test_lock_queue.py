@@ -28,7 +28,9 @@ def woken(queue: LockQueue, held: LockTable | None = None) -> list[object]:
     return [waiter.token for waiter in queue.take_next(lambda wanted, me: not table.conflicts(wanted, me))]
 
 
-A, B, BOTH = Locks(writes=(b"a",)), Locks(writes=(b"b",)), Locks(writes=(b"a", b"b"))
+A = Locks(writes=(b"a",))
+B = Locks(writes=(b"b",))
+BOTH = Locks(writes=(b"a", b"b"))
 
 
 def test_one_transaction_of_a_hot_key_goes_on_at_a_time() -> None:
@@ -73,11 +75,15 @@ def test_everybody_goes_on_in_the_end() -> None:
     for _ in range(200):
         keys = [b"%d" % n for n in range(4)]
         wants = [
-            Locks(tuple(sorted(rng.sample(keys, rng.randint(0, 2)))), tuple(sorted(rng.sample(keys, rng.randint(0, 2)))))
+            Locks(
+                tuple(sorted(rng.sample(keys, rng.randint(0, 2)))),
+                tuple(sorted(rng.sample(keys, rng.randint(0, 2)))),
+            )
             for _ in range(12)
         ]
         wants = [Locks(one.writes, tuple(key for key in one.reads if key not in one.writes)) for one in wants]
-        queue, held = queue_of(*((age, wanted, True) for age, wanted in enumerate(wants))), LockTable()
+        queue = queue_of(*((age, wanted, True) for age, wanted in enumerate(wants)))
+        held = LockTable()
         done: list[int] = []
         while len(queue):
             for age in woken(queue, held):

@@ -10,8 +10,12 @@ from kvnode.invariant import InvariantViolated
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks, LockTable, wounded_by
 from kvnode.types import Txn
 
-A, B, C = Txn(1, b"a"), Txn(2, b"b"), Txn(3, b"c")
-WRITE, READ, RANGE = Locks(writes=(b"k",)), Locks(reads=(b"k",)), Locks(ranges=(Interval(b"k", b"l"),))
+A = Txn(1, b"a")
+B = Txn(2, b"b")
+C = Txn(3, b"c")
+WRITE = Locks(writes=(b"k",))
+READ = Locks(reads=(b"k",))
+RANGE = Locks(ranges=(Interval(b"k", b"l"),))
 
 
 @pytest.mark.parametrize(
@@ -33,7 +37,9 @@ WRITE, READ, RANGE = Locks(writes=(b"k",)), Locks(reads=(b"k",)), Locks(ranges=(
         (Locks(writes=(b"\xff\xff",)), Locks(ranges=(Interval(b"\xff", None),)), True),
     ],
 )
-def test_lock_of_another_excludes_what_writes_or_is_written(held: Locks, wanted: Locks, excluded: bool) -> None:
+def test_lock_of_another_excludes_what_writes_or_is_written(
+    held: Locks, wanted: Locks, excluded: bool
+) -> None:
     """Writes exclude all, reads and ranges only writes; a range also holds keys that do not exist, and not its end."""
     table = LockTable()
     table.take(A, held)
@@ -111,7 +117,8 @@ def test_lock_table_after_any_steps_is_what_a_naive_one_is(
     steps: list[tuple[Txn, Locks | None]], asked: Locks, key: bytes, interval: Interval
 ) -> None:
     """Taking where nothing is in the way, and giving back: every question has the answer of a list of who holds what."""
-    table, model = LockTable(), dict[Txn, Locks]()
+    table = LockTable()
+    model = dict[Txn, Locks]()
     for txn, locks in steps:
         if locks is None:
             table.release(txn)
@@ -122,7 +129,9 @@ def test_lock_table_after_any_steps_is_what_a_naive_one_is(
         elif txn not in model:
             with pytest.raises(InvariantViolated):
                 table.take(txn, locks)
-    assert sorted(table.conflicts(asked)) == sorted(txn for txn, held in model.items() if excludes(held, asked))
+    assert sorted(table.conflicts(asked)) == sorted(
+        txn for txn, held in model.items() if excludes(held, asked)
+    )
     writers = [txn for txn, held in model.items() if key in held.writes]
     assert table.writer(key) == (writers[0] if writers else None)
     assert len(writers) < 2
@@ -132,7 +141,9 @@ def test_lock_table_after_any_steps_is_what_a_naive_one_is(
     assert set(table.writers_within(interval)) == {
         txn for txn, held in model.items() if any(interval.holds(key) for key in held.writes)
     }
-    assert [table.held(Txn(n, b"%d" % n)) for n in range(1, 5)] == [model.get(Txn(n, b"%d" % n), Locks()) for n in range(1, 5)]
+    assert [table.held(Txn(n, b"%d" % n)) for n in range(1, 5)] == [
+        model.get(Txn(n, b"%d" % n), Locks()) for n in range(1, 5)
+    ]
     assert table.ranges == sum(len(held.ranges) for held in model.values())
     for txn, held in list(model.items()):
         assert held.cover(key) == excludes(held, Locks(writes=(key,)))
@@ -163,11 +174,15 @@ def test_wounded_are_the_holders_younger_than_the_asker() -> None:
     assert wounded_by(twin, [B]) == (B,)
 
 
-@given(st.lists(st.builds(Txn, st.integers(0, 3), st.binary(max_size=1)), min_size=2, max_size=5, unique=True))
+@given(
+    st.lists(st.builds(Txn, st.integers(0, 3), st.binary(max_size=1)), min_size=2, max_size=5, unique=True)
+)
 def test_waits_that_last_after_wounding_make_no_circle(txns: list[Txn]) -> None:
     """Whatever waits for whatever: an asker goes on waiting only for the older, so the oldest waits for nobody."""
     for asker in txns:
         others = [txn for txn in txns if txn != asker]
         lasting = [txn for txn in others if txn not in wounded_by(asker, others)]
         assert all(txn < asker for txn in lasting)
-    assert wounded_by(min(txns), [txn for txn in txns if txn != min(txns)]) == tuple(txn for txn in txns if txn != min(txns))
+    assert wounded_by(min(txns), [txn for txn in txns if txn != min(txns)]) == tuple(
+        txn for txn in txns if txn != min(txns)
+    )

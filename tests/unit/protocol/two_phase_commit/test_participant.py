@@ -11,7 +11,9 @@ from hypothesis import strategies as st
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.two_phase_commit.participant import ANCHOR, PARTICIPANT, Event, State, Table, next_state
 
-PREPARE, COMMIT, ABORT = Event.PREPARE, Event.COMMIT, Event.ABORT
+PREPARE = Event.PREPARE
+COMMIT = Event.COMMIT
+ABORT = Event.ABORT
 KNOWN = (State.INIT, State.PREPARED, State.COMMITTED, State.ABORTED)
 
 
@@ -41,7 +43,9 @@ def test_pair_that_is_not_in_the_table_breaks_an_invariant(table: Table) -> None
     ],
     ids=["participant", "anchor"],
 )
-def test_states_that_a_shard_can_know_take_every_event_but_these(table: Table, never: list[tuple[State, Event]]) -> None:
+def test_states_that_a_shard_can_know_take_every_event_but_these(
+    table: Table, never: list[tuple[State, Event]]
+) -> None:
     """A participant meets no COMMIT without its vote and no second decision that differs; an anchor takes all."""
     assert [pair for pair in product(KNOWN, (PREPARE, COMMIT, ABORT)) if pair not in table] == never
     assert all(state in KNOWN for pair, following in table.items() for state in (pair[0], following))
@@ -59,7 +63,9 @@ def test_states_that_a_shard_can_know_take_every_event_but_these(table: Table, n
         ([PREPARE, ABORT, ABORT, PREPARE], State.ABORTED),
     ],
 )
-def test_shard_with_late_or_repeated_messages_stays_where_it_was(table: Table, events: list[Event], state: State) -> None:
+def test_shard_with_late_or_repeated_messages_stays_where_it_was(
+    table: Table, events: list[Event], state: State
+) -> None:
     """A tombstone meets a late PREPARE; repeated messages change nothing."""
     assert after(table, *events) is state
 
@@ -82,9 +88,12 @@ def test_anchor_asked_for_both_ends_keeps_its_first_decision(events: list[Event]
 @given(st.lists(st.sampled_from(Event), max_size=12))
 def test_anchor_once_decided_never_decides_otherwise(events: list[Event]) -> None:
     """Section 12.10, over every order of messages: ends are final, and COMMITTED needs a vote before it."""
-    state, decided, voted = State.INIT, None, False
+    state = State.INIT
+    decided = None
+    voted = False
     for event in events:
-        before, state = state, next_state(ANCHOR, state, event, "t")
+        before = state
+        state = next_state(ANCHOR, state, event, "t")
         voted = voted or (before is State.INIT and event is PREPARE)
         if decided is not None:
             assert state is decided
