@@ -172,7 +172,7 @@ class Node:
     # ---- making -----------------------------------------------------------------------------------------------------
 
     def _start_clock(self, recovered: Recovered) -> HybridLogicalClock:
-        clock = HybridLogicalClock(self.config.clock.max_clock_skew_ms)
+        clock = HybridLogicalClock(self.config.clock.skew_ms_max)
         clock.restore(recovered.clock_bound)
         if (bound := clock.wanted_bound(self.ports.wall_ms())) is not None:
             self.log.write_at_start([clock_record(bound)])

@@ -141,8 +141,8 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             "Of clients and peers.",
             "none",
             [
-                Query(f"kvnode_wire_connections{{{HERE}}}", "{{instance}} connections"),
-                Query(f"kvnode_wire_calls_in_flight{{{HERE}}}", "{{instance}} calls"),
+                Query(f"kvnode_grpc_connections{{{HERE}}}", "{{instance}} connections"),
+                Query(f"kvnode_grpc_calls_in_flight{{{HERE}}}", "{{instance}} calls"),
             ],
         ),
         Panel(
@@ -151,7 +151,7 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             "reqps",
             [
                 Query(
-                    f"sum by (instance, limit) ({rate('kvnode_wire_refusals_total')}) > 0",
+                    f"sum by (instance, limit) ({rate('kvnode_grpc_rejected_total')}) > 0",
                     "{{instance}} {{limit}}",
                 )
             ],
@@ -215,18 +215,18 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             "Each strong write waits for two of them, on different nodes.",
             "s",
             [
-                Query(quantile(0.5, "kvnode_log_fsync_duration_seconds", by="instance"), "{{instance}} p50"),
-                Query(quantile(0.99, "kvnode_log_fsync_duration_seconds", by="instance"), "{{instance}} p99"),
+                Query(quantile(0.5, "kvnode_wal_fsync_duration_seconds", by="instance"), "{{instance}} p50"),
+                Query(quantile(0.99, "kvnode_wal_fsync_duration_seconds", by="instance"), "{{instance}} p99"),
             ],
         ),
-        Panel("Group commits", "A second.", "ops", [Query(rate("kvnode_log_batches_total"), "{{instance}}")]),
+        Panel("Group commits", "A second.", "ops", [Query(rate("kvnode_wal_batches_total"), "{{instance}}")]),
         Panel(
             "Records of a group commit",
             "On average: the more at once, the more writes for one fsync.",
             "none",
             [
                 Query(
-                    f"{rate('kvnode_log_batch_records_sum')} / {rate('kvnode_log_batch_records_count')}",
+                    f"{rate('kvnode_wal_batch_records_sum')} / {rate('kvnode_wal_batch_records_count')}",
                     "{{instance}}",
                 )
             ],
@@ -349,7 +349,7 @@ SECTIONS: dict[str, Sequence[Panel]] = {
             "On disk.",
             "bytes",
             [
-                Query(f"kvnode_log_size_bytes{{{HERE}}}", "{{instance}} log"),
+                Query(f"kvnode_wal_size_bytes{{{HERE}}}", "{{instance}} log"),
                 Query(f"kvnode_store_size_bytes{{{HERE}}}", "{{instance}} store"),
                 Query(f"kvnode_store_used_bytes{{{HERE}}}", "{{instance}} store in use"),
             ],

@@ -49,11 +49,11 @@ OFFSET_S_MAX = 1.0
 LINKS_MAX = 128
 """Of one span: what SDKs keep by default. Operations beyond it are found by `kvnode.batch.id`."""
 
-OPEN = "client.open"
+OPEN = "client.discover"
 QUEUE = "client.queue"
 CALL = "client.call"
 RESUME = "client.resume"
-PAUSE = "client.pause"
+PAUSE = "client.backoff"
 
 
 class ServerAttributes:

@@ -28,7 +28,7 @@ def config_of(
     security = (
         f"credentials = {_quoted(credentials)}"
         if has_tls
-        else "open_to_everyone = true  # as the other nodes are"
+        else "allow_insecure = true  # as the other nodes are"
     )
     if trust_domain:
         security += f"\ntrust_domain = {json.dumps(trust_domain)}"

@@ -121,7 +121,7 @@ class Cluster(Section):
 
 
 class Security(Section):
-    """Who is let in (docs/security.md). Beyond loopback a node needs `credentials`, or `open_to_everyone`."""
+    """Who is let in (docs/security.md). Beyond loopback a node needs `credentials`, or `allow_insecure`."""
 
     credentials: str = ""
     """Directory with ca.crt, tls.crt and tls.key, as `kvctl cert` writes it; read again when they change. Empty: no TLS."""
@@ -133,7 +133,7 @@ class Security(Section):
     plain: Literal["refuse", "accept", "use"] = "refuse"
     """What a node with `credentials` does about connections without TLS; whoever is let in so may do everything. A running
     cluster goes from "use" (it calls its peers so) by "accept" to "refuse"."""
-    open_to_everyone: bool = False
+    allow_insecure: bool = False
     """Take plain connections beyond loopback: whoever reaches the port may read, change and delete everything."""
     audit_writes: bool = False
     """Have the keys of writes in the audit log, up to 200 lines a second. Writes then cost a task each."""
@@ -153,14 +153,14 @@ class FailureDetection(Section):
     intervals if they are distributed as before (Hayashibara et al. 2004)."""
     phi_failed: float = Field(default=8.0, gt=0, le=100)
     """Suspicion at which a node may be declared FAILED, when no probe reaches it either."""
-    silence_ms_min: Milliseconds = 600
+    timeout_ms_min: Milliseconds = 600
     """Floor: a shorter silence is never suspicious, however regular the heartbeats were. It must outlast the pauses of a busy
     process (garbage collection, scheduling), and three heartbeats."""
-    silence_ms_max: Milliseconds = 3000
+    timeout_ms_max: Milliseconds = 3000
     """Ceiling: a longer silence is a failure, however irregular the heartbeats were. Bounds the time to detect."""
     probe_timeout_ms: Milliseconds = 300
     """How long an indirect probe may take (SWIM, Das et al. 2002, section 3.1); it delays the verdict by at most this."""
-    probe_helpers: int = Field(default=2, ge=0, le=NODES_MAX)
+    indirect_probes: int = Field(default=2, ge=0, le=NODES_MAX)
     """How many others are asked to probe. 0: the own view decides alone, which one broken link misleads."""
 
 
@@ -206,7 +206,7 @@ class Eventual(Section):
     replicate_interval_ms: int = Field(default=5, ge=0, le=60_000)
     """How long writes are gathered before they are sent to the shard's leader, and before it gives them their places in its
     log. Longer makes bigger batches, and a longer time in which only one disk holds a write; 0 sends at once."""
-    relay_after_ms: Milliseconds = 500
+    handoff_after_ms: Milliseconds = 500
     """After this long without a place in the log a write is handed on by whoever holds it, in its origin's stead. Its origin
     sends it to all replicas after a tenth of that, if the leader does not say that it has it."""
 
@@ -252,7 +252,7 @@ class Storage(Section):
 class Clock(Section):
     """The hybrid logical clock (Kulkarni et al. 2014)."""
 
-    max_clock_skew_ms: Milliseconds = 500
+    skew_ms_max: Milliseconds = 500
     """A peer's clock further ahead than this is refused and never advances ours. It bounds by how much last-writer-wins may
     mistake the order of eventual writes; clocks kept by NTP stay within 50 ms."""
 
@@ -281,11 +281,11 @@ class Tracing(Section):
 
     sample_ratio: float = Field(default=0.01, ge=0, le=1)
     """Share of requests traced among those whose caller did not decide. A traced request costs some 100 microseconds a node."""
-    sampled_load_max: int = Field(default=1_000, ge=1)
+    head_sample_base_rate_max: int = Field(default=1_000, ge=1)
     """Requests a second of which that share is taken: a busier node traces no more than that, unless the share is 1."""
     slow_ms: float = Field(default=100, ge=0)
     """A request that takes longer is kept, sampled or not; so is one slower than 99 % of its kind. 0: no such bound."""
-    kept_per_second_max: int = Field(default=20, ge=0, le=10_000)
+    tail_samples_per_s_max: int = Field(default=20, ge=0, le=10_000)
     """Requests kept a second without having been sampled: when everything is slow, that must not make it slower."""
     otlp_endpoint: Endpoint = ""
     """Where spans go over OTLP/gRPC: "http://host:4317"; empty: nowhere."""
@@ -296,7 +296,7 @@ class Tracing(Section):
     """A file that gets spans as OTLP JSON, one object a line; empty: none."""
     file_size_bytes_max: int = Field(default=64 * MIB, ge=64 * KIB)
     """A larger file becomes FILE.1, the one before FILE.2, and so on."""
-    files_kept: int = Field(default=4, ge=0, le=100)
+    file_count_max: int = Field(default=4, ge=0, le=100)
     """How many of these stay, beside FILE."""
 
 
@@ -367,8 +367,8 @@ class Config(Section):
     def randomized(cls, rng: random.Random, *, node: Node, cluster: Cluster) -> Config:
         """A valid configuration with timings and sizes from sane ranges, so small that a short run turns every wheel."""
         heartbeat_ms = rng.choice((30, 50, 50, 100))
-        silence_ms_min = heartbeat_ms * rng.randint(3, 6)
-        timeout_ms_min = max(heartbeat_ms * rng.randint(4, 10), silence_ms_min)
+        timeout_ms_min = heartbeat_ms * rng.randint(3, 6)
+        timeout_ms_min = max(heartbeat_ms * rng.randint(4, 10), timeout_ms_min)
         phi_suspected = rng.uniform(3.0, 6.0)
         return cls(
             node=node,
@@ -377,10 +377,10 @@ class Config(Section):
                 heartbeat_interval_ms=heartbeat_ms,
                 phi_suspected=phi_suspected,
                 phi_failed=phi_suspected + rng.uniform(1.0, 6.0),
-                silence_ms_min=silence_ms_min,
-                silence_ms_max=silence_ms_min * rng.randint(2, 8),
+                timeout_ms_min=timeout_ms_min,
+                timeout_ms_max=timeout_ms_min * rng.randint(2, 8),
                 probe_timeout_ms=heartbeat_ms * rng.randint(1, 4),
-                probe_helpers=rng.randint(0, 3),
+                indirect_probes=rng.randint(0, 3),
             ),
             gossip=Gossip(interval_ms=heartbeat_ms * rng.randint(2, 20), fanout=rng.randint(1, 3)),
             election=Election(
@@ -393,7 +393,7 @@ class Config(Section):
             replication=Replication(entries_retained=rng.choice((1, 16, 256, 4096))),
             eventual=Eventual(
                 replicate_interval_ms=rng.choice((0, 1, 5, 50)),
-                relay_after_ms=heartbeat_ms * rng.randint(1, 20),
+                handoff_after_ms=heartbeat_ms * rng.randint(1, 20),
             ),
             transactions=Transactions(push_after_ms=rng.choice((200, 500, 1000, 2000))),
             storage=Storage(
@@ -403,7 +403,7 @@ class Config(Section):
                 ballast_size_bytes=rng.choice((0, 64 * KIB)),
                 store_size_bytes_max=64 * MIB,
             ),
-            clock=Clock(max_clock_skew_ms=rng.choice((50, 500, 2000))),
+            clock=Clock(skew_ms_max=rng.choice((50, 500, 2000))),
         )
 
     def to_toml(self, origins: ConfigSources | None = None) -> str:

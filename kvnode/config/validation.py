@@ -23,9 +23,9 @@ def _security(config: Config) -> Iterator[tuple[str, str]]:
     security = config.security
     listen = config.node.listen
     anybody = (
-        "security.open_to_everyone = true: whoever reaches the port may read, change and delete everything"
+        "security.allow_insecure = true: whoever reaches the port may read, change and delete everything"
     )
-    if not is_loopback(listen) and not security.open_to_everyone:
+    if not is_loopback(listen) and not security.allow_insecure:
         if not security.credentials:
             ways = f"Either security.credentials, which `kvctl cert new` writes; or {anybody}"
             yield (
@@ -64,12 +64,12 @@ def _timings(config: Config) -> Iterator[tuple[str, str]]:
     detection = config.failure_detection
     election = config.election
     heartbeats_ms = 3 * detection.heartbeat_interval_ms
-    if detection.silence_ms_min < heartbeats_ms:
+    if detection.timeout_ms_min < heartbeats_ms:
         why = f"must be at least three heartbeats ({heartbeats_ms} ms)"
-        yield "failure_detection.silence_ms_min", f"is {detection.silence_ms_min}, {why}"
-    if detection.silence_ms_min >= detection.silence_ms_max:
-        why = f"must be below silence_ms_max ({detection.silence_ms_max})"
-        yield "failure_detection.silence_ms_min", f"is {detection.silence_ms_min}, {why}"
+        yield "failure_detection.timeout_ms_min", f"is {detection.timeout_ms_min}, {why}"
+    if detection.timeout_ms_min >= detection.timeout_ms_max:
+        why = f"must be below timeout_ms_max ({detection.timeout_ms_max})"
+        yield "failure_detection.timeout_ms_min", f"is {detection.timeout_ms_min}, {why}"
     if detection.phi_suspected >= detection.phi_failed:
         why = f"must be below phi_failed ({detection.phi_failed})"
         yield "failure_detection.phi_suspected", f"is {detection.phi_suspected}, {why}"

@@ -80,7 +80,7 @@ def check(subject: Target) -> list[Finding]:
         *judge_reachability(config, {config.node.name: own, **answers}),
         *sync_time,
         *others,
-        *check_kernel_clock(config.clock.max_clock_skew_ms),
+        *check_kernel_clock(config.clock.skew_ms_max),
         *attempt("open files", check_files, subject),
         *attempt("memory", check_memory, subject),
         *attempt("software", check_software, config.node.transport),

@@ -55,22 +55,24 @@ def decode(state: int, status: int, maxerror_us: int) -> KernelClock:
     return KernelClock(state != TIME_ERROR and not status & STA_UNSYNC, maxerror_us / 1000)
 
 
-def check_kernel_clock(max_clock_skew_ms: int) -> list[Finding]:
-    """Whether something keeps the clock, and well enough for `clock.max_clock_skew_ms`."""
+def check_kernel_clock(skew_ms_max: int) -> list[Finding]:
+    """Whether something keeps the clock, and well enough for `clock.skew_ms_max`."""
     try:
         clock = read_kernel_clock()
     except (OSError, AttributeError) as error:
         return [skipped(NAME, f"the kernel does not say whether anything keeps it ({error})")]
-    return [judge_kernel_clock(clock, max_clock_skew_ms)]
+    return [judge_kernel_clock(clock, skew_ms_max)]
 
 
-def judge_kernel_clock(clock: KernelClock, max_clock_skew_ms: int) -> Finding:
-    """Nothing is lost by a wrong clock, but stamps further ahead than `max_clock_skew_ms` are refused."""
+def judge_kernel_clock(clock: KernelClock, skew_ms_max: int) -> Finding:
+    """Nothing is lost by a wrong clock, but stamps further ahead than `skew_ms_max` are refused."""
     if not clock.is_synchronised:
         found = "no time service keeps it: it drifts away from the others'"
         return warning(NAME, found, ADVICE)
-    if clock.error_ms_max > max_clock_skew_ms:
-        found = f"kept, but wrong by up to {clock.error_ms_max:.0f} ms, and clock.max_clock_skew_ms is {max_clock_skew_ms}"
+    if clock.error_ms_max > skew_ms_max:
+        found = (
+            f"kept, but wrong by up to {clock.error_ms_max:.0f} ms, and clock.skew_ms_max is {skew_ms_max}"
+        )
         return warning(
             NAME,
             found,

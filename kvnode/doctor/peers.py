@@ -38,7 +38,7 @@ def judge_peers(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure
         for name, answer in answers.items()
         if isinstance(answer, ProbeResult) and is_member(config, name, answer)
     }
-    return [*findings, judge_clocks(config.clock.max_clock_skew_ms, told)]
+    return [*findings, judge_clocks(config.clock.skew_ms_max, told)]
 
 
 def cluster_of(config: Config, answers: Mapping[str, ProbeResult | ProbeFailure]) -> ProbeResult | None:
@@ -120,7 +120,7 @@ def judge_peer(config: Config, name: str, answer: ProbeResult | ProbeFailure) ->
     return ok(title, what)
 
 
-def judge_clocks(max_clock_skew_ms: int, answers: Mapping[str, ProbeResult]) -> Finding:
+def judge_clocks(skew_ms_max: int, answers: Mapping[str, ProbeResult]) -> Finding:
     """Whether the peers' clocks are near enough to this one's; what a round trip leaves open counts for them."""
     if not answers:
         return skipped(CLOCKS, "no peer answers")
@@ -131,10 +131,10 @@ def judge_clocks(max_clock_skew_ms: int, answers: Mapping[str, ProbeResult]) -> 
         open_ms = answer.round_trip * 1000 / 2 + 1
         shown.append(f"{name} {ahead_ms:+.0f} ms (±{open_ms:.0f})")
         worst = max(worst, abs(ahead_ms) - open_ms)
-    what = f"{', '.join(shown)}; clock.max_clock_skew_ms is {max_clock_skew_ms}"
+    what = f"{', '.join(shown)}; clock.skew_ms_max is {skew_ms_max}"
     advice = "See on each host whether a time service runs: `timedatectl`, `chronyc tracking`"
-    if worst > max_clock_skew_ms:
+    if worst > skew_ms_max:
         return problem(CLOCKS, f"{what}: eventual writes of the node ahead are refused by the others", advice)
-    if worst > max_clock_skew_ms / 2:
+    if worst > skew_ms_max / 2:
         return warning(CLOCKS, f"{what}: more than half of that", advice)
     return ok(CLOCKS, what)

@@ -14,7 +14,7 @@ from kvcommon.lease_ids import shard_of_lease
 from kvnode import limits
 from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.leases.lessor import Lessor
-from kvnode.observability.stages import COLLECT, LOG_QUEUE, REPLY
+from kvnode.observability.stages import COLLECT, REPLY, WAL_QUEUE
 from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
 from kvnode.runtime.timeouts import wait_for_outcome
@@ -112,7 +112,7 @@ class LeaseRouter:
         known = [lease for lease in leases if lease in living]
         if not known:
             return None
-        context.timeline.enter(LOG_QUEUE)
+        context.timeline.enter(WAL_QUEUE)
         applied = self._timekeeper.renew(replica.shard, known)
         outcome = await wait_for_outcome(applied, context.deadline, lambda: self._local.late_write(replica))
         context.timeline.enter(REPLY)

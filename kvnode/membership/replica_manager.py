@@ -114,7 +114,7 @@ class ReplicaManager:
             log=log,
             hard_state=found.hard_state,
             settings=settings,
-            relay_after=eventual.relay_after_ms / 1000,
+            handoff_after=eventual.handoff_after_ms / 1000,
             gather_for=eventual.replicate_interval_ms / 1000,
             rng=self._rng,
             clock=self._clock,
@@ -237,7 +237,7 @@ class ReplicaManager:
                 return
             for peer in holders:
                 # (As if they had waited for long: nobody else may come by for them.)
-                late = self._loop.time() + 2 * holder.relay_after
+                late = self._loop.time() + 2 * holder.handoff_after
                 room = limits.EVENTUAL_BATCH_WRITES_MAX
                 size = limits.EVENTUAL_BATCH_SIZE_BYTES_MAX
                 request = replication_pb2.ReplicateEventualRequest(

@@ -143,7 +143,7 @@ class BackgroundTracer:
                 "kvnode.outcome": "superseded" if is_superseded else "applied",
             }
             if one.superseded is not None:
-                attributes["kvnode.kept"] = "superseded"
+                attributes["kvnode.sampled_by"] = "superseded"
                 attributes["kvnode.cause"] = kv_pb2.SupersededReason.Name(one.superseded.reason)
                 attributes["kvnode.superseded.by"] = one.superseded.by
             links = [link] if link else []

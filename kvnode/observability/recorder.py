@@ -103,7 +103,7 @@ class Recorder:
     def keep(self, settings: TracingSettings) -> None:
         """From now on keeps the requests that `settings` call slow, and at most so many a second."""
         self._slow_s = settings.slow_ms / 1000 if settings.slow_ms else float("inf")
-        self._per_second = settings.kept_per_second_max
+        self._per_second = settings.tail_samples_per_s_max
         self._allowance = TokenBucket()
         for series in self.series.values():
             series.slow_s = self._slow_s  # until the next window says what is usual

@@ -16,7 +16,7 @@ from opentelemetry.sdk.util.instrumentation import InstrumentationScope
 from opentelemetry.trace import Link, SpanContext, SpanKind, Status, StatusCode, TraceFlags
 
 from kvapi.v1 import kv_pb2
-from kvnode.observability.stages import LOG_WRITE, Stage, Timeline
+from kvnode.observability.stages import WAL_WRITE, Stage, Timeline
 from kvnode.observability.tracing import Tracing, child_of, root
 from kvnode.observability.wal_timings import FollowerAppend, LogWrite, WalTimings
 
@@ -93,7 +93,7 @@ class Spans:
         self._tracing.emit(made)
 
     def _attributes(self, timeline: Timeline, outcome: str, status: str, why: str) -> dict[str, Any]:
-        attributes: dict[str, Any] = {"kvnode.kept": why}
+        attributes: dict[str, Any] = {"kvnode.sampled_by": why}
         if timeline.peer is not None:
             address, port = _peer(timeline.peer)
             attributes |= {
@@ -141,8 +141,8 @@ class Spans:
             "kvnode.quorum": is_decisive,
             "kvnode.append.total_us": timing.total_us,
             "kvnode.append.network_us": max(whole_us - timing.total_us, 0),
-            "kvnode.append.log_queue_us": timing.log_queue_us,
-            "kvnode.append.log_write_us": timing.log_write_us,
+            "kvnode.append.wal_queue_us": timing.log_queue_us,
+            "kvnode.append.wal_write_us": timing.log_write_us,
             "kvnode.append.fsync_us": timing.fsync_us,
         }
         return self._span("append", child_of(parent), parent, append.sent, append.answered, attributes)
@@ -151,7 +151,7 @@ class Spans:
 
     def log_batch(self, write: LogWrite, requests: Sequence[SpanContext]) -> None:
         """A group commit, linked to the requests in it that are kept."""
-        attributes = {"kvnode.stage": LOG_WRITE, "kvnode.batch.requests": len(requests), **self._batch(write)}
+        attributes = {"kvnode.stage": WAL_WRITE, "kvnode.batch.requests": len(requests), **self._batch(write)}
         links = [Link(_sampled(request)) for request in requests[:LINKS_MAX]]
         self.episode("kvnode.log_batch", write.submitted, write.done, attributes, links)
 

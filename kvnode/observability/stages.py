@@ -28,9 +28,9 @@ LOCK_WAIT: Final = "lock_wait"
 """A transaction holds the key."""
 FORWARD: Final = "forward"
 """Another node serves it."""
-LOG_QUEUE: Final = "log_queue"
+WAL_QUEUE: Final = "wal_queue"
 """Proposed; the log still writes an earlier batch."""
-LOG_WRITE: Final = "log_write"
+WAL_WRITE: Final = "wal_write"
 """This node writes and syncs its batch."""
 QUORUM: Final = "quorum"
 """Durable here; followers are waited for."""
@@ -50,7 +50,7 @@ COLLECT: Final = "collect"
 """Several shards are read."""
 OPERATIONS: Final = "operations"
 """The operations of a batch run."""
-RETRY_PAUSE: Final = "retry_pause"
+BACKOFF: Final = "backoff"
 """A transaction was aborted for another; a pause before it is tried again."""
 REPLY: Final = "reply"
 """The answer is made."""
@@ -142,7 +142,7 @@ class Timeline:
         self._span = span
 
     def proposed(self, times: WalTimings, shard: Shard, index: Index) -> None:
-        """A proposal's way through the log has ended, well or not: what was one stage since LOG_QUEUE began becomes several.
+        """A proposal's way through the log has ended, well or not: what was one stage since WAL_QUEUE began becomes several.
 
         It is called in that stage; the next one is REPLY.
         """
@@ -159,14 +159,14 @@ class Timeline:
         if write is not None:
             # (Also where the followers have committed it before: it is applied only when it is durable here.)
             at = min(max(write.submitted, at), now)
-            pieces.append((LOG_QUEUE, at, None, None))
+            pieces.append((WAL_QUEUE, at, None, None))
             durable = min(write.done or now, now)
             if durable > at:
                 at = durable
-                pieces.append((LOG_WRITE, at, write, None))
+                pieces.append((WAL_WRITE, at, write, None))
         if committed > at:
             at = committed
-            waited_for = LOG_QUEUE if write is None and commit is None else QUORUM
+            waited_for = WAL_QUEUE if write is None and commit is None else QUORUM
             pieces.append((waited_for, at, {"kvnode.quorum.node": commit.by} if commit else None, None))
         if commit is not None:
             pieces.append((APPLY, max(min(times.applied_at(shard, index) or now, now), at), None, None))
@@ -175,7 +175,7 @@ class Timeline:
         self._span = None
 
     def accepted(self, times: WalTimings, shard: Shard, sequence: int) -> None:
-        """The same for an eventual write that is durable here, called in LOG_QUEUE; the next stage is REPLY."""
+        """The same for an eventual write that is durable here, called in WAL_QUEUE; the next stage is REPLY."""
         now = self._clock()
         self.shard = shard
         write = times.eventual_write_of(shard, sequence)
@@ -184,9 +184,9 @@ class Timeline:
             return
         began = self._pieces[-1][1] if self._pieces else self.began
         submitted = min(max(write.submitted, began), now)
-        self._pieces.append((LOG_QUEUE, submitted, None, None))
+        self._pieces.append((WAL_QUEUE, submitted, None, None))
         done = max(min(write.done or now, now), submitted)
-        self._pieces.append((LOG_WRITE, done, write, None))
+        self._pieces.append((WAL_WRITE, done, write, None))
         self._current = REPLY
 
     def finish(self) -> None:

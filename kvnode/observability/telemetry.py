@@ -25,7 +25,9 @@ class Telemetry:
         """`later` is the event loop's `call_later`; `wall_ms` tells Unix milliseconds."""
         self.clock = clock
         self.wall_ms = wall_ms
-        self.tracing = tracing or Tracing(TracingSettings(sample_ratio=0, kept_per_second_max=0), silent=True)
+        self.tracing = tracing or Tracing(
+            TracingSettings(sample_ratio=0, tail_samples_per_s_max=0), silent=True
+        )
         self.times = WalTimings(clock)
         self.spans = Spans(self.tracing, self.times)
         self.recorder = Recorder(clock, self.spans, self.tracing, self.times, later or _never)

@@ -97,7 +97,8 @@ class Tracing:
     def _samples(self) -> bool:
         ratio = self.settings.sample_ratio
         return _IDS.random() < ratio and (
-            ratio == 1 or self._allowance.take(time.monotonic(), ratio * self.settings.sampled_load_max)
+            ratio == 1
+            or self._allowance.take(time.monotonic(), ratio * self.settings.head_sample_base_rate_max)
         )
 
     def emit(self, spans: Iterable[ReadableSpan]) -> None:
@@ -133,7 +134,7 @@ def _exporters(settings: TracingSettings) -> list[SpanExporter]:
     if settings.file:
         try:
             exporters.append(
-                JsonLinesExporter(Path(settings.file), settings.file_size_bytes_max, settings.files_kept)
+                JsonLinesExporter(Path(settings.file), settings.file_size_bytes_max, settings.file_count_max)
             )
         except OSError as error:
             raise cannot_write_spans(settings.file, error) from error

@@ -23,7 +23,7 @@ from kvnode.types import NodeName, Seconds, Shard
 
 APPEND_TIMEOUT: Final[Seconds] = 5.0
 """For one append to be answered. A frozen peer is found much earlier, by the failure detector."""
-RETRY_PAUSE: Final[Seconds] = 0.1
+RETRY_BACKOFF: Final[Seconds] = 0.1
 _parse: Final = replication_pb2.AppendRequest.FromString
 
 
@@ -130,7 +130,7 @@ class AppendPipeline:
                 self._wanted[append.shard] = None
         if not self._paused:
             self._paused = True
-            self._loop.call_later(RETRY_PAUSE, self._resume)
+            self._loop.call_later(RETRY_BACKOFF, self._resume)
 
     def _resume(self) -> None:
         self._paused = False

@@ -12,7 +12,7 @@ from kvapi.v1 import election_pb2, replication_pb2
 from kvnode import limits
 from kvnode.errors import KvnodeError
 from kvnode.observability.wal_timings import WalTimings
-from kvnode.peer.append_pipeline import APPEND_TIMEOUT, RETRY_PAUSE, AppendPipeline
+from kvnode.peer.append_pipeline import APPEND_TIMEOUT, RETRY_BACKOFF, AppendPipeline
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
@@ -24,8 +24,8 @@ from kvnode.types import NodeName, Origin, Seconds, Shard
 logger = structlog.get_logger(__name__)
 
 VOTE_TIMEOUT: Seconds = 1.0
-RETRY_PAUSE_MIN: Seconds = 0.005
-"""The first of a row of pauses; each is twice as long as the one before, up to `RETRY_PAUSE`."""
+RETRY_BACKOFF_MIN: Seconds = 0.005
+"""The first of a row of pauses; each is twice as long as the one before, up to `RETRY_BACKOFF`."""
 REFUSALS_BEFORE_PROBING = 3
 PROBE_SIZE_BYTES = 16 * 1024
 """A peer that keeps taking nothing gets requests of about this size. A full peer may refuse them for hours."""
@@ -135,7 +135,7 @@ class PeerClient:
                 pause = (
                     self._replicate_interval
                     if advanced
-                    else min(max(2 * pause, RETRY_PAUSE_MIN), RETRY_PAUSE)
+                    else min(max(2 * pause, RETRY_BACKOFF_MIN), RETRY_BACKOFF)
                 )
                 await asyncio.sleep(pause)
 
@@ -148,7 +148,7 @@ class PeerClient:
             await self._eventual.wait()
             return
         # Others' writes that wait for long are passed on; what the peer holds already is asked about once an interval.
-        with Timer(self._loop, max(due, now + RETRY_PAUSE), self._eventual.set):
+        with Timer(self._loop, max(due, now + RETRY_BACKOFF), self._eventual.set):
             await self._eventual.wait()
 
     async def _replicate(self, request: replication_pb2.ReplicateEventualRequest) -> bool:

@@ -50,9 +50,9 @@ RELOADABLE: Mapping[str, Callable[[Running, Config], None]] = {
     "storage.memtable_size_bytes": _flushes,
     "storage.flush_interval_s": _flushes,
     "tracing.sample_ratio": _tracing,
-    "tracing.sampled_load_max": _tracing,
+    "tracing.head_sample_base_rate_max": _tracing,
     "tracing.slow_ms": _tracing,
-    "tracing.kept_per_second_max": _tracing,
+    "tracing.tail_samples_per_s_max": _tracing,
 }
 """Settings that can change while the node runs, and what makes a new value count."""
 

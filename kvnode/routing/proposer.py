@@ -14,7 +14,7 @@ from kvnode.errors import (
     Overloaded,
     Unavailable,
 )
-from kvnode.observability.stages import LOG_QUEUE, Timeline
+from kvnode.observability.stages import WAL_QUEUE, Timeline
 from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
@@ -155,7 +155,7 @@ class Proposer:
         size = self.proposed_size_bytes + len(data)
         limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
         self._check_space(replica, growth, len(data))
-        timeline.enter(LOG_QUEUE)
+        timeline.enter(WAL_QUEUE)
         index = replica.raft.log.last_index + 1
         replica.propose([(token, data)], self.driver.time())
         self.driver.wake(replica.shard)
@@ -199,7 +199,7 @@ class Proposer:
         seen = session.position(session.decode(session_token), replica.shard) if session_token else None
         # (A token is a client's word: no stamp of the future comes in by it.)
         above = min(seen.hlc, self._clock() + (limits.CLOCK_SKEW_MS_MAX << 16)) if seen else 0
-        timeline.enter(LOG_QUEUE)
+        timeline.enter(WAL_QUEUE)
         replica.accept(key, change, above, token, self.driver.time(), timeline.traceparent, ttl)
         self.driver.wake(replica.shard)
 

@@ -55,14 +55,14 @@ class Replica:
         log: RaftLog,
         hard_state: HardState,
         settings: RaftSettings,
-        relay_after: Seconds,
+        handoff_after: Seconds,
         gather_for: Seconds,
         rng: random.Random,
         clock: Callable[[], Hlc],
         now: Seconds,
         floor: tuple[Term, Index] = (0, 0),
     ) -> None:
-        """`voters` have the shard if neither its log nor its table say anything else. `relay_after`: see `PendingWrites`;
+        """`voters` have the shard if neither its log nor its table say anything else. `handoff_after`: see `PendingWrites`;
         `gather_for`: how long eventual writes are gathered for an entry of the log; `floor`: see `Raft`."""
         self.shard = shard
         self.me = me
@@ -87,7 +87,7 @@ class Replica:
             applied=self.machine.applied,
             floor=floor,
         )
-        self.holder = PendingWrites(shard, me, limits.PENDING_EVENTUAL_PER_SHARD_MAX, relay_after)
+        self.holder = PendingWrites(shard, me, limits.PENDING_EVENTUAL_PER_SHARD_MAX, handoff_after)
         self.flushed: Index = self.machine.applied
         self.waiting = Proposals()
         self.on_configured: Callable[[Replica], None] = lambda replica: None

@@ -16,7 +16,7 @@ from kvapi.v1 import kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode import limits
 from kvnode.errors import Conflict, DeadlineExpired, KvnodeError, Overloaded, Unavailable
 from kvnode.observability.child_span import ChildSpan
-from kvnode.observability.stages import COLLECT, DECIDE, PREPARE, REPLY, RETRY_PAUSE
+from kvnode.observability.stages import BACKOFF, COLLECT, DECIDE, PREPARE, REPLY
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt, Outcome
 from kvnode.protocol.two_phase_commit.messages import NotSent, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
@@ -158,7 +158,7 @@ class Coordinators:
                 if self._loop.time() + pause >= context.deadline:
                     times = "once" if attempt == 1 else f"{attempt} times, the last time"
                     raise Conflict(f"the transaction was aborted {times}: {outcome.why}")
-                context.timeline.enter(RETRY_PAUSE)
+                context.timeline.enter(BACKOFF)
                 await asyncio.sleep(pause)
         finally:
             self._running -= 1

@@ -86,17 +86,17 @@ tests:
   - name: a slow disk, and a busy event loop
     interval: 1m
     input_series:
-      - series: kvnode_log_fsync_duration_seconds_bucket{instance="a", le="0.1"}
+      - series: kvnode_wal_fsync_duration_seconds_bucket{instance="a", le="0.1"}
         values: "0+10x40"
-      - series: kvnode_log_fsync_duration_seconds_bucket{instance="a", le="0.25"}
+      - series: kvnode_wal_fsync_duration_seconds_bucket{instance="a", le="0.25"}
         values: "0+1000x40"
-      - series: kvnode_log_fsync_duration_seconds_bucket{instance="a", le="+Inf"}
+      - series: kvnode_wal_fsync_duration_seconds_bucket{instance="a", le="+Inf"}
         values: "0+1000x40"
-      - series: kvnode_log_fsync_duration_seconds_bucket{instance="b", le="0.1"}
+      - series: kvnode_wal_fsync_duration_seconds_bucket{instance="b", le="0.1"}
         values: "0+1000x40"
-      - series: kvnode_log_fsync_duration_seconds_bucket{instance="b", le="0.25"}
+      - series: kvnode_wal_fsync_duration_seconds_bucket{instance="b", le="0.25"}
         values: "0+1000x40"
-      - series: kvnode_log_fsync_duration_seconds_bucket{instance="b", le="+Inf"}
+      - series: kvnode_wal_fsync_duration_seconds_bucket{instance="b", le="+Inf"}
         values: "0+1000x40"
       - series: kvnode_event_loop_lag_recent_seconds{instance="b"}
         values: "0.01x20 0.5x20"

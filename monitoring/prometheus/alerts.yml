@@ -127,7 +127,7 @@ groups:
 
       - alert: KvnodeFsyncSlow
         expr: >-
-          histogram_quantile(0.99, sum by (instance, le) (rate(kvnode_log_fsync_duration_seconds_bucket[5m]))) > 0.1
+          histogram_quantile(0.99, sum by (instance, le) (rate(kvnode_wal_fsync_duration_seconds_bucket[5m]))) > 0.1
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -138,7 +138,7 @@ groups:
           runbook: docs/latency.md
 
       - alert: KvnodeDiskStalled
-        expr: max_over_time(kvnode_log_wait_seconds[1m]) > 1
+        expr: max_over_time(kvnode_wal_wait_seconds[1m]) > 1
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }}: a write of the log has been waiting for {{ $value | humanizeDuration }}"
@@ -164,7 +164,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }}: at this rate the disk is full within six hours"
           description: >-
-            kvnode_log_size_bytes and kvnode_store_size_bytes say whether it is this node that grows. A log that grows waits for
+            kvnode_wal_size_bytes and kvnode_store_size_bytes say whether it is this node that grows. A log that grows waits for
             flushes, or for a follower that lags; a store, for keys to be deleted.
           runbook: docs/operations.md#a-disk-hangs-fills-up-or-is-full
 
@@ -253,19 +253,19 @@ groups:
           runbook: docs/latency.md
 
       - alert: KvnodeClockSkew
-        expr: kvnode_clock_ahead_seconds > 0.25 or increase(kvnode_clock_refusals_total[5m]) > 0
+        expr: kvnode_clock_ahead_seconds > 0.25 or increase(kvnode_clock_rejected_total[5m]) > 0
         for: 1m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: the cluster's clocks disagree"
           description: >-
             Somebody's clock is ahead of this machine's. Eventual writes may be ordered wrongly by so much; above
-            clock.max_clock_skew_ms messages' stamps are refused. Check NTP on every node: the one for which this alert does not
+            clock.skew_ms_max messages' stamps are refused. Check NTP on every node: the one for which this alert does not
             fire is the one that is ahead.
           runbook: docs/operations.md#the-clocks-disagree
 
       - alert: KvnodeWireRefuses
-        expr: sum by (instance, limit) (increase(kvnode_wire_refusals_total[10m])) > 10
+        expr: sum by (instance, limit) (increase(kvnode_grpc_rejected_total[10m])) > 10
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: {{ $value | humanize }} calls or connections ran into the limit {{ $labels.limit }}"
@@ -284,7 +284,7 @@ groups:
           runbook: docs/operations.md#a-certificate-ends
 
       - alert: KvnodeRowDamaged
-        expr: kvnode_damaged_shards > 0 or increase(kvnode_repairs_total[1h]) > 0
+        expr: kvnode_corrupt_shards > 0 or increase(kvnode_repairs_total[1h]) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }}: a stored row has failed its checksum"

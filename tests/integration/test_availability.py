@@ -27,7 +27,7 @@ from tests.support import harness
 from tests.support.cluster import STABLE_LEADERS, start_cluster
 
 SHARDS = 4
-SILENCE_MS_MAX = STABLE_LEADERS["failure_detection.silence_ms_max"]
+TIMEOUT_MS_MAX = STABLE_LEADERS["failure_detection.timeout_ms_max"]
 TICK_MS = 50
 """A node records what happened, and takes its own state, so often."""
 PROBE_MS = 50
@@ -234,7 +234,7 @@ def assert_node_agrees(found: Availability, fault: Fault) -> None:
     )
     # It begins with the last word that anybody heard. That was not after it died; and a longer silence than the ceiling is
     # a failure in itself. A goodbye is in the node's own record at once. (Records have whole milliseconds.)
-    assert fault.begin[0] - (1 if planned else SILENCE_MS_MAX) <= outage.span.from_ms <= fault.noticed
+    assert fault.begin[0] - (1 if planned else TIMEOUT_MS_MAX) <= outage.span.from_ms <= fault.noticed
     if fault.what == "freeze":
         # The silence that revealed the frozen node is part of the outage.
         (silence_ms,) = re.findall(r"silent for (\d+) ms", outage.why)
@@ -259,7 +259,7 @@ def assert_shard_agrees(shard: ShardAvailability, faults: list[Fault], prober: P
     causes = [fault for fault in faults if shard.shard in fault.led and fault.what != "restart"]
     assert len(failures) == len(causes), f"shard {shard.shard}: {failures}, {causes}"
     for outage, fault in zip(failures, causes, strict=True):
-        assert fault.begin[0] - SILENCE_MS_MAX <= outage.span.from_ms <= fault.noticed
+        assert fault.begin[0] - TIMEOUT_MS_MAX <= outage.span.from_ms <= fault.noticed
         # Not too long: no put that a client sent after the leader's death was acknowledged before the end.
         early = [put for put in puts if put.began > fault.begin[1] and put.ended < outage.span.to_ms]
         assert not early, f"shard {shard.shard} had no leader in {outage.span}, and acknowledged {early[0]}"

@@ -84,13 +84,13 @@ async def test_metrics_scraped_after_load_count_the_requests_that_were_sent(clus
         counts = [total(each, name, f"{name}_count", **labels) for each in (before, after)]
         assert counts[1] - counts[0] == sent
     for family in (
-        "kvnode_log_fsync_duration_seconds",
-        "kvnode_log_batch_records",
+        "kvnode_wal_fsync_duration_seconds",
+        "kvnode_wal_batch_records",
         "kvnode_event_loop_lag_seconds",
     ):
         assert total(after, family, f"{family}_count") > total(before, family, f"{family}_count")
     assert total(after, "kvnode_shard_leader", "kvnode_shard_leader") == cluster.shards
-    calls = [total(each, "kvnode_wire_calls", "kvnode_wire_calls_total") for each in (before, after)]
+    calls = [total(each, "kvnode_grpc_calls", "kvnode_grpc_calls_total") for each in (before, after)]
     assert (calls[1] > calls[0]) == (harness.TRANSPORT == "kvwire")
 
 

@@ -68,7 +68,7 @@ def made(tmp_path_factory: pytest.TempPathFactory, chromium: browser.Browser) ->
     directory = tmp_path_factory.mktemp("report")
     clients = directory / "clients.jsonl"
     with start_cluster(
-        settings={**STABLE_LEADERS, "tracing.sample_ratio": 1.0, "tracing.kept_per_second_max": 1000}
+        settings={**STABLE_LEADERS, "tracing.sample_ratio": 1.0, "tracing.tail_samples_per_s_max": 1000}
     ) as cluster:
         killed = asyncio.run(_load(cluster, clients))
         with Admin(cluster.endpoints, 10) as admin:
@@ -313,14 +313,14 @@ def test_hostile_names_do_nothing_in_a_browser(chromium: browser.Browser, tmp_pa
     """They are read as text, run nothing, load nothing, and are shown in a hint as they are."""
     scene = Scene(trace_id_of(1))
     root = scene.client(EVIL, 0, 100, error__type=EVIL, failed=True, kvnode__consistency=EVIL)
-    server = scene.server(EVIL, 2, 90, root, EVIL, kvnode__kept=EVIL)
-    scene.stages(server, EVIL, 2, {EVIL: 40, "log_write": 48})
+    server = scene.server(EVIL, 2, 90, root, EVIL, kvnode__sampled_by=EVIL)
+    scene.stages(server, EVIL, 2, {EVIL: 40, "wal_write": 48})
     target = tmp_path / "report.html"
     report(str(write(tmp_path / "traces.jsonl", scene.spans)), "-o", str(target))
     page = chromium.open(target)
     page.run("document.querySelectorAll('details').forEach(card => { card.open = true; })")
     page.click(".composition rect:last-of-type")
-    assert EVIL in page.run("document.getElementById('tip').textContent") or "log_write" in page.run(
+    assert EVIL in page.run("document.getElementById('tip').textContent") or "wal_write" in page.run(
         "document.getElementById('tip').textContent"
     )
     assert page.run("document.title") == "kvnode report"

@@ -154,7 +154,7 @@ async def test_traces_and_latency_of_live_nodes_agree_with_their_files(
     assert {one["trace_id"] for one in mine} <= live
     assert live <= {one["trace_id"] for one in everything}
     drawn = kvctl(cluster, "trace", "show", mine[0]["trace_id"][:16], str(cluster.directory), str(tmp_path))
-    assert {"Put", "client.call", "log_write", "fsync", "network"} <= {
+    assert {"Put", "client.call", "wal_write", "fsync", "network"} <= {
         span["name"] for span in drawn["spans"]
     }
     exact = kvctl(cluster, "latency", str(tmp_path), "--no-stages")["series"]
@@ -193,7 +193,7 @@ async def test_trace_of_a_write_that_waited_for_a_slow_follower_names_it_and_why
     # On a busy machine, some of the writes wait even longer for something else.
     assert any(
         found["parts"][0]["node"] == "n2"
-        and found["parts"][0]["stage"] in ("fsync", "log_write", "log_queue")
+        and found["parts"][0]["stage"] in ("fsync", "wal_write", "wal_queue")
         and "n3 was FAILED, so n2 was needed for the quorum" in found["causes"]
         for found in answer["explanations"]
     ), answer

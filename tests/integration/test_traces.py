@@ -121,7 +121,7 @@ async def test_strong_write_is_one_trace_from_the_sdk_to_the_followers_disks(
                 names = below(root).keys()
                 if (
                     root.span.name == "Put"
-                    and {"client.call", "kvapi.v1.KV/Put", "log_write", "quorum"} <= names
+                    and {"client.call", "kvapi.v1.KV/Put", "wal_write", "quorum"} <= names
                 ):
                     # (Where the leader's own disk came last, no follower's answer decided.)
                     if any(node.span.attributes.get("kvnode.quorum") for node in root.walk()):
@@ -184,7 +184,7 @@ async def test_superseded_write_leaves_a_trace_though_nobody_samples(cluster: Pl
     (span, *_) = [
         s for s in decode(answer.lines, Reading()) if s.attributes.get("kvnode.outcome") == "superseded"
     ]
-    assert (span.name, span.attributes["kvnode.kept"]) == ("kvnode.eventual.apply", "superseded")
+    assert (span.name, span.attributes["kvnode.sampled_by"]) == ("kvnode.eventual.apply", "superseded")
     assert span.attributes["kvnode.cause"] == "SUPERSEDED_REASON_STRONG_WRITE"
 
 
@@ -256,4 +256,4 @@ def test_spans_reach_a_collector_over_otlp(tmp_path: Path) -> None:
     }
     assert identities == {"n1"}
     names = {span.name for one in collector.resources for scope in one.scope_spans for span in scope.spans}
-    assert {"kvapi.v1.KV/Put", "log_write", "apply", "reply"} <= names
+    assert {"kvapi.v1.KV/Put", "wal_write", "apply", "reply"} <= names

@@ -198,7 +198,7 @@ class QuietWorld(World):
             node=NodeConfig(name="n1", listen=members["n1"], data_dir="simulated"),  # type: ignore[arg-type]
             cluster=Cluster(id="sim", shards=shards, replication_factor=replication_factor, members=members),
             failure_detection=FailureDetection(
-                heartbeat_interval_ms=50, silence_ms_min=200, silence_ms_max=600, probe_timeout_ms=100
+                heartbeat_interval_ms=50, timeout_ms_min=200, timeout_ms_max=600, probe_timeout_ms=100
             ),
             gossip=Gossip(interval_ms=500),
             election=Election(timeout_ms_min=200, timeout_ms_max=400, rebalance_after_ms=1000),

@@ -161,7 +161,7 @@ class Faults:
             node.disk.on_sync = None
             node.disk.capacity_bytes = 2**40
             node.clock_rate = 1.0
-            node.clock_offset_ms = self.rng.uniform(-0.2, 0.2) * world.config.clock.max_clock_skew_ms
+            node.clock_offset_ms = self.rng.uniform(-0.2, 0.2) * world.config.clock.skew_ms_max
             self._resume(node)
             for worker in (node.log_worker, node.store_worker):
                 if worker is not None:
@@ -361,7 +361,7 @@ class Faults:
     # ---- clocks -----------------------------------------------------------------------------------------------------
 
     async def _clock_jumps(self, node: SimNode) -> None:
-        skew = self.world.config.clock.max_clock_skew_ms
+        skew = self.world.config.clock.skew_ms_max
         node.clock_offset_ms = self.rng.choice((0.4 * skew, -0.4 * skew, 3.0 * skew, -3.0 * skew, 6e5, -6e5))
         node.clock_offset_ms *= self.rng.random()
 

@@ -233,7 +233,7 @@ class Simulation:
         if scenario in MIGRATIONS:
             self.fault_time /= 2
         election_s = self.world.config.election.timeout_ms_max / 1000
-        detection_s = self.world.config.failure_detection.silence_ms_max / 1000
+        detection_s = self.world.config.failure_detection.timeout_ms_max / 1000
         # A snapshot on a connection that died is given up only by the keepalive.
         self.progress_bound = 10.0 + KEEPALIVE_S + 4 * election_s + detection_s
         self.progress_bound += self.world.config.transactions.push_after_ms / 1000

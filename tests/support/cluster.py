@@ -25,8 +25,8 @@ STABLE_LEADERS = {
     "election.timeout_ms_min": 3_000,
     "election.timeout_ms_max": 4_000,
     "election.rebalance_after_ms": 600_000,
-    "failure_detection.silence_ms_min": 3_000,
-    "failure_detection.silence_ms_max": 4_000,
+    "failure_detection.timeout_ms_min": 3_000,
+    "failure_detection.timeout_ms_max": 4_000,
 }
 """Settings under which leaders move only when a test makes them, even if a process is descheduled for a second.
 

@@ -41,7 +41,7 @@ def make_config(data_dir: object = "nowhere", **settings: str) -> Config:
         **members,
         **{name.replace("__", "."): value for name, value in settings.items()},
     }
-    return Config.load(None, {"security.open_to_everyone": "true", **flags}, {})
+    return Config.load(None, {"security.allow_insecure": "true", **flags}, {})
 
 
 def alone(config: Config) -> Config:

@@ -110,7 +110,7 @@ class PureCluster:
         self.rng = random.Random(seed)
         self.settings = settings or RaftSettings()
         self.retained = retained
-        self.relay_after: Seconds = 0.5
+        self.handoff_after: Seconds = 0.5
         self.time: Seconds = 0.0
         self.names = [str(number) for number in range(1, nodes + 1)]
         self.nodes = {name: PureNode(name) for name in self.names}
@@ -162,7 +162,7 @@ class PureCluster:
             log=found.log(SHARD, position.index, position.term, self.retained),
             hard_state=found.hard_state,
             settings=self.settings,
-            relay_after=self.relay_after,
+            handoff_after=self.handoff_after,
             gather_for=0.0,
             rng=self.rng,
             clock=lambda: node.stamp(self.time),

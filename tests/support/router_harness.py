@@ -82,7 +82,7 @@ class RouterHarness:
             log=RaftLog(),
             hard_state=HardState(),
             settings=RaftSettings(),
-            relay_after=0.5,
+            handoff_after=0.5,
             gather_for=0.0,
             rng=random.Random(0),
             clock=self._clock,

@@ -97,7 +97,7 @@ class Scene:
             "db__operation__name": operation,
             "kvnode__consistency": "strong",
             "kvnode__shard": 3,
-            "kvnode__kept": "sampled",
+            "kvnode__sampled_by": "sampled",
         }
         name = f"kvapi.v1.KV/{operation}" if kind == "server" else operation
         return self.add(name, start_ms, end_ms, parent, node=node, kind=kind, **given | more)
@@ -118,7 +118,7 @@ class Follower:
     """How long a follower's append took."""
 
     network: float = 0.2
-    log_queue: float = 0.0
+    wal_queue: float = 0.0
     write: float = 0.1
     fsync: float = 0.4
     quorum: bool = True
@@ -126,7 +126,7 @@ class Follower:
     @property
     def total(self) -> float:
         """On the follower."""
-        return self.log_queue + self.write + self.fsync + 0.02
+        return self.wal_queue + self.write + self.fsync + 0.02
 
 
 USUAL_FOLLOWERS = {"n2": Follower(), "n3": Follower(fsync=0.6, quorum=False)}
@@ -139,7 +139,7 @@ class Put:
     queue: float = 0.1
     network: float = 0.2
     admission: float = 0.1
-    log_queue: float = 0.0
+    wal_queue: float = 0.0
     write: float = 0.1
     fsync: float = 0.4
     apply: float = 0.05
@@ -158,7 +158,7 @@ class Put:
         """Its spans."""
         scene = Scene(trace_id, skew_ms or {}, at_ms)
         arrived = self.queue + self.network / 2
-        sent = arrived + self.admission + self.log_queue
+        sent = arrived + self.admission + self.wal_queue
         durable = sent + self.write + self.fsync
         answers = {name: sent + one.network + one.total for name, one in self.followers.items()}
         deciding = next(name for name, one in self.followers.items() if one.quorum)
@@ -173,22 +173,22 @@ class Put:
         server = scene.server("Put", arrived, answered, call, self.leader, **self.attributes)
         stages = {
             "admission": self.admission,
-            "log_queue": self.log_queue,
-            "log_write": self.write + self.fsync,
+            "wal_queue": self.wal_queue,
+            "wal_write": self.write + self.fsync,
         }
         stages |= {"quorum": committed - durable, "apply": self.apply, "reply": self.reply}
         batch = {"kvnode__batch__id": f"{self.leader}/3/871", "kvnode__batch__records": 12}
         log = batch | {"kvnode__log__write_us": self.write * 1000, "kvnode__log__fsync_us": self.fsync * 1000}
         at = scene.stages(
-            server, self.leader, arrived, stages, log_write=log, quorum={"kvnode__quorum__node": deciding}
+            server, self.leader, arrived, stages, wal_write=log, quorum={"kvnode__quorum__node": deciding}
         )
         assert abs(at - answered) < 1e-6
         for name, one in self.followers.items():
             append = {
                 "kvnode__node": name,
                 "kvnode__quorum": one.quorum,
-                "kvnode__append__log_queue_us": one.log_queue * 1000,
-                "kvnode__append__log_write_us": (one.write + one.fsync) * 1000,
+                "kvnode__append__wal_queue_us": one.wal_queue * 1000,
+                "kvnode__append__wal_write_us": (one.write + one.fsync) * 1000,
                 "kvnode__append__fsync_us": one.fsync * 1000,
                 "kvnode__append__total_us": one.total * 1000,
                 "kvnode__append__network_us": one.network * 1000,
@@ -200,7 +200,7 @@ class Put:
 def slow_put() -> Put:
     """The one of the documentation: n3 is FAILED, and the disk of n2 is slow."""
     slow = {"n2": Follower(write=2, fsync=41.6)}
-    attributes = {"kvnode__nodes__failed": ["n3"], "kvnode__kept": "slow"}
+    attributes = {"kvnode__nodes__failed": ["n3"], "kvnode__sampled_by": "slow"}
     return Put(
         network=4,
         admission=2,

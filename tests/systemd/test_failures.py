@@ -27,7 +27,7 @@ def begun(one_host: Deployment) -> str:
         HANGING, "hangs", f"[Service]\nTimeoutStartSec=5s\nRestart=no\n{python} {SLEEP!r}\n"
     )
     one_host.machine.add_drop_in(DISK_FAILED, "fails", f"[Service]\n{python} 'import sys; sys.exit(74)'\n")
-    one_host.write_configuration("n9", {"security.open_to_everyone": "true"}, alone_at=NOWHERE)
+    one_host.write_configuration("n9", {"security.allow_insecure": "true"}, alone_at=NOWHERE)
     one_host.machine.run(
         "systemctl", "stop", HOPELESS
     )  # This fixture runs again if other modules ran in between.

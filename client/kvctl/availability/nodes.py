@@ -22,7 +22,7 @@ from kvctl.availability.observers import Observer, ReportedState, StateChange
 from kvctl.availability.voting import NOTHING, ObserverVotes, Verdict
 
 MARGIN_MS = 1000
-"""Twice the clock skew that nodes tolerate among each other (`clock.max_clock_skew_ms`)."""
+"""Twice the clock skew that nodes tolerate among each other (`clock.skew_ms_max`)."""
 
 
 class StateInterval(NamedTuple):

@@ -215,8 +215,8 @@ def _queue(node: NodeStats, over: float) -> str:
 
 
 def _batch(node: NodeStats, over: float) -> str:
-    batches = node.sum("kvnode_log_batch_records_count")
-    return f"{node.sum('kvnode_log_batch_records_sum') / batches:.1f}" if batches else NOTHING
+    batches = node.sum("kvnode_wal_batch_records_count")
+    return f"{node.sum('kvnode_wal_batch_records_sum') / batches:.1f}" if batches else NOTHING
 
 
 def _leads(node: NodeStats, over: float) -> str:
@@ -244,11 +244,11 @@ ROWS: Mapping[str, Show] = {
     "strong reads p99": _request_p99(READS, "strong"),
     "eventual writes p99": _request_p99(WRITES, "eventual"),
     "fullest queue": _queue,
-    "refused by kvwire": _number("kvnode_wire_refusals_total"),
-    "connections": _number("kvnode_wire_connections"),
-    "group commits": _rate("kvnode_log_batches_total"),
+    "refused by kvwire": _number("kvnode_grpc_rejected_total"),
+    "connections": _number("kvnode_grpc_connections"),
+    "group commits": _rate("kvnode_wal_batches_total"),
     "records a commit": _batch,
-    "fsync p99": _p99("kvnode_log_fsync_duration_seconds"),
+    "fsync p99": _p99("kvnode_wal_fsync_duration_seconds"),
     "leads": _leads,
     "elections won": _number("kvnode_elections_won_total"),
     "followers' lag, entries": _greatest("kvnode_replication_lag_entries"),
@@ -265,7 +265,7 @@ ROWS: Mapping[str, Show] = {
     "leases": _number("kvnode_leases"),
     "expiring keys": _number("kvnode_expiring_keys"),
     "expired keys": _rate("kvnode_expired_keys_total"),
-    "log": _size("kvnode_log_size_bytes"),
+    "log": _size("kvnode_wal_size_bytes"),
     "store": _size("kvnode_store_size_bytes"),
     "memory table": _size("kvnode_memtable_size_bytes"),
     "disk free": _size("kvnode_disk_free_bytes"),

@@ -25,11 +25,13 @@ class Look:
 STAGES: Mapping[str, Look] = {
     "application": Look("#c3c9d3", "#545d6b", "the application's own work"),
     "client": Look("#aab2bf", "#6b7585", "in the client, in no stage"),
-    "client.open": Look("#d9dee6", "#48505c", "a client's first request waits for the map of the cluster"),
+    "client.discover": Look(
+        "#d9dee6", "#48505c", "a client's first request waits for the map of the cluster"
+    ),
     "client.queue": Look("#8791a1", "#8b95a5", "waiting in the client for a free slot"),
     "client.call": Look("#6a7587", "#a7b0bd", "from leaving the client to the answer"),
     "client.resume": Look("#4f6d94", "#7e9cc4", "the answer is here, and the caller's turn has not come"),
-    "client.pause": Look("#434d5e", "#d0d6de", "pausing before another attempt"),
+    "client.backoff": Look("#434d5e", "#d0d6de", "pausing before another attempt"),
     "network": Look("#56b4e9", "#56b4e9", "on the way between two processes"),
     "batch": Look("#a9d8f4", "#2f7ba8", "waiting for other operations of the same batch"),
     "admission": Look("#cdbd9b", "#8d7d5b", "checked and routed"),
@@ -40,8 +42,8 @@ STAGES: Mapping[str, Look] = {
     "lock_wait": Look("#e07a5f", "#f09a82", "a transaction holds the key"),
     "read_index": Look("#009e73", "#1fb98c", "a quorum confirms what may be read"),
     "session_wait": Look("#7fcdb0", "#0d6b50", "until this replica has what the session saw"),
-    "log_queue": Look("#f2d45c", "#f2d45c", "an earlier write of the log is under way"),
-    "log_write": Look("#e69f00", "#e69f00", "writing the log; its fsync, too, unless told apart"),
+    "wal_queue": Look("#f2d45c", "#f2d45c", "an earlier write of the log is under way"),
+    "wal_write": Look("#e69f00", "#e69f00", "writing the log; its fsync, too, unless told apart"),
     "fsync": Look("#b35c00", "#c2701c", "until the log is on the disk"),
     "quorum": Look("#0072b2", "#2f93d1", "durable here; waiting for followers"),
     "append": Look("#86a8dc", "#a9c4f0", "a follower's own work"),
@@ -50,7 +52,7 @@ STAGES: Mapping[str, Look] = {
     "prepare": Look("#e3a9ca", "#8a4470", "a transaction's votes"),
     "decide": Look("#cc79a7", "#cc79a7", "a transaction's decision"),
     "collect": Look("#94456f", "#edb3d3", "reading all shards of a transaction"),
-    "retry_pause": Look("#5e2a4b", "#f6d6e8", "pausing before the transaction was tried again"),
+    "backoff": Look("#5e2a4b", "#f6d6e8", "pausing before the transaction was tried again"),
     "reply": Look("#6f6244", "#e6dabb", "making the answer"),
 }
 """In the order in which layers lie on each other."""

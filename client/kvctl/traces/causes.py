@@ -18,7 +18,7 @@ from kvctl.traces.tree import Trace
 
 RECORDS_MANY = 64
 """In a group commit: so many are worth a word."""
-_DISK = ("fsync", "log_write", "log_queue")
+_DISK = ("fsync", "wal_write", "wal_queue")
 
 
 def causes_of(trace: Trace, request: Node, steps: Sequence[Step], parts: Sequence[Part]) -> Iterator[str]:
@@ -40,7 +40,7 @@ def causes_of(trace: Trace, request: Node, steps: Sequence[Step], parts: Sequenc
 
 
 def _attempts(nodes: Iterable[Node]) -> Iterator[str]:
-    errors = Counter(node.span.error or "an error" for node in nodes if node.stage == "client.pause")
+    errors = Counter(node.span.error or "an error" for node in nodes if node.stage == "client.backoff")
     if errors:
         yield f"it was tried again after {listed([f'{error} ({times(count)})' for error, count in sorted(errors.items())])}"
 
@@ -58,7 +58,7 @@ def _hot_keys(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
 
 
 def _elections(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
-    if not any(part.stage in ("leader_wait", "client.pause") for part in parts):
+    if not any(part.stage in ("leader_wait", "client.backoff") for part in parts):
         return
     found: dict[tuple[str, str, str], dict[int, str]] = defaultdict(dict)
     for span in related:
@@ -110,7 +110,7 @@ def _needed_leader(nodes: Iterable[Node], waited: Mapping[int, int]) -> Iterator
         own = [
             node
             for child in server.children
-            if child.stage in ("log_queue", "log_write")
+            if child.stage in ("wal_queue", "wal_write")
             for node in child.walk()
         ]
         if failed and any(id(node) in waited for node in own):
@@ -144,8 +144,8 @@ def _stalls(related: Iterable[Span], parts: Sequence[Part]) -> Iterator[str]:
 
 def _writes_before(related: Iterable[Span], nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
     """What a write of the log waited behind."""
-    places = {part.where for part in parts if part.stage == "log_queue"}
-    own = {node.span.batch_id for node in nodes if node.stage == "log_write"}
+    places = {part.where for part in parts if part.stage == "wal_queue"}
+    own = {node.span.batch_id for node in nodes if node.stage == "wal_write"}
     before = [
         span
         for span in related
@@ -161,10 +161,10 @@ def _writes_before(related: Iterable[Span], nodes: Iterable[Node], parts: Sequen
 
 def _large_commits(nodes: Iterable[Node], parts: Sequence[Part]) -> Iterator[str]:
     """Each once, however many of a batch's operations were in it; those of one node together."""
-    places = {part.where for part in parts if part.stage in ("fsync", "log_write")}
+    places = {part.where for part in parts if part.stage in ("fsync", "wal_write")}
     found: dict[str, dict[str, Span]] = defaultdict(dict)
     for node in nodes:
-        if node.stage == "log_write" and not node.derived and node.where in places:
+        if node.stage == "wal_write" and not node.derived and node.where in places:
             if node.span.number("kvnode.batch.records") >= RECORDS_MANY:
                 found[node.where][node.span.batch_id or node.span.span_id] = node.span
     for where, commits in found.items():

@@ -52,7 +52,7 @@ def derive(node: Node, related: Related) -> None:
     for child in node.children:
         derive(child, related)
     _add_network(node)
-    if node.stage == "log_write":
+    if node.stage == "wal_write":
         _add_fsync(node, related)
     appends = [child for child in node.children if child.stage == "append" and not child.derived]
     for quorum in node.children:
@@ -106,14 +106,14 @@ def _add_follower(quorum: Node, append: Node) -> None:
         return
     network_ns, queue_ns, write_ns, fsync_ns = (
         int(append.span.number(f"kvnode.append.{name}_us") * _US)
-        for name in ("network", "log_queue", "log_write", "fsync")
+        for name in ("network", "wal_queue", "wal_write", "fsync")
     )
     arrived_ns = append.start_ns + network_ns // 2
     answered_ns = append.end_ns - network_ns // 2
     begun_ns = answered_ns - write_ns
     _add(follower, NETWORK, append.where, append.start_ns, arrived_ns)
-    _add(follower, "log_queue", append.where, begun_ns - queue_ns, begun_ns)
-    write = _add(follower, "log_write", append.where, begun_ns, answered_ns)
+    _add(follower, "wal_queue", append.where, begun_ns - queue_ns, begun_ns)
+    write = _add(follower, "wal_write", append.where, begun_ns, answered_ns)
     if write is not None:
         _add(write, FSYNC, append.where, answered_ns - fsync_ns, answered_ns)
     _add(follower, NETWORK, append.where, answered_ns, append.end_ns)

@@ -23,7 +23,7 @@ CONSISTENCIES = ("", "eventual", "strong", "session", "bounded")
 OPERATIONS = ("get", "put", "delete", "range", "txn", "batch", "operation")
 """What clients ask for, as nodes name it."""
 STAGES = (
-    *("client", "client.open", "client.queue", "client.call", "client.resume", "client.pause"),
+    *("client", "client.discover", "client.queue", "client.call", "client.resume", "client.backoff"),
     *(
         "",
         "admission",
@@ -32,11 +32,11 @@ STAGES = (
         "forward",
         "read_index",
         "session_wait",
-        "log_queue",
-        "log_write",
+        "wal_queue",
+        "wal_write",
         "quorum",
     ),
-    *("apply", "acks", "prepare", "decide", "collect", "retry_pause", "operations", "reply"),
+    *("apply", "acks", "prepare", "decide", "collect", "backoff", "operations", "reply"),
 )
 """In the order in which a request passes them; "client" is the whole of it in the client, "" on the node."""
 

@@ -18,7 +18,7 @@ class Node:
     span: Span
     """What it was made from; of a derived node, the span that tells of it."""
     stage: str
-    """As "log_write"; of a whole operation "client" or "server"; "application" of what is not the store's."""
+    """As "wal_write"; of a whole operation "client" or "server"; "application" of what is not the store's."""
     where: str
     """The node that did it; of "network" the far end; empty: the client."""
     start_ns: int

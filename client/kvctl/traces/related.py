@@ -17,8 +17,8 @@ LOG_BATCH = "kvnode.log_batch"
 ELECTION = "kvnode.election"
 DISK_STALL = "kvnode.disk_stall"
 EVENTUAL_APPLY = "kvnode.eventual.apply"
-_WRITES = ("log_queue", "log_write", "append")
-_WAITS_FOR_A_LEADER = ("leader_wait", "client.pause")
+_WRITES = ("wal_queue", "wal_write", "append")
+_WAITS_FOR_A_LEADER = ("leader_wait", "client.backoff")
 
 
 def is_background(span: Span) -> bool:
@@ -91,7 +91,7 @@ class Related:
             yield from self._during(ELECTION, shard if span.shard is None else span.shard, span)
         if stage in _WRITES:
             yield from self._during(DISK_STALL, place, span)
-        if stage == "log_queue":
+        if stage == "wal_queue":
             yield from self._during(LOG_BATCH, place, span)
 
     def _during(self, name: str, place: object, span: Span) -> Iterable[Span]:

@@ -60,7 +60,12 @@ def describe(trace: Trace, node: Node, parts: Mapping[Part, int]) -> Request:
         start_ns=node.start_ns,
         duration_ns=node.duration_ns,
         kept=next(
-            (str(span.attributes["kvnode.kept"]) for span in about if "kvnode.kept" in span.attributes), ""
+            (
+                str(span.attributes["kvnode.sampled_by"])
+                for span in about
+                if "kvnode.sampled_by" in span.attributes
+            ),
+            "",
         ),
         error=next((span.error for span in reversed(about) if span.error), ""),
         attempts=min(max(1, int(node.span.number("kvnode.attempts"))), ATTEMPTS_MAX),

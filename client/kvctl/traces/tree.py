@@ -16,7 +16,7 @@ from kvctl.traces.node import Node
 from kvctl.traces.related import Related, is_background
 from kvctl.traces.span import Span
 
-STAGES_OF_CLIENTS = ("client.open", "client.queue", "client.call", "client.resume", "client.pause")
+STAGES_OF_CLIENTS = ("client.discover", "client.queue", "client.call", "client.resume", "client.backoff")
 _OTHERS_WORK = ("prepare", "decide", "collect", "acks", "read_index")
 """Stages whose remote spans are other requests than the one that the client asked for."""
 _BESIDE = ("append", "resolve")

@@ -204,7 +204,7 @@ def _log(node: Node, times: LogTimes | None) -> Iterator[Sample]:
     if times is not None:
         yield Sample(families.LOG_RECORDS, (), times.batch_sizes.sum_us)
         yield Sample(families.LOG_BATCH_RECORDS, (), times.batch_sizes.copy())
-        yield Sample(families.LOG_WRITE, (), times.write_durations.copy())
+        yield Sample(families.WAL_WRITE, (), times.write_durations.copy())
         yield Sample(families.LOG_FSYNC, (), times.fsync_durations.copy())
 
 

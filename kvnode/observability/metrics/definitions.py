@@ -108,29 +108,29 @@ QUEUE_FILL = _gauge(
 PROPOSED_BYTES = _gauge("kvnode_proposed_bytes", "Size of the strong writes between proposal and answer.")
 
 _section("gRPC (kvwire only)")
-CONNECTIONS = _gauge("kvnode_wire_connections", "Open connections of clients and peers.")
-CONNECTIONS_OPENED = _counter("kvnode_wire_connections_opened", "Connections that were ever opened.")
-CALLS_IN_FLIGHT = _gauge("kvnode_wire_calls_in_flight", "Calls under way, the peers' streams too.")
-CALLS = _counter("kvnode_wire_calls", "Calls that ever began.")
+CONNECTIONS = _gauge("kvnode_grpc_connections", "Open connections of clients and peers.")
+CONNECTIONS_OPENED = _counter("kvnode_grpc_connections_opened", "Connections that were ever opened.")
+CALLS_IN_FLIGHT = _gauge("kvnode_grpc_calls_in_flight", "Calls under way, the peers' streams too.")
+CALLS = _counter("kvnode_grpc_calls", "Calls that ever began.")
 REFUSALS = _counter(
-    "kvnode_wire_refusals",
+    "kvnode_grpc_rejected",
     "Calls that were refused, and connections that were closed, because of a limit.",
     "limit",
 )
-BUFFERED = _gauge("kvnode_wire_buffered_bytes", "What is held in memory for all connections, in and out.")
+BUFFERED = _gauge("kvnode_grpc_buffered_bytes", "What is held in memory for all connections, in and out.")
 
 _section("The log")
-LOG_BATCHES = _counter("kvnode_log_batches", "Group commits that became durable.")
-LOG_RECORDS = _counter("kvnode_log_records", "Records that became durable.")
+LOG_BATCHES = _counter("kvnode_wal_batches", "Group commits that became durable.")
+LOG_RECORDS = _counter("kvnode_wal_records", "Records that became durable.")
 LOG_BATCH_RECORDS = _histogram(
-    "kvnode_log_batch_records", "Records of one group commit.", bounds=COUNT_BOUNDS
+    "kvnode_wal_batch_records", "Records of one group commit.", bounds=COUNT_BOUNDS
 )
-LOG_WRITE = _histogram(
-    "kvnode_log_write_duration_seconds", "The write of a group commit, its fsync included."
+WAL_WRITE = _histogram(
+    "kvnode_wal_write_duration_seconds", "The write of a group commit, its fsync included."
 )
-LOG_FSYNC = _histogram("kvnode_log_fsync_duration_seconds", "The fsync of a group commit.")
+LOG_FSYNC = _histogram("kvnode_wal_fsync_duration_seconds", "The fsync of a group commit.")
 LOG_WAIT = _gauge(
-    "kvnode_log_wait_seconds", "For how long the write under way has been waiting for the disk; 0: none is."
+    "kvnode_wal_wait_seconds", "For how long the write under way has been waiting for the disk; 0: none is."
 )
 
 _section("Replication")
@@ -180,7 +180,7 @@ PEER_SUSPECTED = _gauge(
     "kvnode_peer_suspected", "1 if the peer is suspected or failed, or its disk or event loop hangs.", "peer"
 )
 PEER_SILENCE = _gauge(
-    "kvnode_peer_silence_seconds", "Since the peer was heard last; absent before that.", "peer"
+    "kvnode_peer_last_heard_seconds", "Since the peer was heard last; absent before that.", "peer"
 )
 CLOCK_AHEAD = _gauge(
     "kvnode_clock_ahead_seconds",
@@ -190,9 +190,7 @@ CLOCK_SKEW_MAX = _gauge(
     "kvnode_clock_skew_max_seconds",
     "The furthest that a message's stamp was ahead of this machine's clock since the start.",
 )
-CLOCK_REFUSALS = _counter(
-    "kvnode_clock_refusals", "Stamps that were further ahead than clock.max_clock_skew_ms."
-)
+CLOCK_REFUSALS = _counter("kvnode_clock_rejected", "Stamps that were further ahead than clock.skew_ms_max.")
 
 _section("Eventual writes and transactions")
 SUPERSEDED = _counter(
@@ -207,7 +205,7 @@ OLDEST_TRANSACTION = _gauge(
     "kvnode_transaction_oldest_seconds",
     "For how long the oldest of them has been known here; 0: there is none.",
 )
-LOCKS = _gauge("kvnode_locks", "Locks of keys and ranges in shards that this node leads.")
+LOCKS = _gauge("kvnode_txn_locks", "Locks of keys and ranges in shards that this node leads.")
 
 _section("Watches")
 WATCHES = _gauge("kvnode_watches", "Watches that this node serves; each counts once for each of its shards.")
@@ -249,13 +247,13 @@ CERTIFICATE_WARNING = _gauge(
     *("kind", "user"),
 )
 PLAIN_CALLS = _counter(
-    "kvnode_plain_admissions", "Grows while anybody is let in without TLS by a node that has certificates."
+    "kvnode_plaintext_calls", "Grows while anybody is let in without TLS by a node that has certificates."
 )
 AUDIT = _counter("kvnode_audit_events", 'Events of the audit log, as "refused" or "change".', "event")
-AUDIT_LOST = _counter("kvnode_audit_lost", "Those of them that came too fast to be written.", "event")
+AUDIT_LOST = _counter("kvnode_audit_dropped", "Those of them that came too fast to be written.", "event")
 
 _section("Storage")
-LOG_SIZE = _gauge("kvnode_log_size_bytes", "The log on disk.")
+LOG_SIZE = _gauge("kvnode_wal_size_bytes", "The log on disk.")
 STORE_SIZE = _gauge("kvnode_store_size_bytes", "The store's file on disk, including its free pages.")
 STORE_USED = _gauge("kvnode_store_used_bytes", "Bytes in use in the store and the memtables.")
 STORE_LIMIT = _gauge(
@@ -272,10 +270,12 @@ MEMTABLE_SIZE = _gauge(
 SHARD_KEYS = _gauge("kvnode_shard_keys", "Live keys of the shard.", "shard")
 SCRUBBED = _counter("kvnode_scrubbed_bytes", "Stored rows whose checksums the background scrub has checked.")
 DAMAGED = _gauge(
-    "kvnode_damaged_shards", "Shards with a row that fails its checksum here, and that are not repaired yet."
+    "kvnode_corrupt_shards", "Shards with a row that fails its checksum here, and that are not repaired yet."
 )
 REPAIRS = _counter("kvnode_repairs", "How often a damaged shard was replaced by another replica's.")
-CUTS = _gauge("kvnode_backup_cuts", "Backups and exports for which this node keeps a view of its shards.")
+CUTS = _gauge(
+    "kvnode_backups_in_progress", "Backups and exports for which this node keeps a view of its shards."
+)
 FLUSH = _histogram("kvnode_flush_duration_seconds", "Flushes of the memory tables into the store.")
 
 _section("The process")

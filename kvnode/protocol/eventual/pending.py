@@ -60,12 +60,12 @@ class _Queue:
 class PendingWrites:
     """All held writes of a shard, by origin and by key."""
 
-    def __init__(self, shard: Shard, me: Origin, held_max: int, relay_after: Seconds) -> None:
-        """`held_max` writes at most; others' writes are passed on after `relay_after` without a place in the log."""
+    def __init__(self, shard: Shard, me: Origin, held_max: int, handoff_after: Seconds) -> None:
+        """`held_max` writes at most; others' writes are passed on after `handoff_after` without a place in the log."""
         self.shard = shard
         self.me = me
         self.held_max = held_max
-        self.relay_after = relay_after
+        self.handoff_after = handoff_after
         self._queues: dict[Origin, _Queue] = {}
         self._by_key: dict[bytes, list[Write]] = {}
         self._peer_holds: dict[tuple[NodeName, Origin], int] = {}
@@ -285,8 +285,8 @@ class PendingWrites:
     ) -> list[replication_pb2.EventualBatch]:
         """What the peer may lack. This node's own durable writes leave for the leader at once, and for everybody where there is
         no `leader` (""), or somebody waits for that; else they come to the others with their place in the log. That may take
-        `relay_after`, but only a tenth of it while the leader does not say that it holds them. Others' writes are passed on
-        when they have waited for `relay_after`.
+        `handoff_after`, but only a tenth of it while the leader does not say that it holds them. Others' writes are passed on
+        when they have waited for `handoff_after`.
 
         At most `writes_max` writes; the last one may go beyond `size_bytes_max`.
         """
@@ -308,7 +308,7 @@ class PendingWrites:
                 continue
             relayed = origin.node != self.me.node
             first = queue.writes[0]
-            wait = self.relay_after
+            wait = self.handoff_after
             if not relayed and (leader in ("", peer) or self.ack_wanted > (known or 0)):
                 wait = 0.0
             elif (
@@ -370,7 +370,7 @@ class PendingWrites:
         """When the oldest write may have waited for long enough to be passed on to everybody; None without any."""
         waiting = [
             queue.writes[0].since
-            + (self.relay_after if origin.node != self.me.node else self.relay_after / 10)
+            + (self.handoff_after if origin.node != self.me.node else self.handoff_after / 10)
             for origin, queue in self._queues.items()
             if queue.writes
         ]

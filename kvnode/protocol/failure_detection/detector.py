@@ -85,8 +85,8 @@ class FailureDetector:
         self._config = config
         self._rng = rng
         self._interval: Seconds = config.heartbeat_interval_ms / 1000.0
-        self._floor: Seconds = config.silence_ms_min / 1000.0
-        self._ceiling: Seconds = config.silence_ms_max / 1000.0
+        self._floor: Seconds = config.timeout_ms_min / 1000.0
+        self._ceiling: Seconds = config.timeout_ms_max / 1000.0
         self._probe_wait: Seconds = PROBE_WAIT_FACTOR * config.probe_timeout_ms / 1000.0
         self._suspected_deviations = deviations_at(config.phi_suspected)
         self._failed_deviations = deviations_at(config.phi_failed)
@@ -213,7 +213,7 @@ class FailureDetector:
             for other in self._peers.values()
             if other.phase is Phase.TRUSTED and other.heard_at is not None and not other.left
         ]
-        helpers = choose_helpers(candidates, self._config.probe_helpers, self._rng)
+        helpers = choose_helpers(candidates, self._config.indirect_probes, self._rng)
         peer.confirmation = Confirmation(helpers, now + self._probe_wait)
         return tuple((helper, peer.name) for helper in helpers)
 

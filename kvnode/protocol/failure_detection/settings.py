@@ -21,13 +21,13 @@ class FailureDetectionSettings:
     """Suspect at this phi: with a correct model one false suspicion in 10^phi intervals."""
     phi_failed: float = 8.0
     """Without anybody to confirm, FAILED at this phi."""
-    silence_ms_min: int = 400
+    timeout_ms_min: int = 400
     """Floor: shorter silence is never suspicious, however regular the heartbeats were."""
-    silence_ms_max: int = 3000
+    timeout_ms_max: int = 3000
     """Ceiling: after so long a silence a peer is FAILED whatever phi says, unless another node vouches for it."""
     probe_timeout_ms: int = 300
     """How long a helper waits for the node that it probes. Its answer is waited for half as long again."""
-    probe_helpers: int = 2
+    indirect_probes: int = 2
     """Nodes asked to probe a suspect."""
 
     def __post_init__(self) -> None:
@@ -36,10 +36,10 @@ class FailureDetectionSettings:
             0 < self.phi_suspected <= self.phi_failed, "phi_suspected must be positive and at most phi_failed"
         )
         invariant(
-            0 < self.silence_ms_min <= self.silence_ms_max,
-            "silence_ms_min must be positive, at most silence_ms_max",
+            0 < self.timeout_ms_min <= self.timeout_ms_max,
+            "timeout_ms_min must be positive, at most timeout_ms_max",
         )
         invariant(
-            self.probe_timeout_ms > 0 and self.probe_helpers >= 0,
-            "probe_timeout_ms and probe_helpers: out of range",
+            self.probe_timeout_ms > 0 and self.indirect_probes >= 0,
+            "probe_timeout_ms and indirect_probes: out of range",
         )

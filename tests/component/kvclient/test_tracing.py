@@ -161,7 +161,7 @@ async def test_stages_of_a_first_operation_say_that_it_waited_for_the_map(cluste
     await kv.get("k", consistency="eventual")
     await kv.close()
     (span,) = traced.spans("Get")
-    assert _names(traced.stages(span)) == ["client.open", "client.queue", "client.call"]
+    assert _names(traced.stages(span)) == ["client.discover", "client.queue", "client.call"]
     assert _facts(span)["kvnode.consistency"] == "eventual"
 
 
@@ -177,7 +177,7 @@ async def test_stages_of_a_first_operation_nobody_answers_end_with_the_error() -
     await kv.close()
     (span,) = traced.spans("Get")
     (opening,) = traced.stages(span)
-    assert (opening.name, _facts(span)["kvnode.attempts"]) == ("client.open", 0)
+    assert (opening.name, _facts(span)["kvnode.attempts"]) == ("client.discover", 0)
     assert _facts(opening)["error.type"] == _facts(span)["error.type"]
 
 
@@ -189,7 +189,7 @@ async def test_stages_of_a_retried_operation_show_every_attempt(cluster: FakeClu
         await kv.put("k", "v")
     (span,) = traced.spans("Put")
     stages = traced.stages(span)
-    assert _names(stages) == ["client.queue", "client.call", "client.pause", "client.queue", "client.call"]
+    assert _names(stages) == ["client.queue", "client.call", "client.backoff", "client.queue", "client.call"]
     assert [_facts(stage)["kvnode.attempt"] for stage in stages] == [1, 1, 1, 2, 2]
     assert [_facts(stage).get("error.type") for stage in stages] == [
         None,
@@ -498,7 +498,7 @@ async def test_cancelled_operation_that_pauses_ends_its_pause() -> None:
         with suppress(asyncio.CancelledError):
             await task
     (span,) = traced.spans("Put")
-    assert _names(traced.stages(span))[-1] == "client.pause"
+    assert _names(traced.stages(span))[-1] == "client.backoff"
     assert _facts(traced.stages(span)[-1])["error.type"] == "NO_LEADER"
 
 
@@ -642,7 +642,7 @@ async def test_stages_of_a_users_batch_on_one_node_cover_it_over_its_attempts() 
     (mine,) = [span for span in traced.spans("Batch") if span.parent is None]
     stages = traced.stages(mine)
     once = ["client.queue", "client.call", "client.resume"]
-    assert _names(stages) == [*once, "client.pause", *once]
+    assert _names(stages) == [*once, "client.backoff", *once]
     assert "kvnode.consistency" not in _facts(mine)
     assert _facts(mine)["kvnode.attempts"] == 2
     assert _sent_to(cluster.nodes["n1"])[-1] == _traceparent(stages[5])

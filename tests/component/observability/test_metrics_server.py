@@ -112,10 +112,10 @@ async def test_metrics_asked_for_come_as_prometheus_text() -> None:
         status, headers, body = split(await one.ask())
         assert status == 200
         assert headers["content-type"].startswith("text/plain; version=0.0.4")
-        assert b"kvnode_wire_calls_total 42.0\n" in body
+        assert b"kvnode_grpc_calls_total 42.0\n" in body
         assert b'kvnode_peer_phi{peer="n2"} 0.5\n' in body
         assert b"process_resident_memory_bytes" in body
-        assert b"kvnode_wire_calls_total 43.0\n" in split(await one.ask())[2]
+        assert b"kvnode_grpc_calls_total 43.0\n" in split(await one.ask())[2]
 
 
 async def test_metrics_asked_for_as_openmetrics_and_compressed_come_so() -> None:

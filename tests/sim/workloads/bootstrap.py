@@ -55,7 +55,7 @@ class Founding:
         self.workload = Workload(self.world, clients=rng.choice((2, 4)), pause_s_mean=0.1)
         self.workload.eventual_share = 0.0
         config = self.world.config
-        detection_s = config.failure_detection.silence_ms_max / 1000
+        detection_s = config.failure_detection.timeout_ms_max / 1000
         self.bound = 10.0 + KEEPALIVE_S + 4 * config.election.timeout_ms_max / 1000 + detection_s
 
     async def run(self) -> None:

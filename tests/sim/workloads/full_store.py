@@ -39,7 +39,7 @@ class Filling:
         self._capacities = {
             name: fixed_bytes + rng.choice((400, 600, 600, 1200)) * KIB for name in self.world.nodes
         }
-        detection_s = config.failure_detection.silence_ms_max / 1000
+        detection_s = config.failure_detection.timeout_ms_max / 1000
         self._bound = 20.0 + KEEPALIVE_S + 4 * config.election.timeout_ms_max / 1000 + detection_s
         self._endpoint = self.world.network.endpoint("filler")
         self._keys: list[bytes] = []

@@ -229,8 +229,8 @@ def test_config_without_required_fields_says_how_to_set_them() -> None:
     [
         ({"election.timeout_ms_min": "1600"}, "election.timeout_ms_min"),
         ({"election.timeout_ms_min": "200"}, "election.timeout_ms_min"),
-        ({"failure_detection.heartbeat_interval_ms": "250"}, "failure_detection.silence_ms_min"),
-        ({"failure_detection.silence_ms_max": "400"}, "failure_detection.silence_ms_min"),
+        ({"failure_detection.heartbeat_interval_ms": "250"}, "failure_detection.timeout_ms_min"),
+        ({"failure_detection.timeout_ms_max": "400"}, "failure_detection.timeout_ms_min"),
         ({"failure_detection.phi_failed": "4"}, "failure_detection.phi_suspected"),
         ({"node.name": "n9"}, "cluster.members"),
         ({"node.advertise": "10.0.0.1:7402"}, "node.advertise"),

@@ -33,7 +33,7 @@ def test_clock_by_the_kernels_words_is_synchronised_or_not(
         (
             KernelClock(True, 800.0),
             Severity.WARNING,
-            "wrong by up to 800 ms, and clock.max_clock_skew_ms is 500",
+            "wrong by up to 800 ms, and clock.skew_ms_max is 500",
         ),
         (KernelClock(False, 16_000.0), Severity.WARNING, "no time service keeps it"),
     ],

@@ -87,7 +87,7 @@ def test_peer_by_its_answer_is_judged(
 def test_clocks_of_peers_by_their_distance_are_judged(
     ahead: float, round_trip: float, level: Severity
 ) -> None:
-    """Against clock.max_clock_skew_ms; what the round trip leaves open is not proof."""
+    """Against clock.skew_ms_max; what the round trip leaves open is not proof."""
     finding = judge_clocks(500, {"n2": GOOD._replace(clock_ahead=ahead, round_trip=round_trip), "n3": GOOD})
     assert finding.level == level
     assert f"n2 {ahead * 1000:+.0f} ms (±{round_trip * 500 + 1:.0f}), n3 +10 ms (±2)" in finding.found

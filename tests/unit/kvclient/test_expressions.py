@@ -28,9 +28,9 @@ from kvclient import Compare, Delete, Get, Key, Put, Range, errors
             kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_GREATER, value=b"3"),
         ),
         (
-            "3" < Key("a").value,
+            "3" < Key("a").value,  # noqa: SIM300
             kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_GREATER, value=b"3"),
-        ),  # noqa: SIM300
+        ),
         (
             Key("a").revision == 0,
             kv_pb2.Compare(key=b"a", operator=kv_pb2.COMPARE_OPERATOR_EQUAL, revision=0),

@@ -14,7 +14,7 @@ from kvctl.playground.files import PlaygroundFiles, flatten, new_record, next_no
 
 def test_create_writes_one_configuration_a_node(tmp_path: Path) -> None:
     """Every node knows itself, the cluster's identity, and all members."""
-    settings = {"election": {"timeout_ms_min": 300}, "log.level": 'de"bug', "clock.max_clock_skew_ms": 1.5}
+    settings = {"election": {"timeout_ms_min": 300}, "log.level": 'de"bug', "clock.skew_ms_max": 1.5}
     playground = Playground.create(tmp_path / "pg", 3, 17401, shards=4, settings=settings, command=["x"])
     configs = [tomllib.loads(node.config_path.read_text()) for node in playground.nodes]
     assert [config["node"]["name"] for config in configs] == ["n1", "n2", "n3"]
@@ -31,7 +31,7 @@ def test_create_writes_one_configuration_a_node(tmp_path: Path) -> None:
     }  # fmt: skip
     assert configs[0]["election"] == {"timeout_ms_min": 300}
     assert configs[0]["log"] == {"level": 'de"bug'}
-    assert configs[0]["clock"] == {"max_clock_skew_ms": 1.5}
+    assert configs[0]["clock"] == {"skew_ms_max": 1.5}
     assert playground.endpoints == list(configs[0]["cluster"]["members"].values())
     assert playground.uri == "kv://127.0.0.1:17401,127.0.0.1:17402,127.0.0.1:17403"
 

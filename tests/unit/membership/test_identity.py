@@ -28,7 +28,7 @@ def make_config(name: str = "n1", cluster_id: str = "unit", shards: int = 2) -> 
     """One of two nodes."""
     members = {"n1": "10.0.0.1:7401", "n2": "10.0.0.2:7401"}
     return Config(
-        security=Security(open_to_everyone=True),
+        security=Security(allow_insecure=True),
         node=NodeConfig(name=name, listen=members[name], data_dir="data"),
         cluster=Cluster(id=cluster_id, shards=shards, replication_factor=1, members=members),
     )

@@ -28,7 +28,7 @@ LONG: float = 60.0
 def make_config(name: str, shards: int = 4, cluster_id: str = "unit") -> Config:
     """One of three."""
     return Config(
-        security=Security(open_to_everyone=True),
+        security=Security(allow_insecure=True),
         node=NodeConfig(name=name, listen=MEMBERS[name], data_dir="nowhere"),
         cluster=Cluster(id=cluster_id, shards=shards, replication_factor=3, members=MEMBERS),
     )

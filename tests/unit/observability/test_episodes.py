@@ -131,7 +131,7 @@ async def test_superseded_write_always_leaves_a_trace_on_the_node_that_accepted_
     spans = world.spans()
     assert len(spans) == traces
     for span in spans:
-        assert (span["kvnode.outcome"], span["kvnode.kept"], span["kvnode.superseded.by"]) == (
+        assert (span["kvnode.outcome"], span["kvnode.sampled_by"], span["kvnode.superseded.by"]) == (
             "superseded",
             "superseded",
             "39",
@@ -157,7 +157,7 @@ async def test_writes_that_a_restart_applies_again_leave_no_second_trace() -> No
 
 async def test_superseded_writes_in_a_flood_leave_a_bounded_number_of_traces() -> None:
     """As do requests that nobody sampled."""
-    world = World(kept_per_second_max=5)
+    world = World(tail_samples_per_s_max=5)
     superseded = Superseded(kv_pb2.SUPERSEDED_REASON_STRONG_WRITE, 39)
     world.episodes.on_settled(3, [Settled(write_of(write()), 40, superseded)] * 100)
     assert len(world.spans()) == 5

@@ -15,7 +15,7 @@ from kvnode.observability.child_span import ChildSpan
 from kvnode.observability.recorder import SPANS_AFTER_S, SPANS_AT_ONCE, WINDOW
 from kvnode.observability.rpc import Headers, RpcInstrumentation, headers_of
 from kvnode.observability.spans import Spans
-from kvnode.observability.stages import FORWARD, LOG_QUEUE, REPLY, Timeline
+from kvnode.observability.stages import FORWARD, REPLY, WAL_QUEUE, Timeline
 from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.tracing import SAMPLED, Tracing, current, root
 
@@ -75,7 +75,9 @@ def attributes(span: dict[str, Any]) -> dict[str, Any]:
 
 
 def kept(world: World) -> list[str]:
-    return [found["kvnode.kept"] for found in map(attributes, world.spans()) if "kvnode.kept" in found]
+    return [
+        found["kvnode.sampled_by"] for found in map(attributes, world.spans()) if "kvnode.sampled_by" in found
+    ]
 
 
 def test_requests_are_kept_when_sampled_slow_or_failed() -> None:
@@ -103,7 +105,7 @@ def test_requests_slower_than_the_running_p99_of_their_kind_are_kept() -> None:
 
 def test_requests_that_nobody_sampled_are_kept_only_so_often() -> None:
     """When everything fails, spans must not make it worse; a second later there is room again."""
-    world = World(kept_per_second_max=3)
+    world = World(tail_samples_per_s_max=3)
     for _ in range(10):
         world.request(0.0, "NO_LEADER", "UNAVAILABLE")
     assert (kept(world), world.recorder.unkept) == (["failed"] * 3, 7)
@@ -166,7 +168,7 @@ def test_spans_of_a_write_are_its_stages_its_followers_and_its_batch() -> None:
     index = 7
     timeline = world.recorder.begin("put", STRONG, root(SAMPLED))
     world.now += 1
-    timeline.enter(LOG_QUEUE)
+    timeline.enter(WAL_QUEUE)
     write = times.on_submit(1, [(shard, index, 0)])
     world.now += 1
     times.on_written(write)
@@ -184,7 +186,7 @@ def test_spans_of_a_write_are_its_stages_its_followers_and_its_batch() -> None:
     *parts, request, batch = spans
     assert (request["name"], batch["name"]) == ("Put", "kvnode.log_batch")
     assert [span["name"] for span in parts] == [
-        *("admission", "log_queue", "log_write", "quorum", "apply", "reply"),
+        *("admission", "wal_queue", "wal_write", "quorum", "apply", "reply"),
         *("append", "append"),
     ]
     assert {span["parentSpanId"] for span in parts} == {request["spanId"]}
@@ -224,7 +226,7 @@ def test_call_within_a_trace_continues_it_and_has_the_conventions_attributes() -
         "db.system.name": "kvnode",
         "db.operation.name": "Put",
         "kvnode.consistency": "strong",
-        "kvnode.kept": "sampled",
+        "kvnode.sampled_by": "sampled",
     }
 
 
@@ -330,7 +332,7 @@ def test_spans_of_many_requests_are_made_some_at_a_time_and_not_before_followers
         assert not others
         timers.clear()
         callback()
-        return delay, sum("kvnode.kept" in (span.attributes or {}) for span in world.tracing._latest)
+        return delay, sum("kvnode.sampled_by" in (span.attributes or {}) for span in world.tracing._latest)
 
     assert ring() == (SPANS_AFTER_S, SPANS_AT_ONCE)
     assert ring() == (0.0, SPANS_AT_ONCE + 1)

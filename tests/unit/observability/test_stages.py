@@ -7,11 +7,11 @@ import pytest
 from kvapi.v1 import replication_pb2
 from kvnode.observability.stages import (
     APPLY,
-    LOG_QUEUE,
-    LOG_WRITE,
     QUORUM,
     REPLY,
     UNTIMED,
+    WAL_QUEUE,
+    WAL_WRITE,
     Timeline,
     server_timing,
 )
@@ -60,7 +60,7 @@ def proposal(
     """A request that proposes at 1 and hears of it at 12."""
     timeline = watch.timeline()
     watch.at(1)
-    timeline.enter(LOG_QUEUE)
+    timeline.enter(WAL_QUEUE)
     write = watch.at(submitted).on_submit(1, [(SHARD, INDEX, 0)])
     for moment in sorted({done, committed, applied}):
         if moment == done:
@@ -79,62 +79,62 @@ def proposal(
 def test_proposal_that_waits_for_followers_has_every_stage(watch: Watch) -> None:
     """Queue, own disk, quorum, apply: each with its length, the quorum with who completed it."""
     timeline = proposal(watch, submitted=3, done=5, committed=9, applied=10)
-    assert told(timeline) == {"admission": 1, LOG_QUEUE: 2, LOG_WRITE: 2, QUORUM: 4, APPLY: 1, REPLY: 3}
+    assert told(timeline) == {"admission": 1, WAL_QUEUE: 2, WAL_WRITE: 2, QUORUM: 4, APPLY: 1, REPLY: 3}
     stages = {stage.name: stage for stage in timeline.stages()}
-    assert stages[LOG_WRITE].attributes is watch.times.write_of(SHARD, INDEX)
+    assert stages[WAL_WRITE].attributes is watch.times.write_of(SHARD, INDEX)
     assert stages[QUORUM].attributes == {"kvnode.quorum.node": "n2"}
 
 
 def test_proposal_whose_followers_are_faster_waits_for_its_own_disk(watch: Watch) -> None:
     """Two followers commit it, even before the leader's write begins; but it is applied only when durable here."""
     timeline = proposal(watch, submitted=4, done=10, committed=3, applied=11)
-    assert told(timeline) == {"admission": 1, LOG_QUEUE: 3, LOG_WRITE: 6, APPLY: 1, REPLY: 2}
+    assert told(timeline) == {"admission": 1, WAL_QUEUE: 3, WAL_WRITE: 6, APPLY: 1, REPLY: 2}
 
 
 def test_proposal_whose_own_disk_is_last_has_no_quorum_stage(watch: Watch) -> None:
     """It is committed by its own write."""
     timeline = proposal(watch, submitted=2, done=6, committed=6, applied=7, by="n1")
-    assert told(timeline) == {"admission": 1, LOG_QUEUE: 1, LOG_WRITE: 4, APPLY: 1, REPLY: 6}
+    assert told(timeline) == {"admission": 1, WAL_QUEUE: 1, WAL_WRITE: 4, APPLY: 1, REPLY: 6}
 
 
 def test_proposal_that_is_given_up_says_where_it_stood(watch: Watch) -> None:
     """A deadline that passes: in the queue, on the disk, or waiting for followers that do not answer."""
     timeline = watch.timeline()
-    timeline.enter(LOG_QUEUE)
+    timeline.enter(WAL_QUEUE)
     watch.at(5)
     timeline.proposed(watch.times, SHARD, INDEX)
     timeline.finish()
-    assert told(timeline) == {"admission": 0, LOG_QUEUE: 5, REPLY: 0}
+    assert told(timeline) == {"admission": 0, WAL_QUEUE: 5, REPLY: 0}
 
     watch.at(0)
     timeline = watch.timeline()
-    timeline.enter(LOG_QUEUE)
+    timeline.enter(WAL_QUEUE)
     write = watch.at(1).on_submit(1, [(SHARD, INDEX, 0)])
     watch.at(5)
     timeline.proposed(watch.times, SHARD, INDEX)
     timeline.finish()
-    assert told(timeline) == {"admission": 0, LOG_QUEUE: 1, LOG_WRITE: 4, REPLY: 0}
+    assert told(timeline) == {"admission": 0, WAL_QUEUE: 1, WAL_WRITE: 4, REPLY: 0}
 
     watch.at(0)
     timeline = watch.timeline()
-    timeline.enter(LOG_QUEUE)
+    timeline.enter(WAL_QUEUE)
     watch.at(2).on_written(write)
     watch.at(9)
     timeline.proposed(watch.times, SHARD, INDEX)
     timeline.finish()
-    assert told(timeline) == {"admission": 0, LOG_QUEUE: 1, LOG_WRITE: 1, QUORUM: 7, REPLY: 0}
+    assert told(timeline) == {"admission": 0, WAL_QUEUE: 1, WAL_WRITE: 1, QUORUM: 7, REPLY: 0}
 
 
 def test_eventual_write_is_accepted_once_its_batch_is_durable(watch: Watch) -> None:
     """Its place is its sequence, not an index."""
     timeline = watch.timeline()
-    timeline.enter(LOG_QUEUE)
+    timeline.enter(WAL_QUEUE)
     write = watch.at(1).on_submit(4, [(SHARD, 0, 11)])
     watch.at(3).on_written(write)
     watch.at(4)
     timeline.accepted(watch.times, SHARD, 10)
     timeline.finish()
-    assert told(timeline) == {"admission": 0, LOG_QUEUE: 1, LOG_WRITE: 2, REPLY: 1}
+    assert told(timeline) == {"admission": 0, WAL_QUEUE: 1, WAL_WRITE: 2, REPLY: 1}
 
 
 def test_stage_that_comes_twice_is_told_as_a_sum(watch: Watch) -> None:

@@ -85,11 +85,11 @@ def test_old_certificate_without_alternative_names_is_explained(tmp_path: Path) 
 def test_node_beyond_loopback_without_protection_names_the_two_ways_on(listen: str) -> None:
     """Certificates that plain connections get around are none."""
     flags = {"node.listen": listen, "node.advertise": "10.0.0.1:7401"}
-    with pytest.raises(ConfigError, match=r"kvctl cert new.*open_to_everyone"):
+    with pytest.raises(ConfigError, match=r"kvctl cert new.*allow_insecure"):
         Config.load(None, flags, {}, "local")
-    with pytest.raises(ConfigError, match="open_to_everyone"):
+    with pytest.raises(ConfigError, match="allow_insecure"):
         Config.load(None, flags | {"security.credentials": "n1", "security.plain": "accept"}, {}, "local")
-    for way in ({"security.credentials": "n1"}, {"security.open_to_everyone": "true"}):
+    for way in ({"security.credentials": "n1"}, {"security.allow_insecure": "true"}):
         Config.load(None, flags | way, {}, "local")
 
 

@@ -77,10 +77,10 @@ def test_latency_of_an_interval_without_requests_has_no_rows() -> None:
 
 def test_latency_rows_come_in_the_order_of_stages() -> None:
     """As a request passes them; what this version does not know comes last."""
-    stages = ("reply", "unheard_of", "log_write", "", "admission")
+    stages = ("reply", "unheard_of", "wal_write", "", "admission")
     series = {("put", STRONG, stage): histogram([1]) for stage in stages}
     rows = Snapshot({"n1": NodeLatency(1, 0, 0, series)}).rows()
-    assert [row.stage for row in rows] == ["", "admission", "log_write", "reply", "unheard_of"]
+    assert [row.stage for row in rows] == ["", "admission", "wal_write", "reply", "unheard_of"]
 
 
 def test_latency_of_traces_is_exact() -> None:
@@ -95,7 +95,7 @@ def test_latency_of_traces_is_exact() -> None:
     assert rows[""].max == pytest.approx(48_120)
     assert rows["admission"].p50 == pytest.approx(100)
     assert rows["admission"].p999 == pytest.approx(2000)
-    assert rows["log_queue"].max == 0
+    assert rows["wal_queue"].max == 0
     assert (sampled["client"].count, sampled["admission"].max) == (99, pytest.approx(100))
 
 
@@ -104,7 +104,7 @@ def _serve(cluster: AdminCluster, name: str, values_us: Iterable[int], incarnati
     answer = observability_pb2.LatencyResponse(
         node=name, incarnation=incarnation, at_ms=61_000, since_ms=1_000
     )
-    for stage in ("", "log_write"):
+    for stage in ("", "wal_write"):
         answer.series.add(
             operation="put", consistency=STRONG, stage=stage, histogram=histogram(values_us).to_pb()
         )
@@ -123,7 +123,7 @@ def test_latency_command_asks_all_nodes(run: Run, cluster: AdminCluster) -> None
         *("OPERATION", "CONSISTENCY", "STAGE", "COUNT", "AVERAGE", "MIN", "MAX", "P50", "P95", "P99", "P99.9")
     ]
     assert lines[2].split()[:4] == ["put", "strong", "whole", "4"]
-    assert lines[3].split()[:4] == ["put", "strong", "log_write", "4"]
+    assert lines[3].split()[:4] == ["put", "strong", "wal_write", "4"]
     assert len(lines) == 4
     assert len(run("latency", "--no-stages").out.splitlines()) == 3
     assert "cluster.Status" in run("latency", "--operation", "cluster").out

@@ -39,7 +39,7 @@ class Recorded:
     def __init__(self) -> None:
         self.latency = {
             ("put", STRONG, ""): histogram(900, 3_000, 70_000),
-            ("put", STRONG, "log_write"): histogram(500, 2_000, 60_000),
+            ("put", STRONG, "wal_write"): histogram(500, 2_000, 60_000),
             ("get", EVENTUAL, ""): histogram(40),
         }
         self.outcomes = {

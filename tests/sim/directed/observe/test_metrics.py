@@ -28,7 +28,7 @@ LABELS = {
     "operation": {"put", "get"},
     "consistency": {"strong", "eventual"},
     "outcome": {"OK", "NO_LEADER", "ok", "failed"},
-    "stage": {"log_write"},
+    "stage": {"wal_write"},
     "queue": {
         "proposals",
         "reads",
@@ -125,8 +125,8 @@ async def test_metrics_histograms_are_cumulative_and_in_seconds(nodes: InMemoryC
     }
     assert within == {"0.0005": 0, "0.001": 1}
     assert value(shown, "kvnode_request_duration_seconds_bucket", le="0.1", **put) == 3
-    assert value(shown, "kvnode_log_batch_records_bucket", le="4.0") == 2
-    assert value(shown, "kvnode_log_records_total") == 204
+    assert value(shown, "kvnode_wal_batch_records_bucket", le="4.0") == 2
+    assert value(shown, "kvnode_wal_records_total") == 204
 
 
 @on_in_memory_cluster
@@ -136,7 +136,7 @@ async def test_metrics_of_requests_say_how_they_ended(nodes: InMemoryCluster) ->
     put = {"operation": "put", "consistency": "strong"}
     assert value(shown, "kvnode_requests_total", outcome="OK", **put) == 2
     assert value(shown, "kvnode_requests_total", outcome="NO_LEADER", **put) == 1
-    assert value(shown, "kvnode_request_stage_duration_seconds_count", stage="log_write", **put) == 3
+    assert value(shown, "kvnode_request_stage_duration_seconds_count", stage="wal_write", **put) == 3
 
 
 @on_in_memory_cluster
@@ -158,7 +158,7 @@ async def test_metrics_of_a_consistency_nobody_knows_make_one_series(nodes: InMe
 async def test_metrics_without_a_recorder_leave_requests_out(nodes: InMemoryCluster) -> None:
     """What is not measured has no series, rather than a zero that would be wrong."""
     shown = exposed(Metrics(nodes.nodes["n1"]).read())
-    assert not {"kvnode_requests", "kvnode_log_fsync_duration_seconds", "kvnode_wire_calls"} & shown.keys()
+    assert not {"kvnode_requests", "kvnode_wal_fsync_duration_seconds", "kvnode_grpc_calls"} & shown.keys()
     assert "kvnode_shard_leader" in shown
 
 
@@ -206,7 +206,7 @@ async def test_metrics_of_a_node_without_its_peers_show_what_waits(nodes: InMemo
     assert value(shown, "kvnode_replication_lag_entries", shard=str(shard), peer=peer) == 5
     await nodes.until(lambda: nodes.loop.time() > now + 4)
     shown = exposed(metrics_of(leader).read())
-    assert value(shown, "kvnode_peer_silence_seconds", peer=peer) > 3
+    assert value(shown, "kvnode_peer_last_heard_seconds", peer=peer) > 3
     assert value(shown, "kvnode_peer_phi", peer=peer) > 5
     assert value(shown, "kvnode_peer_suspected", peer=peer) == 1
     assert value(shown, "kvnode_peer_state", peer=peer, state="FAILED") == 1
@@ -238,7 +238,7 @@ async def test_metrics_of_clocks_show_who_is_ahead(nodes: InMemoryCluster) -> No
     shown = exposed(metrics_of(node).read())
     assert value(shown, "kvnode_clock_ahead_seconds") == 0.3
     assert value(shown, "kvnode_clock_skew_max_seconds") == 9
-    assert value(shown, "kvnode_clock_refusals_total") == 1
+    assert value(shown, "kvnode_clock_rejected_total") == 1
     assert wall_ms > EPOCH_MS
 
 
@@ -261,7 +261,7 @@ async def test_metrics_of_transactions_count_locks_where_the_shard_is_led(nodes:
     held = {name: value(one, "kvnode_transactions_prepared") for name, one in shown.items()}
     assert sum(held.values()) == 1  # The anchor's own share has ended with its decision.
     holder = next(name for name, count in held.items() if count)
-    assert value(shown[holder], "kvnode_locks") == 1
+    assert value(shown[holder], "kvnode_txn_locks") == 1
     started = nodes.loop.time()
     await nodes.until(lambda: nodes.loop.time() > started + 0.5)
     assert value(exposed(metrics_of(nodes.nodes[holder]).read()), "kvnode_transaction_oldest_seconds") > 0.4

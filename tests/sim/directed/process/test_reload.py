@@ -54,7 +54,12 @@ async def test_reload_applies_each_setting_that_can_be(nodes: InMemoryCluster) -
         node.config,
         log={"level": "error"},
         storage={"quota_bytes": 1 << 40, "memtable_size_bytes": 1 << 20, "flush_interval_s": 7.0},
-        tracing={"sample_ratio": 0.5, "slow_ms": 3.0, "sampled_load_max": 9, "kept_per_second_max": 77},
+        tracing={
+            "sample_ratio": 0.5,
+            "slow_ms": 3.0,
+            "head_sample_base_rate_max": 9,
+            "tail_samples_per_s_max": 77,
+        },
     )
     applied, waiting = reload.apply(target, wanted)
     assert {change.setting for change in applied} == set(reload.RELOADABLE)

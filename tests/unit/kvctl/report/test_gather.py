@@ -123,7 +123,7 @@ def test_latency_of_nodes_merges_them_and_leaves_operators_out() -> None:
     """Histograms are added; calls such as this report's own are no load; the costliest kind comes first, parts last."""
     series = {
         ("put", STRONG, ""): histogram([1000] * 99),
-        ("put", STRONG, "log_write"): histogram([800] * 99),
+        ("put", STRONG, "wal_write"): histogram([800] * 99),
         ("get", STRONG, ""): histogram([10]),
         ("txn/prepare", STRONG, ""): histogram([1_000_000]),
         ("cluster.Status", 0, ""): histogram([9_000_000]),
@@ -140,7 +140,7 @@ def test_latency_of_nodes_merges_them_and_leaves_operators_out() -> None:
     assert found.distributions[Kind("put", "strong")].count == 100
     assert found.distributions[Kind("put", "strong")].max_us == 5000
     assert [(one.stage, one.summary.count) for one in found.stages[Kind("put", "strong")]] == [
-        ("log_write", 99)
+        ("wal_write", 99)
     ]
     assert found.since_ms == AT_MS
     assert gather.latency_of_nodes(Snapshot()) is None
@@ -159,7 +159,7 @@ def test_latency_of_spans_agrees_with_kvctl_latency(store: TraceStore) -> None:
     client = found.stages[PUT]
     node = found.stages[Kind("put", "strong")]
     assert [one.stage for one in client] == ["client.queue", "client.call"]
-    assert [one.stage for one in node][:3] == ["admission", "log_queue", "log_write"]
+    assert [one.stage for one in node][:3] == ["admission", "wal_queue", "wal_write"]
 
 
 def test_latency_of_nodes_is_joined_by_the_clients_view(store: TraceStore) -> None:

@@ -240,7 +240,7 @@ def test_waterfall_fades_what_was_not_waited_for_and_not_its_parents() -> None:
     """A parent is on the path where a child is."""
     rows = [
         Row(0, "kvapi.v1.KV/Put", "n1", 0, 100, 0, False, False, ""),
-        Row(1, "log_write", "n1", 0, 60, 60, False, False, ""),
+        Row(1, "wal_write", "n1", 0, 60, 60, False, False, ""),
         Row(1, "append", "n2", 0, 90, 0, False, True, "LOST"),
     ]
     seen = Seen(page(report(slowest=[slow(rows)], slowest_of_all=1)))

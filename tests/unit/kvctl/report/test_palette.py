@@ -32,9 +32,9 @@ VISIONS = {
     ),
 }
 TOGETHER = {
-    "put": ("network", "admission", "log_queue", "log_write", "fsync", "quorum", "append", "apply", "reply"),
+    "put": ("network", "admission", "wal_queue", "wal_write", "fsync", "quorum", "append", "apply", "reply"),
     "get": ("client.queue", "network", "admission", "read_index", "reply"),
-    "txn": ("network", "lock_wait", "log_queue", "fsync", "append", "apply", "prepare", "decide", "reply"),
+    "txn": ("network", "lock_wait", "wal_queue", "fsync", "append", "apply", "prepare", "decide", "reply"),
 }
 """Stages that usually lie on each other, by operation."""
 DIFFERENCE_MIN = 10.0

@@ -91,9 +91,9 @@ def test_path_of_a_slow_put_says_where_the_time_went() -> None:
         ("client.queue", ""),
         ("network", "n1"),
         ("admission", "n1"),
-        ("log_write", "n1"),
+        ("wal_write", "n1"),
         ("fsync", "n1"),
-        ("log_write", "n2"),
+        ("wal_write", "n2"),
         ("fsync", "n2"),
         ("network", "n2"),
         ("apply", "n1"),
@@ -121,10 +121,10 @@ def test_path_of_a_transaction_descends_into_the_last_vote() -> None:
     scene.stage("reply", 29, 30, server, node="n1")
     for node_name, end in (("n2", 12), ("n3", 19)):
         vote = scene.add("prepare", 1, end, prepare, node=node_name)
-        scene.stages(vote, node_name, 1, {"admission": 1, "log_write": end - 2})
+        scene.stages(vote, node_name, 1, {"admission": 1, "wal_write": end - 2})
     parts = by_part(critical_path(build(scene.spans).roots[0]))
     assert {tuple(part): ns / MS for part, ns in parts.items()} == {
-        ("log_write", "n3"): 17,
+        ("wal_write", "n3"): 17,
         ("decide", "n1"): 9,
         ("prepare", "n1"): 2,
         ("admission", "n3"): 1,

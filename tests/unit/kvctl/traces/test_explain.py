@@ -14,7 +14,7 @@ from kvctl.traces.span import Span
 from kvctl.traces.tree import build
 from tests.support.synthetic_traces import Follower, Put, Scene, slow_put, trace_id_of
 
-USUAL = Typical(500, 3.1 * MS, {"fsync": 0.4 * MS, "network": 0.3 * MS, "log_queue": 0.1 * MS})
+USUAL = Typical(500, 3.1 * MS, {"fsync": 0.4 * MS, "network": 0.3 * MS, "wal_queue": 0.1 * MS})
 
 
 def told(spans: Iterable[Span], typical: Typical | None = None, others: Iterable[Span] = ()) -> str:
@@ -77,8 +77,8 @@ def test_explain_counts_what_took_longer_than_usual_not_what_took_long() -> None
     [
         ("leader_wait", "waiting for a leader on n1"),
         ("lock_wait", "waiting on n1 for the lock that a transaction held"),
-        ("log_queue", "waiting on n1 for an earlier write of the log"),
-        ("log_write", "writing the log of n1"),
+        ("wal_queue", "waiting on n1 for an earlier write of the log"),
+        ("wal_write", "writing the log of n1"),
         ("quorum", "waiting for a quorum"),
         ("apply", "being applied on n1"),
         ("read_index", "confirming with a quorum what n1 may read"),
@@ -99,7 +99,7 @@ def test_explain_names_each_stage_in_words(stage: str, words: str) -> None:
     ("follower", "words"),
     [
         (Follower(network=80), "80 of 81 ms on the way between n1 and n2"),
-        (Follower(log_queue=80), "80 of 81 ms waiting on n2 for an earlier write of the log"),
+        (Follower(wal_queue=80), "80 of 81 ms waiting on n2 for an earlier write of the log"),
         (Follower(write=80), "80 of 81 ms writing the log of n2"),
         (Follower(fsync=80), "80 of 81 ms waiting for fsync on n2"),
     ],
@@ -161,7 +161,7 @@ def test_explain_of_a_queue_for_the_log_tells_of_the_write_before() -> None:
         kvnode__batch__records=1512,
         kvnode__log__fsync_us=38_000,
     )
-    assert told(one_stage("log_queue").spans, others=[before]) == (
+    assert told(one_stage("wal_queue").spans, others=[before]) == (
         "Put took 44 ms on n1: 41 of 44 ms waiting on n1 for an earlier write of the log; "
         "the group commit before it (1,512 records) took 40 ms, 38 ms of it fsync."
     )
@@ -181,7 +181,7 @@ def test_explain_of_a_large_group_commit_tells_its_size() -> None:
     scene = Scene()
     server = scene.server("Put", 0, 30, None, "n1")
     size = {"kvnode__batch__records": 1024, "kvnode__batch__size_bytes": 5 << 20}
-    scene.stage("log_write", 0, 29, server, node="n1", kvnode__log__fsync_us=2000, **size)
+    scene.stage("wal_write", 0, 29, server, node="n1", kvnode__log__fsync_us=2000, **size)
     assert told(scene.spans) == (
         "Put took 30 ms on n1: 27 of 30 ms writing the log of n1; its group commit on n1 held 1,024 records, 5.0 MiB."
     )
@@ -194,7 +194,7 @@ def test_explain_of_a_batch_tells_once_of_the_commits_that_its_operations_share(
     for number in range(26):
         name, records = ("n1/1/7", 400) if number < 20 else ("n1/1/8", 100)
         scene.stage(
-            "log_write", 0, 29, server, node="n1", kvnode__batch__id=name, kvnode__batch__records=records
+            "wal_write", 0, 29, server, node="n1", kvnode__batch__id=name, kvnode__batch__records=records
         )
     assert told(scene.spans).endswith(
         "writing the log of n1; its 2 group commits on n1 together held 500 records."
@@ -236,7 +236,7 @@ def test_explain_of_retries_tells_what_went_wrong_before() -> None:
     for error in ("NO_LEADER", "NO_LEADER", "CONNECTION_LOST"):
         call = scene.stage("client.call", at, at + 10, root)
         scene.server("Put", at + 1, at + 9, call, "n1", error__type=error)
-        scene.stage("client.pause", at + 10, at + 210, root, error__type=error)
+        scene.stage("client.backoff", at + 10, at + 210, root, error__type=error)
         at += 210
     call = scene.stage("client.call", at, 700, root)
     scene.server("Put", at + 1, 699, call, "n2")
@@ -290,7 +290,7 @@ def test_explain_of_a_transaction_names_its_phase() -> None:
     prepare = scene.stage("prepare", 0, 45, server, node="n1")
     scene.stage("reply", 45, 50, server, node="n1")
     vote = scene.add("prepare", 1, 44, prepare, node="n2")
-    scene.stage("log_write", 1, 44, vote, node="n2", kvnode__log__fsync_us=42_000)
+    scene.stage("wal_write", 1, 44, vote, node="n2", kvnode__log__fsync_us=42_000)
     assert told(scene.spans) == "Txn took 50 ms on n1: 42 of 50 ms waiting for fsync on n2 (prepare)."
 
 
@@ -311,7 +311,7 @@ def test_explain_of_a_failure_begins_with_it() -> None:
 
 def test_explain_of_a_superseded_write_says_what_became_of_it() -> None:
     """It was answered, and lost later: the span of its application, on some node, is linked to it."""
-    scene = one_stage("log_write")
+    scene = one_stage("wal_write")
     outcome = {"kvnode__outcome": "superseded", "kvnode__cause": "SUPERSEDED_REASON_STRONG_WRITE"}
     other = Scene(trace_id_of(9))
     applied = [

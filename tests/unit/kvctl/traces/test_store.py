@@ -140,7 +140,9 @@ def test_store_slowest_requests_come_each_in_its_trace(store: TraceStore) -> Non
 def test_filters_of_the_command_line_hold_all_at_once(store: TraceStore) -> None:
     """Operation, reason, node, least duration, time, errors, and conditions of one's own."""
     failed = Scene(trace_id_of(0xFFFF0000))
-    failed.server("Get", 0, 2, None, "n3", error__type="NO_LEADER", kvnode__kept="failed", kvnode__shard=5)
+    failed.server(
+        "Get", 0, 2, None, "n3", error__type="NO_LEADER", kvnode__sampled_by="failed", kvnode__shard=5
+    )
     store.add(failed.spans)
     assert chosen(store, filter_of(operation="GET")) == ["ffff"]
     assert chosen(store, filter_of(kept="slow")) == ["4bf9"]

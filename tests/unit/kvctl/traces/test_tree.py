@@ -32,7 +32,7 @@ def test_tree_of_a_put_has_every_span_once_in_its_place() -> None:
     assert sorted(real) == sorted(span.span_id for span in scene.spans)
     server = find(trace, "server")
     stages = [child.stage for child in server.children if not child.concurrent]
-    assert stages == ["admission", "log_queue", "log_write", "quorum", "apply", "reply"]
+    assert stages == ["admission", "wal_queue", "wal_write", "quorum", "apply", "reply"]
     assert [child.where for child in server.children if child.concurrent] == ["n2", "n3"]
 
 
@@ -107,7 +107,7 @@ def test_tree_of_a_call_that_was_given_up_leaves_the_server_where_it_was() -> No
 
 def test_tree_of_a_quorum_tells_what_the_follower_did() -> None:
     """On its way, behind earlier writes, writing, in fsync, and on its way back; only what fell into the leader's wait."""
-    follower = Follower(network=2, log_queue=3, write=1, fsync=5)
+    follower = Follower(network=2, wal_queue=3, write=1, fsync=5)
     trace = build(Put(fsync=0.4, followers={"n2": follower}).scene().spans)
     quorum = find(trace, "quorum")
     (append,) = quorum.children
@@ -115,9 +115,9 @@ def test_tree_of_a_quorum_tells_what_the_follower_did() -> None:
     parts = {
         node.stage: node.duration_ns / MS
         for node in append.walk()
-        if node.stage in ("log_queue", "log_write", "fsync")
+        if node.stage in ("wal_queue", "wal_write", "fsync")
     }
-    assert parts == pytest.approx({"log_queue": 3, "log_write": 6, "fsync": 5})
+    assert parts == pytest.approx({"wal_queue": 3, "wal_write": 6, "fsync": 5})
     ways = [node.duration_ns / MS for node in append.children if node.stage == "network"]
     assert ways == pytest.approx([0.5, 1])  # half of the way there fell into the leader's own write
     assert append.end_ns == quorum.end_ns
@@ -151,8 +151,8 @@ def test_tree_of_a_write_takes_the_fsync_from_its_group_commit() -> None:
     """A stage that names only its batch: the batch's span, of another trace, knows the rest."""
     scene = Put(write=1, fsync=4).scene()
     spans = [
-        replace(span, attributes={"kvnode.stage": "log_write", "kvnode.batch.id": "n1/3/871"})
-        if span.stage == "log_write"
+        replace(span, attributes={"kvnode.stage": "wal_write", "kvnode.batch.id": "n1/3/871"})
+        if span.stage == "wal_write"
         else span
         for span in scene.spans
     ]
@@ -164,7 +164,7 @@ def test_tree_of_a_write_takes_the_fsync_from_its_group_commit() -> None:
         node="n1",
         kvnode__batch__id="n1/3/871",
         kvnode__log__fsync_us=4000,
-        kvnode__stage="log_write",
+        kvnode__stage="wal_write",
     )
     assert not [node for node in build(spans).walk() if node.stage == "fsync" and node.where == "n1"]
     trace = build(spans, Related([commit]))
@@ -273,7 +273,7 @@ def test_related_spans_are_found_by_link_time_and_place() -> None:
     """The group commit by its id, the replication by its link, the election by shard and time, the stall by node and time."""
     scene = Scene()
     root = scene.server("Put", 0, 100, None, "n1")
-    scene.stages(root, "n1", 0, {"leader_wait": 50, "log_queue": 20, "log_write": 25, "reply": 5})
+    scene.stages(root, "n1", 0, {"leader_wait": 50, "wal_queue": 20, "wal_write": 25, "reply": 5})
     other = Scene(trace_id_of(9))
     wanted = [
         other.add("kvnode.election", -5, 49, node="n2", kvnode__shard=3),

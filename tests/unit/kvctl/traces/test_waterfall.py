@@ -50,7 +50,7 @@ def test_waterfall_rows_say_what_was_waited_for() -> None:
     assert next(row.critical_ns for row in shown if row.name == "fsync" and row.where == "n2") == round(
         41.6 * MS
     )
-    assert "log_queue" not in [row.name for row in shown]
+    assert "wal_queue" not in [row.name for row in shown]
 
 
 def test_waterfall_of_an_error_shows_its_reason() -> None:

@@ -20,7 +20,7 @@ OTHER = Origin("b", 3)
 
 def holder(held_max: int = 100) -> PendingWrites:
     """Node a's, in its seventh life."""
-    return PendingWrites(0, ME, held_max, relay_after=0.5)
+    return PendingWrites(0, ME, held_max, handoff_after=0.5)
 
 
 def write(

@@ -105,7 +105,7 @@ def test_silence_below_the_floor_is_not_suspected_and_soon_after_it_is() -> None
 
 def test_silence_that_is_shorter_than_a_higher_floor_is_borne() -> None:
     """The floor holds although phi is far above the threshold."""
-    n1 = Observer("n2", "n3", silence_ms_min=2000)
+    n1 = Observer("n2", "n3", timeout_ms_min=2000)
     n1.run(10.0, "n2", "n3")
     n1.run(1.8, "n3")
     assert n1.detector.phi("n2", n1.now) > 50.0
