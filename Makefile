@@ -132,9 +132,10 @@ fmt: setup ## Format the code and sort its imports.
 	$(BIN)/ruff check --quiet --fix-only .
 	$(BIN)/ruff format .
 
-lint: setup ## Look for mistakes and unformatted code.
+lint: setup ## Look for mistakes, unformatted code and imports that break the layers.
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	PYTHONPATH=client $(BIN)/lint-imports --no-cache
 
 type: setup ## Check types, strictly.
 	$(BIN)/mypy

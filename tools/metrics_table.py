@@ -11,7 +11,7 @@ import re
 import sys
 from pathlib import Path
 
-from kvnode.observability.metrics.definitions import SECTIONS, Family
+from kvnode.metrics.definitions import SECTIONS, Family
 
 PAGE = Path(__file__).resolve().parent.parent / "docs" / "metrics.md"
 PLACE = re.compile(r"(<!-- metrics -->\n).*?(<!-- end -->)", re.DOTALL)

@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvapi.v1 import access_pb2, access_pb2_grpc, members_pb2
 from kvnode import cluster_version
-from kvnode.api.members_admin import ask_for_change
+from kvnode.api.members_admin import MapChangeClient
 from kvnode.grpc_status import answer
+from kvnode.membership.controller import ClusterMapController
+from kvnode.routing.proposer import Proposer
 from kvnode.security.principal import CALLER
 from kvnode.security.rbac import ADMIN_ROLE, ADMIN_USER
 
-if TYPE_CHECKING:
-    from kvnode.node import Node
-
 
 class AccessService(access_pb2_grpc.AccessServicer):
-    """Of one node, which may be any."""
+    """Lists and changes the access rules. Any node can serve these requests."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(
+        self, controller: ClusterMapController, changes: MapChangeClient, proposer: Proposer
+    ) -> None:
+        self._controller = controller
+        self._changes = changes
+        self._proposer = proposer
 
     async def WhoAmI(self, request: access_pb2.WhoAmIRequest, context: Any) -> access_pb2.WhoAmIResponse:
         """The caller."""
@@ -39,7 +42,7 @@ class AccessService(access_pb2_grpc.AccessServicer):
     ) -> access_pb2.ListAccessResponse:
         """The rules."""
         rules = access_pb2.AccessRules(roles=[ADMIN_ROLE], users=[ADMIN_USER])
-        rules.MergeFrom(self._node.map.access)
+        rules.MergeFrom(self._controller.map.access)
         for token in rules.tokens:
             token.ClearField("sha256")
         return access_pb2.ListAccessResponse(rules=rules)
@@ -51,6 +54,6 @@ class AccessService(access_pb2_grpc.AccessServicer):
         return await answer(context, self._change(request))
 
     async def _change(self, request: access_pb2.ChangeAccessRequest) -> access_pb2.ChangeAccessResponse:
-        self._node.local.intake.check_not_split()
-        cluster_version.require(self._node.map.level, cluster_version.ACCESS, "users, roles and tokens")
-        return (await ask_for_change(self._node, members_pb2.ChangeRequest(access=request))).access
+        self._proposer.check_not_split()
+        cluster_version.require(self._controller.map.level, cluster_version.ACCESS, "users, roles and tokens")
+        return (await self._changes.request(members_pb2.ChangeRequest(access=request))).access

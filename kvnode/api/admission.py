@@ -17,7 +17,7 @@ import kvwire
 from kvnode import limits
 from kvnode.errors import Overloaded
 from kvnode.grpc_status import DETAILS_KEY, to_status
-from kvnode.routing.context import Parking
+from kvnode.runtime.request_context import Parking
 from kvnode.types import NodeName, Seconds
 
 WAIT_S_MAX: Seconds = 0.4

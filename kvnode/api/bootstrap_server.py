@@ -10,9 +10,8 @@ import grpc
 from grpc_health.v1 import health_pb2_grpc
 
 from kvapi.v1 import members_pb2
+from kvnode.api.health import KV_SERVICE, LEADER_SERVICE, HealthService
 from kvnode.api.listener import Listener
-from kvnode.api.server import KV_SERVICE, LEADER_SERVICE
-from kvnode.api.standard import HealthService
 from kvnode.errors import KvnodeError, NotAMember, Unavailable
 from kvnode.grpc_status import abort
 from kvnode.peer.rpcs import PEER_RPCS

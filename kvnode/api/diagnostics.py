@@ -2,41 +2,66 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2, observability_pb2
 from kvnode.errors import InvalidRequest
+from kvnode.metrics.registry import Metrics
+from kvnode.observability.telemetry import Telemetry
 from kvnode.protocol.raft import leader_history
+from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.event_log import ClusterEventLog
+from kvnode.shard.replica import Replica
+from kvnode.types import Origin, Seconds, Shard
 
-if TYPE_CHECKING:
-    from kvnode.node import Node
 
-
+@dataclass(frozen=True, kw_only=True)
 class DiagnosticsHandlers:
-    """Answers from what the node's parts recorded."""
+    """Serves the events, latencies, traces and metrics that this node has recorded."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    me: Origin
+    started_at: Seconds
+    loop: asyncio.AbstractEventLoop
+    wall_ms: Callable[[], int]
+    shard_map: ShardMap
+    replicas: Mapping[Shard, Replica]
+    event_log: ClusterEventLog
+    telemetry: Telemetry
+    metrics: Metrics
+
+    async def events(self, request: cluster_pb2.EventsRequest) -> cluster_pb2.EventsResponse:
+        """The failure detector's record, the latest first."""
+        members = self.shard_map.members
+        if request.node and request.node not in members:
+            raise InvalidRequest(
+                "node", f"{request.node[:64]!r} is not a member; the members are {', '.join(members)}"
+            )
+        events = [
+            event
+            for event in reversed(self.event_log.events)
+            if not request.node or event.node == request.node
+        ]
+        return cluster_pb2.EventsResponse(events=events[: request.limit or 100])
 
     async def availability(
         self, request: cluster_pb2.AvailabilityRequest
     ) -> cluster_pb2.AvailabilityResponse:
         """Failures, leaderships, outcomes."""
-        node = self._node
-        at_ms = node.ports.wall_ms()
-        now = node.loop.time()
-        history = node.membership.history
+        at_ms = self.wall_ms()
+        now = self.loop.time()
         response = cluster_pb2.AvailabilityResponse(
-            node=node.me.node,
+            node=self.me.node,
             at_ms=at_ms,
             started_ms=self._started_ms(at_ms),
-            events=history.events,
-            leaderships=history.leaderships,
+            events=self.event_log.events,
+            leaderships=self.event_log.leaderships,
         )
-        for (operation, consistency, outcome), count in node.observer.recorder.outcomes.items():
+        for (operation, consistency, outcome), count in self.telemetry.recorder.outcomes.items():
             response.outcomes.add(operation=operation, consistency=consistency, outcome=outcome, count=count)
-        for shard, replica in node.replicas.items():
+        for shard, replica in self.replicas.items():
             if waits := leader_history.without_leader(replica.raft):
                 previous, since = waits
                 response.without_leader.add(
@@ -45,16 +70,15 @@ class DiagnosticsHandlers:
         return response
 
     def _started_ms(self, at_ms: int) -> int:
-        return at_ms - int((self._node.loop.time() - self._node.started_at) * 1000)
+        return at_ms - int((self.loop.time() - self.started_at) * 1000)
 
     async def latency(self, request: observability_pb2.LatencyRequest) -> observability_pb2.LatencyResponse:
         """How long requests took."""
-        node = self._node
-        at_ms = node.ports.wall_ms()
+        at_ms = self.wall_ms()
         response = observability_pb2.LatencyResponse(
-            node=node.me.node, incarnation=node.me.incarnation, at_ms=at_ms, since_ms=self._started_ms(at_ms)
+            node=self.me.node, incarnation=self.me.incarnation, at_ms=at_ms, since_ms=self._started_ms(at_ms)
         )
-        for (operation, consistency, stage), histogram in node.observer.recorder.latency.items():
+        for (operation, consistency, stage), histogram in self.telemetry.recorder.latency.items():
             response.series.add(
                 operation=operation,
                 consistency=consistency,
@@ -65,9 +89,7 @@ class DiagnosticsHandlers:
 
     async def stats(self, request: observability_pb2.StatsRequest) -> observability_pb2.StatsResponse:
         """The metrics."""
-        return observability_pb2.StatsResponse(
-            node=self._node.me.node, metrics=await self._node.metrics.text()
-        )
+        return observability_pb2.StatsResponse(node=self.me.node, metrics=await self.metrics.text())
 
     async def traces(self, request: observability_pb2.TracesRequest) -> observability_pb2.TracesResponse:
         """The latest traces."""
@@ -75,9 +97,8 @@ class DiagnosticsHandlers:
             raise InvalidRequest(
                 "trace_id", f"{request.trace_id[:64]!r} is not a trace id; expected 32 lower-case hex digits"
             )
-        observer = self._node.observer
-        observer.recorder.flush()
+        self.telemetry.recorder.flush()
         trace_id = int(request.trace_id, 16) if request.trace_id else 0
         # (Thousands of spans become text: on a thread, where nobody waits for it.)
-        lines = await self._node.loop.run_in_executor(None, observer.tracing.latest, trace_id, request.limit)
-        return observability_pb2.TracesResponse(node=self._node.me.node, lines=lines)
+        lines = await self.loop.run_in_executor(None, self.telemetry.tracing.latest, trace_id, request.limit)
+        return observability_pb2.TracesResponse(node=self.me.node, lines=lines)

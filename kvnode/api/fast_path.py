@@ -27,13 +27,13 @@ from kvnode.api.validation import kv as validation_kv
 from kvnode.api.validation import lease
 from kvnode.codec import kv
 from kvnode.codec.kv import EVENTUAL, STRONG
-from kvnode.codec.responses import write_result
 from kvnode.errors import KvnodeError, NoLeader
 from kvnode.invariant import InvariantViolated
 from kvnode.observability.stages import OPERATIONS, READ_INDEX, REPLY, Timeline
 from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.protocol.two_phase_commit.locks import Locks
-from kvnode.routing.context import time_to_serve
+from kvnode.routing.responses import write_result
+from kvnode.runtime.request_context import time_to_serve
 from kvnode.shard.replica import Replica
 from kvnode.shard.transaction_table import Locked
 from kvnode.types import Index, Seconds

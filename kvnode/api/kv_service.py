@@ -24,8 +24,9 @@ from kvnode.invariant import InvariantViolated
 from kvnode.leases.router import LeaseRouter
 from kvnode.observability.rpc import Headers, RpcInstrumentation, headers_of
 from kvnode.observability.stages import OPERATIONS, REPLY, Timeline
-from kvnode.routing.context import HOPS_MAX, UNACCOUNTED, Parking, RequestContext, time_to_serve
+from kvnode.routing.range_router import RangeRouter
 from kvnode.routing.router import Router
+from kvnode.runtime.request_context import HOPS_MAX, UNACCOUNTED, Parking, RequestContext, time_to_serve
 from kvnode.security.principal import CALLER
 from kvnode.transactions.router import TransactionRouter
 from kvnode.types import Seconds
@@ -64,6 +65,7 @@ class KvService(kv_pb2_grpc.KVServicer):
     def __init__(
         self,
         router: Router,
+        ranges: RangeRouter,
         transactions: TransactionRouter,
         leases: LeaseRouter,
         watches: WatchManager,
@@ -71,6 +73,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         overload: AdmissionController,
     ) -> None:
         self.router = router
+        self._ranges = ranges
         self._transactions = transactions
         self.calls = calls
         self._leases = leases
@@ -247,7 +250,7 @@ class KvService(kv_pb2_grpc.KVServicer):
         """Checks and serves one page of a range."""
         kv.check_range(request, self.router.map.shards)
         self.router.local.check_generation(request.session)
-        response = await self.router.range(request, context)
+        response = await self._ranges.range(request, context)
         if request.text:
             for item in response.items:
                 kv.encode_text_fields(item, item.key)
@@ -377,21 +380,3 @@ class KvService(kv_pb2_grpc.KVServicer):
             return result
         except KvnodeError as error:
             return kv_pb2.BatchResult(error=to_operation_error(error))
-
-    async def dispatch(self, request: Any, context: RequestContext) -> Any:
-        """Serves a request by its type: what a forwarding node sends."""
-        handlers: dict[type, Callable[[Any, RequestContext], Awaitable[Any]]] = {
-            kv_pb2.PutRequest: self.put,
-            kv_pb2.GetRequest: self.get,
-            kv_pb2.DeleteRequest: self.delete,
-            kv_pb2.IncrementRequest: self.increment,
-            kv_pb2.RangeRequest: self.range,
-            kv_pb2.BatchRequest: self.batch,
-            kv_pb2.TxnRequest: self.txn,
-            kv_pb2.GrantRequest: self.grant,
-            kv_pb2.RenewRequest: self.renew,
-            kv_pb2.RevokeRequest: self.revoke,
-            kv_pb2.LeasesRequest: self.leases,
-            kv_pb2.OperationRequest: self.router.operation,
-        }
-        return await handlers[type(request)](request, context)

@@ -15,8 +15,8 @@ from kvcommon.addresses import as_target
 from kvnode import limits
 from kvnode.api.auth.interceptor import AuthInterceptor
 from kvnode.api.validation.malformed import DecodingServer
-from kvnode.process.startup_errors import cannot_listen
 from kvnode.security.authenticator import Authenticator
+from kvnode.startup_errors import cannot_listen
 from kvnode.types import Seconds
 
 EVICTED_AFTER: Seconds = 2.0

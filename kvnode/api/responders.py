@@ -15,7 +15,7 @@ from kvnode.codec import protobuf
 from kvnode.errors import KvnodeError, Overloaded
 from kvnode.grpc_status import finish, to_operation_error
 from kvnode.observability.stages import REPLY, Timeline
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from kvnode.types import Seconds
 
 PUT: Final = 1

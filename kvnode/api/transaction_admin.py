@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 
 from kvapi.v1 import cluster_pb2, two_phase_commit_pb2
+from kvnode.concurrency.contention_queue import ContentionQueue
+from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.messages import ABORTED, COMMITTED, STATES
 from kvnode.protocol.two_phase_commit.participant import State
+from kvnode.routing.shard_map import ShardMap
 from kvnode.shard.replica import Replica
-from kvnode.types import Txn
-
-if TYPE_CHECKING:
-    from kvnode.node import Node
+from kvnode.transactions.pushes import Pushes
+from kvnode.types import NodeName, Shard, Txn
 
 COMMITTING = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTING
 LIMIT_DEFAULT = 100
@@ -35,22 +36,26 @@ def parse_transaction_id(text: str) -> Txn:
     return txn
 
 
+@dataclass(frozen=True, kw_only=True)
 class TransactionAdmin:
     """`Cluster.Transactions` and `Cluster.ResolveTransaction`."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    me: NodeName
+    shard_map: ShardMap
+    replicas: Mapping[Shard, Replica]
+    locks: LockWaitQueue
+    contention: ContentionQueue
+    pushes: Pushes
 
     async def list(self, request: cluster_pb2.TransactionsRequest) -> cluster_pb2.TransactionsResponse:
         """Under way first, the oldest first; then those that ended, the latest first."""
-        node = self._node
-        if request.HasField("shard") and request.shard >= node.shard_map.shards:
+        if request.HasField("shard") and request.shard >= self.shard_map.shards:
             raise InvalidRequest(
-                "shard", f"there is no shard {request.shard}, the cluster has {node.shard_map.shards}"
+                "shard", f"there is no shard {request.shard}, the cluster has {self.shard_map.shards}"
             )
         only = parse_transaction_id(request.transaction_id) if request.transaction_id else None
         replicas = [
-            r for shard, r in node.replicas.items() if not request.HasField("shard") or shard == request.shard
+            r for shard, r in self.replicas.items() if not request.HasField("shard") or shard == request.shard
         ]
         active = [info for replica in replicas for info in self._active(replica, only)]
         active.sort(key=lambda info: int(info.transaction_id.partition(".")[0]))
@@ -61,13 +66,12 @@ class TransactionAdmin:
         return cluster_pb2.TransactionsResponse(transactions=active, hot_keys=self._hot_keys(replicas))
 
     def _hot_keys(self, replicas: Sequence[Replica]) -> Sequence[cluster_pb2.HotKey]:
-        local = self._node.local
         found: dict[tuple[int, bytes], cluster_pb2.HotKey] = {}
         for replica in replicas:
-            for key, count in local.locks.waited_for(replica.shard).items():
+            for key, count in self.locks.waited_for(replica.shard).items():
                 found[replica.shard, key] = cluster_pb2.HotKey(shard=replica.shard, key=key, for_locks=count)
         shards = [replica.shard for replica in replicas]
-        for shard, key, count, pace in local.turns.lines():
+        for shard, key, count, pace in self.contention.lines():
             if shard in shards and count:
                 hot = found.setdefault((shard, key), cluster_pb2.HotKey(shard=shard, key=key))
                 hot.in_line, hot.turn_ms = count, int(pace * 1000)
@@ -85,7 +89,7 @@ class TransactionAdmin:
                     state=STATES[State.PREPARED],
                     anchor=prepared.command.anchor,
                     participants=prepared.command.participants,
-                    age_ms=int(self._node.two_phase.pushes.known_for(shard, txn) * 1000),
+                    age_ms=int(self.pushes.known_for(shard, txn) * 1000),
                     index=prepared.index,
                     write_keys=locks.writes[:KEYS_SHOWN_MAX],
                     read_keys=locks.reads[:KEYS_SHOWN_MAX],
@@ -103,7 +107,7 @@ class TransactionAdmin:
                     state=COMMITTING,
                     anchor=shard,
                     participants=sorted({shard, *end.unresolved}),
-                    age_ms=int(self._node.two_phase.pushes.known_for(shard, txn) * 1000),
+                    age_ms=int(self.pushes.known_for(shard, txn) * 1000),
                     unresolved=end.unresolved,
                     leader=replica.is_leader,
                 )
@@ -124,22 +128,20 @@ class TransactionAdmin:
     ) -> cluster_pb2.ResolveTransactionResponse:
         """Asks the anchor of a transaction that a replica here knows, and has it end wherever it is still under way."""
         txn = parse_transaction_id(request.transaction_id)
-        states = [replica.machine.transactions.state_of(txn) for replica in self._node.replicas.values()]
+        states = [replica.machine.transactions.state_of(txn) for replica in self.replicas.values()]
         anchor = self._anchor_of(txn)
         if anchor is not None:
-            committed = await self._node.two_phase.pushes.end(txn, anchor)
+            committed = await self.pushes.end(txn, anchor)
         elif State.COMMITTED in states or any(
-            txn in r.machine.transactions.ended for r in self._node.replicas.values()
+            txn in r.machine.transactions.ended for r in self.replicas.values()
         ):
             committed = State.COMMITTED in states
         else:
-            raise InvalidRequest(
-                "transaction_id", f"{self._node.me.node} knows no transaction {txn}; ask another node"
-            )
+            raise InvalidRequest("transaction_id", f"{self.me} knows no transaction {txn}; ask another node")
         return cluster_pb2.ResolveTransactionResponse(state=COMMITTED if committed else ABORTED)
 
     def _anchor_of(self, txn: Txn) -> int | None:
-        for shard, replica in self._node.replicas.items():
+        for shard, replica in self.replicas.items():
             transactions = replica.machine.transactions
             if txn in transactions.prepared:
                 return transactions.prepared[txn].command.anchor

@@ -9,22 +9,22 @@ has taken effect nowhere. Nothing is locked and nothing written: docs/adr/0018-a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+import random
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvapi.v1 import backup_pb2, cuts_pb2
 from kvnode import __version__, cluster_version, limits
 from kvnode.backup.participant import CONFIRM_WITHIN, HOLD_MS_DEFAULT, HOLD_MS_MAX, KEPT, BackupParticipant
 from kvnode.errors import InvalidRequest, KvnodeError, Unavailable
-from kvnode.peer.transport import PeerUnreachable
+from kvnode.peer.transport import PeerUnreachable, Transport
+from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement.cluster_map import REMOVE, ClusterMap, node_of
-from kvnode.runtime.pacer import BACKUP_SHARE
+from kvnode.routing.proposer import Proposer
+from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import Hlc, NodeName, Seconds, Shard
-
-if TYPE_CHECKING:
-    from kvnode.node import Node
 
 IDLE_MAX: Seconds = 300.0
 READ_WITHIN: Seconds = 10.0
@@ -50,21 +50,42 @@ class _Backup:
     kept_at: Seconds
 
 
-class BackupCoordinator:
-    """Those that clients make through this node. Call `step` regularly."""
+class BackupCoordinator(Subsystem):
+    """Coordinates the backups that clients take through this node."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._loop = node.loop
-        self.cuts = BackupParticipant(node.me.node, node.local, node.tables, node.background(BACKUP_SHARE))
+    def __init__(
+        self,
+        *,
+        me: NodeName,
+        cluster_id: str,
+        cluster_map: Callable[[], ClusterMap],
+        participant: BackupParticipant,
+        proposer: Proposer,
+        detector: FailureDetector,
+        transport: Transport,
+        loop: asyncio.AbstractEventLoop,
+        hlc_now: Callable[[], Hlc],
+        wall_ms: Callable[[], int],
+        rng: random.Random,
+    ) -> None:
+        self._me = me
+        self._cluster_id = cluster_id
+        self._cluster_map = cluster_map
+        self._participant = participant
+        self._proposer = proposer
+        self._detector = detector
+        self._transport = transport
+        self._loop = loop
+        self._hlc_now = hlc_now
+        self._wall_ms = wall_ms
+        self._rng = rng
         self._running: dict[int, _Backup] = {}
-        self._tasks = BackgroundTasks(
-            node.loop, lambda error: None
-        )  # (Who is not reached ends its views by itself.)
+        # Errors are ignored, because a participant that cannot be reached releases its snapshots by itself.
+        self._tasks = BackgroundTasks(loop, lambda error: None)
 
-    def step(self) -> None:
+    def tick(self) -> None:
         """Has the views kept that are still read."""
-        self.cuts.step()
+        self._participant.step()
         now = self._loop.time()
         for cut, backup in list(self._running.items()):
             if now >= backup.read_at + IDLE_MAX:
@@ -75,26 +96,25 @@ class BackupCoordinator:
 
     async def stop(self) -> None:
         """Ends all."""
-        await asyncio.gather(self._tasks.stop(), self.cuts.stop())
+        await asyncio.gather(self._tasks.stop(), self._participant.stop())
 
     async def begin(self, request: backup_pb2.BeginBackupRequest) -> backup_pb2.BeginBackupResponse:
         """One attempt. Raises `Unavailable` where another may succeed."""
-        node = self._node
-        cluster_version.require(node.map.level, cluster_version.BACKUP, "backups")
-        node.local.intake.check_serving()
-        node.local.intake.check_not_split()
+        cluster_version.require(self._cluster_map().level, cluster_version.BACKUP, "backups")
+        self._proposer.check_serving()
+        self._proposer.check_not_split()
         if request.hold_ms > HOLD_MS_MAX:
             raise InvalidRequest("hold_ms", f"{request.hold_ms}; it is at most {HOLD_MS_MAX}")
         if len(request.prefix) > limits.KEY_SIZE_BYTES_MAX:
             raise InvalidRequest(
                 "prefix", f"longer than any key, which has at most {limits.KEY_SIZE_BYTES_MAX} bytes"
             )
-        cut = node.ports.rng.getrandbits(64)
-        me = node.me.node
+        cut = self._rng.getrandbits(64)
+        me = self._me
         asked = [
             one.name
-            for one in node.map.members
-            if one.name == me or (one.uid and node.local.answers(one.name))
+            for one in self._cluster_map().members
+            if one.name == me or (one.uid and not self._detector.suspected(one.name))
         ]
         try:
             keepers = await self._hold(cut, asked, request.hold_ms or HOLD_MS_DEFAULT)
@@ -109,8 +129,8 @@ class BackupCoordinator:
             self._keep(cut, asked, False)
             raise
         self._keep(cut, [name for name in asked if name not in answers], False)
-        hlc = max(node.stamp(), *(one.message.sent_at for one in answers.values()))
-        header = header_of(node.config.cluster.id, node.map, hlc, node.ports.wall_ms())
+        hlc = max(self._hlc_now(), *(one.message.sent_at for one in answers.values()))
+        header = header_of(self._cluster_id, self._cluster_map(), hlc, self._wall_ms())
         header.cut.extend(answers[keepers[shard]].applied[shard] for shard in sorted(keepers))
         header.sequence_offset = max(one.sequence_offset for one in answers.values())
         header.pending_eventual = sum(one.pending_eventual for one in answers.values())
@@ -124,7 +144,7 @@ class BackupCoordinator:
         """Who holds each shard, as soon as all are held."""
         keepers: dict[Shard, NodeName] = {}
         silent = dict.fromkeys(names)
-        shards = range(self._node.shard_map.shards)
+        shards = range(len(self._cluster_map().shards))
         enough = asyncio.Event()
         troubles: list[str] = []
 
@@ -152,7 +172,7 @@ class BackupCoordinator:
         backup = self._running.get(request.backup)
         if backup is None:
             why = f"it was restarted, or nothing was read for {IDLE_MAX:.0f} s"
-            raise InvalidRequest("backup", f"{self._node.me.node} does not know it: {why}. Begin another one")
+            raise InvalidRequest("backup", f"{self._me} does not know it: {why}. Begin another one")
         if request.shard not in backup.keepers:
             raise InvalidRequest(
                 "shard", f"there is no shard {request.shard}, the cluster has {len(backup.keepers)}"
@@ -183,9 +203,9 @@ class BackupCoordinator:
             self._tasks.start(self._ask(name, request), f"tell {name} of a cut")
 
     async def _ask(self, name: NodeName, request: Any, timeout: Seconds = 2 * CONFIRM_WITHIN) -> Any:
-        if name == self._node.me.node:
-            return await self.cuts.handlers[type(request)](request)
+        if name == self._me:
+            return await self._participant.handlers[type(request)](request)
         try:
-            return await self._node.transport.call(name, request, timeout)
+            return await self._transport.call(name, request, timeout)
         except PeerUnreachable as error:
             raise Unavailable(f"{name} does not answer ({error})") from error

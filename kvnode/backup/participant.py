@@ -12,9 +12,9 @@ from kvnode import limits
 from kvnode.backup.shard_snapshot import ShardSnapshot, append_slice, commits_of
 from kvnode.errors import Corrupt, InvalidRequest, NoLeader, Unavailable
 from kvnode.protocol.raft import leader
-from kvnode.routing.context import RequestContext
 from kvnode.routing.local_replicas import LocalReplicas
 from kvnode.runtime.pacer import Pacer
+from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.replica import Replica

@@ -19,7 +19,7 @@ from kvnode import limits
 from kvnode.concurrency.wait_estimate import estimate_hold_time
 from kvnode.errors import Conflict, NoLeader, Overloaded
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_change
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.replica import Replica

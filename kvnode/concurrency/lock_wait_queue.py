@@ -21,7 +21,7 @@ from kvnode.errors import DeadlineExpired, NoLeader, Overloaded
 from kvnode.observability.stages import ADMISSION, LOCK_WAIT, REPLY
 from kvnode.protocol.two_phase_commit.lock_queue import LockQueue, Waiter
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks, LockTable, wounded_by
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_change
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.replica import Replica
@@ -89,7 +89,8 @@ class LockWaitQueue:
         self,
         loop: asyncio.AbstractEventLoop,
         clock: Callable[[], Hlc],
-        check_serving: Callable[[], None] = lambda: None,
+        check_serving: Callable[[], None],
+        push: Callable[[Shard, Txn], None],
     ) -> None:
         """`check_serving` raises where it would be in vain to wait: the node stops."""
         self._loop = loop
@@ -100,7 +101,7 @@ class LockWaitQueue:
         """What a transaction takes from its turn to its decision, in the mean of the latest."""
         self._best: Seconds = 0.0
         """The same at best."""
-        self.push: Callable[[Shard, Txn], None] = lambda shard, txn: None
+        self.push = push
         """Has a transaction that is prepared in the shard decided, as an abort if it must be; see `Pushes.push`."""
 
     def waiting(self, shard: Shard) -> int:
@@ -129,11 +130,6 @@ class LockWaitQueue:
         line = self.lines.get(shard)
         waiters = line.queue if line else ()
         return Counter(key for waiter in waiters for key in (*waiter.wanted.writes, *waiter.wanted.reads))
-
-    def claimed(self, shard: Shard) -> int:
-        """How many locks of the shard are as good as taken."""
-        line = self.lines.get(shard)
-        return line.claims.count if line else 0
 
     def forget_departed(self, replicas: Mapping[Shard, Replica]) -> None:
         """Drop the queues of replicas that are no longer among `replicas`, because a queue keeps its replica in memory."""

@@ -12,7 +12,7 @@ from kvnode.doctor.finding import Finding, problem, warning
 from kvnode.doctor.peers import is_member
 from kvnode.doctor.probe import ProbeFailure, ProbeResult
 from kvnode.doctor.target import Target
-from kvnode.membership.reconcile import unconfigured_peers
+from kvnode.membership.bootstrap import unconfigured_peers
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
 
 MEMBERSHIP = "membership"

@@ -15,8 +15,8 @@ from kvnode.doctor.filesystem import existing
 from kvnode.doctor.finding import Severity
 from kvnode.doctor.ports import bind
 from kvnode.doctor.target import Target, as_user, look
-from kvnode.process.cert_reloader import load_tls
-from kvnode.process.startup_errors import cannot_listen
+from kvnode.security.tls_loader import load_tls
+from kvnode.startup_errors import cannot_listen
 from kvnode.storage.directory import obstacle
 
 

@@ -16,6 +16,7 @@ from google.protobuf.json_format import MessageToDict
 
 from kvapi.v1 import fault_pb2
 from kvnode import limits
+from kvnode.environment import Environment
 from kvnode.errors import InvalidRequest, Overloaded
 from kvnode.faults.clock import ClockError, FaultyClock
 from kvnode.faults.disk import DiskFaults, FaultyDisk
@@ -23,7 +24,6 @@ from kvnode.faults.endpoint import FaultyEndpoint
 from kvnode.faults.links import Links
 from kvnode.faults.transport import FaultyTransport
 from kvnode.faults.validation import DURATION_MS_DEFAULT, check
-from kvnode.node import Environment
 from kvnode.peer.transport import PeerEndpoint
 from kvnode.types import NodeName, Seconds
 
@@ -49,24 +49,30 @@ class _Active:
 class Injector:
     """One node's faults."""
 
-    def __init__(self, me: NodeName, ports: Environment) -> None:
-        """`ports` are the real ones; the node gets `self.ports`, and its peers `endpoint`."""
+    def __init__(
+        self,
+        me: NodeName,
+        env: Environment,
+        peers: Callable[[], Collection[NodeName]],
+        on_disk_full: Callable[[], None],
+    ) -> None:
+        """Wrap the real environment `env`. The node must use `self.env`, and its peers `endpoint`."""
         self._me = me
-        self._loop = ports.loop
-        self.peers: Callable[[], Collection[NodeName]] = tuple
+        self._loop = env.loop
+        self._peers = peers
         """The other members."""
-        self._links = Links(ports.loop, random.Random())
-        self._disk = FaultyDisk(ports.disk)
-        self._clock = FaultyClock(ports.wall_ms, ports.loop.time)
+        self._links = Links(env.loop, random.Random())
+        self._disk = FaultyDisk(env.disk)
+        self._clock = FaultyClock(env.wall_ms, env.loop.time)
         self._active: dict[str, _Active] = {}
         self._last_id = 0
-        self.ports = replace(
-            ports,
+        self.env = replace(
+            env,
             disk=self._disk,
             wall_ms=self._clock,
-            transport=FaultyTransport(ports.transport, self._links),
+            transport=FaultyTransport(env.transport, self._links),
         )
-        self.on_disk_full: Callable[[], None] = lambda: None
+        self._on_disk_full = on_disk_full
         """Told when the disk becomes full: a node finds out by itself only when the space that it reserved is used up."""
         logger.warning(
             "FAULT INJECTION IS ENABLED: anyone who can reach this node can break it (faults.enabled)"
@@ -78,7 +84,7 @@ class Injector:
 
     def inject(self, wanted: fault_pb2.InjectedFault) -> fault_pb2.InjectedFault:
         """Begins a fault. Raises `InvalidRequest`; `Overloaded` when there are too many."""
-        check(wanted, self._me, self.peers(), (active.fault for active in self._active.values()))
+        check(wanted, self._me, self._peers(), (active.fault for active in self._active.values()))
         if len(self._active) >= limits.FAULTS_MAX:
             raise Overloaded(f"{self._me} already has {limits.FAULTS_MAX} faults, the maximum: heal some")
         self._last_id += 1
@@ -91,7 +97,7 @@ class Injector:
         self._apply()
         logger.warning("fault injected", fault=fault.id, seconds=fault.duration_ms / 1000, **_words(fault))
         if fault.disk.full:
-            self.on_disk_full()
+            self._on_disk_full()
         return active.told()
 
     def lasting(self) -> list[fault_pb2.InjectedFault]:

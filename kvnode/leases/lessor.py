@@ -13,6 +13,8 @@ from contextlib import suppress
 from kvapi.v1 import replication_pb2
 from kvnode.errors import DamagedRow, KvnodeError, NoLeader
 from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.runtime.lifecycle import Subsystem
+from kvnode.runtime.space import Space
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.apply_result import Expired
 from kvnode.shard.replica import Replica
@@ -46,11 +48,12 @@ class Tick:
     set_exception = set_result
 
 
-class Lessor:
-    """Call `step` every 50 ms."""
+class Lessor(Subsystem):
+    """Proposes the entries that renew leases and expire keys in the shards that this node leads."""
 
-    def __init__(self, local: LocalReplicas, monotonic: Callable[[], Seconds]) -> None:
+    def __init__(self, local: LocalReplicas, space: Space, monotonic: Callable[[], Seconds]) -> None:
         self._local = local
+        self._space = space
         self._monotonic = monotonic
         self._loop = local.driver.loop
         self._next: dict[Shard, Tick] = {}
@@ -64,7 +67,7 @@ class Lessor:
         tick.waiting.append(self._loop.create_future())
         return tick.waiting[-1]
 
-    def step(self) -> None:
+    def tick(self) -> None:
         """Proposes what is due."""
         for shard in {**self._local.replicas, **self._next}:
             with suppress(DamagedRow):  # Until it is repaired.
@@ -90,8 +93,7 @@ class Lessor:
         is_busy = shard in self._last and not self._last[shard].is_over
         if is_busy or not replica.takes_proposals or self._local.driver.out_of_space:
             return
-        space = self._local.intake.space
-        if shard not in self._next and not expiry.is_idle and space is not None and space.is_flush_behind():
+        if shard not in self._next and not expiry.is_idle and self._space.is_flush_behind():
             return  # Expiring many keys at once could make the next flush too large to fit.
         runs = age_ms > 0 and not expiry.is_idle
         if shard in self._next or (

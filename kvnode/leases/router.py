@@ -15,8 +15,9 @@ from kvnode import limits
 from kvnode.errors import KvnodeError, OutcomeUnknown, Overloaded
 from kvnode.leases.lessor import Lessor
 from kvnode.observability.stages import COLLECT, REPLY, WAL_QUEUE
-from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
+from kvnode.runtime.request_context import RequestContext
+from kvnode.runtime.space import Space
 from kvnode.runtime.timeouts import wait_for_outcome
 from kvnode.shard.replica import Replica
 from kvnode.types import Seconds, Shard
@@ -30,10 +31,11 @@ Serve = Callable[[Replica, Any, RequestContext], Awaitable[T]]
 class LeaseRouter:
     """All of them may be asked again, whatever became of the first attempt."""
 
-    def __init__(self, router: Router, timekeeper: Lessor, clock_drift_max: float) -> None:
+    def __init__(self, router: Router, timekeeper: Lessor, space: Space, clock_drift_max: float) -> None:
         self._router = router
         self._local = router.local
         self._timekeeper = timekeeper
+        self._space = space
         self._drift = clock_drift_max
 
     async def _at_leader(self, shard: Shard, serve: Serve[T], request: Any, context: RequestContext) -> T:
@@ -141,8 +143,7 @@ class LeaseRouter:
 
     async def _wait_for_flush(self, context: RequestContext) -> None:
         """Wait while more deletes could make the next flush too large to fit. Raise `Overloaded` near the deadline."""
-        space = self._local.intake.space
-        while space is not None and space.is_flush_behind():
+        while self._space.is_flush_behind():
             if self._local.driver.time() + FLUSH_POLL_INTERVAL >= context.deadline:
                 raise Overloaded(
                     f"{self._router.me} is short of space, and must flush before it revokes a lease; try again"

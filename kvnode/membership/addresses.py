@@ -7,21 +7,23 @@ kept. Once a peer has called a node at its new address, that node asks the leade
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import structlog
 
 from kvapi.v1 import members_pb2, message_pb2
+from kvnode.config.settings import Config
 from kvnode.errors import OldCopy, Unavailable
-from kvnode.membership.reconcile import peers_in
+from kvnode.membership.controller import ClusterMapController
 from kvnode.membership.split_restore import awaited_members
+from kvnode.peer.transport import CheckedTransport
+from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.failure_detection.reachability import Link
-from kvnode.protocol.placement.cluster_map import node_of
+from kvnode.protocol.placement.cluster_map import ClusterMap, node_of, peers_in
+from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.lifecycle import Subsystem
 from kvnode.types import NodeName, Seconds
-
-if TYPE_CHECKING:
-    from kvnode.node import Node
 
 logger = structlog.get_logger(__name__)
 
@@ -44,27 +46,41 @@ class _Route:
     """Whether the log has said that the peer cannot be called."""
 
 
-class Addresses:
+class Addresses(Subsystem):
     """The addresses of one node and of its peers."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._detector = node.membership.detector
-        self._reachability = self._detector.reachability
-        self._own = self._reachability.address = node.config.node.advertise
+    def __init__(
+        self,
+        me: NodeName,
+        uid: str,
+        config: Config,
+        loop: asyncio.AbstractEventLoop,
+        detector: FailureDetector,
+        transport: CheckedTransport,
+        shard_map: ShardMap,
+        controller: ClusterMapController,
+    ) -> None:
+        self._me = me
+        self._uid = uid
+        self._config = config
+        self._loop = loop
+        self._detector = detector
+        self._transport = transport
+        self._shard_map = shard_map
+        self._controller = controller
+        self._reachability = detector.reachability
+        self._own = self._reachability.address = config.node.advertise
         self._routes: dict[NodeName, _Route] = {}
         self._mismatches: dict[str, tuple[str, str]] = {}
-        node.envelopes.check_start = self.check_start
-        self.follow()
+        self.on_cluster_map(controller.map)
 
-    def follow(self) -> None:
-        """Adopt the members and addresses of the node's current map."""
-        node = self._node
+    def on_cluster_map(self, cluster_map: ClusterMap) -> None:
+        """Adopt the members and addresses of the map."""
         routes = {}
-        for name, mapped in peers_in(node.map, node.me.node).items():
+        for name, mapped in peers_in(cluster_map, self._me).items():
             known = self._routes.get(name)
             routes[name] = (
-                known if known and known.mapped == mapped else _Route(mapped, mapped, node.loop.time())
+                known if known and known.mapped == mapped else _Route(mapped, mapped, self._loop.time())
             )
         self._routes = routes
         self._apply()
@@ -74,10 +90,9 @@ class Addresses:
         """Return the "host:port" at which a peer is called now."""
         return self._routes[peer].address
 
-    def step(self) -> None:
-        """Try other addresses of peers that do not answer, and report this node's new address. Call this regularly."""
-        node = self._node
-        now = node.loop.time()
+    def tick(self) -> None:
+        """Try other addresses of peers that do not answer, and report this node's new address."""
+        now = self._loop.time()
         for name, route in self._routes.items():
             link = self._reachability.links[name]
             before = route.address
@@ -92,15 +107,15 @@ class Addresses:
             if route.address != before:
                 self._apply()
             self._log_reachability(name, route, now)
-        node.transport.guessed = [name for name in self._routes if self._is_guess(name)]
+        self._transport.guessed = [name for name in self._routes if self._is_guess(name)]
         is_confirmed = self._reachability.is_address_confirmed or not self._routes
-        if is_confirmed and node.shard_map.address(node.me.node) != self._own:
-            node.keeper.report_address(
-                members_pb2.Admission(name=node.me.node, uid=node.identity.uid, address=self._own)
+        if is_confirmed and self._shard_map.address(self._me) != self._own:
+            self._controller.report_address(
+                members_pb2.Admission(name=self._me, uid=self._uid, address=self._own)
             )
 
     def _next_address(self, name: NodeName, route: _Route, link: Link) -> str:
-        configured = self._node.config.cluster.members.get(node_of(name), "")
+        configured = self._config.cluster.members.get(node_of(name), "")
         known = (route.mapped, link.advertised, configured)
         candidates = [address for address in dict.fromkeys(known) if address not in ("", self._own)]
         if route.address not in candidates:
@@ -113,7 +128,7 @@ class Addresses:
                 "" if route.address == route.mapped else route.address
             )
         addresses = {name: route.address for name, route in self._routes.items()}
-        self._node.transport.set_peers(awaited_members(self._node.map) | addresses)
+        self._transport.set_peers(awaited_members(self._controller.map) | addresses)
 
     def _is_guess(self, name: NodeName) -> bool:
         """Return whether only the configuration file suggests the peer's address, and the peer has not answered there."""
@@ -126,7 +141,7 @@ class Addresses:
 
         Args:
             peer: The member.
-            mark: The random mark of the new start; see `peer.incarnations`.
+            mark: The random mark of the new start; see `runtime.incarnations`.
             advertised: The "host:port" of the new start.
 
         Raises:
@@ -138,7 +153,7 @@ class Addresses:
         previous = link.advertised or route.mapped
         if advertised == previous:
             return
-        now = self._node.loop.time()
+        now = self._loop.time()
         if route.claim is None or route.claim[0] != mark:
             route.claim = mark, now
         if link.answered_at > route.claim[1]:
@@ -169,10 +184,9 @@ class Addresses:
 
     def _log_mismatches(self) -> None:
         """Log each difference between `cluster.members` and the map once, and log when it has ended."""
-        node = self._node
-        mapped = {node_of(member.name): member.address for member in node.map.members}
-        mapped[node.config.node.name] = node.shard_map.address(node.me.node)
-        configured = {**node.config.cluster.members, node.config.node.name: self._own}
+        mapped = {node_of(member.name): member.address for member in self._controller.map.members}
+        mapped[self._config.node.name] = self._shard_map.address(self._me)
+        configured = {**self._config.cluster.members, self._config.node.name: self._own}
         found = {
             name: (address, mapped[name])
             for name, address in configured.items()

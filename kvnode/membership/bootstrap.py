@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import structlog
@@ -19,7 +19,14 @@ from kvnode import cluster_version
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, WrongCluster
 from kvnode.peer.transport import PeerUnreachable, Transport
-from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, found, member_of, member_with
+from kvnode.protocol.placement.cluster_map import (
+    ClusterMap,
+    InitialMember,
+    found,
+    member_of,
+    member_with,
+    node_of,
+)
 from kvnode.types import NodeName, Seconds
 
 logger = structlog.get_logger(__name__)
@@ -218,3 +225,13 @@ class Bootstrapper:
         response = members_pb2.IntroduceResponse(founding=self._founding, zone=self._config.node.zone)
         sealed: members_pb2.IntroduceResponse = self._seal(response, envelope.from_node)
         return sealed
+
+
+def unconfigured_peers(config: Config, members: Iterable[NodeName]) -> list[str]:
+    """Return the other members if `cluster.members` names only this node.
+
+    After losing its disk, such a node would ask none of them. It would bootstrap a second cluster with the
+    same id, and answer that keys do not exist.
+    """
+    names = dict.fromkeys(node_of(name) for name in members)
+    return [name for name in names if name != config.node.name] if len(config.cluster.members) == 1 else []

@@ -35,9 +35,12 @@ from kvnode.protocol.placement.cluster_map import (
 from kvnode.protocol.placement.rebalancer import next_moves
 from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.messages import NotSent
-from kvnode.routing.context import RequestContext
 from kvnode.routing.leader_client import LeaderClient
 from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.proposer import Proposer
+from kvnode.runtime.driver import Driver
+from kvnode.runtime.lifecycle import Subsystem
+from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.wal_replay import MAP_RECORD
 from kvnode.security import rbac
@@ -58,29 +61,38 @@ ACTIVE = message_pb2.NODE_STATE_ACTIVE
 RECOVERING = message_pb2.NODE_STATE_RECOVERING
 
 
-class ClusterMapController:
-    """Of one node."""
+class ClusterMapController(Subsystem):
+    """Holds this node's newest cluster map, spreads it, and changes it while the node leads shard 0."""
 
     def __init__(
         self,
         cluster_map: ClusterMap,
         founding: str,
+        *,
+        driver: Driver,
         local: LocalReplicas,
-        envelopes: PeerHeaders,
+        proposer: Proposer,
+        headers: PeerHeaders,
         transport: Transport,
         detector: FailureDetector,
+        leaders: LeaderClient,
+        wall_ms: Callable[[], int],
+        refusing: Callable[[], Collection[NodeName]],
+        prepare_level: Callable[[int], bool],
         on_map: Callable[[ClusterMap], None],
     ) -> None:
         """`founding`: what this node's configuration says of the cluster. `on_map` makes the node follow a newer map."""
         self.map = cluster_map
         self._founding = founding
         self._local = local
-        self._envelopes = envelopes
+        self._headers = headers
         self._transport = transport
         self._detector = detector
         self._on_map = on_map
-        self._driver = local.driver
-        self._loop = local.driver.loop
+        self._proposer = proposer
+        self._leaders = leaders
+        self._driver = driver
+        self._loop = driver.loop
         self._tasks = BackgroundTasks(self._loop, self._driver.fatal)
         self._told: dict[NodeName, int] = {}
         """The epoch that each member has, as it said."""
@@ -92,14 +104,12 @@ class ClusterMapController:
         """Done when the latest adopted map is on the disk."""
         self._changing = asyncio.Lock()
         self._fetching: defaultdict[NodeName, asyncio.Lock] = defaultdict(asyncio.Lock)
-        self.prepare_level: Callable[[int], bool] = lambda level: True
+        self._prepare_level = prepare_level
         """Makes this node's data directory ready for a level; False: it could not."""
-        self.wall_ms: Callable[[], int] = lambda: 0
+        self._wall_ms = wall_ms
         """Returns the date in Unix milliseconds. The hybrid clock is no date: it stays ahead after a wrong one."""
-        self.refusing: Callable[[], Collection[NodeName]] = lambda: ()
+        self._refusing = refusing
         """Peers that will not talk to this node, or it to them."""
-        self.leaders: LeaderClient
-        """Finds the leader of shard 0; set when the node is wired."""
 
     async def stop(self) -> None:
         """Ends all tasks."""
@@ -116,7 +126,7 @@ class ClusterMapController:
         self._written = self._driver.write_node_record(
             NodeRecord(MAP_RECORD, cluster_map.SerializeToString())
         )
-        self._envelopes.lives.forget_others([member.uid for member in cluster_map.members])
+        self._headers.lives.forget_others([member.uid for member in cluster_map.members])
         names = [member.name for member in cluster_map.members]
         self._told = {name: epoch for name, epoch in self._told.items() if name in names}
         self._tell_at = {name: at for name, at in self._tell_at.items() if name in names}
@@ -129,9 +139,9 @@ class ClusterMapController:
         if (known := replica.machine.place.cluster_map) is not None:
             self.adopt(known)
 
-    def step(self) -> None:
-        """To be called regularly."""
-        if refusing := self.refusing():
+    def tick(self) -> None:
+        """Adopt the map that shard 0 has applied. On its leader, also spread the map and plan moves."""
+        if refusing := self._refusing():
             # Somebody does not know this node any more, or the other way round: much may have changed while one was away, and
             # since it was asked for the last time.
             for name in refusing:
@@ -163,7 +173,7 @@ class ClusterMapController:
         )
 
     def _well(self) -> list[NodeName]:
-        mine = self._envelopes.me
+        mine = self._headers.me
         detector = self._detector
         return [
             name
@@ -174,7 +184,7 @@ class ClusterMapController:
     def _heard(self) -> list[NodeName]:
         serving = (ACTIVE, RECOVERING)
         names = [member.name for member in self.map.members]
-        return [name for name in names if name == self._envelopes.me or self._detector.state(name) in serving]
+        return [name for name in names if name == self._headers.me or self._detector.state(name) in serving]
 
     def waits_for(self) -> str:
         """What keeps shards from moving on, in words; empty: nothing, or this node does not decide."""
@@ -200,7 +210,7 @@ class ClusterMapController:
     def _tell_all(self) -> None:
         for member in self.map.members:
             if (
-                member.name != self._envelopes.me
+                member.name != self._headers.me
                 and member.uid
                 and self._told.get(member.name) != self.map.epoch
             ):
@@ -238,9 +248,7 @@ class ClusterMapController:
 
     async def exchange(self) -> list[NodeName]:
         """Tells all members the map now, and learns theirs; answers those who were not reached."""
-        names = [
-            member.name for member in self.map.members if member.uid and member.name != self._envelopes.me
-        ]
+        names = [member.name for member in self.map.members if member.uid and member.name != self._headers.me]
         reached = await asyncio.gather(*map(self._tell, names))
         return [name for name, is_reached in zip(names, reached, strict=True) if not is_reached]
 
@@ -273,7 +281,7 @@ class ClusterMapController:
         response = members_pb2.IntroduceResponse(
             map=self.map, founding=self._founding, level_max=level.newest()
         )
-        if 0 < request.prepare_level <= level.newest() and not self.prepare_level(request.prepare_level):
+        if 0 < request.prepare_level <= level.newest() and not self._prepare_level(request.prepare_level):
             response.level_max = self.map.level
         return response
 
@@ -281,7 +289,7 @@ class ClusterMapController:
         """A node that was invited has come."""
         member = member_of(self.map, node)
         # Of several restored clusters, each would admit the node and take its next empty directory for a lost disk.
-        if member is not None and not member.uid and not self._local.intake.refusal:
+        if member is not None and not member.uid and not self._proposer.refusal:
             come = members_pb2.Admission(
                 name=member.name, uid=newcomer.uid, address=newcomer.address, zone=newcomer.zone
             )
@@ -299,8 +307,8 @@ class ClusterMapController:
 
     def report_departed(self) -> None:
         """This node shall go, and holds nothing any more."""
-        if self._envelopes.me in changes.may_be_forgotten(self.map):
-            self._ask("departs", members_pb2.ChangeRequest(departed=self._envelopes.me))
+        if self._headers.me in changes.may_be_forgotten(self.map):
+            self._ask("departs", members_pb2.ChangeRequest(departed=self._headers.me))
 
     def _forget_the_dead(self) -> None:
         for name in changes.may_be_forgotten(self.map):
@@ -317,9 +325,16 @@ class ClusterMapController:
         """Ask the leader of shard 0 to put this node's new address into the map."""
         self._ask("new address", members_pb2.ChangeRequest(new_address=new_address))
 
+    async def request_change(
+        self, request: members_pb2.ChangeRequest, until: Seconds
+    ) -> members_pb2.ChangeResponse:
+        """Send a change to the leader of shard 0. Raise `NotSent` or `InDoubt` if none answers by `until`."""
+        response: members_pb2.ChangeResponse = await self._leaders.ask(0, request, until)
+        return response
+
     def _ask(self, what: str, request: members_pb2.ChangeRequest) -> None:
         """Has the leader of shard 0 told, once at a time; who reports will report again."""
-        self._start(what, self.leaders.ask(0, request, self._loop.time() + CHANGE_TIMEOUT))
+        self._start(what, self.request_change(request, self._loop.time() + CHANGE_TIMEOUT))
 
     def _start(self, what: str, coroutine: Any) -> None:
         if what in self._reporting:
@@ -344,7 +359,7 @@ class ClusterMapController:
             replica = self._local.replicas.get(0)
             known = replica.raft.leader if replica else self.map.shards[0].now.voters[0]
             raise NotLeader(
-                f"{self._envelopes.me} does not lead shard 0", shard=0, leader="", leader_name=known
+                f"{self._headers.me} does not lead shard 0", shard=0, leader="", leader_name=known
             )
         if request.HasField("access"):
             return members_pb2.ChangeResponse(access=await self._change_access(request))
@@ -391,7 +406,7 @@ class ClusterMapController:
         def make(known: ClusterMap) -> ClusterMap:
             rbac.check_admin(known.access, request.by)
             following = successor(known)
-            following.access.CopyFrom(rbac.changed(known.access, request.access, self.wall_ms()))
+            following.access.CopyFrom(rbac.changed(known.access, request.access, self._wall_ms()))
             answer.changed = following.access.epoch != known.access.epoch
             return following  # Through the log in any case: a leader that is cut off must not say that it is so already.
 
@@ -411,13 +426,13 @@ class ClusterMapController:
         # A node cannot go back once its directory is raised, so no directory is raised until every member has the release.
         await self._require_level(following, prepare=False)
         await self._require_level(following, prepare=True)
-        if not self.prepare_level(following):
-            raise ChangeRefused(f"{self._envelopes.me} has no disk space to get ready")
+        if not self._prepare_level(following):
+            raise ChangeRefused(f"{self._headers.me} has no disk space to get ready")
 
     async def _require_level(self, following: int, *, prepare: bool) -> None:
         """Raise `ChangeRefused` unless all other members support the level. With `prepare`, they raise their directories."""
         members = [
-            member.name for member in self.map.members if member.uid and member.name != self._envelopes.me
+            member.name for member in self.map.members if member.uid and member.name != self._headers.me
         ]
         request = members_pb2.IntroduceRequest(
             map=self.map, founding=self._founding, prepare_level=following if prepare else 0
@@ -449,7 +464,7 @@ class ClusterMapController:
             while True:
                 replica = self._local.replicas.get(0)
                 if replica is None or not self._decides:
-                    raise NoLeader(f"{self._envelopes.me} does not lead shard 0 any more; try again", shard=0)
+                    raise NoLeader(f"{self._headers.me} does not lead shard 0 any more; try again", shard=0)
                 known = replica.machine.place.cluster_map or self.map
                 following = make(known)
                 if following.epoch == known.epoch:

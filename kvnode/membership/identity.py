@@ -7,8 +7,8 @@ from collections.abc import Callable
 from kvnode.config.settings import Config
 from kvnode.errors import UnusableDirectory
 from kvnode.membership.bootstrap import NoCluster
-from kvnode.peer.incarnations import KEPT
 from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
+from kvnode.runtime.incarnations import KEPT
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, MAP_RECORD, Identity, Recovered
 from kvnode.storage import data_format
 from kvnode.storage.disk import Disk
@@ -50,7 +50,7 @@ def load_cluster_map(
 def next_incarnation(
     config: Config, recovered: Recovered, cluster_map: ClusterMap, log: Wal, mark: int
 ) -> Identity:
-    """Which member this is, and the next of its lives, durably; `mark`: 63 random bits, see `peer.incarnations`."""
+    """Which member this is, and the next of its lives, durably; `mark`: 63 random bits, see `runtime.incarnations`."""
     known = recovered.identity
     assert known is not None
     if not known.node:

@@ -24,10 +24,13 @@ from kvnode import cluster_version, limits
 from kvnode.config.settings import Config
 from kvnode.errors import KvnodeError, NoLeader
 from kvnode.peer.transport import PeerUnreachable, Transport
+from kvnode.protocol.placement.cluster_map import ClusterMap, peers_in, replicas_of
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import FULL_RETRY_INTERVAL, Flusher
+from kvnode.runtime.lifecycle import Subsystem
+from kvnode.runtime.proposal_bytes import ProposalBytes
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.wal_replay import FORMER_RECORD, Recovered, ShardRecovery, encode_floors
 from kvnode.runtime.worker import Worker
@@ -39,6 +42,7 @@ from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.memtable import Table
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.store import Store
+from kvnode.storage.wal import Wal
 from kvnode.types import HardState, Hlc, Index, NodeName, Origin, Seconds, Shard, Term
 
 logger = structlog.get_logger(__name__)
@@ -49,8 +53,8 @@ HAND_ON_PAUSE: Seconds = 0.1
 HAND_ON_TIMEOUT: Seconds = 2.0
 
 
-class ReplicaManager:
-    """Of one node. `replicas` and `tables` are shared with everybody who works on them."""
+class ReplicaSet:
+    """The replicas that this node hosts. Other subsystems share its dictionaries, and only read them."""
 
     def __init__(
         self,
@@ -78,10 +82,11 @@ class ReplicaManager:
         self.tables: dict[Shard, Table] = {}
         self.serving: dict[Shard, Replica] = {}
         """Those that clients' requests may use: a new one gets its data first."""
-        self._floors: dict[Shard, tuple[Term, Index]] = dict(recovered.floors)
-        self._hard_states = {shard: found.hard_state for shard, found in recovered.shards.items()}
-        self._numbered: dict[Shard, int] = {}
-        self._tasks: BackgroundTasks | None = None
+        self.proposal_bytes = ProposalBytes()
+        self.floors: dict[Shard, tuple[Term, Index]] = dict(recovered.floors)
+        """The end of the log of each replica that was removed from this node."""
+        self.hard_states = {shard: found.hard_state for shard, found in recovered.shards.items()}
+        """The term and vote with which a shard that returns to this node resumes."""
 
     def set_level(self, cluster_level: int) -> None:
         """Apply the cluster's level to all present and future replicas."""
@@ -90,6 +95,19 @@ class ReplicaManager:
             replica.is_of_next_level = cluster_level > cluster_version.MAX_SUPPORTED
 
     # ---- the start --------------------------------------------------------------------------------------------------
+
+    def open_recovered(self, cluster_map: ClusterMap, recovered: Recovered, wal: Wal) -> None:
+        """Open the replicas that the map assigns to this node, and those whose removal was interrupted."""
+        marks = []
+        for shard, placement in enumerate(cluster_map.shards):
+            found = recovered.shard(shard)
+            if self._me.node in replicas_of(placement) or self._has_remains(shard, found):
+                self.open(shard, placement.now.voters, found)
+                if mark := found.missing_mark(shard, self.replicas[shard].raft.log):
+                    marks.append(mark)
+        wal.write_at_start(marks)
+        for replica in self.replicas.values():
+            self.serve_if_due(replica)
 
     def open(self, shard: Shard, voters: Sequence[NodeName], found: ShardRecovery) -> None:
         """A replica as the disk has it. Raises `Corrupt`."""
@@ -119,14 +137,14 @@ class ReplicaManager:
             rng=self._rng,
             clock=self._clock,
             now=now,
-            floor=self._floors.get(shard, (0, 0)),
+            floor=self.floors.get(shard, (0, 0)),
         )
         replica.on_configured = self.serve_if_due
         replica.is_of_next_level = self._level > cluster_version.MAX_SUPPORTED
         replica.restore_local_rows(self._store.scan(shard, LOCAL, bytes([LOCAL[0] + 1])), now)
         replica.restore_held(found.eventual, now)
 
-    def has_left(self, shard: Shard, found: ShardRecovery) -> bool:
+    def _has_remains(self, shard: Shard, found: ShardRecovery) -> bool:
         """Whether the disk still has something of a shard: this node was giving it up when it stopped, and must go on."""
         return (
             bool(found.eventual or any(entry.index for entry in found.entries))
@@ -135,24 +153,6 @@ class ReplicaManager:
 
     # ---- while it runs ----------------------------------------------------------------------------------------------
 
-    def start(
-        self,
-        driver: Driver,
-        flusher: Flusher,
-        store_worker: Worker,
-        transport: Transport,
-        on_serving: Callable[[Replica], None],
-    ) -> None:
-        """Who works on the replicas. `on_serving` is told of each that clients may use."""
-        self._on_serving = on_serving
-        self._driver = driver
-        self._flusher = flusher
-        self._store_worker = store_worker
-        self._transport = transport
-        self._tasks = BackgroundTasks(driver.loop, driver.fatal)
-        for replica in self.replicas.values():
-            self.serve_if_due(replica)
-
     def serve_if_due(self, replica: Replica) -> None:
         """Clients may use a replica once it votes: by then it has its data. One that only follows may be used once the
         cluster's map says that it holds the shard."""
@@ -160,40 +160,95 @@ class ReplicaManager:
         shard = replica.shard
         if shard not in self.serving and (me in replica.raft.voters or me in self._map.replicas[shard]):
             self.serving[shard] = replica
-            self._on_serving(replica)
+            self.proposal_bytes.track(replica)
 
     @property
     def is_empty(self) -> bool:
         """Whether nothing is held here any more, nor to be handed on."""
         return not self.stored
 
+
+class ReplicaManager(Subsystem):
+    """Adds and removes this node's replicas so that they match the cluster map."""
+
+    def __init__(
+        self,
+        *,
+        me: NodeName,
+        replica_set: ReplicaSet,
+        cluster_map: Callable[[], ClusterMap],
+        shard_map: ShardMap,
+        driver: Driver,
+        flusher: Flusher,
+        store: Store,
+        store_worker: Worker,
+        transport: Transport,
+    ) -> None:
+        self._me = me
+        self._set = replica_set
+        self._replicas = replica_set.replicas
+        self._cluster_map = cluster_map
+        self._map = shard_map
+        self._driver = driver
+        self._loop = driver.loop
+        self._flusher = flusher
+        self._store = store
+        self._store_worker = store_worker
+        self._transport = transport
+        self._numbered: dict[Shard, int] = {}
+        self._tasks = BackgroundTasks(driver.loop, driver.fatal)
+
+    def start(self) -> None:
+        """Wake the recovered replicas, and resume the removals that a restart has interrupted."""
+        for shard in self._replicas:
+            self._driver.wake(shard)
+        self._reconcile()
+
+    def every_second(self) -> None:
+        """Retry adding shards that returned before their former replica was deleted."""
+        self._reconcile()
+
+    def on_cluster_map(self, cluster_map: ClusterMap) -> None:
+        """Add and remove replicas, and pass the new members to the others."""
+        self._reconcile()
+        peers = peers_in(cluster_map, self._me)
+        for replica in self._replicas.values():
+            replica.holder.set_peers(peers)
+            self._set.serve_if_due(replica)
+
     async def stop(self) -> None:
-        """Ends all tasks."""
-        if self._tasks is not None:
-            await self._tasks.stop()
+        """Cancel the removals in progress. The next start resumes them."""
+        await self._tasks.stop()
+
+    def _reconcile(self) -> None:
+        for shard, placement in enumerate(self._cluster_map().shards):
+            is_assigned = self._me in replicas_of(placement)
+            if is_assigned and shard not in self._replicas:
+                self.take(shard, placement.now.voters)
+            elif not is_assigned and shard in self._replicas:
+                self.give_up(shard)
 
     def take(self, shard: Shard, voters: Sequence[NodeName]) -> bool:
-        """Makes an empty replica, which the shard's leader fills. False: its former one is not gone yet."""
-        if shard in self.stored:
+        """Add an empty replica for the leader to fill. Return False if the former one still exists."""
+        if shard in self._set.stored:
             return False
-        promised = self._hard_states.get(shard, HardState())
-        self.open(shard, voters, ShardRecovery(hard_state=promised._replace(commit=0)))
-        self.replicas[shard].holder.numbered = self._numbered.get(shard, 0)
+        promised = self._set.hard_states.get(shard, HardState())
+        self._set.open(shard, voters, ShardRecovery(hard_state=promised._replace(commit=0)))
+        self._replicas[shard].holder.numbered = self._numbered.get(shard, 0)
         logger.info("holds a shard from now on", shard=shard)
         self._driver.wake(shard)
         return True
 
     def give_up(self, shard: Shard) -> None:
         """The shard has moved away: nothing is served here any more, and its rows go."""
-        replica = self.replicas[shard]
-        why = NoLeader(f"shard {shard} has moved away from {self._me.node}; try again", shard=shard)
-        self.serving.pop(shard, None)
+        replica = self._replicas[shard]
+        why = NoLeader(f"shard {shard} has moved away from {self._me}; try again", shard=shard)
+        self._set.serving.pop(shard, None)
         replica.end_waits(why, is_last_word=True)
         replica.waits.close(why)
         self._driver.forget(shard)
-        del self.replicas[shard]
+        del self._replicas[shard]
         self._numbered[shard] = replica.holder.numbered
-        assert self._tasks is not None
         self._tasks.start(self._delete(replica), f"give up shard {shard}")
 
     async def _delete(self, replica: Replica) -> None:
@@ -201,10 +256,10 @@ class ReplicaManager:
         shard = replica.shard
         raft = replica.raft
         async with self._flusher.lock:  # (A snapshot that is being installed leaves its mark first.)
-            self._hard_states[shard] = HardState(raft.term, raft.vote)
-            self._floors[shard] = max(raft.floor, (raft.log.last_term, raft.log.last_index))
+            self._set.hard_states[shard] = HardState(raft.term, raft.vote)
+            self._set.floors[shard] = max(raft.floor, (raft.log.last_term, raft.log.last_index))
             self._driver.write_hard_state(shard, raft.term, raft.vote)
-            self._driver.write_node_record(NodeRecord(FORMER_RECORD, encode_floors(self._floors)))
+            self._driver.write_node_record(NodeRecord(FORMER_RECORD, encode_floors(self._set.floors)))
             log_is_void = self._driver.write_snapshot_mark(shard, 0, 0)
         # Before the rows go: what is left of the log must not be taken for the shard's past. On a full disk the mark waits for
         # room, which a flush makes: so not under the lock.
@@ -224,7 +279,7 @@ class ReplicaManager:
                 are_rows_left = True
             finally:  # They go also if the node stops meanwhile: its last flush must not write a position without rows.
                 if not are_rows_left:
-                    del self.tables[shard], self.stored[shard]
+                    del self._set.tables[shard], self._set.stored[shard]
         return not are_rows_left
 
     async def _hand_on(self, replica: Replica) -> None:
@@ -232,7 +287,7 @@ class ReplicaManager:
         holder = replica.holder
         while holder.size:
             # (It may move on meanwhile.)
-            holders = [name for name in self._map.replicas[replica.shard] if name != self._me.node]
+            holders = [name for name in self._map.replicas[replica.shard] if name != self._me]
             if any(holder.is_covered_by(peer) for peer in holders):
                 return
             for peer in holders:

@@ -3,42 +3,42 @@ do."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-
 import structlog
 
 from kvapi.v1 import members_pb2
+from kvnode.membership.controller import ClusterMapController
+from kvnode.membership.replica_manager import ReplicaSet
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.placement.cluster_map import is_in_vain, wanted
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.reconfiguration import is_reached, next_configuration
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.lifecycle import Subsystem
 from kvnode.shard.replica import Replica
-from kvnode.types import NodeName, Shard
+from kvnode.types import NodeName
 
 logger = structlog.get_logger(__name__)
 
 
-class ReplicaMover:
-    """Of one node."""
+class ReplicaMover(Subsystem):
+    """Reconfigures the shards that this node leads, and reports finished moves to the leader of shard 0."""
 
     def __init__(
         self,
         driver: Driver,
-        replicas: Mapping[Shard, Replica],
+        replica_set: ReplicaSet,
         detector: FailureDetector,
-        report: Callable[[members_pb2.Moved], None],
+        controller: ClusterMapController,
     ) -> None:
-        """`report` has the leader of shard 0 told that a shard is where it shall be, or stays; it may be called again and
-        again."""
         self._driver = driver
-        self._replicas = replicas
+        self._replica_set = replica_set
         self._detector = detector
-        self._report = report
+        self._controller = controller
 
-    def step(self, cluster_map: members_pb2.ClusterMap) -> None:
-        """To be called regularly."""
-        for shard, replica in self._replicas.items():
+    def tick(self) -> None:
+        """Take the next step of each move. Reports are repeated until the cluster map reflects them."""
+        cluster_map = self._controller.map
+        for shard, replica in self._replica_set.replicas.items():
             if replica.is_leader and leader.may_configure(replica.raft):
                 place = cluster_map.shards[shard]
                 known = replica.raft.configuration
@@ -48,9 +48,13 @@ class ReplicaMover:
                     and not known.outgoing
                 ):
                     # (Once it has new voters it is finished first: they may be needed to know what was committed.)
-                    self._report(members_pb2.Moved(shard=shard, replicas=place.next, abandoned=True))
+                    self._controller.report_moved(
+                        members_pb2.Moved(shard=shard, replicas=place.next, abandoned=True)
+                    )
                 else:
                     self._move(replica, place)
+        if self._replica_set.is_empty:
+            self._controller.report_departed()
 
     def _move(self, replica: Replica, place: members_pb2.MapShard) -> None:
         raft = replica.raft
@@ -72,7 +76,7 @@ class ReplicaMover:
             replica.configure(following, now)
             self._driver.wake(replica.shard)
         elif place.HasField("next") and is_reached(known, goal.voters, goal.followers, is_close):
-            self._report(members_pb2.Moved(shard=replica.shard, replicas=place.next))
+            self._controller.report_moved(members_pb2.Moved(shard=replica.shard, replicas=place.next))
 
     def _hand_over(self, replica: Replica) -> None:
         """This node leaves the shard: who stays must lead it before the change can end."""

@@ -19,6 +19,7 @@ from kvnode.errors import KvnodeError
 from kvnode.peer.header import OTHER_HISTORY
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.placement.cluster_map import ClusterMap
+from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.types import NodeName, Seconds
 
@@ -37,12 +38,12 @@ def awaited_members(cluster_map: ClusterMap) -> dict[NodeName, str]:
     }
 
 
-class SplitRestoreDetector:
-    """Probes the awaited members of a restored cluster. Call `step` regularly.
+class SplitRestoreDetector(Subsystem):
+    """Probes the awaited members of a restored cluster.
 
     Args:
         me: This node's name.
-        cluster_map: The map at the start.
+        cluster_map: Returns the newest cluster map.
         transport: Can call the awaited members.
         loop: The event loop.
         on_refusal: Receives the reason why requests must be refused, or an empty string when they may be served.
@@ -52,14 +53,15 @@ class SplitRestoreDetector:
     def __init__(
         self,
         me: NodeName,
-        cluster_map: ClusterMap,
+        cluster_map: Callable[[], ClusterMap],
         transport: Transport,
         loop: asyncio.AbstractEventLoop,
         on_refusal: Callable[[str], None],
         on_fatal: Callable[[BaseException], None],
     ) -> None:
         self._me = me
-        self._map = cluster_map
+        self._newest_map = cluster_map
+        self._map = cluster_map()
         self._transport = transport
         self._loop = loop
         self._on_refusal = on_refusal
@@ -71,8 +73,9 @@ class SplitRestoreDetector:
         """The members that belong to another cluster with this id, and the history of that cluster."""
         self._publish()
 
-    def step(self, cluster_map: ClusterMap) -> None:
+    def tick(self) -> None:
         """Follow the map, and start a round of probes if one is due."""
+        cluster_map = self._newest_map()
         if cluster_map is not self._map:
             self._map = cluster_map
             self._publish()

@@ -1,27 +1,24 @@
 """Traces of what is not a request: elections, snapshots, disk stalls, and what became of eventual writes after their answer.
 
-Owns their names and attributes. They are told by who does the work, through `watch`; nothing waits for them and nothing depends
+Owns their names and attributes. They are told by who does the work; nothing waits for them and nothing depends
 on them. What belongs to a sampled request is linked to it; the rest is bounded a second, as are requests that nobody sampled.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+import asyncio
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from opentelemetry.trace import Link
 
 from kvapi.v1 import cluster_pb2, kv_pb2, replication_pb2
 from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.tracing import span_context_of
+from kvnode.protocol.raft.leader_history import Leadership
+from kvnode.shard.replica import Replica
+from kvnode.shard.superseded import Settled
 from kvnode.types import Index, NodeName, Seconds, Shard
-
-if TYPE_CHECKING:
-    from kvnode.peer.liveness import Liveness
-    from kvnode.peer.snapshots import Snapshots
-    from kvnode.protocol.raft.leader_history import Leadership
-    from kvnode.runtime.driver import Driver
-    from kvnode.shard.superseded import Settled
 
 _CAUSES = {
     cluster_pb2.LEADERSHIP_CAUSE_START: "the shard's first leader since its replicas started",
@@ -34,23 +31,21 @@ _CAUSES = {
 class BackgroundTracer:
     """Of one node."""
 
-    def __init__(self, me: NodeName, observer: Telemetry) -> None:
+    def __init__(
+        self,
+        me: NodeName,
+        observer: Telemetry,
+        loop: asyncio.AbstractEventLoop,
+        replicas: Mapping[Shard, Replica],
+    ) -> None:
         self._me = me
         self._observer = observer
         self._recorder = observer.recorder
         self._spans = observer.spans
-
-    def watch(self, driver: Driver, membership: Liveness, snapshots: Snapshots) -> None:
-        """Hears of what these do."""
-        self._loop = driver.loop
-        self._replicas = driver.replicas
-        self._recovered = {shard: replica.raft.log.last_index for shard, replica in driver.replicas.items()}
+        self._loop = loop
+        self._replicas = replicas
+        self._recovered = {shard: replica.raft.log.last_index for shard, replica in replicas.items()}
         """Entries up to here may be applied for the second time: the life before told of them."""
-        driver.on_settled = self.on_settled
-        driver.on_disk_moves_again = self.on_disk_moves_again
-        membership.on_leadership = self.on_leadership
-        snapshots.on_sent = self.on_snapshot_sent
-        snapshots.on_installed = self.on_snapshot_installed
 
     def _ended(
         self, name: str, seconds: Seconds, attributes: dict[str, Any], *, failed: bool = False

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from kvnode.config.settings import Tracing as TracingSettings
 from kvnode.observability.recorder import Later, Recorder
@@ -10,6 +10,7 @@ from kvnode.observability.spans import Spans
 from kvnode.observability.stages import Clock
 from kvnode.observability.tracing import Tracing
 from kvnode.observability.wal_timings import WalTimings
+from kvnode.types import NodeName, Origin
 
 
 class Telemetry:
@@ -31,6 +32,11 @@ class Telemetry:
         self.times = WalTimings(clock)
         self.spans = Spans(self.tracing, self.times)
         self.recorder = Recorder(clock, self.spans, self.tracing, self.times, later or _never)
+
+    def attach(self, me: Origin, failed_nodes: Callable[[], Sequence[NodeName]]) -> None:
+        """Identify the node in later spans. The process creates its telemetry before the node exists."""
+        self.times.process = f"{me.node}/{me.incarnation}"
+        self.spans.failed_nodes = failed_nodes
 
 
 def _never(_delay: float, _callback: Callable[[], None]) -> object:

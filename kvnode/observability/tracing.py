@@ -13,7 +13,7 @@ import re
 import threading
 import time
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from pathlib import Path
 
 from opentelemetry import trace
@@ -29,13 +29,12 @@ from kvnode import __version__
 from kvnode.config.fields import headers
 from kvnode.config.settings import Tracing as TracingSettings
 from kvnode.observability.token_bucket import TokenBucket
-from kvnode.process.startup_errors import cannot_write_spans
+from kvnode.startup_errors import cannot_write_spans
 from kvnode.types import Seconds
 
 TRACEPARENT = "traceparent"
 TRACESTATE = "tracestate"
 
-Metadata = Sequence[tuple[str, str | bytes]]
 
 _TRACEPARENT = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})(-.*)?")
 _TRACESTATE_LENGTH_MAX = 512
@@ -156,19 +155,8 @@ def inject(context: Context | None = None) -> list[tuple[str, str]]:
     return metadata_of(span_context) if span_context.is_valid else []
 
 
-def remote_span_context(metadata: Metadata | None) -> SpanContext | None:
-    """The caller's trace context in W3C metadata; None when there is none, or when it is malformed (then as if absent)."""
-    parent = state = None
-    for key, value in metadata or ():
-        if key == TRACEPARENT:
-            parent = value
-        elif key == TRACESTATE:
-            state = value
-    return span_context_of(parent, state)
-
-
 def span_context_of(parent: object, state: object = None) -> SpanContext | None:
-    """The same, from the values of `traceparent` and `tracestate`."""
+    """Return the trace context of W3C `traceparent` and `tracestate` values, or None if it is malformed."""
     if not isinstance(parent, str):
         return None
     match = _TRACEPARENT.fullmatch(parent)

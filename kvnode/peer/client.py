@@ -42,6 +42,8 @@ class PeerClient:
         transport: Transport,
         replicate_interval: Seconds,
         times: WalTimings,
+        on_held: Callable[[Shard], None],
+        on_replicated: Callable[[NodeName, Sequence[replication_pb2.EventualWrite], float], None],
     ) -> None:
         self.peer = peer
         self._driver = driver
@@ -49,6 +51,10 @@ class PeerClient:
         self._transport = transport
         self._replicate_interval = replicate_interval
         self._times = times
+        self._on_held = on_held
+        """Called when the peer holds more eventual writes of a shard, which may satisfy a write's `acks`."""
+        self._on_replicated = on_replicated
+        """Receives the traced writes that the peer has accepted, and the time at which they were sent."""
         self._will_look = False
         self._loop = driver.loop
         self._turn = 0
@@ -159,7 +165,7 @@ class PeerClient:
             return False
         traced = [write for batch in request.batches for write in batch.writes if write.traceparent]
         if traced:
-            self.on_replicated(self.peer, traced, sent)
+            self._on_replicated(self.peer, traced, sent)
         advanced = False
         for held in response.held:
             if held.shard not in self._replicas:
@@ -168,15 +174,8 @@ class PeerClient:
             advanced = (
                 holder.on_peer_holds(self.peer, Origin(held.node, held.incarnation), held.held) or advanced
             )
-            self.on_held(held.shard)
+            self._on_held(held.shard)
         return advanced
-
-    on_replicated: Callable[[NodeName, Sequence[replication_pb2.EventualWrite], float], None] = staticmethod(
-        lambda peer, writes, sent: None
-    )
-    """Called with the sampled ones of writes that a peer has taken, and when they left."""
-    on_held: Callable[[Shard], None] = staticmethod(lambda shard: None)
-    """Called when a peer holds more: callers who asked for several acknowledgements wait for it."""
 
     # ---- snapshots --------------------------------------------------------------------------------------------------
 

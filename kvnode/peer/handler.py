@@ -22,14 +22,16 @@ from kvnode.peer.header import PeerHeaders
 from kvnode.peer.heartbeats import Heartbeats
 from kvnode.peer.liveness import Liveness
 from kvnode.peer.snapshots import Snapshots
+from kvnode.protocol.placement.cluster_map import ClusterMap, peers_in
 from kvnode.protocol.raft.configuration import Configuration
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.waiters import Collector, resolve
 from kvnode.shard.replica import Replica
 from kvnode.types import Shard
 
 
-class PeerHandler:
+class PeerHandler(Subsystem):
     """The receiving side of all peer protocols."""
 
     def __init__(
@@ -64,6 +66,10 @@ class PeerHandler:
             replication_pb2.ReplicateEventualRequest: self._replicate_eventual,
             **others,
         }
+
+    def on_cluster_map(self, cluster_map: ClusterMap) -> None:
+        """Forget removed members."""
+        self.inbound.set_peers(peers_in(cluster_map, self._envelopes.me))
 
     async def handle(self, request: Any) -> Any:
         """Answers one request. Raises `WrongCluster` for a stranger's, and what the request's protocol raises."""

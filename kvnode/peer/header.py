@@ -11,9 +11,9 @@ from kvapi.v1 import failure_detection_pb2, members_pb2, message_pb2
 from kvnode import cluster_version
 from kvnode.codec import protobuf
 from kvnode.errors import InvalidRequest, Unavailable, WrongCluster
-from kvnode.peer.incarnations import IncarnationTracker
 from kvnode.peer.rpcs import PEER_RPCS
 from kvnode.protocol.placement.cluster_map import ClusterMap
+from kvnode.runtime.incarnations import IncarnationTracker
 from kvnode.types import Hlc, NodeName
 
 UID_SIZE_MAX: Final = 128
@@ -40,6 +40,7 @@ class PeerHeaders:
         clock: Callable[[], Hlc],
         observe: Callable[[Hlc], bool],
         lives: IncarnationTracker,
+        check_start: Callable[[NodeName, int, str], None],
     ) -> None:
         self.me = me
         self.cluster_id = cluster_id
@@ -49,7 +50,7 @@ class PeerHeaders:
         self.observe = observe
         self.lives = lives
         self._next_id = 0
-        self.check_start: Callable[[NodeName, int, str], None] = lambda peer, mark, address: None
+        self._check_start = check_start
         """May refuse a new start of a peer before it is recorded; see `Addresses.check_start`."""
         self.follow(cluster_map)
 
@@ -134,7 +135,7 @@ class PeerHeaders:
             and message.address
             and self.lives.is_new(envelope.from_uid, envelope.from_incarnation, marks)
         ):
-            self.check_start(sender, marks[-1], message.address)
+            self._check_start(sender, marks[-1], message.address)
         try:
             self.lives.check(sender, envelope.from_uid, envelope.from_incarnation, marks)
         except Unavailable:

@@ -55,8 +55,10 @@ class Heartbeats:
         own_state: Callable[[], message_pb2.NodeState],
         on_news: Callable[[], None],
         marks: Sequence[int],
+        on_space_report: Callable[[NodeName, failure_detection_pb2.SpaceReport], None],
+        on_response: Callable[[NodeName, failure_detection_pb2.HeartbeatResponse], None],
     ) -> None:
-        """`marks` of this node's latest starts: see `peer.incarnations`."""
+        """`marks` of this node's latest starts: see `runtime.incarnations`."""
         self._driver = driver
         self._replicas = replicas
         self._envelopes = envelopes
@@ -74,9 +76,7 @@ class Heartbeats:
         """Those who ever have."""
         self._introduction_stamps: dict[NodeName, int] = {}
         """The stamp of the last answer in which this start introduced itself to each peer."""
-        self.on_space_report: Callable[[NodeName, failure_detection_pb2.SpaceReport], None] = (
-            lambda peer, report: None
-        )
+        self._on_space_report = on_space_report
         self._round = 0
         self._round_wanted = False
         self._due: dict[NodeName, asyncio.TimerHandle | None] = dict.fromkeys(peers)
@@ -98,9 +98,7 @@ class Heartbeats:
         """Peers that have not heard this node's greeting yet, or its goodbye."""
         self._all_heard = asyncio.Event()
         self._stopped = False
-        self.on_response: Callable[[NodeName, failure_detection_pb2.HeartbeatResponse], None] = (
-            lambda peer, response: None
-        )
+        self._on_response = on_response
         """Receives each answer before it confirms a read, so that newer access rules in it apply to that read."""
 
     def start(self) -> None:
@@ -136,7 +134,7 @@ class Heartbeats:
 
     def is_introduced_to(self, voters: Configuration) -> bool:
         """Whether this start of the node is known to a majority of them, itself included: before that it must promise nothing,
-        for it may have forgotten an older promise (`peer.incarnations`)."""
+        for it may have forgotten an older promise (`runtime.incarnations`)."""
         # (Once is enough: a peer that has forgotten it, since it crashed just then, is told again.)
         return voters.has_won(dict.fromkeys((*self._known, self._envelopes.me), True))
 
@@ -236,7 +234,7 @@ class Heartbeats:
     def _on_answer(self, peer: NodeName, told: message_pb2.NodeState, sent_at: Seconds, answer: Any) -> None:
         """The last heartbeat to the peer, sent at `sent_at`, is over; `told`: this node's state as it said."""
         if not self._stopped and not isinstance(answer, Exception):
-            self.on_response(peer, answer)
+            self._on_response(peer, answer)
         if self._stopped or peer not in self._due:
             return
         if isinstance(answer, Exception):
@@ -317,7 +315,7 @@ class Heartbeats:
             sender, now, request.message.from_incarnation, request.state, request.progress
         )
         if request.progress.HasField("space"):
-            self.on_space_report(sender, request.progress.space)
+            self._on_space_report(sender, request.progress.space)
         if sender in self._unheard:
             self._back[sender] = None
         response = failure_detection_pb2.HeartbeatResponse(

@@ -6,6 +6,7 @@ What it finds out chooses routes and lets followers campaign early; no guarantee
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 import structlog
@@ -17,9 +18,12 @@ from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.protocol.failure_detection.actions import Transition
 from kvnode.protocol.gossip import Gossip
+from kvnode.protocol.placement.cluster_map import ClusterMap, peers_in
 from kvnode.protocol.raft.leader_history import Leadership
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.event_log import ClusterEventLog
+from kvnode.runtime.lifecycle import Subsystem
+from kvnode.runtime.node_status import NodeStatus
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.replica import Replica
 from kvnode.types import NodeName, Seconds, Shard
@@ -31,7 +35,7 @@ ACTIVE = message_pb2.NODE_STATE_ACTIVE
 GOSSIP_TIMEOUT: Seconds = 1.0
 
 
-class Liveness:
+class Liveness(Subsystem):
     """The detector and gossip of one node, with their record."""
 
     def __init__(
@@ -44,6 +48,7 @@ class Liveness:
         gossip: Gossip,
         probe_timeout: Seconds,
         history: ClusterEventLog,
+        on_leadership: Callable[[Shard, Leadership], None],
     ) -> None:
         self._driver = driver
         self._replicas = replicas
@@ -54,7 +59,13 @@ class Liveness:
         self.history = history
         self._probe_timeout = probe_timeout
         self._tasks = BackgroundTasks(driver.loop)
-        self.on_leadership: Callable[[Shard, Leadership], None] = lambda shard, leadership: None
+        self._on_leadership = on_leadership
+
+    def on_cluster_map(self, cluster_map: ClusterMap) -> None:
+        """Monitor new members and forget removed ones."""
+        peers = peers_in(cluster_map, self._envelopes.me)
+        self.detector.set_peers(list(peers))
+        self.gossip.set_peers(list(peers))
 
     async def stop(self) -> None:
         """Ends all tasks."""
@@ -62,8 +73,8 @@ class Liveness:
 
     # ---- failure detection ------------------------------------------------------------------------------------------
 
-    def step(self) -> None:
-        """To be called regularly, and when a connection was lost."""
+    def tick(self) -> None:
+        """Advance the failure detector and gossip. Lost connections and probe results also call this."""
         now = self._driver.loop.time()
         self.history.step(now)
         actions = self.detector.step(now)
@@ -83,7 +94,7 @@ class Liveness:
                 for leadership in leaderships:
                     self.history.on_leadership(shard, leadership)
                     if leadership.leader == self._envelopes.me:
-                        self.on_leadership(shard, leadership)
+                        self._on_leadership(shard, leadership)
                 leaderships.clear()
         for peer, request in self.gossip.step(now).exchange:
             self._tasks.start(self._gossip_with(peer, request), f"gossip with {peer}")
@@ -95,7 +106,7 @@ class Liveness:
         except (PeerUnreachable, KvnodeError):
             return
         self.detector.on_probe_result(helper, target, response.alive, self._driver.loop.time())
-        self.step()
+        self.tick()
 
     async def on_probe(
         self, request: failure_detection_pb2.ProbeRequest
@@ -135,3 +146,27 @@ class Liveness:
         except (PeerUnreachable, KvnodeError):
             return
         self.gossip.on_exchange_response(peer, response, self._driver.loop.time())
+
+
+@dataclass(frozen=True)
+class StatusPublisher(Subsystem):
+    """Passes this node's own state and load to the failure detector and to gossip."""
+
+    driver: Driver
+    detector: FailureDetector
+    gossip: Gossip
+    status: NodeStatus
+    in_flight: Callable[[], int]
+
+    def start(self) -> None:
+        """Record the initial state, so that an incarnation's first event is about the node itself."""
+        self.tick()
+
+    def tick(self) -> None:
+        """Update the node's state in the failure detector."""
+        self.detector.set_own_state(self.status.state(), self.driver.time())
+
+    def every_second(self) -> None:
+        """Update the node's gossip record."""
+        leads = sum(replica.is_leader for replica in self.driver.replicas.values())
+        self.gossip.update_self(state=self.status.state(), leads=leads, in_flight=self.in_flight())

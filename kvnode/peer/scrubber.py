@@ -8,19 +8,22 @@ rows are served, and an entry that needs the damaged one ends the node.
 from __future__ import annotations
 
 import asyncio
-from typing import TYPE_CHECKING
 
 import structlog
 
 from kvapi.v1 import replication_pb2
 from kvnode.errors import Corrupt, KvnodeError, NotLeader
-from kvnode.peer.transport import PeerUnreachable
+from kvnode.peer.leadership_transfer import LeadershipTransfer
+from kvnode.peer.snapshots import Snapshots
+from kvnode.peer.transport import PeerUnreachable, Transport
+from kvnode.runtime.driver import Driver
+from kvnode.runtime.flusher import Flusher
+from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.tasks import BackgroundTasks
+from kvnode.runtime.worker import Worker
 from kvnode.shard.replica import Replica
-from kvnode.types import Seconds, Shard
-
-if TYPE_CHECKING:
-    from kvnode.node import Node
+from kvnode.storage.store import Store
+from kvnode.types import NodeName, Seconds, Shard
 
 logger = structlog.get_logger(__name__)
 
@@ -34,16 +37,36 @@ REPAIR_TIMEOUT: Seconds = 3_600.0
 ALONE = "no other replica can repair it: restore a backup, or keep all other keys by `kvnode salvage` (docs/backup.md)"
 
 
-class Scrubber:
-    """Of one node. Call `step` regularly."""
+class Scrubber(Subsystem):
+    """Verifies the store's checksums in the background, and repairs damaged shards from their leaders."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._loop = node.loop
-        self._store = node.store
-        self._tasks = BackgroundTasks(node.loop, node.driver.fatal)
+    def __init__(
+        self,
+        *,
+        me: NodeName,
+        bytes_per_s: int,
+        driver: Driver,
+        store: Store,
+        store_worker: Worker,
+        flusher: Flusher,
+        transport: Transport,
+        snapshots: Snapshots,
+        transfer: LeadershipTransfer,
+    ) -> None:
+        self._me = me
+        self._bytes_per_s = bytes_per_s
+        self._driver = driver
+        self._replicas = driver.replicas
+        self._loop = driver.loop
+        self._store = store
+        self._store_worker = store_worker
+        self._flusher = flusher
+        self._transport = transport
+        self._snapshots = snapshots
+        self._transfer = transfer
+        self._tasks = BackgroundTasks(driver.loop, driver.fatal)
         self._under_way: dict[Shard, None] = {}
-        self._scrub_at = node.loop.time() + FIRST_SCRUB_AFTER
+        self._scrub_at = driver.time() + FIRST_SCRUB_AFTER
         self.repaired = self.scrubbed_bytes = 0
 
     async def stop(self) -> None:
@@ -53,15 +76,15 @@ class Scrubber:
     @property
     def damaged(self) -> list[Shard]:
         """Of the shards that are held here."""
-        return [shard for shard in sorted(self._store.damaged) if shard in self._node.replicas]
+        return [shard for shard in sorted(self._store.damaged) if shard in self._replicas]
 
-    def step(self) -> None:
+    def tick(self) -> None:
         """Begins what is due. Raises `Corrupt` where a shard can never go on."""
-        if self._loop.time() >= self._scrub_at and self._node.config.storage.scrub_bytes_per_s:
+        if self._loop.time() >= self._scrub_at and self._bytes_per_s:
             self._scrub_at = float("inf")
             self._tasks.start(self._scrub(), "scrub")
         for shard, why in list(self._store.damaged.items()):
-            replica = self._node.replicas.get(shard)
+            replica = self._replicas.get(shard)
             if replica is None:
                 logger.error(
                     "a stored row of no shard is damaged: check the disk, and replace this node", why=why
@@ -70,7 +93,7 @@ class Scrubber:
             elif replica.machine.torn_by is not None and _is_alone(replica):
                 raise Corrupt(f"shard {shard}: {why}, and {ALONE}")
             elif replica.machine.torn_by is not None and replica.takes_proposals and shard in self._under_way:
-                self._node.handover.offer(replica)
+                self._transfer.offer(replica)
             elif shard not in self._under_way:
                 cure = ALONE if _is_alone(replica) else "it is repaired from another replica"
                 logger.error(f"a stored row is damaged: check the disk; {cure}", shard=shard, why=why)
@@ -79,13 +102,10 @@ class Scrubber:
 
     async def _scrub(self) -> None:
         after = b""
-        rate = self._node.config.storage.scrub_bytes_per_s
         while True:
-            after, size = await self._node.ports.store_worker.submit(
-                self._store.scrub, after, SCRUB_SLICE_BYTES
-            )
+            after, size = await self._store_worker.submit(self._store.scrub, after, SCRUB_SLICE_BYTES)
             self.scrubbed_bytes += size
-            await asyncio.sleep(size / rate)
+            await asyncio.sleep(size / self._bytes_per_s)
             if not after:
                 break
         self._scrub_at = self._loop.time() + SCRUB_PAUSE
@@ -93,9 +113,9 @@ class Scrubber:
     async def _repair(self, replica: Replica) -> None:
         shard = replica.shard
         pause = PAUSE_MIN
-        while self._node.replicas.get(shard) is replica:
+        while self._replicas.get(shard) is replica:
             if replica.is_leader:
-                self._node.handover.offer(replica)
+                self._transfer.offer(replica)
             elif replica.raft.leader:
                 await self._fetch(replica)
             if shard not in self._store.damaged:
@@ -114,7 +134,7 @@ class Scrubber:
     async def _fetch(self, replica: Replica) -> None:
         leader = replica.raft.leader
         request = replication_pb2.RepairRequest(shard=replica.shard)
-        asking = self._loop.create_task(self._node.transport.call(leader, request, REPAIR_TIMEOUT))
+        asking = self._loop.create_task(self._transport.call(leader, request, REPAIR_TIMEOUT))
         replica.awaits_repair = True
         replica.on_damaged()
         try:
@@ -127,14 +147,13 @@ class Scrubber:
         finally:
             asking.cancel()
             replica.awaits_repair = False
-            self._node.driver.wake(replica.shard)
+            self._driver.wake(replica.shard)
 
     async def on_repair(self, request: replication_pb2.RepairRequest) -> replication_pb2.RepairResponse:
         """Sends a snapshot that is not behind what the follower has applied."""
-        node = self._node
         shard = request.shard
         to = request.message.from_node
-        replica = node.replicas.get(shard)
+        replica = self._replicas.get(shard)
         if (
             replica is None
             or not replica.is_leader
@@ -142,16 +161,16 @@ class Scrubber:
             or shard in self._store.damaged
         ):
             raise NotLeader(
-                f"shard {shard}: {node.me.node} does not lead {to}, or is damaged itself",
+                f"shard {shard}: {self._me} does not lead {to}, or is damaged itself",
                 shard=shard,
                 leader="",
             )
         confirmed = self._loop.create_future()
         replica.read(confirmed, self._loop.time())
-        node.driver.wake(shard)
+        self._driver.wake(shard)
         if await confirmed > replica.flushed:
-            await asyncio.shield(node.flusher.flush())
-        await node.snapshots.send(to, shard)
+            await asyncio.shield(self._flusher.flush())
+        await self._snapshots.send(to, shard)
         return replication_pb2.RepairResponse()
 
 

@@ -21,6 +21,7 @@ import structlog
 from kvapi.v1 import replication_pb2
 from kvnode import limits
 from kvnode.errors import Corrupt, DamagedRow, KvnodeError
+from kvnode.observability.background_spans import BackgroundTracer
 from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.raft import leader
 from kvnode.runtime.driver import Driver
@@ -73,6 +74,7 @@ class Snapshots:
         background: Pacer,
         has_failed: Callable[[NodeName], bool],
         space: Space,
+        tracer: BackgroundTracer,
     ) -> None:
         self._space = space
         self._driver = driver
@@ -99,8 +101,7 @@ class Snapshots:
         self._taken: dict[Shard, Index] = {}
         """Where the last ones ended."""
         self._installs = BackgroundTasks(driver.loop, self._on_install_failed)
-        self.on_sent: Callable[[Shard, NodeName, Index, bool, Seconds], None] = lambda *sent: None
-        self.on_installed: Callable[[Shard, NodeName, Index, Seconds], None] = lambda *installed: None
+        self._tracer = tracer
 
     def set_peers(self, peers: Collection[NodeName]) -> None:
         """Forget the snapshots that were sent to removed members."""
@@ -157,7 +158,7 @@ class Snapshots:
                 self._told[to, shard] = str(error)
                 logger.warning("snapshot not delivered", shard=shard, to=to, index=index, error=str(error))
         finally:
-            self.on_sent(shard, to, index, success, self._driver.loop.time() - began)
+            self._tracer.on_snapshot_sent(shard, to, index, success, self._driver.loop.time() - began)
             if replica.is_leader and replica.raft.term == term:
                 leader.on_snapshot_done(replica.raft, to, index, success, self._driver.loop.time())
                 self._driver.wake(shard)
@@ -331,7 +332,7 @@ class Snapshots:
             replica.on_snapshot_installed(request.last_index, request.last_term)
             self._flusher.replaced.pop(shard)
             sender, seconds = request.message.from_node, self._driver.loop.time() - began
-            self.on_installed(shard, sender, request.last_index, seconds)
+            self._tracer.on_snapshot_installed(shard, sender, request.last_index, seconds)
             logger.info("snapshot installed", shard=shard, index=request.last_index, term=request.last_term)
         finally:
             replica.installing = False

@@ -107,13 +107,17 @@ class CheckedTransport:
     under its old name must not be counted in a quorum, whoever asked first; and what no correct peer answers is refused."""
 
     def __init__(
-        self, transport: Transport, envelopes: PeerHeaders, check_answer: Callable[[Any], None]
+        self,
+        transport: Transport,
+        envelopes: PeerHeaders,
+        check_answer: Callable[[Any], None],
+        fetch_map: Callable[[NodeName, int], Awaitable[None]],
     ) -> None:
         self._transport = transport
         self._envelopes = envelopes
         self._check_answer = check_answer
-        self.fetch_map: Callable[[NodeName, int], Awaitable[None]]
-        """Fetches a peer's map of at least that epoch; set when the node is wired."""
+        self._fetch_map = fetch_map
+        """Fetches and adopts a peer's cluster map of at least the given epoch."""
         self.guessed: Collection[NodeName] = ()
         """Peers that are being looked for at an address from the configuration file. Clients' requests have no envelope, so
         they must not go there: the address may belong to another cluster by now."""
@@ -144,7 +148,7 @@ class CheckedTransport:
             # Invariant 27: the read is authorized by rules that are at least as new as those of the peer.
             try:
                 async with asyncio.timeout_at(until):
-                    await self.fetch_map(to, response.message.map_epoch)
+                    await self._fetch_map(to, response.message.map_epoch)
             except TimeoutError:
                 raise PeerUnreachable(f"{to} has a newer cluster map, and did not send it in time") from None
         return response

@@ -14,6 +14,7 @@ from kvcommon.credential_expiry import Urgency
 from kvcommon.credentials import PLAIN, Credentials
 from kvnode.config.settings import Config, ConfigError
 from kvnode.security.authenticator import Authenticator
+from kvnode.security.tls_loader import load_tls
 from kvnode.types import Seconds
 
 if TYPE_CHECKING:
@@ -22,15 +23,6 @@ if TYPE_CHECKING:
 logger = structlog.get_logger(__name__)
 
 LOOK_INTERVAL: Seconds = 1.0
-
-
-def load_tls(config: Config) -> Tls | None:
-    """None where it has none. Raises `ConfigError`."""
-    if not config.security.credentials:
-        return None
-    from kvnode.security.tls import Tls  # (Others start without `cryptography`.)
-
-    return Tls(config)
 
 
 class CertificateReloader:

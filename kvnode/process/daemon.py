@@ -26,19 +26,21 @@ import uvloop
 from kvnode import __version__
 from kvnode.api.bootstrap_server import BootstrapServer
 from kvnode.api.fault_service import FaultService
+from kvnode.api.health import KV_SERVICE, LEADER_SERVICE
 from kvnode.api.listener import Listener
 from kvnode.api.peer_service import PeerService
-from kvnode.api.server import KV_SERVICE, LEADER_SERVICE, Server
 from kvnode.config.settings import Config, ConfigError
+from kvnode.environment import Environment
 from kvnode.errors import KvnodeError, UnusableDirectory
 from kvnode.faults.injector import Injector
-from kvnode.membership.bootstrap import Bootstrapper, NoCluster, found_alone
-from kvnode.membership.reconcile import peers_in, unconfigured_peers
-from kvnode.node import Environment, Node
+from kvnode.membership.bootstrap import Bootstrapper, NoCluster, found_alone, unconfigured_peers
+from kvnode.metrics import collectors
+from kvnode.metrics.registry import Metrics
+from kvnode.metrics.server import MetricsServer
+from kvnode.node import Node
 from kvnode.observability.gc_pauses import GcPauses
 from kvnode.observability.logging import configure_logging
 from kvnode.observability.loop_lag import LoopLag
-from kvnode.observability.metrics.server import MetricsServer
 from kvnode.observability.telemetry import Telemetry
 from kvnode.observability.tracing import Tracing
 from kvnode.peer.grpc_transport import GrpcTransport
@@ -47,14 +49,15 @@ from kvnode.process.cert_reloader import CertificateReloader
 from kvnode.process.exit_codes import OK, UNUSABLE_CONFIG, exit_code
 from kvnode.process.gc_timer import collect_periodically
 from kvnode.process.sd_notify import SystemdNotifier
-from kvnode.process.startup_errors import cannot_start
 from kvnode.process.status_line import status_line
 from kvnode.process.watchdog import Supervision, replaying
-from kvnode.protocol.placement.cluster_map import ClusterMap, member_with
+from kvnode.protocol.placement.cluster_map import ClusterMap, member_with, peers_in
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.runtime.worker import ThreadWorker
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
+from kvnode.server import Server, build_metrics
+from kvnode.startup_errors import cannot_start
 from kvnode.storage.directory import STORE_NAME, take
 from kvnode.storage.disk import DiskFailed, OutOfSpace, RealDisk
 from kvnode.storage.store import LmdbStore
@@ -165,29 +168,29 @@ class Process:
         gc.collect()
         gc.freeze()
         self._certificates = CertificateReloader(config, self._guard, self._on_certificates)
-        ports = self._open()
+        env = self._open()
         self._tasks.start(self._certificates.follow_files(), "certificates")
-        injector = Injector(config.node.name, ports) if config.faults.enabled else None
-        self._node = node = await self._make_node(injector.ports if injector else ports)
-        if member_with(node.map, node.identity.uid) is None:
+        injector = self._make_injector(env) if config.faults.enabled else None
+        node = await self._make_node(injector.env if injector else env)
+        self._node: Node = node
+        if member_with(node.map, node.core.identity.uid) is None:
             raise UnusableDirectory(
                 f"{config.node.name} is no member of {config.cluster.id} any more: it was removed. Delete "
                 f"{config.node.data_dir}; to join again, start with an empty one, and: kvctl node add "
                 f"{config.node.name}={config.node.advertise}"
             )
-        node.on_removed = self._on_removed
-        node.on_map = self._on_map
-        self._on_map(node.map)
+        node.add_map_listener(self._on_map)
+        listener = self._new_port()
+        metrics = self._measure(listener)
         self._server = Server(
-            self._new_port(),
+            listener,
             node,
-            PeerService(injector.endpoint(node.endpoint) if injector else node.endpoint),
+            PeerService(injector.endpoint(node.peer_handler) if injector else node.peer_handler),
+            self._guard,
+            metrics,
             FaultService(injector) if injector else None,
         )
-        if injector:
-            injector.peers = lambda: node.envelopes.uids.keys() - {node.me.node}
-            injector.on_disk_full = lambda: node.driver.set_out_of_space(True, "a full disk is injected")
-        shown = self._measure()
+        shown = self._serve_metrics(metrics)
         # From here on others count on this node, so that it leaves in order; before that `__main__` ends the process at once.
         loop.add_signal_handler(signal.SIGTERM, self._end, OK)
         loop.add_signal_handler(signal.SIGINT, self._end, OK)
@@ -195,7 +198,7 @@ class Process:
         port = await self._server.port.start()
         self._tasks.start(self._learn_rules(), "rules")
         # Who is told that this node is ready may stop the next one at once: its peers must know by then that it catches up.
-        await node.heartbeats.wait_heard(loop.time() + GREETING_MAX)
+        await node.peers.heartbeats.wait_heard(loop.time() + GREETING_MAX)
         self._server.set_health({"": True, KV_SERVICE: True, LEADER_SERVICE: False})
         loop.add_signal_handler(signal.SIGHUP, self._on_hangup)
         gc.set_threshold(ALLOCATIONS_PER_COLLECTION)
@@ -205,26 +208,35 @@ class Process:
         )
         self._health = loop.create_task(self._report_leadership(), name="health")
         self._supervision = Supervision(
-            self._manager, loop, self._status, lambda: node.ticks, ports.log_worker
+            self._manager, loop, self._status, lambda: node.lifecycle.ticks, env.log_worker
         )
         self._supervision.start()
 
-    async def _make_node(self, ports: Environment) -> Node:
+    def _make_injector(self, env: Environment) -> Injector:
+        """Return the fault injector. It wraps the node's environment, so it is created before the node."""
+        return Injector(
+            self._config.node.name,
+            env,
+            peers=lambda: self._node.peers.headers.uids.keys() - {self._node.me.node},
+            on_disk_full=lambda: self._node.storage.driver.set_out_of_space(True, "a full disk is injected"),
+        )
+
+    async def _make_node(self, env: Environment) -> Node:
         """The node; one with an empty data directory belongs to a cluster first."""
         try:
-            return Node(self._config, ports)
+            return Node(self._config, env)
         except NoCluster as new:
-            node = Node(self._config, ports, await self._join(ports, new.uid))
+            node = Node(self._config, env, await self._join(env, new.uid))
         for replica in node.replicas.values():
             replica.raft.defer_first_campaign()
         return node
 
-    async def _join(self, ports: Environment, uid: str) -> ClusterMap:
+    async def _join(self, env: Environment, uid: str) -> ClusterMap:
         """Founds the cluster with the others, or waits until it takes this node in."""
         config = self._config
         if len(config.cluster.members) == 1:
             return found_alone(config, uid, _new_history())
-        newcomer = Bootstrapper(config, uid, ports.transport, self._loop, _new_history, self._say_waiting)
+        newcomer = Bootstrapper(config, uid, env.transport, self._loop, _new_history, self._say_waiting)
         room = BootstrapServer(self._new_port(), newcomer.handle, lambda: newcomer.waits_for)
         await room.port.start()
         try:
@@ -243,7 +255,7 @@ class Process:
 
     async def _learn_rules(self) -> None:
         if self._guard.tls is not None or self._guard.rules.epoch:
-            await self._node.keeper.exchange()
+            await self._node.membership.controller.exchange()
         self._guard.is_informed = True
 
     def _on_map(self, cluster_map: ClusterMap) -> None:
@@ -284,26 +296,31 @@ class Process:
             rng=random.Random(),
             new_uid=lambda: uuid.uuid4().hex,
             on_fatal=self._on_fatal,
-            observer=Telemetry(tracing, time.perf_counter, loop.call_later, _wall_ms),
+            on_removed=self._on_removed,
+            telemetry=Telemetry(tracing, time.perf_counter, loop.call_later, _wall_ms),
             watch_replay=partial(replaying, manager=self._manager),
             monotonic=time.monotonic,
         )
 
-    def _measure(self) -> dict[str, str]:
-        """Begins to measure the process; what serves it, if anything shall, and where."""
-        node = self._node
-        sources = node.metrics.sources
-        sources.wire, sources.loop_lag, sources.gc_pauses = (
-            self._server.port.wire,
-            LoopLag(self._loop),
-            GcPauses(),
-        )
-        sources.guard = self._guard
-        sources.loop_lag.start()
-        sources.gc_pauses.start()
+    def _measure(self, listener: Listener) -> Metrics:
+        """Begin to measure the process, and return its metrics together with the node's."""
+        loop_lag = LoopLag(self._loop)
+        gc_pauses = GcPauses()
+        loop_lag.start()
+        gc_pauses.start()
+        process_collectors: list[collectors.Collector] = [
+            partial(collectors.collect_security, self._guard),
+            partial(collectors.collect_process, loop_lag, gc_pauses),
+        ]
+        if listener.wire is not None:
+            process_collectors.append(partial(collectors.collect_grpc, listener.wire))
+        return build_metrics(self._node, process_collectors)
+
+    def _serve_metrics(self, metrics: Metrics) -> dict[str, str]:
+        """Start the metrics server if one is configured. Return its address as a field for the log."""
         if not self._config.metrics.listen:
             return {}
-        self._metrics = MetricsServer(self._config.metrics.listen, node.metrics, self._loop)
+        self._metrics = MetricsServer(self._config.metrics.listen, metrics, self._loop)
         return {"metrics": self._metrics.start()}
 
     # ---- while it serves --------------------------------------------------------------------------------------------
@@ -329,7 +346,9 @@ class Process:
     def _status(self) -> str:
         node = self._node
         return (
-            status_line(node.state, not node.space.has_room(node.me.node), node.replicas, self._loop.time())
+            status_line(
+                node.state, not node.storage.space.has_room(node.me.node), node.replicas, self._loop.time()
+            )
             + self._note
         )
 
@@ -377,7 +396,7 @@ class Process:
                 "not stopped in good order: what was not acknowledged may be lost", error=str(error)
             )
             return exit_code(error)
-        self._node.observer.recorder.flush()
+        self._node.env.telemetry.recorder.flush()
         self._guard.audit.flush()
         self._tracing.shutdown(SPANS_MAX)
         logger.info("stopped", seconds=round(self._loop.time() - began, 3))
@@ -385,7 +404,7 @@ class Process:
 
     async def _stop_in_order(self, until: Seconds) -> None:
         self._server.set_health({"": False, KV_SERVICE: False, LEADER_SERVICE: False})
-        await self._node.hand_over()
+        await self._node.drain()
         await self._server.stop(STOP_GRACE)
         if self._metrics:
             await self._metrics.stop()

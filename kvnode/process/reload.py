@@ -27,8 +27,8 @@ class Running(NamedTuple):
 
 
 def _tracing(running: Running, config: Config) -> None:
-    running.node.observer.tracing.settings = config.tracing
-    running.node.observer.recorder.keep(config.tracing)
+    running.node.env.telemetry.tracing.settings = config.tracing
+    running.node.env.telemetry.recorder.keep(config.tracing)
 
 
 def _quota(running: Running, config: Config) -> None:
@@ -36,11 +36,11 @@ def _quota(running: Running, config: Config) -> None:
 
 
 def _flushes(running: Running, config: Config) -> None:
-    flusher = running.node.flusher
+    flusher = running.node.storage.flusher
     storage = config.storage
     flusher.memtable_size_bytes = storage.memtable_size_bytes
     flusher.interval = storage.flush_interval_s
-    space = running.node.space
+    space = running.node.storage.space
     space.storage = space.storage.model_copy(update={"memtable_size_bytes": storage.memtable_size_bytes})
 
 

@@ -11,7 +11,6 @@ from contextlib import nullcontext
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode import limits
-from kvnode.codec.responses import Responses
 from kvnode.concurrency.contention_queue import ContentionQueue
 from kvnode.concurrency.lock_wait_queue import LockWaitQueue
 from kvnode.errors import (
@@ -28,10 +27,12 @@ from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
-from kvnode.routing.context import RequestContext
 from kvnode.routing.proposer import Proposer
+from kvnode.routing.responses import Responses
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.lifecycle import Subsystem
+from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import Timer, wait_for_change, wait_for_outcome
 from kvnode.runtime.waiters import resolve
 from kvnode.shard.apply_result import ApplyResult
@@ -39,7 +40,7 @@ from kvnode.shard.replica import Replica
 from kvnode.shard.superseded import operation_id
 from kvnode.shard.transaction_table import Locked
 from kvnode.shard.waiters import ShardWaiters
-from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard
+from kvnode.types import Change, Hlc, Index, NodeName, Origin, Seconds, Shard, Txn
 
 FATE_WAIT_MAX: Seconds = 0.7
 """How long a node that has said that it stops waits for the fate of its writes; less than its server's time of grace."""
@@ -52,7 +53,7 @@ SCAN_ROWS_PER_TURN = 2_000
 """Rows counted in one turn of the event loop."""
 
 
-class LocalReplicas:
+class LocalReplicas(Subsystem):
     """The replicas of this node, as the router uses them."""
 
     def __init__(
@@ -63,6 +64,9 @@ class LocalReplicas:
         transport: Transport,
         clock: Callable[[], Hlc],
         shard_map: ShardMap,
+        proposer: Proposer,
+        answers: Callable[[NodeName], bool],
+        push: Callable[[Shard, Txn], None],
     ) -> None:
         """`replicas` are those that may serve."""
         self.driver = driver
@@ -72,15 +76,17 @@ class LocalReplicas:
         self.map = shard_map
         self._times = driver.times
         self._loop = driver.loop
-        self.intake = Proposer(me, driver, clock, shard_map)
+        self.intake = proposer
         self.responses = Responses(me, shard_map, clock, driver.time)
-        for replica in replicas.values():
-            self.intake.watch(replica)
-        self.locks = LockWaitQueue(driver.loop, clock, self.intake.check_serving)
-        self.turns = ContentionQueue(driver.loop, self.intake.check_serving)
+        self.locks = LockWaitQueue(driver.loop, clock, proposer.check_serving, push)
+        self.turns = ContentionQueue(driver.loop, proposer.check_serving)
         self._ack_waiters: dict[Shard, list[tuple[int, int, asyncio.Future[int]]]] = {}
-        self.answers: Callable[[NodeName], bool] = lambda peer: True
-        """Whether a peer is heard."""
+        self.answers = answers
+        """Returns False for a peer that the failure detector suspects."""
+
+    def every_second(self) -> None:
+        """Drop the lock queues of shards that have moved away."""
+        self.locks.forget_departed(self.driver.replicas)
 
     # ---- waiting ----------------------------------------------------------------------------------------------------
 
@@ -236,8 +242,7 @@ class LocalReplicas:
         future: asyncio.Future[int] = self._loop.create_future()
         self._ack_waiters.setdefault(replica.shard, []).append((sequence, acks, future))
         self.on_held(replica.shard)
-        if self.driver.outbox:
-            self.driver.outbox.want_eventual(at_once=True)
+        self.driver.send_eventual_now()
         try:
             # The replicas are not counted again: the shard may have left and come back, to another holder.
             with Timer(

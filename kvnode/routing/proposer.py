@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from kvapi.v1 import replication_pb2
 from kvnode import limits
@@ -19,13 +19,12 @@ from kvnode.protocol.eventual.write import NO_TTL, Ttl
 from kvnode.routing import session
 from kvnode.routing.shard_map import ShardMap
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.proposal_bytes import ProposalBytes
+from kvnode.runtime.space import Space
 from kvnode.shard.evaluate import locks_of
 from kvnode.shard.growth import Growth, growth_of
 from kvnode.shard.replica import Replica
 from kvnode.types import Change, Hlc, Index, NodeName, Shard
-
-if TYPE_CHECKING:
-    from kvnode.runtime.space import Space
 
 ADDS: Final = Growth.ADDS
 ROW_SIZE_BYTES: Final = 64
@@ -39,27 +38,33 @@ RESTORING: Final = (
 class Proposer:
     """Of one node."""
 
-    def __init__(self, me: NodeName, driver: Driver, clock: Callable[[], Hlc], shard_map: ShardMap) -> None:
+    def __init__(
+        self,
+        me: NodeName,
+        driver: Driver,
+        clock: Callable[[], Hlc],
+        shard_map: ShardMap,
+        space: Space,
+        proposal_bytes: ProposalBytes,
+        is_rejected: Callable[[], bool],
+        damaged: dict[Shard, str],
+    ) -> None:
         self._me = me
         self.driver = driver
         self._clock = clock
         self._map = shard_map
-        self.proposed_size_bytes = 0
-        """Of the proposals of all shards whose fate is not known yet."""
+        self._space = space
+        self._proposal_bytes = proposal_bytes
+        self._is_rejected = is_rejected
         self.serving = True
         self.refusal = ""
-        """The reason for refusing all requests for keys, if any; see `members.split_restore`."""
-        self.space: Space | None = None
-        self.is_rejected: Callable[[], bool] = lambda: False
-        self.damaged: dict[Shard, str] = {}
+        """The reason for refusing all requests for keys, if any; see `membership.split_restore`."""
+        self.damaged = damaged
         """See `Store.damaged`."""
 
-    def watch(self, replica: Replica) -> None:
-        """This node serves from another replica."""
-        replica.waiting.on_size = self._count_proposed
-
-    def _count_proposed(self, change_bytes: int) -> None:
-        self.proposed_size_bytes += change_bytes
+    def set_refusal(self, reason: str) -> None:
+        """Refuse all requests for keys with this reason, or serve them again if it is empty."""
+        self.refusal = reason
 
     def check_serving(self) -> None:
         """Raises `Unavailable` where it would be in vain to wait here."""
@@ -78,7 +83,7 @@ class Proposer:
     def check_writable(self) -> None:
         """Raises why nothing can be written here now."""
         self.check_serving()
-        if self.is_rejected():
+        if self._is_rejected():
             raise Unavailable(
                 f"{self._me} is refused by its peers, so it cannot take writes; use another node, and see the log of this one"
             )
@@ -90,9 +95,7 @@ class Proposer:
 
     def _check_space(self, replica: Replica, growth: Growth, size_bytes: int) -> None:
         """Raise as `Space.admit` does unless the store has room. Every write of a client passes here (invariant 31)."""
-        space = self.space
-        if space is None:
-            return
+        space = self._space
         size_bytes += ROW_SIZE_BYTES
         if space.is_restricted or size_bytes > space.headroom_bytes:
             space.admit(replica, growth, size_bytes)
@@ -104,7 +107,7 @@ class Proposer:
 
     def _frees(self, replica: Replica, key: bytes) -> bool:
         """Return True if deleting the key frees space. The answer matters, and is looked up, only while the node is full."""
-        if self.space is None or not self.space.is_full:
+        if not self._space.is_full:
             return True
         version = replica.machine.version(key)
         return version is not None and version.value is not None
@@ -152,7 +155,7 @@ class Proposer:
     def _propose(
         self, replica: Replica, data: bytes, growth: Growth, token: Any, timeline: Timeline
     ) -> Index:
-        size = self.proposed_size_bytes + len(data)
+        size = self._proposal_bytes.total + len(data)
         limits.admit(size, limits.PROPOSED_SIZE_BYTES_MAX, "bytes of writes are waiting", node=self._me)
         self._check_space(replica, growth, len(data))
         timeline.enter(WAL_QUEUE)

@@ -11,7 +11,7 @@ import itertools
 import operator
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvapi.v1 import kv_pb2
 from kvcommon.hashing import shards_of_prefix
@@ -19,15 +19,13 @@ from kvnode import limits
 from kvnode.errors import Unavailable
 from kvnode.observability.stages import COLLECT, REPLY
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
-from kvnode.routing.context import RequestContext
 from kvnode.routing.local_replicas import SCAN_ROWS_PER_TURN
 from kvnode.routing.ranges import key_value, range_bounds
+from kvnode.routing.router import Router
+from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.read import scan
 from kvnode.shard.replica import Replica
 from kvnode.types import Index, Shard
-
-if TYPE_CHECKING:
-    from kvnode.routing.router import Router
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL

@@ -14,7 +14,6 @@ from typing import Any
 
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode import limits
-from kvnode.codec.responses import write_result
 from kvnode.errors import (
     DeadlineExpired,
     InvalidRequest,
@@ -31,10 +30,10 @@ from kvnode.peer.transport import PeerUnreachable, Transport
 from kvnode.protocol.eventual.write import NO_TTL, Ttl, Write
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.routing import session
-from kvnode.routing.context import RequestContext
 from kvnode.routing.local_replicas import LocalReplicas
-from kvnode.routing.range_router import RangeRouter
+from kvnode.routing.responses import write_result
 from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.timeouts import wait_for_change
 from kvnode.shard.client_sessions import WriteResult
 from kvnode.shard.counters import number_of
@@ -81,8 +80,6 @@ class Router:
         self._slots: dict[NodeName, asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(limits.FORWARDS_PER_PEER_MAX)
         )
-        self.ranges = RangeRouter(self)
-        self.range = self.ranges.range
 
     @property
     def forwards_in_flight(self) -> int:

@@ -16,6 +16,7 @@ from kvapi.v1 import cluster_pb2
 from kvnode.errors import NoSpace, Unavailable
 from kvnode.runtime.driver import Driver
 from kvnode.runtime.flusher import Flusher
+from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.space import Space, mib
 from kvnode.runtime.tasks import BackgroundTasks
@@ -34,7 +35,7 @@ COMPACTION_SHARE = 0.25
 """The share of the time that a compaction takes while the node serves requests."""
 
 
-class Compaction:
+class Compaction(Subsystem):
     """Runs at most one compaction and one repack at a time, and remembers how the last compaction ended."""
 
     def __init__(
@@ -60,8 +61,8 @@ class Compaction:
         """The position of a repack that is running or was interrupted."""
         self.status = cluster_pb2.CompactionStatus()
 
-    def maybe_repack(self) -> None:
-        """Start a repack if the node is full and rows were deleted since the last one. Call it on every tick."""
+    def tick(self) -> None:
+        """Start a repack if the node is full and rows were deleted since the last one."""
         is_running = self._repack_task is not None and not self._repack_task.done()
         if self._space.is_full and not is_running and self._is_repack_due():
             self._repack_task = self._tasks.start(self._repack_in_background(), "repack the store")
@@ -95,7 +96,7 @@ class Compaction:
                     logger.info("repacked", used_bytes=self._store.usage().used_bytes)
                     return
 
-    def start(self) -> None:
+    def compact(self) -> None:
         """Start a compaction, unless one is running.
 
         Raises:

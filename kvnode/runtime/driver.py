@@ -68,19 +68,39 @@ class Driver:
         log_worker: Worker,
         loop: asyncio.AbstractEventLoop,
         on_fatal: Callable[[BaseException], None],
-        times: WalTimings | None = None,
+        times: WalTimings,
+        *,
+        outbox: Callable[[], Outbox],
+        on_space_wanted: Callable[[], None],
+        on_watched: Callable[[Shard], None],
+        on_settled: Callable[[Shard, Sequence[Any]], None],
+        on_disk_moves_again: Callable[[Seconds], None],
     ) -> None:
+        """Create a driver that is idle until a shard is woken.
+
+        Args:
+            replicas: The node's replicas. The driver sees later changes of this dictionary.
+            log: The WAL.
+            log_worker: The thread that writes the WAL.
+            loop: The event loop.
+            on_fatal: Receives the error after which nothing is acknowledged.
+            times: Records when each batch is written, committed and applied.
+            outbox: Returns the outbox, which needs the driver and is therefore built after it.
+            on_space_wanted: Called when a write finds the disk full.
+            on_watched: Called when a watched shard may have applied an entry or accepted an eventual write.
+            on_settled: Receives the eventual writes of a shard whose entries were just applied.
+            on_disk_moves_again: Receives the duration of a disk stall when it ends.
+        """
         self.replicas = replicas
         self.loop = loop
         self.time: Callable[[], Seconds] = loop.time
-        self.times = times or WalTimings(lambda: 0.0)
-        self.outbox: Outbox | None = None
+        self.times = times
         self.out_of_space = False
-        self.on_space_wanted: Callable[[], None] = lambda: None
-        self.on_settled: Callable[[Shard, Sequence[Any]], None] = lambda shard, settled: None
-        self.on_watched: Callable[[Shard], None] = lambda shard: None
-        """Told whenever a shard that somebody watches may have applied, or come to hold, something."""
-        self.on_disk_moves_again: Callable[[Seconds], None] = lambda seconds: None
+        self.on_space_wanted = on_space_wanted
+        self._outbox = outbox
+        self._on_watched = on_watched
+        self._on_settled = on_settled
+        self._on_disk_moves_again = on_disk_moves_again
         self.batches_written = 0
         self._log = log
         self._log_worker = log_worker
@@ -112,10 +132,14 @@ class Driver:
     def forget(self, shard: Shard) -> None:
         """This node gives the shard up: what its replica has to say is said now, and never again."""
         ready = self.replicas[shard].ready(self.time())
-        self._collect(shard, self.replicas[shard], ready)
+        self._collect(shard, self.replicas[shard], ready, self._outbox())
         for known in (self._dirty, self._deadlines, self._roles):
             known.pop(shard, None)
         self._schedule()
+
+    def send_eventual_now(self) -> None:
+        """Send the pending eventual writes to the peers without waiting for the replication interval."""
+        self._outbox().want_eventual(at_once=True)
 
     def write_node_record(self, record: NodeRecord) -> asyncio.Future[None]:
         """Writes something about the node with the next batch; the future is done when it is durable."""
@@ -174,7 +198,7 @@ class Driver:
             if stalled:
                 self._stalled_since = self._writing_since
             else:
-                self.on_disk_moves_again(self.time() - self._stalled_since)
+                self._on_disk_moves_again(self.time() - self._stalled_since)
             logger.warning(
                 "disk stalled" if stalled else "disk moves again", waited_ms=round(self.disk_wait * 1000)
             )
@@ -195,6 +219,7 @@ class Driver:
         if self._stopped:
             return
         now = self.time()
+        outbox = self._outbox()
         dirty = self._dirty
         self._dirty = {}
         for shard in dirty:
@@ -205,25 +230,22 @@ class Driver:
             events.now = self.times.clock()
             ready = replica.ready(now)
             if events.is_watched:
-                self.on_watched(shard)
+                self._on_watched(shard)
             self._deadlines[shard] = ready.deadline
             if ready.replies:
                 self.times.on_apply(shard, replica.applied)
             if ready.settled:
-                self.on_settled(shard, ready.settled)
-            self._collect(shard, replica, ready)
+                self._on_settled(shard, ready.settled)
+            self._collect(shard, replica, ready, outbox)
             if ready.more:
                 self.wake(shard)
         self._start_write()
-        if self.outbox is not None:
-            self.outbox.pump()
+        outbox.pump()
         if self._deadlines and (dirty or self._timer is None):
             self._arm(now)
 
-    def _collect(self, shard: Shard, replica: Replica, ready: Ready) -> None:
-        outbox = self.outbox
+    def _collect(self, shard: Shard, replica: Replica, ready: Ready, outbox: Outbox) -> None:
         batch = self._next
-        assert outbox is not None
         self._log_role(shard, replica)
         # Duty 1 of `protocol/ready.py`: requests do not wait for this node's disk.
         for send in ready.send:
@@ -348,8 +370,8 @@ class Driver:
             resolve(reply.token, reply.result)
         for _, token in batch.tokens:
             resolve(token, None)
-        if eventual and self.outbox:
-            self.outbox.want_eventual(at_once=led_elsewhere)
+        if eventual:
+            self._outbox().want_eventual(at_once=led_elsewhere)
         if self._idle_waiters and not self._has_work:
             waiters = self._idle_waiters
             self._idle_waiters = []

@@ -15,6 +15,7 @@ import structlog
 
 from kvcommon.histogram import Histogram
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.lifecycle import Subsystem
 from kvnode.runtime.pacer import Pacer
 from kvnode.runtime.space import Space
 from kvnode.runtime.worker import Worker
@@ -52,7 +53,7 @@ class NodeState(Protocol):
     def on_flushed(self) -> None: ...
 
 
-class Flusher:
+class Flusher(Subsystem):
     """One flush at a time; installing a snapshot excludes it through `lock`."""
 
     def __init__(
@@ -100,7 +101,7 @@ class Flusher:
         self.flushes = 0
         self.durations = Histogram()
         """Of flushes that succeeded, with their pauses; the cutting of the log left out."""
-        driver.on_space_wanted = self._on_space_wanted
+        self._flush_task: asyncio.Task[None] | None = None
         self._space_task: asyncio.Task[None] | None = None
 
     @property
@@ -130,8 +131,13 @@ class Flusher:
     def _is_urgent(self) -> bool:
         return self.is_full or self._space.is_restricted or self._log.is_short
 
-    async def maybe_flush(self) -> None:
-        """To be called regularly."""
+    def tick(self) -> None:
+        """Start a flush if one is due or the disk is full, unless the previous one is still running."""
+        is_idle = self._flush_task is None or self._flush_task.done()
+        if is_idle and (self.due or self._driver.out_of_space):
+            self._flush_task = self._driver.loop.create_task(self._maybe_flush(), name="flush")
+
+    async def _maybe_flush(self) -> None:
         if self.due and not self.lock.locked():
             await self.flush(gives_way=not self._is_urgent)
         if self._driver.out_of_space:
@@ -254,7 +260,8 @@ class Flusher:
     def _is_out_of_memory(self) -> bool:
         return sum(table.size_bytes for table in self._tables.values()) >= 2 * self.memtable_size_bytes
 
-    def _on_space_wanted(self) -> None:
+    def on_space_wanted(self) -> None:
+        """Try to make room on a full disk, unless an attempt is already running."""
         if self._space_task is None or self._space_task.done():
             self._space_task = self._driver.loop.create_task(self._make_room(), name="make room")
 
@@ -275,8 +282,8 @@ class Flusher:
         if await self._log_worker.submit(self._log.reserve_spare):
             self._driver.set_out_of_space(False)
 
-    async def stop(self) -> None:
-        """Waits for what runs."""
+    async def close(self) -> None:
+        """Cancel the attempt to make room. Call this after the final flush."""
         if self._space_task is not None:
             self._space_task.cancel()
             await asyncio.gather(self._space_task, return_exceptions=True)

@@ -9,24 +9,39 @@ from kvnode import limits
 from kvnode.errors import DamagedRow
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.lifecycle import TICKS_PER_SECOND, Subsystem
 from kvnode.runtime.space import Space
 
 
-def collect(driver: Driver, detector: FailureDetector, space: Space, *, is_due: bool) -> None:
-    """Propose collection in all shards if it `is_due`, else only where more tombstones wait than one entry takes."""
-    count_max = space.rows_per_shard_max(limits.COLLECT_TOMBSTONES_MAX)
-    for shard, replica in driver.replicas.items():
-        if replica.is_leader and (is_due or replica.machine.tombstones > count_max):
-            if space.is_flush_behind():
-                return
-            followers = replica.raft.progress
-            live = [
-                name
-                for name in followers
-                if detector.state(name) != NODE_STATE_FAILED and not space.blocks_collection(name)
-            ]
-            with suppress(DamagedRow):  # Until it is repaired.
-                replica.maybe_collect(
-                    live, driver.time(), count_max, waits_for_pending=not space.is_full_of_tombstones
-                )
-            driver.wake(shard)
+class ShardGc(Subsystem):
+    """Proposes garbage collection in the shards that this node leads."""
+
+    def __init__(self, driver: Driver, detector: FailureDetector, space: Space) -> None:
+        self._driver = driver
+        self._detector = detector
+        self._space = space
+        self._ticks = 0
+
+    def tick(self) -> None:
+        """Collect once a second, and on every tick while a shard has more tombstones than one entry takes."""
+        driver = self._driver
+        detector = self._detector
+        space = self._space
+        self._ticks += 1
+        is_due = self._ticks % TICKS_PER_SECOND == 0
+        count_max = space.rows_per_shard_max(limits.COLLECT_TOMBSTONES_MAX)
+        for shard, replica in driver.replicas.items():
+            if replica.is_leader and (is_due or replica.machine.tombstones > count_max):
+                if space.is_flush_behind():
+                    return
+                followers = replica.raft.progress
+                live = [
+                    name
+                    for name in followers
+                    if detector.state(name) != NODE_STATE_FAILED and not space.blocks_collection(name)
+                ]
+                with suppress(DamagedRow):  # Until it is repaired.
+                    replica.maybe_collect(
+                        live, driver.time(), count_max, waits_for_pending=not space.is_full_of_tombstones
+                    )
+                driver.wake(shard)

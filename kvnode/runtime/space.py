@@ -6,7 +6,7 @@ data and does everything else. Being *out of space* (`Driver.out_of_space`) is t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -18,6 +18,8 @@ from kvnode.errors import DamagedRow, NoSpace, Overloaded, Unavailable
 from kvnode.protocol.eventual.pending import UNLIMITED
 from kvnode.protocol.failure_detection import FailureDetector
 from kvnode.runtime.driver import Driver
+from kvnode.runtime.lifecycle import Subsystem
+from kvnode.runtime.proposal_bytes import ProposalBytes
 from kvnode.shard.growth import Growth, adds_data
 from kvnode.shard.replica import Replica
 from kvnode.storage.capacity import capacity_of
@@ -76,8 +78,8 @@ class FileGrowth:
         return usage.file_bytes > max(limit_bytes + reserve_bytes // 2, base.file_bytes + reserve_bytes // 8)
 
 
-class Space:
-    """The space of one node, and what its peers report about theirs. Call `step` on every tick."""
+class Space(Subsystem):
+    """The space of one node, and what its peers report about theirs."""
 
     def __init__(
         self,
@@ -89,6 +91,7 @@ class Space:
         driver: Driver,
         tables: Mapping[Shard, Table],
         detector: FailureDetector,
+        proposal_bytes: ProposalBytes,
     ) -> None:
         self._me = me
         self.storage = storage
@@ -99,7 +102,7 @@ class Space:
         self._driver = driver
         self._tables = tables
         self._detector = detector
-        self.proposed_bytes: Callable[[], int] = lambda: 0
+        self._proposal_bytes = proposal_bytes
         self.has_flush_failed = False
         self.is_compacting = False
         self.is_log_pinned = False
@@ -139,11 +142,11 @@ class Space:
         self._overrun_until: dict[Shard, Seconds] = {}
         self._used_when_settled = 0
         self._stuck_until: Seconds = 0.0
-        self.step()
+        self.tick()
 
     # ---- accounting -------------------------------------------------------------------------------------------------
 
-    def step(self) -> None:
+    def tick(self) -> None:
         """Measure, and update everything that follows from the measurements."""
         now = self._driver.time()
         if now >= self._measured_at + MEASURE_INTERVAL:
@@ -158,7 +161,9 @@ class Space:
         memtable_bytes = sum(table.unflushed_bytes for table in self._tables.values())
         self.used_bytes = self.usage.used_bytes + memtable_bytes + self._unflushed_held_bytes
         self._pinned_log_bytes = self._log.size_bytes if self.is_log_pinned else 0
-        self.headroom_bytes = limit_bytes - self.used_bytes - self.proposed_bytes() - self._pinned_log_bytes
+        self.headroom_bytes = (
+            limit_bytes - self.used_bytes - self._proposal_bytes.total - self._pinned_log_bytes
+        )
         self._has_unusable_pages = self._file_growth.is_excessive(self.usage, limit_bytes, reserve_bytes)
         hysteresis_bytes = reserve_bytes // 8 if self.is_full else 0
         is_short = self.headroom_bytes <= hysteresis_bytes or now < self._full_until

@@ -17,10 +17,10 @@ from typing import NamedTuple
 
 from kvapi.v1 import members_pb2, replication_pb2
 from kvnode.errors import RESTORE, Corrupt, WrongCluster
-from kvnode.peer.incarnations import Incarnation, decode_lives
 from kvnode.protocol.eventual.write import Write, decode_write
 from kvnode.protocol.placement.cluster_map import ClusterMap, node_of
 from kvnode.protocol.raft.log import RaftLog
+from kvnode.runtime.incarnations import Incarnation, decode_lives
 from kvnode.shard.row_validation import readable
 from kvnode.storage.records import (
     NODE_KINDS_KEPT,
@@ -38,7 +38,7 @@ PEERS_RECORD = 3
 ALIVE_RECORD = 4
 MAP_RECORD = 5
 FORMER_RECORD = 6
-"""Kinds of node records of which the latest counts. PEERS: which starts of the others were met (`peer.incarnations`). ALIVE: that
+"""Kinds of node records of which the latest counts. PEERS: which starts of the others were met (`runtime.incarnations`). ALIVE: that
 the node runs, and when, in Unix milliseconds. MAP: the cluster's. FORMER: where the logs of shards ended that this node gave
 away."""
 NODE_EVENT_RECORD = 17
@@ -63,7 +63,7 @@ class Identity(NamedTuple):
     incarnation: int
     shards: int
     marks: tuple[int, ...] = ()
-    """Of its latest starts, see `peer.incarnations`."""
+    """Of its latest starts, see `runtime.incarnations`."""
 
     def expect(self, cluster_id: str, node: str, shards: int, where: str) -> None:
         """Raises `WrongCluster` where the configuration speaks of somebody else than the data directory `where`."""

@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple, Protocol
 
 from kvnode.storage.directory import STORE_NAME
 from kvnode.storage.disk import BALLAST_NAME, DiskUsage
-
-if TYPE_CHECKING:
-    from kvnode.config.settings import Storage
 
 LOG_SEGMENTS_MIN = 2
 """The log can only be cut behind the active segment, so it needs room for the next one."""
 SIZE_BYTES_MIN = 256 * 1024
 """The smallest capacity that leaves a usable limit beside the pages of an empty store."""
 _OWN_PREFIXES = ("log-", "snapshot-", STORE_NAME, BALLAST_NAME)
+
+
+class StorageSettings(Protocol):
+    """The settings of the `storage` section that determine the capacity."""
+
+    @property
+    def ballast_size_bytes(self) -> int: ...
+    @property
+    def segment_size_bytes(self) -> int: ...
+    @property
+    def memtable_size_bytes(self) -> int: ...
+    @property
+    def store_size_bytes_max(self) -> int: ...
 
 
 class Capacity(NamedTuple):
@@ -40,12 +50,12 @@ class Capacity(NamedTuple):
         return self.size_bytes < SIZE_BYTES_MIN and self.bound != "storage.store_size_bytes_max"
 
 
-def directory_bytes_min(storage: Storage) -> int:
+def directory_bytes_min(storage: StorageSettings) -> int:
     """Return the smallest quota or file system whose capacity is not too small."""
     return storage.ballast_size_bytes + LOG_SEGMENTS_MIN * storage.segment_size_bytes + SIZE_BYTES_MIN
 
 
-def capacity_of(usage: DiskUsage, storage: Storage) -> Capacity:
+def capacity_of(usage: DiskUsage, storage: StorageSettings) -> Capacity:
     """Return the capacity. It changes when other programs use the file system, but not when the node's own files grow."""
     own_bytes = sum(size for name, size in usage.sizes.items() if name.startswith(_OWN_PREFIXES))
     available = {"the file system": usage.free_bytes + own_bytes}

@@ -20,9 +20,9 @@ from kvnode.observability.stages import BACKOFF, COLLECT, DECIDE, PREPARE, REPLY
 from kvnode.protocol.two_phase_commit.attempt import Aborted, Attempt, Outcome
 from kvnode.protocol.two_phase_commit.messages import NotSent, ShardRequest
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.routing.context import RequestContext
 from kvnode.routing.leader_client import LeaderClient
 from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.evaluate import has_lost, locks_of
 from kvnode.transactions.split import ShardedTxn, attempt_of, joined
@@ -52,6 +52,7 @@ class Coordinators:
         clock: Callable[[], Hlc],
         vote_within: Seconds,
         rng: random.Random,
+        deciding: dict[Txn, asyncio.Task[Any]],
     ) -> None:
         """`vote_within`: whoever has not all votes by then gives up; others would push it anyway."""
         self._local = local
@@ -63,7 +64,7 @@ class Coordinators:
         self._start_above: Hlc = 0
         self._running = 0
         self._tasks = BackgroundTasks(self._loop, self._on_failed)
-        self.deciding: dict[Txn, asyncio.Task[Any]] = {}
+        self.deciding = deciding
         """Transactions with all votes, whose decision is on its way into the log."""
         self._forgettable: dict[Shard, list[two_phase_commit_pb2.TransactionId]] = {}
 

@@ -24,8 +24,8 @@ from kvnode.observability.stages import UNTIMED, Timeline
 from kvnode.observability.timed import timed
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.protocol.two_phase_commit.messages import PREPARED, txn_of
-from kvnode.routing.context import RequestContext, time_to_serve
 from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.runtime.request_context import RequestContext, time_to_serve
 from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
 from kvnode.shard.transaction_requests import STEPS
@@ -40,13 +40,20 @@ QUIET_ROUNDS_MAX = 3
 class Participants:
     """The receiving side, for peers and for this node's own coordinators."""
 
-    def __init__(self, local: LocalReplicas, shards: int, vote_within: Seconds, recorder: Recorder) -> None:
+    def __init__(
+        self,
+        local: LocalReplicas,
+        shards: int,
+        vote_within: Seconds,
+        recorder: Recorder,
+        deciding: Mapping[Txn, asyncio.Task[Any]],
+    ) -> None:
         """`shards`: of the cluster. `vote_within`: how long a vote may wait for locks."""
         self._local = local
         self._shards = shards
         self._vote_within = vote_within
         self._loop = local.driver.loop
-        self.deciding: Mapping[Txn, asyncio.Task[Any]] = {}
+        self.deciding = deciding
         """Of this node's coordinators."""
         self.handlers: dict[type, Any] = {
             PrepareRequest: timed(recorder, "txn/prepare", STRONG, self.serve),

@@ -7,8 +7,8 @@ from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
-from kvnode.routing.context import RequestContext
 from kvnode.routing.router import STRONG, Router
+from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.evaluate import ReadSet, locks_of
 from kvnode.shard.replica import Replica
 from kvnode.transactions.coordinators import Coordinators

@@ -22,8 +22,9 @@ from kvnode.errors import KvnodeError, Unavailable
 from kvnode.observability.outcomes import outcome_of
 from kvnode.observability.recorder import Recorder
 from kvnode.peer.transport import Transport
-from kvnode.routing.context import RequestContext
 from kvnode.routing.router import Router
+from kvnode.runtime.lifecycle import Subsystem
+from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.tasks import BackgroundTasks
 from kvnode.shard.event_buffer import complete
 from kvnode.types import Index, NodeName, Seconds, Shard
@@ -42,8 +43,8 @@ OPENING_PER_SHARD_MAX = 32
 """Watches that ask a shard's leader at once; the others wait for them."""
 
 
-class WatchManager:
-    """Call `step` regularly."""
+class WatchManager(Subsystem):
+    """Opens the watches of this node's clients, and schedules the sending of their events."""
 
     def __init__(
         self,
@@ -52,6 +53,7 @@ class WatchManager:
         recorder: Recorder,
         history_size_bytes: int,
         rng: random.Random,
+        on_traced: Callable[[Shard, str, float, int], None],
     ) -> None:
         self._router = router
         self._local = router.local
@@ -66,9 +68,7 @@ class WatchManager:
         self.ended = Counter[str]()
         self.delays = Histogram()
         """From apply to sending, without what callers are to blame for."""
-        self.on_traced: Callable[[Shard, str, float, int], None] = (
-            lambda shard, traceparent, applied_at, blocked_us: None
-        )
+        self._on_traced = on_traced
         self._audiences: dict[Shard, WatcherGroup] = {}
         self._ready: OrderedDict[Stream, None] = OrderedDict()
         self._requests_size_bytes = 0
@@ -80,7 +80,6 @@ class WatchManager:
             lambda: asyncio.Semaphore(OPENING_PER_SHARD_MAX)
         )
         self._feeds = WatchMultiplexer(transport.watch, self._other_replicas, self.loop.time, rng)
-        self._driver.on_watched = self._on_watched
 
     def stream(self, user: str = "") -> Stream:
         """For a call. Raises `Unavailable`."""
@@ -201,7 +200,8 @@ class WatchManager:
 
     # ---- turns ------------------------------------------------------------------------------------------------------
 
-    def _on_watched(self, shard: Shard) -> None:
+    def on_watched(self, shard: Shard) -> None:
+        """Wake the watchers of a shard that may have new events."""
         if (audience := self._audiences.get(shard)) is not None:
             audience.advance()
 
@@ -233,11 +233,11 @@ class WatchManager:
             page.was_sent = True
             for event in page.events:
                 if event.source.traceparent:
-                    self.on_traced(shard, event.source.traceparent, event.at, head.blocked_us)
+                    self._on_traced(shard, event.source.traceparent, event.at, head.blocked_us)
 
     # ---- housekeeping -----------------------------------------------------------------------------------------------
 
-    def step(self) -> None:
+    def tick(self) -> None:
         """Ends the watches that this node can serve no more, and forgets history."""
         self._feeds.step()
         for shard in list(self._audiences):

@@ -8,8 +8,8 @@ from kvapi.v1 import kv_pb2
 from kvnode.errors import Compacted
 from kvnode.protocol.two_phase_commit.locks import Interval
 from kvnode.routing import session
-from kvnode.routing.context import RequestContext
 from kvnode.routing.router import SESSION, STRONG, Router
+from kvnode.runtime.request_context import RequestContext
 from kvnode.watch.filter import Filter
 from kvnode.watch.watcher import Watcher, position_of, staleness_max
 from kvnode.watch.watcher_group import WatcherGroup

@@ -13,9 +13,9 @@ from typing import Final
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.codec.responses import ROLES
 from kvnode.errors import Compacted, KvnodeError, Overloaded, StaleShardMap
 from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.responses import ROLES
 from kvnode.shard.event_buffer import ORDINAL_BITS, WHOLE, Event, Position, behind, complete
 from kvnode.shard.state_machine import source_of
 from kvnode.shard.version import encode_version

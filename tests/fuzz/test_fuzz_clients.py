@@ -11,13 +11,13 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from kvapi.v1 import cluster_pb2, kv_pb2
-from kvnode.api.cluster_service import ClusterService
 from kvnode.errors import InvalidRequest
 from kvnode.routing import session
 from kvnode.shard.superseded import operation_id, parse_operation_id
 from tests.fuzz.worlds import NODES, Cluster, in_a_cluster
 from tests.sim.cluster import simulated_cluster
 from tests.support.hypothesis_profile import fuzz
+from tests.support.node_services import cluster_service
 from tests.support.protobuf_strategies import keys, messages, names, numbers_64
 
 
@@ -105,22 +105,22 @@ def test_operators_requests_that_are_arbitrary_stop_nobody(sent: list[tuple[str,
             if type(request) in KV:
                 cluster.to_kv(to, request)
                 continue
-            service = ClusterService(cluster.node(to))
+            service = cluster_service(cluster.node(to))
             handlers: dict[str, Any] = {
-                "LocateRequest": service.locate,
-                "TopologyRequest": service.topology,
-                "MembersRequest": service.members,
-                "NodesRequest": service._members_admin.nodes,
-                "StatusRequest": service.status,
-                "TransferLeadershipRequest": service.transfer_leadership,
-                "SupersededRequest": service.superseded,
-                "EventsRequest": service.events,
-                "TransactionsRequest": service._transactions.list,
-                "ResolveTransactionRequest": service._transactions.resolve,
-                "StatsRequest": service._observation.stats,
-                "LatencyRequest": service._observation.latency,
-                "AvailabilityRequest": service._observation.availability,
-                "TracesRequest": service._observation.traces,
+                "LocateRequest": service.topology.locate,
+                "TopologyRequest": service.topology.topology,
+                "MembersRequest": service.topology.members,
+                "NodesRequest": service.members.nodes,
+                "StatusRequest": service.status.status,
+                "TransferLeadershipRequest": service.shards.transfer_leadership,
+                "SupersededRequest": service.shards.superseded,
+                "EventsRequest": service.diagnostics.events,
+                "TransactionsRequest": service.transactions.list,
+                "ResolveTransactionRequest": service.transactions.resolve,
+                "StatsRequest": service.diagnostics.stats,
+                "LatencyRequest": service.diagnostics.latency,
+                "AvailabilityRequest": service.diagnostics.availability,
+                "TracesRequest": service.diagnostics.traces,
             }
             cluster.spawn(to, request, handlers[request.DESCRIPTOR.name])
             await cluster.world.sleep(0.01)
@@ -167,7 +167,7 @@ def test_watches_that_are_arbitrary_stop_nobody_and_leave_nothing(sent: list[tup
         for call in calls:
             call.cancel()
         await simulated.until(
-            lambda: not any(simulated.node(name).watches.count for name in simulated.nodes), within=1
+            lambda: not any(simulated.node(name).serving.watches.count for name in simulated.nodes), within=1
         )
 
     with simulated_cluster(nodes=4, shards=2) as simulated:

@@ -111,7 +111,7 @@ async def stream_to(cluster: Cluster, parts: list[Part], wanted: list[bool]) -> 
             await asyncio.sleep(0)
 
     async def install(_: Any) -> None:
-        response = await cluster.node("n3").endpoint.install_snapshot(stream())
+        response = await cluster.node("n3").peer_handler.install_snapshot(stream())
         wanted.append(response.success)
 
     cluster.spawn("n3", kv_pb2.PutRequest(), install)
@@ -135,10 +135,10 @@ async def snapshot_of(cluster: Cluster, behind: int) -> list[Part]:
     node = cluster.node(leader)
     group = world.nodes[leader].group
     assert group is not None
-    await group.create_task(node.flusher.flush(), name="flush")
-    with node.store.snapshot(SHARD) as rows:
+    await group.create_task(node.storage.flusher.flush(), name="flush")
+    with node.env.store.snapshot(SHARD) as rows:
         chunks = list(encode_chunks([row for row in rows if not row[0].startswith(LOCAL)], CHUNK_SIZE_BYTES))
-    at = StateMachine.position(node.store.get(SHARD, META))
+    at = StateMachine.position(node.env.store.get(SHARD, META))
     parts = []
     offset = 0
     for chunk in chunks:
@@ -169,7 +169,7 @@ def test_snapshots_that_are_damaged_leave_the_old_state_whole(these: list[Damage
     async def send(cluster: Cluster) -> None:
         parts = await snapshot_of(cluster, behind)
         replica = cluster.node("n3").replicas[SHARD]
-        store = cluster.node("n3").store
+        store = cluster.node("n3").env.store
         before = list(store.scan(SHARD, b"", None))
         applied = replica.applied
         for damage in these:

@@ -16,10 +16,11 @@ from kvcommon.hashing import shard_of
 from kvnode.errors import KvnodeError
 from kvnode.node import Node
 from kvnode.peer.transport import PeerUnreachable
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from tests.sim.loop import SimulatedLoop, run
 from tests.sim.trace import Trace
 from tests.sim.world import World, log_to
+from tests.support.node_services import dispatch
 
 NODES = ("n1", "n2", "n3")
 SHARDS = 2
@@ -66,25 +67,25 @@ class Cluster:
             id=1,
             from_node=sender,
             to_node=to,
-            sent_at=peer.clock.last,
+            sent_at=peer.core.clock.hlc.last,
             cluster_id=peer.config.cluster.id,
-            protocol_version=peer.envelopes.level,
-            history=peer.envelopes.history,
+            protocol_version=peer.peers.headers.level,
+            history=peer.peers.headers.history,
             from_incarnation=peer.me.incarnation,
-            from_uid=peer.identity.uid,
+            from_uid=peer.core.identity.uid,
         )
 
     # ---- sending ----------------------------------------------------------------------------------------------------
 
     def to_peer(self, to: str, request: Any) -> None:
         """A peer's request arrives at a node."""
-        self._spawn(to, request, self.node(to).endpoint.handle)
+        self._spawn(to, request, self.node(to).peer_handler.handle)
 
     def to_kv(self, to: str, request: Any, hops: int = 0) -> None:
         """A client's request arrives at a node."""
         node = self.node(to)
         self._spawn(
-            to, request, lambda one: node.kv.dispatch(one, RequestContext(self.loop.time() + 2.0, hops))
+            to, request, lambda one: dispatch(node.kv, one, RequestContext(self.loop.time() + 2.0, hops))
         )
 
     def spawn(self, to: str, request: Any, handler: Callable[[Any], Awaitable[Any]]) -> None:

@@ -91,7 +91,7 @@ class ScriptNodes(ExitStack):
 
     def do_flush(self, name: str) -> None:
         """A node flushes, and cuts its log."""
-        self._run(self._cluster.node(name).flusher.flush())
+        self._run(self._cluster.node(name).storage.flusher.flush())
 
     def do_forget(self, name: str) -> None:
         """A node has no room for its history of events."""
@@ -193,7 +193,7 @@ class ScriptNodes(ExitStack):
         """Who stands in it, and how many events all nodes have sent so far."""
         line = " ".join(ticket.text for ticket in self._run(self._kv.holders("job", limit=99)))
         self._say(
-            f"line: {line}; woken so far: {sum(self._cluster.node(name).watches.events_sent for name in self._cluster.nodes)}"
+            f"line: {line}; woken so far: {sum(self._cluster.node(name).serving.watches.events_sent for name in self._cluster.nodes)}"
         )
 
     # ---- watches ----------------------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Rules that no linter knows: who may import whom, how long a module is, what must not be left behind."""
+"""Project rules that no linter checks. The import rules are in pyproject.toml, for import-linter."""
 
 from __future__ import annotations
 
@@ -49,17 +49,6 @@ CLIENT_MAY_IMPORT = {
 }
 
 
-def test_client_packages_never_import_the_server() -> None:
-    """Who installs the client gets a client: the server's code is not there."""
-    found = [
-        f"{place(file, node)} imports {name}"
-        for file in python_files("client")
-        for name, node in imports(parse(file))
-        if name.split(".")[0] == "kvnode"
-    ]
-    assert not found, "\n".join(found)
-
-
 def test_client_packages_import_only_their_dependencies() -> None:
     """What client/pyproject.toml does not name is not there for those who install it."""
     import sys
@@ -75,43 +64,9 @@ def test_client_packages_import_only_their_dependencies() -> None:
     assert not found, "\n".join(found)
 
 
-def test_kvwire_imports_nothing_of_the_store() -> None:
-    """gRPC on asyncio knows no keys, no values and no nodes: it can be taken out, tested and replaced by itself."""
+def test_computing_packages_of_kvctl_print_nothing() -> None:
+    """Only commands produce output."""
     found = [
-        f"{place(file, node)} imports {name}"
-        for file in python_files("client/kvwire")
-        for name, node in imports(parse(file))
-        if name.split(".")[0].startswith("kv") and name.split(".")[0] != "kvwire"
-    ]
-    assert not found, "\n".join(found)
-
-
-def test_kvwire_server_and_client_meet_only_in_its_core() -> None:
-    """Who changes how calls are served need not look at how they are made; the core knows neither."""
-    found = [
-        f"{place(file, node)} imports {name}"
-        for part in ("core", "server", "client")
-        for file in python_files(f"client/kvwire/{part}")
-        for name, node in imports(parse(file))
-        if name.split(".")[0] == "kvwire" and not name.startswith(("kvwire.core.", f"kvwire.{part}."))
-    ]
-    assert not found, "\n".join(found)
-
-
-def test_commands_of_kvctl_stand_beside_each_other() -> None:
-    """A new command touches one file: what several need is below them. What computes knows neither options nor output."""
-    commands = python_files("client/kvctl/commands")
-    found = [
-        f"{place(file, node)} imports {name}"
-        for file in (
-            *commands,
-            *(file for room in COMPUTING for file in python_files(f"client/kvctl/{room}")),
-        )
-        for name, node in imports(parse(file))
-        if name.startswith("kvctl.commands")
-        or (file not in commands and name.startswith(("typer", "kvctl.cli.options")))
-    ]
-    found += [
         f"{place(file, node)} prints"
         for file in (file for room in COMPUTING for file in python_files(f"client/kvctl/{room}"))
         for node in ast.walk(parse(file))
@@ -124,23 +79,6 @@ def test_all_commands_of_kvctl_are_in_its_help() -> None:
     """A file that nobody names would be no command."""
     files = [file.stem for file in python_files("client/kvctl/commands") if file.stem != "__init__"]
     assert sorted(COMMANDS) == sorted(files)
-
-
-def test_packages_of_the_server_import_each_other_one_way() -> None:
-    """Whoever changes a package need not look at those that it imports for what depends on it."""
-    imported: dict[str, dict[str, str]] = {}
-    for file in python_files("kvnode"):
-        package = file.relative_to(ROOT / "kvnode").parts[0].removesuffix(".py")
-        for node in parse(file).body:  # (What is there for types alone does not count.)
-            if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("kvnode."):
-                imported.setdefault(package, {}).setdefault(str(node.module).split(".")[1], place(file, node))
-    found = [
-        f"{where} imports {other}, and {imported[other][package]} imports {package}"
-        for package, others in imported.items()
-        for other, where in others.items()
-        if package < other and package in imported.get(other, {})
-    ]
-    assert not found, "\n".join(found)
 
 
 def test_channels_to_nodes_are_opened_in_one_place() -> None:

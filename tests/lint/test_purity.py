@@ -7,7 +7,7 @@ import ast
 import pytest
 
 from tests.lint.purity import banned_imports, set_iterations
-from tests.support.source_files import imports, parse, place, python_files
+from tests.support.source_files import parse, place, python_files
 
 PURE = ("kvnode/protocol", "kvnode/shard")
 
@@ -29,20 +29,6 @@ def test_pure_modules_iterate_no_set() -> None:
         for file in python_files(*PURE)
         for what, node in set_iterations(parse(file))
     ]
-    assert not found, "\n".join(found)
-
-
-def test_pure_modules_import_only_what_is_below_them() -> None:
-    """protocol/ knows nothing of shards, shard/ nothing of what waits, stores or serves."""
-    shared = ("types", "errors", "limits", "invariant", "wire", "plain")
-    allowed = {"kvnode/protocol": ("protocol", *shared), "kvnode/shard": ("shard", "protocol", *shared)}
-    found = []
-    for directory, rooms in allowed.items():
-        for file in python_files(directory):
-            for name, node in imports(parse(file)):
-                parts = name.split(".")
-                if parts[0] == "kvnode" and parts[1] not in rooms:
-                    found.append(f"{place(file, node)} imports {name}")
     assert not found, "\n".join(found)
 
 

@@ -81,7 +81,7 @@ class Directories:
         """The node is stopped, and its directory copied; it goes on with the original."""
         if self._copy_of is not None or sim.lost or sim.node is None or len(self.world.nodes) < COPIED_FROM:
             return
-        identity = sim.node.identity
+        identity = sim.node.core.identity
         shards = (*range(self.world.config.cluster.shards), NODE_ROWS)
         sim.kill("its data directory is copied")
         rows: dict[Shard, list[tuple[bytes, bytes | None]]] = {
@@ -115,7 +115,7 @@ class Directories:
         """The other nodes, and their lives, if each has met a later start than the copy's last; None: one has not."""
         others = self._others(sim)
         for other in others:
-            met = other.node.envelopes.lives._known.get(copy.uid) if other.node is not None else None
+            met = other.node.peers.headers.lives._known.get(copy.uid) if other.node is not None else None
             if met is None or met.incarnation <= copy.starts:
                 return None
         return [(other.name, other.life) for other in others] or None

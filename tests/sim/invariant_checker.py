@@ -121,8 +121,8 @@ class InvariantChecker:
 
     def watch(self, sim: SimNode, node: Node) -> None:
         """Hangs the checks into a node that was just built."""
-        self._operation_suffix = node.shard_map.operation_suffix
-        write = node.log.write
+        self._operation_suffix = node.core.shard_map.operation_suffix
+        write = node.core.wal.write
 
         def write_and_note(records: Any) -> None:
             for shard in shards_left(records):
@@ -137,7 +137,7 @@ class InvariantChecker:
                 if type(one) is EntryRecord and one.kind == SNAPSHOT_MARK
             )
 
-        node.log.write = write_and_note  # type: ignore[method-assign]
+        node.core.wal.write = write_and_note  # type: ignore[method-assign]
         self._world.places.watch_log(sim, node)
         self.promises.on_start(sim, node)
         self.bounds.watch_node(sim, node)
@@ -153,7 +153,7 @@ class InvariantChecker:
 
     def _watch_arrivals(self, sim: SimNode, node: Node) -> None:
         """Replicas that come while the node runs."""
-        open_replica = node.holdings.open
+        open_replica = node.core.replica_set.open
 
         def open_and_watch(shard: Shard, voters: Any, found: Any) -> None:
             open_replica(shard, voters, found)
@@ -165,7 +165,7 @@ class InvariantChecker:
             self._world.counts["replicas taken"] += 1
             self._watch_replica(sim, node, replica)
 
-        node.holdings.open = open_and_watch  # type: ignore[method-assign]
+        node.core.replica_set.open = open_and_watch  # type: ignore[method-assign]
 
     def _watch_replica(self, sim: SimNode, node: Node, replica: Replica) -> None:
         self._watch_writes(replica)
@@ -225,7 +225,7 @@ class InvariantChecker:
         def accept_and_note(
             key: bytes, value: bytes | None, above: Hlc, token: object, now: float, *more: Any
         ) -> None:
-            cut_down = above == node.clock.last + SKEW
+            cut_down = above == node.core.clock.hlc.last + SKEW
             accept(key, value, above, token, now, *more)
             if cut_down:
                 write: Any = replica._accepted[-1].result

@@ -80,7 +80,7 @@ class LeaderPromises:
 
     def watch_backups(self, sim: SimNode, node: Node) -> None:
         """Check the node's answers to the two rounds of a backup (invariant 26)."""
-        cuts = node.backups.cuts
+        cuts = node.serving.backup_participant
         on_hold = cuts.handlers[cuts_pb2.HoldRequest]
         on_release = cuts.handlers[cuts_pb2.ReleaseRequest]
 
@@ -114,6 +114,6 @@ class LeaderPromises:
                     )
             return response
 
-        for handlers in (cuts.handlers, node.endpoint._handlers):
+        for handlers in (cuts.handlers, node.peer_handler._handlers):
             handlers[cuts_pb2.HoldRequest] = hold_and_check
             handlers[cuts_pb2.ReleaseRequest] = release_and_check

@@ -49,7 +49,7 @@ def of_replica(node: Node, replica: Replica) -> list[Queue]:
         ("strong reads", len(replica.raft.reads), limits.READS_PER_SHARD_MAX),
         (
             "lock waiters",
-            node.local.locks.waiting(replica.shard),
+            node.serving.local.locks.waiting(replica.shard),
             with_reserves(limits.LOCK_WAITERS_PER_SHARD_MAX),
         ),
     ]
@@ -75,8 +75,8 @@ def of_machine(replica: Replica) -> Iterator[Queue]:
 
 def of_node(node: Node) -> list[Queue]:
     """What waits on one node for no shard in particular."""
-    router = node.router
-    coordinators = node.two_phase.coordinators
+    router = node.serving.router
+    coordinators = node.serving.two_phase.coordinators
     shards = node.config.cluster.shards
     size = 0
     for replica in node.replicas.values():
@@ -89,10 +89,10 @@ def of_node(node: Node) -> list[Queue]:
         ("forwards", router.forwards_in_flight, with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)),
         ("requests without a leader", router.leader_waits, with_reserves(limits.FORWARDS_IN_FLIGHT_MAX)),
         ("coordinated transactions", coordinators._running, limits.TRANSACTIONS_COORDINATED_MAX),
-        ("pushed transactions", len(node.two_phase.pushes._tasks), pushed),
+        ("pushed transactions", len(node.serving.two_phase.pushes._tasks), pushed),
         *[
             (f"appends to {peer}", link.appends._in_flight, limits.APPENDS_IN_FLIGHT_MAX)
-            for peer, link in node.outbox._links.items()
+            for peer, link in node.peers.outbox._links.items()
         ],
     ]
 
@@ -104,6 +104,7 @@ def left_waiting(node: Node) -> Iterator[str]:
             yield f"{size} {what}"
     for shard, replica in node.replicas.items():
         waits = replica.waits
+        line = node.serving.local.locks.lines.get(shard)
         where = f"in shard {shard}"
         counts = {
             "proposals": len(replica.waiting),
@@ -112,11 +113,11 @@ def left_waiting(node: Node) -> Iterator[str]:
             "waits for an index": len(waits._for_applied),
             "waits for a change": len(waits._for_change),
             "waits for a leader": len(waits._for_leader),
-            "lock waiters": node.local.locks.waiting(shard),
-            "claimed locks": node.local.locks.claimed(shard),
-            "transactions in line": node.local.turns.waiting(shard),
+            "lock waiters": node.serving.local.locks.waiting(shard),
+            "claimed locks": line.claims.count if line else 0,
+            "transactions in line": node.serving.local.turns.waiting(shard),
             "waits for copies": sum(
-                not future.done() for _, _, future in node.local._ack_waiters.get(shard, ())
+                not future.done() for _, _, future in node.serving.local._ack_waiters.get(shard, ())
             ),
             "eventual writes": replica.holder.size,
             "eventual writes behind locks": len(replica.machine.waiting),
@@ -124,12 +125,12 @@ def left_waiting(node: Node) -> Iterator[str]:
             "decisions that are not known everywhere": len(replica.machine.transactions.spreading),
         }
         yield from (f"{count} {what} {where}" for what, count in counts.items() if count)
-    if node.watches.count:
-        yield f"{node.watches.count} watches"
-    if node.local.intake.proposed_size_bytes:
-        yield f"{node.local.intake.proposed_size_bytes} bytes of proposals, as they were counted"
-    if node.two_phase.coordinators._tasks:
-        yield f"{len(node.two_phase.coordinators._tasks)} requests of coordinators"
+    if node.serving.watches.count:
+        yield f"{node.serving.watches.count} watches"
+    if node.core.replica_set.proposal_bytes.total:
+        yield f"{node.core.replica_set.proposal_bytes.total} bytes of proposals, as they were counted"
+    if node.serving.two_phase.coordinators._tasks:
+        yield f"{len(node.serving.two_phase.coordinators._tasks)} requests of coordinators"
 
 
 class BoundsPromises:
@@ -143,7 +144,7 @@ class BoundsPromises:
 
     def watch_node(self, sim: SimNode, node: Node) -> None:
         """Looks at what a node proposes for its callers."""
-        propose: Callable[..., Awaitable[Any]] = node.local.propose
+        propose: Callable[..., Awaitable[Any]] = node.serving.local.propose
 
         async def propose_and_note(replica: Replica, command: Any, context: Any) -> Any:
             # (Up to the proposal nothing else runs.)
@@ -154,7 +155,7 @@ class BoundsPromises:
                 self._deadline = None
                 raise
 
-        node.local.propose = propose_and_note  # type: ignore[method-assign, assignment]
+        node.serving.local.propose = propose_and_note  # type: ignore[method-assign, assignment]
 
     def watch(self, sim: SimNode, node: Node, replica: Replica) -> None:
         """Looks at a replica's queues after each of its turns, and at the deadline of each proposal."""

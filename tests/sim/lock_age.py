@@ -162,7 +162,7 @@ class LockAge:
         ):
             return False
         hung = any(worker is None or worker._hung for worker in (sim.log_worker, sim.store_worker))
-        return not hung and not sim.node.driver.out_of_space and sim.disk.capacity_bytes == 2**40
+        return not hung and not sim.node.storage.driver.out_of_space and sim.disk.capacity_bytes == 2**40
 
     def _linked(self, one: NodeName, other: NodeName) -> bool:
         links = [self._world.network._link(*ends) for ends in ((one, other), (other, one))]

@@ -15,22 +15,24 @@ from typing import TYPE_CHECKING, Any
 from kvapi.v1 import kv_pb2, members_pb2
 from kvnode.api.auth.interceptor import AuthInterceptor
 from kvnode.api.peer_service import PeerService
-from kvnode.api.server import CLOSE_MAX, add_services
+from kvnode.environment import Environment
 from kvnode.errors import Corrupt, NotAMember, OldCopy, WrongCluster
 from kvnode.invariant import InvariantViolated
 from kvnode.membership.bootstrap import Bootstrapper, NoCluster
 from kvnode.membership.replica_manager import NOTHING
-from kvnode.node import Environment, Node
+from kvnode.node import Node
 from kvnode.protocol.placement.cluster_map import ClusterMap
-from kvnode.routing.context import RequestContext, time_to_serve
+from kvnode.runtime.request_context import RequestContext, time_to_serve
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
+from kvnode.server import CLOSE_MAX, add_services, build_metrics
 from kvnode.shard.pending_rows import LOCAL
 from kvnode.shard.superseded import parse_operation_id
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.types import NodeName, Shard
 from tests.support.cluster_map import founded
+from tests.support.node_services import dispatch
 
 from .disk import SimulatedDisk
 from .durable import DurableNode
@@ -185,6 +187,7 @@ class SimNode:
             rng=loop.random(f"node {self.name} {self.life}"),
             new_uid=lambda: f"{self.name}-disk{self.disks}",
             on_fatal=self._on_fatal,
+            on_removed=self._on_removed,
         )
         is_founder = world.is_founded and self.name in world.founders and self.disks == 1
         first_map = founded(world.config, world.founders) if is_founder else None
@@ -217,22 +220,27 @@ class SimNode:
             self.starting = False
         self.node = node
         self.has_joined = True
-        node.on_removed = self._on_removed
         world.witness.watch(self, node)
         node.start()
         self.server = SimulatedServer(world.network, self._watch_request, partial(watch_call, self))
-        add_services(AuthInterceptor(self.server, self._guard_of(node)), node, PeerService(node.endpoint))
+        guard = self._guard_of(node)
+        add_services(
+            AuthInterceptor(self.server, guard),
+            node,
+            PeerService(node.peer_handler),
+            guard,
+            build_metrics(node),
+        )
         world.network.register(
-            self.name, self._handle, node.endpoint.install_snapshot, self._forward, self.server
+            self.name, self._handle, node.peer_handler.install_snapshot, self._forward, self.server
         )
         world.note(self.name, f"started, life {self.life}")
 
     def _guard_of(self, node: Node) -> Authenticator:
         """Return a guard without TLS, so only tokens identify users. It starts from the rules on the disk."""
         guard = Authenticator(node.config.security, Audit(node.loop, self._wall_s), self._wall_s)
-        guard.follow(node.map)
+        node.add_map_listener(guard.follow)
         guard.is_informed = True
-        node.on_map = guard.follow
         return guard
 
     def _wait(self, ports: Environment, uid: str) -> None:
@@ -270,7 +278,7 @@ class SimNode:
     def _on_removed(self) -> None:
         """The cluster has let it go: it ends by itself."""
         assert self.node is not None
-        if any(replica.holder.size for replica in self.node.holdings.stored.values()):
+        if any(replica.holder.size for replica in self.node.core.replica_set.stored.values()):
             self.lost = True  # It was forgotten while it was dead: what only it held is lost.
         self.belongs = False
         self.world.outside(0.0, self.kill, "removed")
@@ -278,7 +286,7 @@ class SimNode:
     async def _handle(self, request: Any) -> Any:
         assert self.node is not None
         at_arrival = self.world.witness.log_at_arrival(self, request)
-        response = await self.node.endpoint.handle(request)
+        response = await self.node.peer_handler.handle(request)
         self.world.witness.check_answer(self, request, response, at_arrival)
         return response
 
@@ -289,8 +297,8 @@ class SimNode:
         deadline = loop.time() + timeout
         life = self.life
         try:
-            response = await self.node.kv.dispatch(
-                request, RequestContext(loop.time() + time_to_serve(timeout), hops)
+            response = await dispatch(
+                self.node.kv, request, RequestContext(loop.time() + time_to_serve(timeout), hops)
             )
         finally:
             if self.life == life:
@@ -466,7 +474,7 @@ class SimNode:
     async def _stop(self, node: Node) -> None:
         loop = self.world.loop
         until = loop.time() + STOP_S_MAX
-        await node.hand_over()
+        await node.drain()
         self.world.network.unregister(self.name)
         if self.server is not None:
             with contextlib.suppress(TimeoutError):

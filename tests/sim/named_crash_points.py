@@ -234,7 +234,7 @@ class Places:
 
     def watch_log(self, sim: SimNode, node: Node) -> None:
         """What a node makes durable."""
-        log: Any = node.log
+        log: Any = node.core.wal
         write = log.write
 
         def passed(records: Sequence[Record]) -> None:

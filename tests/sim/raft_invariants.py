@@ -150,7 +150,7 @@ class Promises:
     def check_given_up(self, sim: SimNode, shard: Shard) -> None:
         """A shard's log is about to be void on this disk: others hold the eventual writes that wait here for their place."""
         others = [other for other in self._world.nodes.values() if other is not sim and not other.lost]
-        replica = sim.node.holdings.stored.get(shard) if sim.node is not None else None
+        replica = sim.node.core.replica_set.stored.get(shard) if sim.node is not None else None
         for origin, sequences in sim.durable.shard(shard).eventual.items():
             for sequence in sequences:
                 if replica is not None and replica.machine.sequenced[origin] >= sequence:
@@ -219,24 +219,25 @@ class Promises:
     def _check_clock(self, sim: SimNode) -> None:
         """After each turn of a shard: no stamp is beyond the bound that is on the disk."""
         node = sim.node
-        if node is not None and node.clock.last >= node.clock.bound > 0:
+        if node is not None and node.core.clock.hlc.last >= node.core.clock.hlc.bound > 0:
             self._world.violate(
                 "stamps stay below their durable bound",
-                f"{sim.name}: {node.clock.last}, the bound is {node.clock.bound}",
+                f"{sim.name}: {node.core.clock.hlc.last}, the bound is {node.core.clock.hlc.bound}",
             )
 
     def on_start(self, sim: SimNode, node: Node) -> None:
         """A life begins: the clock goes on where the last one was."""
         before = self._stamps.get(sim.name, 0)
-        if not sim.lost and node.clock.last < before:
+        if not sim.lost and node.core.clock.hlc.last < before:
             self._world.violate(
-                "a clock does not go back", f"{sim.name} starts at {node.clock.last}, it was at {before}"
+                "a clock does not go back",
+                f"{sim.name} starts at {node.core.clock.hlc.last}, it was at {before}",
             )
 
     def on_end(self, sim: SimNode) -> None:
         """A life ends."""
         if sim.node is not None:
-            self._stamps[sim.name] = sim.node.clock.last
+            self._stamps[sim.name] = sim.node.core.clock.hlc.last
 
     # ---- copies -----------------------------------------------------------------------------------------------------
 

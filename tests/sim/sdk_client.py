@@ -83,7 +83,7 @@ def simulated_sdk(world: World) -> Iterator[None]:
 
     replaced: list[tuple[Any, str, Any]] = [(backend, "open_channel", backend.open_channel)]
     for name, module in list(sys.modules.items()):
-        if name.partition(".")[0] == "kvclient":
+        if name.partition(".")[0] in ("kvclient", "kvcommon"):
             # The backend needs the real process id: a client that was made earlier would take another one for a fork.
             outside = (time,) if module is backend else (time, os)
             replaced += [

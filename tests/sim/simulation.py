@@ -426,8 +426,8 @@ class Simulation:
                 if kept_from - log.offset > config.replication.entries_retained + 50:
                     return f"{sim.name}, shard {shard}: {log.last_index - log.offset} entries"
             bound = 4 * (config.storage.memtable_size_bytes + config.storage.segment_size_bytes) + 256 * 1024
-            if sim.node.log.size_bytes > bound:
-                return f"{sim.name}: {sim.node.log.size_bytes} bytes of at most {bound}"
+            if sim.node.core.wal.size_bytes > bound:
+                return f"{sim.name}: {sim.node.core.wal.size_bytes} bytes of at most {bound}"
         return ""
 
     # ---- the checks -------------------------------------------------------------------------------------------------

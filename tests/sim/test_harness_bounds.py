@@ -100,8 +100,8 @@ def test_queue_beyond_its_limit_is_found(monkeypatch: pytest.MonkeyPatch, waitin
     replica = sim.node.replicas[0]
     replica.waiting.by_index.update({index: SimpleNamespace(token=object()) for index in range(waiting)})
     replica.waiting.by_index[99] = SimpleNamespace(token=None)
-    locks = LockWaitQueue(None, lambda: 0)  # type: ignore[arg-type]
-    node: Any = SimpleNamespace(local=SimpleNamespace(locks=locks))
+    locks = LockWaitQueue(None, lambda: 0, lambda: None, lambda shard, txn: None)  # type: ignore[arg-type]
+    node: Any = SimpleNamespace(serving=SimpleNamespace(local=SimpleNamespace(locks=locks)))
     BoundsPromises(world).check(sim, 0, of_replica(node, replica))  # type: ignore[arg-type]
     assert (world.rules == []) == passes
     assert world.counts["full: proposals"] == (waiting == 4)

@@ -10,13 +10,15 @@ from typing import Any
 from kvapi.v1 import kv_pb2
 from kvnode.config.settings import Cluster, Config, Replication
 from kvnode.config.settings import Node as NodeConfig
-from kvnode.node import Environment, Node
+from kvnode.environment import Environment
+from kvnode.node import Node
 from kvnode.peer.transport import PeerUnreachable, PostsByCall
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from kvnode.storage.memory_store import MemoryStore
 from tests.sim.disk import SimulatedDisk
 from tests.sim.loop import SimulatedLoop, run
 from tests.support.cluster_map import founded
+from tests.support.node_services import dispatch
 
 EPOCH_MS = 1_700_000_000_000
 SHARDS = 4
@@ -37,7 +39,7 @@ class Wires(PostsByCall):
 
     async def call(self, to: str, request: Any, timeout: float) -> Any:
         """See `Transport`."""
-        answer = await self._node(to).endpoint.handle(copied(request))
+        answer = await self._node(to).peer_handler.handle(copied(request))
         self._node(to)
         return copied(answer)
 
@@ -48,13 +50,13 @@ class Wires(PostsByCall):
             async for request in requests:
                 yield copied(request)
 
-        return await self._node(to).endpoint.install_snapshot(parts())
+        return await self._node(to).peer_handler.install_snapshot(parts())
 
     async def forward(self, to: str, request: Any, timeout: float, hops: int) -> Any:
         """See `Transport`."""
         node = self._node(to)
         return copied(
-            await node.kv.dispatch(copied(request), RequestContext(node.loop.time() + timeout, hops))
+            await dispatch(node.kv, copied(request), RequestContext(node.loop.time() + timeout, hops))
         )
 
     async def close(self) -> None:
@@ -94,6 +96,7 @@ class InMemoryCluster:
             rng=rng,
             new_uid=lambda: f"{name}-disk1",
             on_fatal=_fail,
+            on_removed=lambda: None,
         )
         return Node(config, ports, founded(config))
 

@@ -5,20 +5,25 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 from kvapi.v1 import election_pb2, failure_detection_pb2, replication_pb2
+from kvnode.observability.wal_timings import WalTimings
 from kvnode.protocol.raft import leader
 from kvnode.protocol.raft.core import RaftSettings
 from kvnode.protocol.raft.log import RaftLog
 from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.proposer import Proposer
+from kvnode.routing.range_router import RangeRouter
 from kvnode.routing.router import Router
 from kvnode.routing.shard_map import ShardMap
-from kvnode.runtime.driver import Driver
+from kvnode.runtime.driver import Driver, Outbox
+from kvnode.runtime.proposal_bytes import ProposalBytes
 from kvnode.shard.replica import Replica
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.memtable import Table
-from kvnode.types import HardState, Origin
+from kvnode.types import HardState, Origin, Txn
 
 VOTERS = ("1", "2", "3")
 
@@ -48,6 +53,30 @@ class InlineWorker:
         """Nothing waits."""
 
 
+def make_driver(
+    replicas: Any,
+    log: Any,
+    worker: Any,
+    loop: asyncio.AbstractEventLoop,
+    on_fatal: Callable[[BaseException], None],
+    outbox: Outbox,
+) -> Driver:
+    """Return a driver whose notifications are ignored."""
+    return Driver(
+        replicas,
+        log,
+        worker,
+        loop,
+        on_fatal,
+        WalTimings(lambda: 0.0),
+        outbox=lambda: outbox,
+        on_space_wanted=lambda: None,
+        on_watched=lambda shard: None,
+        on_settled=lambda shard, settled: None,
+        on_disk_moves_again=lambda seconds: None,
+    )
+
+
 class RouterHarness:
     """Node "1"; `answer` is what the next forwarded request gets, `index` what a leader says to a read."""
 
@@ -64,13 +93,27 @@ class RouterHarness:
         self.replica = self.replicas[0]
         worker: Any = InlineWorker(loop)
         log: Any = InstantLog()
-        self.driver = Driver(self.replicas, log, worker, loop, self._fatal)
-        self.driver.outbox = self
+        self.driver = make_driver(self.replicas, log, worker, loop, self._fatal, self)
         transport: Any = self
         self.map = ShardMap(1, dict.fromkeys(VOTERS, "h:1"), (VOTERS,) * shards)
-        self.local = LocalReplicas("1", self.driver, self.replicas, transport, self._clock, self.map)
+        space: Any = SimpleNamespace(is_restricted=False, is_full=False, headroom_bytes=1 << 60)
+        proposal_bytes = ProposalBytes()
+        proposer = Proposer("1", self.driver, self._clock, self.map, space, proposal_bytes, lambda: False, {})
+        self.local = LocalReplicas(
+            "1",
+            self.driver,
+            self.replicas,
+            transport,
+            self._clock,
+            self.map,
+            proposer,
+            lambda peer: True,
+            self._push,
+        )
         self.router = Router("1", self.map, self.local, transport, lambda node: True)
+        self.ranges = RangeRouter(self.router)
         for replica in self.replicas.values():
+            proposal_bytes.track(replica)
             self._lead(replica)
 
     def _replica(self, shard: int) -> Replica:
@@ -88,6 +131,9 @@ class RouterHarness:
             clock=self._clock,
             now=self.loop.time(),
         )
+
+    def _push(self, shard: int, txn: Txn) -> None:
+        """Do nothing, because this harness has no two-phase commit."""
 
     def _clock(self) -> int:
         self._stamp += 1

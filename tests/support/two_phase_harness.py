@@ -12,7 +12,7 @@ from typing import Any
 from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.observability.telemetry import Telemetry
 from kvnode.protocol.two_phase_commit.participant import State
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import Txn
 from tests.sim.loop import SimulatedLoop, run
@@ -36,6 +36,9 @@ class TwoPhaseHarness(RouterHarness):
         )
         self.pushed: list[Txn] = []
         self._beat()
+
+    def _push(self, shard: int, txn: Txn) -> None:
+        self.two_phase.pushes.push(shard, txn)
 
     def _beat(self) -> None:
         self.want_round()

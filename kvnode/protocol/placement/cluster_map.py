@@ -126,3 +126,8 @@ def receivers(cluster_map: ClusterMap) -> list[NodeName]:
         for name in (*place.next.voters, *place.next.followers)
         if name not in place.now.voters and name not in place.now.followers
     ]
+
+
+def peers_in(cluster_map: ClusterMap, me: NodeName) -> dict[NodeName, str]:
+    """Return the addresses of the members other than `me` that have joined."""
+    return {member.name: member.address for member in cluster_map.members if member.uid and member.name != me}

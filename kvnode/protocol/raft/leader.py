@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvapi.v1 import election_pb2, replication_pb2
-from kvnode.codec.raft import shard_append
 from kvnode.invariant import invariant
 from kvnode.protocol.raft import leader_history
 from kvnode.protocol.raft.configuration import ENTRY_CONFIGURATION
+from kvnode.protocol.raft.encoding import shard_append
 from kvnode.protocol.raft.progress import Mode, Progress
 from kvnode.protocol.raft.quorum import reached_by_majority
 from kvnode.protocol.raft.role import ENTRY_COMMAND, Role

@@ -26,7 +26,7 @@ from kvnode.doctor.ports import (
 )
 from kvnode.doctor.probe import ProbeFailure, ProbeResult
 from kvnode.doctor.target import Target
-from kvnode.observability.metrics.server import encode, page, plain
+from kvnode.metrics.server import encode, page, plain
 from kvwire.core import addresses
 from tests.support.doctor_subjects import make_subject
 

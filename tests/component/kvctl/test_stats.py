@@ -14,7 +14,7 @@ from kvcommon.histogram import Histogram
 from kvctl.commands import stats
 from kvctl.commands.stats import ROWS
 from kvctl.formats.prometheus import NodeMetrics
-from kvnode.observability.metrics.definitions import FAMILIES
+from kvnode.metrics.definitions import FAMILIES
 from tests.component.kvctl.admin_cluster import AdminCluster
 from tests.support.kvctl_runner import Run
 

@@ -6,15 +6,14 @@ import asyncio
 import gzip
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from kvnode.observability.metrics import definitions as families
-from kvnode.observability.metrics import server
-from kvnode.observability.metrics.collectors import Sample
-from kvnode.observability.metrics.server import SCRAPES_MAX, MetricsServer, parse
+from kvnode.metrics import definitions as families
+from kvnode.metrics import server
+from kvnode.metrics.collectors import Sample
+from kvnode.metrics.server import SCRAPES_MAX, MetricsServer, parse
 
 METRICS = b"GET /metrics HTTP/1.1\r\nHost: h\r\n\r\n"
 
@@ -50,7 +49,7 @@ class Values:
     """What stands for a node's metrics."""
 
     def __init__(self) -> None:
-        self.sources = SimpleNamespace(node=SimpleNamespace(me=SimpleNamespace(node="n<1>")))
+        self.node_name = "n<1>"
         self.error: Exception | None = None
         self.reads = 0
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 import yaml
 
-from kvnode.observability.metrics.definitions import FAMILIES
+from kvnode.metrics.definitions import FAMILIES
 from tools import dashboard, metrics_table
 
 ROOT = Path(__file__).resolve().parents[3]

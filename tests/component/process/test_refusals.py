@@ -15,7 +15,7 @@ import pytest
 import kvwire
 from kvnode.config.settings import Tracing as TracingSettings
 from kvnode.observability.tracing import Tracing
-from kvnode.process.startup_errors import DOCTOR, cannot_listen, cannot_start
+from kvnode.startup_errors import DOCTOR, cannot_listen, cannot_start
 from kvnode.storage.disk import OutOfSpace
 from kvnode.storage.store import LmdbStore
 

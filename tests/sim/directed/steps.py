@@ -20,7 +20,7 @@ async def remove(cluster: SimulatedCluster, name: str) -> None:
     request = cluster_pb2.ChangeMembersRequest(remove=cluster_pb2.RemoveNode(name=name))
     assert await Operators(cluster, lambda: True).ask(request)
     await cluster.until(
-        lambda: all(name not in cluster.node(sim.name).shard_map.members for sim in cluster.live())
+        lambda: all(name not in cluster.node(sim.name).core.shard_map.members for sim in cluster.live())
     )
 
 

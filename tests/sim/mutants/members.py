@@ -233,7 +233,7 @@ MUTANTS = (
         ("founding",),
         (
             Change(
-                "kvnode.peer.incarnations",
+                "kvnode.runtime.incarnations",
                 "        if known is not None and (incarnation <= known.incarnation or (marks and known.mark not in marks)):\n",
                 "        if False:\n",
             ),

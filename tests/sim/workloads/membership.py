@@ -62,9 +62,9 @@ class Operators:
         assert sim.node is not None
         assert sim.group is not None
         wish = members_pb2.ChangeRequest(wish=request)
-        clock = sim.node.clock
+        clock = sim.node.core.clock.hlc
         task = sim.group.create_task(
-            sim.node.keeper.leaders.ask(0, wish, world.loop.now + 1e9), name="an operator asks"
+            sim.node.membership.controller.request_change(wish, world.loop.now + 1e9), name="an operator asks"
         )
         waited = 0.0
         while not task.done() and waited < ASK_S:

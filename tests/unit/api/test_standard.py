@@ -11,7 +11,8 @@ import pytest
 from grpc_health.v1 import health_pb2
 from grpc_reflection.v1alpha import reflection_pb2
 
-from kvnode.api.standard import NOT_SERVING, SERVICE_UNKNOWN, SERVING, HealthService, Reflection
+from kvnode.api.health import NOT_SERVING, SERVICE_UNKNOWN, SERVING, HealthService
+from kvnode.api.reflection import Reflection
 
 
 class Aborted(Exception):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,7 +12,7 @@ from hypothesis import strategies as st
 from kvapi.v1 import cluster_pb2, kv_pb2, replication_pb2, two_phase_commit_pb2
 from kvnode.api.transaction_admin import KEYS_SHOWN_MAX, TransactionAdmin, parse_transaction_id
 from kvnode.errors import InvalidRequest
-from kvnode.types import Origin, Txn
+from kvnode.types import Txn
 from tests.support.state_machine import eventual, get, part, put, ranged, txn
 from tests.support.two_phase_harness import TwoPhaseHarness, simulated, turns
 
@@ -29,14 +28,14 @@ COMMITTING = two_phase_commit_pb2.TRANSACTION_STATE_COMMITTING
 
 def admin(harness: TwoPhaseHarness) -> TransactionAdmin:
     """Build the service of a node from the harness's parts."""
-    node: Any = SimpleNamespace(
+    return TransactionAdmin(
+        me="1",
         shard_map=harness.map,
         replicas=harness.replicas,
-        local=harness.local,
-        two_phase=harness.two_phase,
-        me=Origin("1", 1),
+        locks=harness.local.locks,
+        contention=harness.local.turns,
+        pushes=harness.two_phase.pushes,
     )
-    return TransactionAdmin(node)
 
 
 async def listed(harness: TwoPhaseHarness, **fields: Any) -> list[tuple[str, int, int]]:

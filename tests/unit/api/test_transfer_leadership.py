@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvapi.v1 import cluster_pb2
-from kvnode.api.cluster_service import ClusterService
+from kvnode.api.shard_admin import ShardAdmin
 from kvnode.errors import KvnodeError, NoLeader, NotLeader
 from kvnode.types import Origin
 
@@ -24,12 +24,16 @@ async def test_transfer_asked_of_a_follower_names_the_leader_or_says_that_there_
     leader: str, error: type[KvnodeError], said: str
 ) -> None:
     """Without a majority there is nobody else to ask."""
-    node: Any = SimpleNamespace(
+    unused: Any = None
+    admin = ShardAdmin(
         me=Origin("n1", 1),
         replicas={0: SimpleNamespace(is_leader=False)},
         router=SimpleNamespace(leader_of=lambda shard: leader),
         shard_map=SimpleNamespace(shards=1, address=lambda name: f"{name}:7401"),
-        observer=None,
+        loop=unused,
+        driver=unused,
+        detector=unused,
+        addresses=unused,
     )
     with pytest.raises(error, match=said):
-        await ClusterService(node).transfer_leadership(cluster_pb2.TransferLeadershipRequest(shard=0))
+        await admin.transfer_leadership(cluster_pb2.TransferLeadershipRequest(shard=0))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,9 +13,9 @@ from structlog.testing import capture_logs
 
 from kvapi.v1 import fault_pb2
 from kvnode import limits
+from kvnode.environment import Environment
 from kvnode.errors import InvalidRequest, Overloaded
 from kvnode.faults.injector import Injector
-from kvnode.node import Environment
 from kvnode.storage.disk import OutOfSpace, RealDisk
 from tests.sim.loop import SimulatedLoop, run
 
@@ -25,7 +26,7 @@ Clock = fault_pb2.ClockFault
 WALL_MS = 1_700_000_000_000
 
 
-def made(loop: SimulatedLoop, directory: Path) -> Injector:
+def made(loop: SimulatedLoop, directory: Path, on_disk_full: Callable[[], None] = lambda: None) -> Injector:
     """Node n1's injector, over a real disk and a clock that starts at `WALL_MS`."""
     nothing: Any = None
     ports = Environment(
@@ -39,10 +40,9 @@ def made(loop: SimulatedLoop, directory: Path) -> Injector:
         rng=random.Random(1),
         new_uid=lambda: "uid",
         on_fatal=lambda error: None,
+        on_removed=lambda: None,
     )
-    injector = Injector("n1", ports)
-    injector.peers = lambda: ["n2", "n3"]
-    return injector
+    return Injector("n1", ports, peers=lambda: ["n2", "n3"], on_disk_full=on_disk_full)
 
 
 def test_fault_ends_by_itself_after_its_time(tmp_path: Path) -> None:
@@ -54,13 +54,13 @@ def test_fault_ends_by_itself_after_its_time(tmp_path: Path) -> None:
         assert (given.id, given.duration_ms, given.remaining_ms) == ("1", 60_000, 60_000)
         await asyncio.sleep(59)
         assert [fault.remaining_ms for fault in injector.lasting()] == [1000]
-        assert not injector.ports.disk.free_bytes()
+        assert not injector.env.disk.free_bytes()
         await asyncio.sleep(1.001)
         assert injector.lasting() == []
-        assert injector.ports.disk.free_bytes()
+        assert injector.env.disk.free_bytes()
         assert injector.inject(Fault(disk=Disk(full=True), duration_ms=500)).id == "2"
         await asyncio.sleep(0.501)
-        assert injector.ports.disk.free_bytes()
+        assert injector.env.disk.free_bytes()
 
     with capture_logs() as lines:
         run(main, 1)
@@ -96,7 +96,7 @@ def test_clock_faults_add_up_and_end_one_by_one(tmp_path: Path) -> None:
 
     async def main(loop: SimulatedLoop) -> None:
         injector = made(loop, tmp_path)
-        wall_ms = injector.ports.wall_ms
+        wall_ms = injector.env.wall_ms
         await asyncio.sleep(10)
         assert wall_ms() == WALL_MS + 10_000
         injector.inject(Fault(clock=Clock(offset_ms=-5000), duration_ms=30_000))
@@ -117,15 +117,14 @@ def test_disk_that_becomes_full_is_told_at_once(tmp_path: Path) -> None:
     """The node must not use up what it has reserved before it refuses writes."""
 
     async def main(loop: SimulatedLoop) -> None:
-        injector = made(loop, tmp_path)
         told: list[bool] = []
-        injector.on_disk_full = lambda: told.append(injector.ports.disk.free_bytes() > 0)
+        injector: Injector = made(loop, tmp_path, lambda: told.append(injector.env.disk.free_bytes() > 0))
         injector.inject(Fault(disk=Disk(delay_ms=1)))
         assert told == []
         injector.inject(Fault(disk=Disk(full=True)))
         assert told == [False]
         with pytest.raises(OutOfSpace):
-            injector.ports.disk.preallocate("a", 1)
+            injector.env.disk.preallocate("a", 1)
 
     run(main, 1)
 

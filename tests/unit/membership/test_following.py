@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvnode.config.settings import Config
-from kvnode.membership.reconcile import unconfigured_peers
+from kvnode.membership.bootstrap import unconfigured_peers
 from tests.support.doctor_subjects import alone, make_config
 
 ONE_OF_THREE = make_config()

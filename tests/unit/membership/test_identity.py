@@ -13,8 +13,8 @@ from kvnode.config.settings import Node as NodeConfig
 from kvnode.errors import UnusableDirectory, WrongCluster
 from kvnode.membership.bootstrap import NoCluster
 from kvnode.membership.identity import load_cluster_map, next_incarnation
-from kvnode.peer.incarnations import KEPT
 from kvnode.protocol.placement.cluster_map import ClusterMap, successor
+from kvnode.runtime.incarnations import KEPT
 from kvnode.runtime.wal_replay import IDENTITY_RECORD, Identity, Recovered, replay
 from kvnode.storage.records import NodeRecord
 from kvnode.storage.wal import Wal

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from types import SimpleNamespace
 from typing import Any
 
@@ -48,13 +49,26 @@ class Peers:
         return response
 
 
-def keeper_of_n3(peers: Peers, followed: list[int]) -> ClusterMapController:
+def keeper_of_n3(peers: Peers, followed: list[int], refusing: Collection[str] = ()) -> ClusterMapController:
     """Of a node without a replica of shard 0; `followed`: the epochs that it has followed."""
     loop = asyncio.get_running_loop()
     driver = SimpleNamespace(loop=loop, fatal=None, write_node_record=lambda record: loop.create_future())
     envelopes = SimpleNamespace(me="n3", lives=SimpleNamespace(forget_others=lambda uids: None))
-    stubs: Any = (SimpleNamespace(driver=driver, replicas={}), envelopes, peers, None)
-    return ClusterMapController(MAP, "", *stubs, lambda known: followed.append(known.epoch))
+    stubs: dict[str, Any] = {
+        "driver": driver,
+        "local": SimpleNamespace(replicas={}),
+        "headers": envelopes,
+        "transport": peers,
+    }
+    unused: dict[str, Any] = dict.fromkeys(("proposer", "detector", "leaders", "wall_ms", "prepare_level"))
+    return ClusterMapController(
+        MAP,
+        "",
+        refusing=lambda: refusing,
+        on_map=lambda known: followed.append(known.epoch),
+        **stubs,
+        **unused,
+    )
 
 
 @in_virtual_time
@@ -63,13 +77,13 @@ async def test_removed_member_asks_again_whoever_refuses_it_later(monkeypatch: p
     monkeypatch.setattr(controller, "TELL_PAUSE", 0.0)
     peers = Peers()
     followed = list[int]()
-    keeper = keeper_of_n3(peers, followed)
-    keeper.refusing = lambda: ["n1"]
-    keeper.step()
+    refusing = ["n1"]
+    keeper = keeper_of_n3(peers, followed, refusing)
+    keeper.tick()
     await asyncio.sleep(0.01)
     peers.maps["n2"] = without("n3")
-    keeper.refusing = lambda: ["n1", "n2"]
-    keeper.step()
+    refusing.append("n2")
+    keeper.tick()
     await asyncio.sleep(0.01)
     await keeper.stop()
     assert followed == [MAP.epoch + 1]

@@ -34,13 +34,11 @@ class World:
         self.wall_ms = 1_000_000
         self.tracing = Tracing(Settings(**settings), "n1")
         self.observer = Telemetry(self.tracing, lambda: self.now, wall_ms=lambda: self.wall_ms)
-        self.episodes = BackgroundTracer("n1", self.observer)
         replica = SimpleNamespace(
             is_leader=False, raft=SimpleNamespace(log=SimpleNamespace(last_index=RECOVERED))
         )
         self.driver: Any = SimpleNamespace(loop=asyncio.get_running_loop(), replicas={3: replica})
-        parts: Any = SimpleNamespace()
-        self.episodes.watch(self.driver, parts, parts)
+        self.episodes = BackgroundTracer("n1", self.observer, self.driver.loop, self.driver.replicas)
 
     def spans(self) -> list[dict[str, Any]]:
         return [

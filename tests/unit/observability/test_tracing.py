@@ -24,7 +24,6 @@ from kvnode.observability.tracing import (
     child_of,
     context_of,
     inject,
-    remote_span_context,
     root,
     span_context_of,
     traceparent_of,
@@ -38,7 +37,7 @@ PARENT = f"00-{TRACE}-{SPAN}-01"
 def test_extract_then_inject_returns_the_same_headers() -> None:
     """A node that records nothing hands the trace on unchanged."""
     headers = [("traceparent", PARENT), ("tracestate", "vendor=1")]
-    span = remote_span_context([("user-agent", "x"), *headers])
+    span = span_context_of(PARENT, "vendor=1")
     assert span is not None
     assert inject(context_of(span)) == headers
 
@@ -59,12 +58,12 @@ def test_extract_then_inject_returns_the_same_headers() -> None:
 )
 def test_extract_of_a_malformed_parent_finds_none(parent: str | bytes) -> None:
     """Nonsense from outside is as if it was not there (W3C Trace Context, section 2.2.1)."""
-    assert remote_span_context([("traceparent", parent)]) is None
+    assert span_context_of(parent) is None
 
 
 def test_extract_of_a_later_version_takes_what_it_knows() -> None:
     """A future version may append fields; unknown flags are not handed on."""
-    span = remote_span_context([("traceparent", f"01-{TRACE}-{SPAN}-ff-more")])
+    span = span_context_of(f"01-{TRACE}-{SPAN}-ff-more")
     assert span is not None
     assert inject(context_of(span)) == [("traceparent", f"00-{TRACE}-{SPAN}-03")]
 
@@ -76,7 +75,7 @@ def test_extract_of_a_bad_state_finds_the_parent_alone_and_logs_nothing(state: s
     """Whatever a client sends, it fills neither the spans nor the log."""
     stream = io.BytesIO()
     configure_logging(Log(), node="n1", stream=stream)
-    span = remote_span_context([("traceparent", PARENT), ("tracestate", state)])
+    span = span_context_of(PARENT, state)
     assert span is not None
     assert inject(context_of(span)) == [("traceparent", PARENT)]
     assert stream.getvalue() == b""
@@ -108,7 +107,7 @@ def test_traces_that_begin_here_are_sampled_as_often_as_told() -> None:
 def test_traces_do_not_become_more_with_the_load(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ten seconds of ten thousand requests each; only who asks for all gets all."""
     clock = SimpleNamespace()
-    monkeypatch.setattr("kvnode.observe.tracing.time", clock)
+    monkeypatch.setattr("kvnode.observability.tracing.time", clock)
     for ratio, least, most in ((0.01, 100, 110), (1.0, 100_000, 100_000)):
         tracing = Tracing(Settings(sample_ratio=ratio))
         sampled = 0

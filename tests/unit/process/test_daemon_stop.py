@@ -19,7 +19,7 @@ async def done() -> None:
     """What a part that ends at once does."""
 
 
-def stopping(hand_over: Any = done, stop: Any = done) -> Process:
+def stopping(drain: Any = done, stop: Any = done) -> Process:
     """A process whose node leaves and stops so."""
     config: Any = SimpleNamespace(security=None)
     one: Any = Process(config, lambda: config, SystemdNotifier({}))
@@ -27,7 +27,9 @@ def stopping(hand_over: Any = done, stop: Any = done) -> Process:
     one._server = SimpleNamespace(set_health=lambda states: None, stop=lambda grace: done())
     recorder = SimpleNamespace(flush=lambda: None)
     one._node = SimpleNamespace(
-        hand_over=hand_over, stop=lambda within: stop(), observer=SimpleNamespace(recorder=recorder)
+        drain=drain,
+        stop=lambda within: stop(),
+        env=SimpleNamespace(telemetry=SimpleNamespace(recorder=recorder)),
     )
     one._tracing = SimpleNamespace(shutdown=lambda within: None)
     return one  # type: ignore[no-any-return]
@@ -57,12 +59,12 @@ async def test_stop_whose_last_write_fails_ends_as_a_failed_disk() -> None:
 async def test_stop_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """The time that it had is in the message."""
     monkeypatch.setattr(daemon, "STOP_MAX", 0.01)
-    assert await ended(stopping(hand_over=asyncio.Event().wait)) == (1, "not done after 0.01 s")
+    assert await ended(stopping(drain=asyncio.Event().wait)) == (1, "not done after 0.01 s")
 
 
 async def test_stop_during_which_the_node_fails_ends_at_once_with_that() -> None:
     """Nothing may be acknowledged any more, so that there is nothing to wait for."""
-    one = stopping(hand_over=asyncio.Event().wait)
+    one = stopping(drain=asyncio.Event().wait)
     asyncio.get_running_loop().call_soon(one._on_fatal, DiskFailed("cannot write"))
     code, error = await asyncio.wait_for(ended(one), 10)
     assert (code, "cannot write" in error) == (74, True)

@@ -13,7 +13,6 @@ from kvnode.errors import DeadlineExpired, NoLeader, Overloaded, Unavailable
 from kvnode.protocol.two_phase_commit.locks import Interval, Locks
 from kvnode.protocol.two_phase_commit.participant import State
 from kvnode.shard.evaluate import locks_of
-from kvnode.transactions.two_phase_commit import TwoPhaseCommit
 from kvnode.types import Txn
 from tests.support.state_machine import Part, delete, get, named, part, put, ranged, txn
 from tests.support.two_phase_harness import PUSH_AFTER, TwoPhaseHarness, simulated, turns
@@ -475,15 +474,3 @@ async def test_collector_past_its_deadline_says_that_it_is_locked(harness: TwoPh
         harness.replica, Locks(reads=(b"k",)), 3, harness.context(0.5)
     )
     assert harness.loop.time() == pytest.approx(begun + 0.5)
-
-
-def test_stand_of_two_shards_is_wired_as_a_node_is() -> None:
-    """Pushes go to recovery: the tests above note them, or let them through."""
-
-    @simulated
-    async def look(harness: TwoPhaseHarness) -> None:
-        assert isinstance(harness.two_phase, TwoPhaseCommit)
-        assert harness.local.locks.push == harness.two_phase.pushes.push
-        assert [replica.is_leader for replica in harness.replicas.values()] == [True, True]
-
-    look()

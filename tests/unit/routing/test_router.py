@@ -27,7 +27,7 @@ from kvnode.errors import (
 from kvnode.peer.transport import PeerUnreachable
 from kvnode.protocol.raft import leader
 from kvnode.routing import range_router
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.read import VisibleVersion
 from kvnode.shard.replica import Replica
 from kvnode.types import Origin
@@ -168,7 +168,7 @@ async def test_range_with_tentative_keys_has_them_in_the_token(harness: RouterHa
     """As for a single key."""
     harness.follow("2")
     await harness.router.put(put(level=EVENTUAL), context(harness))
-    found = await harness.router.range(kv_pb2.RangeRequest(consistency=SESSION), context(harness))
+    found = await harness.ranges.range(kv_pb2.RangeRequest(consistency=SESSION), context(harness))
     position = kv_pb2.SessionToken.FromString(found.served[0].session).positions[0]
     assert ([item.key for item in found.items], [o.sequence for o in position.origins]) == ([b"k"], [1])
 
@@ -268,7 +268,7 @@ async def test_bounded_range_with_a_bound_below_a_round_trip_does_not_ask_for_ev
     for replica in harness.replicas.values():
         replica.raft.progress["2"].acked_at = replica.raft.progress["3"].acked_at = harness.loop.time() - 1.0
     request = kv_pb2.RangeRequest(consistency=BOUNDED, max_staleness_ms=5)
-    assert len((await harness.router.range(request, context(harness, 1.0))).served) == shards
+    assert len((await harness.ranges.range(request, context(harness, 1.0))).served) == shards
     assert len(asked) == reads
 
 
@@ -317,7 +317,7 @@ async def test_range_in_pages_has_every_key_once(reverse: bool) -> None:
     keys = []
     page_token = b""
     while True:
-        page = await harness.router.range(
+        page = await harness.ranges.range(
             kv_pb2.RangeRequest(
                 prefix=b"k",
                 limit=3,
@@ -335,7 +335,7 @@ async def test_range_in_pages_has_every_key_once(reverse: bool) -> None:
             break
     assert sorted(keys, reverse=reverse) == keys == list(dict.fromkeys(keys))
     assert set(keys) == {b"k%d" % number for number in range(7)}
-    counted = await harness.router.range(
+    counted = await harness.ranges.range(
         kv_pb2.RangeRequest(prefix=b"k", count_only=True, consistency=STRONG), context(harness)
     )
     assert (counted.count, len(counted.items)) == (7, 0)
@@ -349,7 +349,7 @@ async def test_range_backwards_shows_tentative_writes_in_their_places(harness: R
     for key in (b"b", b"f"):
         await harness.router.put(put(key, EVENTUAL), context(harness))
     await harness.router.delete(kv_pb2.DeleteRequest(key=b"c", consistency=EVENTUAL), context(harness))
-    page = await harness.router.range(
+    page = await harness.ranges.range(
         kv_pb2.RangeRequest(consistency=EVENTUAL, reverse=True), context(harness)
     )
     assert [(item.key, item.tentative) for item in page.items] == [
@@ -375,7 +375,7 @@ async def test_range_backwards_reads_no_more_than_it_gives(
             yield row
 
     monkeypatch.setattr(range_router, "scan", counted)
-    page = await harness.router.range(
+    page = await harness.ranges.range(
         kv_pb2.RangeRequest(limit=10, consistency=STRONG, reverse=True), context(harness)
     )
     assert [item.key for item in page.items] == [b"k%03d" % number for number in range(199, 189, -1)]
@@ -394,10 +394,10 @@ async def test_range_whose_remote_part_was_cut_ends_where_that_does(reverse: boo
         items=[kv_pb2.KeyValue(key=part)], next_page_token=part, reverse=reverse
     )
     request = kv_pb2.RangeRequest(consistency=BOUNDED, max_staleness_ms=60_000, reverse=reverse)
-    page = await harness.router.range(request, context(harness))
+    page = await harness.ranges.range(request, context(harness))
     assert ([item.key for item in page.items], page.next_page_token) == ([part], part)
     harness.answer = kv_pb2.RangeResponse(items=[kv_pb2.KeyValue(key=beyond)], reverse=reverse)
-    page = await harness.router.range(request, context(harness))
+    page = await harness.ranges.range(request, context(harness))
     assert ([item.key for item in page.items], page.next_page_token) == ([here, beyond], b"")
 
 
@@ -406,7 +406,7 @@ async def test_range_backwards_with_a_node_of_an_older_version_is_refused(harnes
     harness.follow("2")
     harness.answer = kv_pb2.RangeResponse(items=[kv_pb2.KeyValue(key=b"a")])
     with pytest.raises(Unavailable, match="older version"):
-        await harness.router.range(
+        await harness.ranges.range(
             kv_pb2.RangeRequest(consistency=BOUNDED, max_staleness_ms=5, reverse=True), context(harness)
         )
 

@@ -40,7 +40,7 @@ def read(harness: TwoPhaseHarness, key: bytes, level: int = STRONG, **fields: An
 def scan(harness: TwoPhaseHarness, level: int = STRONG, **fields: Any) -> asyncio.Task[Any]:
     """A range of shard 0 begins."""
     one = kv_pb2.RangeRequest(shard=0, consistency=level, **fields)  # type: ignore[arg-type]
-    return asyncio.ensure_future(harness.router.range(one, harness.context()))
+    return asyncio.ensure_future(harness.ranges.range(one, harness.context()))
 
 
 def token(revision: int) -> bytes:

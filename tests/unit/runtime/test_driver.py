@@ -13,12 +13,12 @@ from kvapi.v1 import election_pb2, replication_pb2
 from kvnode.invariant import InvariantViolated
 from kvnode.protocol.raft.role import Role
 from kvnode.protocol.ready import Answer, DurableMark, Ready, Reply, Send
-from kvnode.runtime.driver import Driver
 from kvnode.runtime.wal_replay import SNAPSHOT_MARK
 from kvnode.shard.event_buffer import EventBuffer
 from kvnode.storage.disk import DiskFailed, OutOfSpace
 from kvnode.storage.records import EntryRecord, HardStateRecord, NodeRecord
 from kvnode.types import Entry, HardState, Origin
+from tests.support.router_harness import make_driver
 
 pytestmark = pytest.mark.interpreted
 
@@ -107,8 +107,7 @@ class Stage:
         self.sent: list[object] = []
         replica = self.replica
         worker = self.worker
-        self.driver = Driver({0: replica}, _Log(), worker, self.loop, self.fatal.append)  # type: ignore[dict-item, arg-type]
-        self.driver.outbox = self  # type: ignore[assignment]
+        self.driver = make_driver({0: replica}, _Log(), worker, self.loop, self.fatal.append, self)
 
     def send(self, shard: int, to: str, message: object) -> None:
         """Noted."""

@@ -11,8 +11,8 @@ from kvapi.v1 import election_pb2, failure_detection_pb2, members_pb2, message_p
 from kvnode import cluster_version
 from kvnode.errors import InvalidRequest, OldCopy, Unavailable, WrongCluster
 from kvnode.peer.header import PeerHeaders
-from kvnode.peer.incarnations import Incarnation, IncarnationTracker
 from kvnode.protocol.placement.cluster_map import ClusterMap, InitialMember, found, successor
+from kvnode.runtime.incarnations import Incarnation, IncarnationTracker
 
 HISTORY = 7
 MAP = found(
@@ -34,6 +34,7 @@ def envelopes(me: str = "a", cluster_map: ClusterMap = MAP, **fields: Any) -> Pe
         "uid": f"uid-{me}",
         "incarnation": 2,
         "lives": IncarnationTracker({"uid-b": Incarnation(2, MARK)}, lambda: None),
+        "check_start": lambda peer, mark, address: None,
         **fields,
     }
     return PeerHeaders(

@@ -80,11 +80,11 @@ async def test_flusher_on_a_full_disk_is_not_driven_by_how_often_writes_ask_for_
     """Each flush takes all tables apart; it is tried at once, and then once a second, with two commits each time."""
     clock = SimpleNamespace(now=100.0)
     store = FullStore()
-    flusher, driver = flusher_of(store, clock)
+    flusher, _ = flusher_of(store, clock)
 
     async def ask_for_space(times: int) -> int:
         for _ in range(times):
-            driver.on_space_wanted()
+            flusher.on_space_wanted()
             await flusher._space_task  # type: ignore[misc]
         return store.asked
 

@@ -89,6 +89,8 @@ class Peers(PostsByCall):
             lambda: self.state,
             self._on_news,
             MARKS,
+            on_space_report=lambda peer, report: None,
+            on_response=lambda peer, response: None,
         )
 
     def _on_news(self) -> None:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvnode.errors import Corrupt, OldCopy, Unavailable
-from kvnode.peer.incarnations import KEPT, Incarnation, IncarnationTracker, decode_lives
+from kvnode.runtime.incarnations import KEPT, Incarnation, IncarnationTracker, decode_lives
 
 UID = "n3-disk1"
 MARKS = itertools.count(1)

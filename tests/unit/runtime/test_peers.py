@@ -34,7 +34,7 @@ async def test_vote_that_a_former_replica_asked_for_concerns_nobody(is_sent: boo
     )
     replicas = {0: replica()}
     transport = SimpleNamespace(call=call)
-    link = PeerClient("n2", driver, replicas, transport, 0.0, None)  # type: ignore[arg-type]
+    link = PeerClient("n2", driver, replicas, transport, 0.0, None, None, None)  # type: ignore[arg-type]
     link.send(0, election_pb2.RequestVoteRequest())
     if is_sent:
         await asyncio.sleep(0)

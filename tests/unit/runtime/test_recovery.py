@@ -6,9 +6,9 @@ import pytest
 
 from kvapi.v1 import replication_pb2
 from kvnode.errors import Corrupt, WrongCluster
-from kvnode.peer.incarnations import Incarnation, IncarnationTracker
 from kvnode.protocol.eventual.write import write_of
 from kvnode.protocol.placement.cluster_map import InitialMember, found
+from kvnode.runtime.incarnations import Incarnation, IncarnationTracker
 from kvnode.runtime.wal_replay import (
     ALIVE_RECORD,
     CLOCK_RECORD,

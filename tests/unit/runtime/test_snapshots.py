@@ -65,6 +65,7 @@ def sender_to(peer: Peer) -> Snapshots:
         background,
         lambda to: to == "dead",
         nothing,
+        nothing,
     )
 
 

@@ -19,7 +19,7 @@ from kvnode.grpc_status import from_rpc_error
 from kvnode.protocol.raft import leader
 from kvnode.protocol.two_phase_commit.locks import Locks
 from kvnode.routing import session
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.steps import KEY, advance, future_session, outcome
 from tests.sim.workloads.revocation import PREFIX, SESSION, Admin
@@ -141,7 +141,7 @@ async def test_user_keeps_a_reserve_while_the_writes_of_another_wait_for_a_lock(
     admin = Admin(cluster)
     tokens = [await admin.add_user(user, write=[PREFIX]) for user in ("busy", "modest")]
     lease = await grant(cluster)
-    local = cluster.node("n1").local
+    local = cluster.node("n1").serving.local
     holder = local.locks.age()
     await local.locks.until_free(local.replicas[0], Locks(writes=(KEY,)), RequestContext(0.0), holder, holder)
     monkeypatch.setattr(admission, "UNDER_WAY_MIN", 64)
@@ -167,7 +167,7 @@ async def test_forwards_queue_for_a_peer_and_a_user_with_few_skips_the_queue(
     """The batch has more writes than the leader admits at once. They wait for a lock, and none of them is rejected."""
     monkeypatch.setattr(limits, "FORWARDS_PER_PEER_MAX", 4)
     modest = await Admin(cluster).add_user("modest", write=[b""])
-    local = cluster.node("n1").local
+    local = cluster.node("n1").serving.local
     holder = local.locks.age()
     await local.locks.until_free(local.replicas[0], Locks(writes=(KEY,)), RequestContext(0.0), holder, holder)
     stub = cluster.stub("n2")
@@ -340,7 +340,7 @@ async def test_user_with_few_watches_gets_one_while_another_holds_all(
     monkeypatch.setattr(limits, "WATCHES_MAX", 10)
     monkeypatch.setattr(limits, "WATCHES_RESERVED_PER_USER", 2)
     admin = Admin(cluster)
-    watches = cluster.node("n1").watches
+    watches = cluster.node("n1").serving.watches
     calls = []
     for user, expected in (("busy", 10), ("modest", 11)):
         token = await admin.add_user(user, read=[PREFIX])
@@ -366,7 +366,7 @@ async def test_user_gets_a_watch_while_another_holds_all_filters_under_a_prefix(
             start = PREFIX + f"{user}{number}".encode()
             await calls[-1].write(kv_pb2.WatchRequest(watch=number + 1, start=start, end=PREFIX + b"z"))
         await asyncio.sleep(0.5)
-        assert cluster.node("n1").watches.count == expected
+        assert cluster.node("n1").serving.watches.count == expected
 
 
 # ---- renewals -------------------------------------------------------------------------------------------------------
@@ -386,11 +386,11 @@ async def test_unknown_and_repeated_leases_take_no_room_in_the_log(
     """The unknown leases are reported as ended."""
     lease = await grant(cluster)
     unknown = [lease + (number << 20) for number in range(1, 2_000)]
-    size_before = cluster.node("n1").log.size_bytes
+    size_before = cluster.node("n1").core.wal.size_bytes
     for leases in (unknown, [*unknown, *2_000 * [lease]]):
         response = await cluster.stub("n1").Renew(kv_pb2.RenewRequest(leases=leases), timeout=5)
         assert list(response.ended) == unknown
-    assert cluster.node("n1").log.size_bytes - size_before < 2_048
+    assert cluster.node("n1").core.wal.size_bytes - size_before < 2_048
 
 
 @on_simulated_cluster()
@@ -441,7 +441,7 @@ async def test_renewal_waits_for_a_leader_when_no_other_request_may(
     cluster.nodes["n1"].kill()
     cluster.network.slow("n2", "n3", 100)
     cluster.network.slow("n3", "n2", 100)
-    await cluster.until(lambda: not cluster.node("n2").router.leader_of(0))
+    await cluster.until(lambda: not cluster.node("n2").serving.router.leader_of(0))
     calls = [cluster.stub("n2").Put(PUT, timeout=5), cluster.stub("n2").Renew(request, timeout=5)]
     assert [await outcome(call) for call in calls] == ["OVERLOADED", "OK"]
 
@@ -455,7 +455,9 @@ async def test_renewal_counts_for_its_caller_until_all_of_its_parts_have_ended(
     for shard, name in ((1, "n2"), (2, "n3")):
         leader.start_transfer(cluster.node("n1").replicas[shard].raft, name, cluster.loop.now)
     await cluster.until(
-        lambda: [cluster.node("n1").router.leader_of(shard) for shard in range(3)] == ["n1", "n2", "n3"]
+        lambda: (
+            [cluster.node("n1").serving.router.leader_of(shard) for shard in range(3)] == ["n1", "n2", "n3"]
+        )
     )
     stub = cluster.stub("n1")
     grants = [

@@ -14,8 +14,9 @@ from kvapi.v1 import kv_pb2, replication_pb2
 from kvnode.api.admission import UNDER_WAY_MIN, WAIT_S_MAX, WINDOW, AdmissionController
 from kvnode.api.fast_path import FastPath
 from kvnode.errors import Corrupt
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
+from tests.support.node_services import dispatch
 from tests.support.state_machine import named, part, put, txn
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
@@ -70,7 +71,7 @@ async def shortly(node: Any, request: Any, **options: Any) -> Call:
 
 def leader_of(nodes: InMemoryCluster, key: bytes) -> Any:
     """The node that leads the key's shard."""
-    return nodes.leader(nodes.nodes["n1"].shard_map.shard_of(key))
+    return nodes.leader(nodes.nodes["n1"].core.shard_map.shard_of(key))
 
 
 @on_in_memory_cluster
@@ -92,7 +93,9 @@ async def test_answers_are_those_of_the_ordinary_way(nodes: InMemoryCluster) -> 
             (await shortly(served_by, request)).ended.result()[1]
         )
         context = RequestContext(node.loop.time() + DEADLINE_S)
-        ordinary = await served_by.kv.dispatch(type(request).FromString(request.SerializeToString()), context)
+        ordinary = await dispatch(
+            served_by.kv, type(request).FromString(request.SerializeToString()), context
+        )
         assert {field.name for field, _ in short.ListFields()} == {
             field.name for field, _ in ordinary.ListFields()
         }
@@ -141,7 +144,7 @@ async def test_whatever_is_unusual_is_left_to_the_ordinary_way(nodes: InMemoryCl
 async def test_key_that_a_transaction_locks_is_left_to_the_ordinary_way(nodes: InMemoryCluster) -> None:
     """A put whose lock came before it in the log, and a get behind the vote: neither is answered by what stood there before."""
     node = leader_of(nodes, b"k")
-    shard = node.shard_map.shard_of(b"k")
+    shard = node.core.shard_map.shard_of(b"k")
     vote = replication_pb2.PrepareCommand(
         transaction=named(txn(1, 10)), anchor=shard, participants=[shard], part=part(put(b"k", b"new"))
     )
@@ -172,7 +175,7 @@ async def test_write_that_nobody_confirms_is_unknown_when_its_time_is_over(nodes
     assert leader.loop.time() - began == pytest.approx(0.207, abs=0.006)
     code, _, details = call.ended.result()
     assert (code, "may or may not take effect" in details) == (14, True)
-    outcomes = leader.observer.recorder.outcomes
+    outcomes = leader.env.telemetry.recorder.outcomes
     assert outcomes["put", STRONG, "OUTCOME_UNKNOWN"] == 1
 
 
@@ -207,7 +210,7 @@ async def test_caller_that_has_gone_is_counted_and_not_answered(nodes: InMemoryC
     assert FastPath(leader.kv).put(call, kv_pb2.PutRequest(key=b"k", value=b"v").SerializeToString())  # type: ignore[arg-type]
     call.finish(1)
     await nodes.until(lambda: leader.kv.in_flight == 0)
-    assert leader.observer.recorder.outcomes["put", STRONG, "CANCELLED"] == 1
+    assert leader.env.telemetry.recorder.outcomes["put", STRONG, "CANCELLED"] == 1
     found = await leader.kv.get(kv_pb2.GetRequest(key=b"k"), RequestContext(leader.loop.time() + DEADLINE_S))
     assert found.value == b"v"
 
@@ -216,7 +219,7 @@ async def test_caller_that_has_gone_is_counted_and_not_answered(nodes: InMemoryC
 async def test_answer_that_cannot_be_made_fails_its_caller_alone(nodes: InMemoryCluster) -> None:
     """A damaged row, or a bug: the node goes on, and so do the requests behind it."""
     node = leader_of(nodes, b"k")
-    store: Any = node.store
+    store: Any = node.env.store
 
     def damaged(shard: int, key: bytes) -> Any:
         if key.endswith(b"k"):
@@ -268,7 +271,7 @@ async def test_connection_that_was_refused_leaves_room_for_others(nodes: InMemor
     assert (await shortly(node, get)).ended.result()[0] == 0
     node.kv.overload.under_way = 0
     assert not refused.sheds(node.loop.time())
-    assert node.observer.recorder.series["get", 0].outcomes == {"OVERLOADED": 2}
+    assert node.env.telemetry.recorder.series["get", 0].outcomes == {"OVERLOADED": 2}
 
 
 @on_in_memory_cluster

@@ -24,7 +24,7 @@ async def lead(cluster: SimulatedCluster, shard: int, name: str) -> None:
     """Has another node lead a shard."""
     node = cluster.node(cluster.leader(shard).name)
     leader.start_transfer(node.replicas[shard].raft, name, cluster.loop.now)
-    node.driver.wake(shard)
+    node.storage.driver.wake(shard)
     await asyncio.sleep(0.3)
     assert cluster.leader(shard).name == name
 
@@ -35,14 +35,14 @@ async def test_backup_read_later_shows_nothing_that_was_written_or_flushed_since
 ) -> None:
     """Rows from the store and from memory; a key's time, and that of a lease."""
     await kv.put_many({"flushed": "1", "deleted": "1"})
-    await cluster.node("n1").flusher.flush()
+    await cluster.node("n1").storage.flusher.flush()
     await kv.delete("deleted")
     await kv.put("expires", "1", ttl=100)
     await kv.put("leased", "1", lease=kv.lease(20))
     stub = backup_stub(cluster, "n2")
     begun = await stub.BeginBackup(BeginBackupRequest())
     await kv.put_many(dict.fromkeys(("flushed", "deleted", "expires", "new"), "2"))
-    await cluster.node("n1").flusher.flush()
+    await cluster.node("n1").storage.flusher.flush()
     chunks = list(await read_backup(stub, begun))
     assert {key: seen.value for key, seen in contents(chunks).items()} == {
         b"flushed": b"1",
@@ -87,7 +87,7 @@ async def test_hold_that_nobody_releases_ends_by_itself_and_gives_no_cut(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """A write waits for 50 ms, and no longer."""
-    handlers = cluster.node("n1").backups.cuts.handlers
+    handlers = cluster.node("n1").serving.backup_participant.handlers
     await handlers[cuts_pb2.HoldRequest](cuts_pb2.HoldRequest(cut=1, hold_ms=50))
     began = cluster.loop.now
     await kv.put("k", "v")
@@ -101,7 +101,7 @@ async def test_write_during_a_hold_is_seen_by_no_replica_and_reads_go_on(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """Else what somebody does about it could be in the backup without it."""
-    await cluster.node("n1").backups.cuts.handlers[cuts_pb2.HoldRequest](
+    await cluster.node("n1").serving.backup_participant.handlers[cuts_pb2.HoldRequest](
         cuts_pb2.HoldRequest(cut=1, hold_ms=300)
     )
     writing = asyncio.create_task(kv.put("k", "v"))
@@ -117,7 +117,7 @@ async def test_leader_that_is_cut_off_gives_no_backup(cluster: SimulatedCluster,
     cluster.cut_off("n1")
     with pytest.raises(grpc.RpcError):
         await backup_stub(cluster, "n1").BeginBackup(BeginBackupRequest())
-    await cluster.until(lambda: not cluster.node("n1").backups.cuts, within=0.1)
+    await cluster.until(lambda: not cluster.node("n1").serving.backup_participant, within=0.1)
 
 
 @pytest.mark.slow
@@ -134,7 +134,7 @@ async def test_backup_lasts_while_it_is_read_and_not_when_its_caller_is_gone(
     with pytest.raises(grpc.RpcError, match="next chunk"):
         await stub.ReadBackup(ReadBackupRequest(backup=request.backup, number=2))
     await asyncio.sleep(IDLE_MAX + 1)
-    assert not cluster.node("n1").backups.cuts
+    assert not cluster.node("n1").serving.backup_participant
     with pytest.raises(grpc.RpcError, match="Begin another"):
         await stub.ReadBackup(request)
 
@@ -169,7 +169,7 @@ async def test_store_that_has_lost_a_row_gives_no_backup_until_it_is_repaired(
 ) -> None:
     """No checksum tells of a row that is not there; the shard's count of keys does."""
     await kv.put_many({"a": "1", "b": "1"})
-    await cluster.node("n1").flusher.flush()
+    await cluster.node("n1").storage.flusher.flush()
     cluster.nodes["n1"].store.commit({0: [(b"da", None)]})
     stub = backup_stub(cluster, "n2")
     with pytest.raises(grpc.RpcError, match="1 keys are missing"):
@@ -190,7 +190,7 @@ async def test_new_leader_gives_no_backup_before_it_knows_what_the_last_one_answ
         await asyncio.sleep(0.0001)
     assert not leaders[0].replicas[0].machine.keys
     with pytest.raises(Unavailable, match="no cut of shard 0"):
-        await leaders[0].backups.begin(BeginBackupRequest())
+        await leaders[0].serving.backups.begin(BeginBackupRequest())
 
 
 @on_simulated_cluster(nodes=1)
@@ -200,10 +200,10 @@ async def test_backup_in_the_middle_of_a_flush_has_its_rows(
     """They have left the memory table, and are not in the store yet."""
     await kv.put("k", "v")
     node = cluster.node("n1")
-    flushing = asyncio.ensure_future(node.flusher.flush())
-    while not node.tables[0]._frozen:
+    flushing = asyncio.ensure_future(node.storage.flusher.flush())
+    while not node.core.replica_set.tables[0]._frozen:
         await asyncio.sleep(0)
-    begun = await node.backups.begin(BeginBackupRequest())
+    begun = await node.serving.backups.begin(BeginBackupRequest())
     await flushing
     assert list(contents(await read_backup(backup_stub(cluster, "n1"), begun))) == [b"k"]
 

@@ -18,7 +18,7 @@ async def damage(cluster: SimulatedCluster, kv: AsyncClient, *names: str) -> Non
     await kv.put_many({"a": "1", "b": "1"})
     await asyncio.sleep(0.5)
     for name in cluster.nodes:
-        await cluster.node(name).flusher.flush()
+        await cluster.node(name).storage.flusher.flush()
     for name in names:
         cluster.nodes[name].store.damage(0, b"db")
 
@@ -26,7 +26,8 @@ async def damage(cluster: SimulatedCluster, kv: AsyncClient, *names: str) -> Non
 async def await_repair(cluster: SimulatedCluster, value: bytes, *names: str) -> None:
     """Until these are repaired; all replicas are the same then, and both keys have the value."""
     await cluster.until(
-        lambda: all(cluster.node(name).repairs.repaired for name in names), within=FIRST_SCRUB_AFTER + 20
+        lambda: all(cluster.node(name).peers.scrubber.repaired for name in names),
+        within=FIRST_SCRUB_AFTER + 20,
     )
     await asyncio.sleep(1)
     machines = [cluster.node(name).replicas[0].machine for name in cluster.nodes]
@@ -52,7 +53,7 @@ async def test_read_of_a_damaged_row_is_answered_by_another_replica(
     """And the repair begins at once."""
     await damage(cluster, kv, "n1")
     assert (await kv.get("b")).value == b"1"
-    await cluster.until(lambda: cluster.node("n1").repairs.repaired, within=2)
+    await cluster.until(lambda: cluster.node("n1").peers.scrubber.repaired, within=2)
 
 
 @pytest.mark.parametrize("name", ["n1", "n2"])
@@ -75,17 +76,17 @@ async def test_half_applied_entry_is_neither_read_nor_flushed(
     """One entry adds to both keys. Were its first half flushed, a restart would add twice."""
     await damage(cluster, kv, "n2")
     node = cluster.node("n2")
-    await node.repairs.stop()
+    await node.peers.scrubber.stop()
     stub = cluster.stub("n1")
     for key in (b"a", b"b"):
         await stub.Increment(IncrementRequest(key=key, consistency="CONSISTENCY_EVENTUAL"))
     await cluster.until(lambda: node.replicas[0].machine.torn_by)
-    before = node.store.get(0, b"da")
-    assert node.tables[0].get(b"da") != before
+    before = node.env.store.get(0, b"da")
+    assert node.core.replica_set.tables[0].get(b"da") != before
     with pytest.raises(DamagedRow):
         node.replicas[0].machine.version(b"a")
-    await node.flusher.flush()
-    assert node.store.get(0, b"da") == before
+    await node.storage.flusher.flush()
+    assert node.env.store.get(0, b"da") == before
 
 
 @on_simulated_cluster(nodes=1)
@@ -98,7 +99,7 @@ async def test_only_copy_with_a_damaged_row_serves_all_other_keys(
         with pytest.raises(errors.Corrupt):
             await ask()
     assert (await kv.increment("a")).value == 2
-    assert cluster.node("n1").repairs.damaged == [0]
+    assert cluster.node("n1").peers.scrubber.damaged == [0]
 
 
 @on_simulated_cluster()
@@ -108,8 +109,8 @@ async def test_damaged_row_of_expiry_is_not_passed_over_at_the_second_look(
     """The replica would keep a key that the others delete."""
     await kv.put("k", "v", ttl=100)
     node = cluster.node("n1")
-    await node.flusher.flush()
-    node.store.damage(0, next(node.store.scan(0, b"x", b"y"))[0])
+    await node.storage.flusher.flush()
+    node.env.store.damage(0, next(node.env.store.scan(0, b"x", b"y"))[0])
     for _ in range(2):
         with pytest.raises(DamagedRow):
             node.replicas[0].machine.expiry.has_due(200_000)

@@ -155,14 +155,14 @@ def test_backup_restored_on_every_node_serves_nothing_until_the_others_are_empti
         for name in ("n1", "n3"):
             cluster.nodes[name].kill()
         await asyncio.sleep(5)
-        assert "Stop all the others" in cluster.node("n2").split_restore.problem
+        assert "Stop all the others" in cluster.node("n2").membership.split_restore.problem
         for name in ("n1", "n3"):
             cluster.nodes[name].new_disk()
             cluster.nodes[name].start()
         async with await cluster.client() as kv:
             await kv.put("k", "v", timeout=60)
             assert await kv.count(prefix="key/") == len(KEYS)
-        assert not cluster.node("n2").split_restore.problem
+        assert not cluster.node("n2").membership.split_restore.problem
 
     in_restored_cluster(backup, after, nodes=3, on=NODES, serves_alone=serves_alone)
 
@@ -179,13 +179,16 @@ def test_majority_of_a_restored_cluster_goes_on_beside_a_stray_restore() -> None
         cluster.nodes["n3"].start()
         await cluster.until(
             lambda: (
-                cluster.node("n1").split_restore.conflicting and cluster.node("n3").split_restore.conflicting
+                cluster.node("n1").membership.split_restore.conflicting
+                and cluster.node("n3").membership.split_restore.conflicting
             )
         )
         await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"key/0", value=b"new"), timeout=5)
         with pytest.raises(grpc.RpcError, match="separate clusters"):
             await cluster.stub("n3").Get(kv_pb2.GetRequest(key=b"key/0"), timeout=5)
-        assert all("restart only n3 " in cluster.node(name).split_restore.problem for name in ("n1", "n3"))
+        assert all(
+            "restart only n3 " in cluster.node(name).membership.split_restore.problem for name in ("n1", "n3")
+        )
 
     in_restored_cluster(backup, after, nodes=3, on=("n1", "n3"), serves_alone=True)
 
@@ -284,7 +287,7 @@ async def test_change_of_roles_after_a_wrong_clock_keeps_the_tokens(
     """The rules are large enough for expired tokens to be dropped, and only the expired one is."""
 
     async def change(**fields: Any) -> None:
-        await cluster.node("n1").keeper.on_change(members_pb2.ChangeRequest(access=fields))
+        await cluster.node("n1").membership.controller.on_change(members_pb2.ChangeRequest(access=fields))
 
     for name, expires_ms in (("a", EPOCH_MS + DAY_MS), ("b", EPOCH_MS - 40 * DAY_MS)):
         await change(

@@ -76,7 +76,7 @@ async def flushed_remains(cluster: SimulatedCluster, kv: AsyncClient, name: str)
     """Return the remains of a node whose store has k=`name`, and whose log lacks the entry behind its store."""
     await kv.put("k", name)
     await asyncio.sleep(0.5)
-    assert await cluster.node(name).flusher.flush()
+    assert await cluster.node(name).storage.flusher.flush()
     for value in ("lost", "behind the gap"):
         await kv.put("k", value)
     await asyncio.sleep(0.5)

@@ -142,7 +142,7 @@ async def test_cluster_of_the_level_before_proposes_nothing_that_expires(
 ) -> None:
     """Its nodes may go back to a release that would not understand it."""
     node = cluster.node("n1")
-    node.shard_map.level = 1
+    node.core.shard_map.level = 1
     applied = node.replicas[0].applied
     for attempt in (
         kv.put("k", "v", ttl=1),

@@ -40,7 +40,7 @@ async def test_line_is_served_in_order_and_a_release_wakes_few(
 
     await asyncio.gather(*map(work, range(20)))
     assert (most, tokens[limit:]) == (limit, sorted(tokens)[limit:])
-    assert cluster.node("n1").watches.events_sent <= (20 - limit) * limit
+    assert cluster.node("n1").serving.watches.events_sent <= (20 - limit) * limit
 
 
 @on_simulated_cluster()
@@ -85,7 +85,7 @@ async def test_caller_that_is_cancelled_at_any_moment_leaves_no_ticket(
                 await asyncio.wait_for(hold(kv, 9, limit=1 + step % 2), step * 0.0003)
             await asyncio.sleep(0.1)
             assert await kv.count() == 1
-    assert not cluster.node("n1").watches.count
+    assert not cluster.node("n1").serving.watches.count
 
 
 @on_simulated_cluster()

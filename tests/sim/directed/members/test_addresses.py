@@ -11,11 +11,11 @@ from structlog.testing import capture_logs
 from kvapi.v1 import cluster_pb2, failure_detection_pb2, kv_pb2, members_pb2
 from kvclient import AsyncClient
 from kvctl.commands.health import judge
-from kvnode.api.cluster_service import ClusterService
 from kvnode.errors import InvalidRequest, OldCopy, Unavailable
 from kvnode.peer.transport import PeerUnreachable
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.workloads.membership import unsettled
+from tests.support.node_services import cluster_service
 
 OLD = {f"n{number}": f"127.0.0.1:{7400 + number}" for number in range(1, 6)}
 NEW = {f"n{number}": f"127.0.0.2:{7400 + number}" for number in range(1, 6)}
@@ -34,7 +34,7 @@ async def settle(cluster: SimulatedCluster) -> None:
     """Wait until all nodes have the same map, with the address that each node has, and call each other there."""
     await cluster.until(lambda: not unsettled(cluster))
     nodes = [cluster.node(sim.name) for sim in cluster.live()]
-    links = [link for node in nodes for link in node.membership.detector.reachability.links.values()]
+    links = [link for node in nodes for link in node.core.detector.reachability.links.values()]
     await cluster.until(lambda: not any(link.is_failing or link.other_address for link in links))
 
 
@@ -115,11 +115,11 @@ async def test_a_stale_file_does_not_replace_a_working_address(
     node = cluster.node("n1")
     for _ in range(100):
         await asyncio.sleep(0.05)
-        assert node.addresses.of("n2") == OLD["n2"]
+        assert node.membership.addresses.of("n2") == OLD["n2"]
     cluster.nodes["n2"].kill()
-    await cluster.until(lambda: node.addresses.of("n2") == NEW["n2"])
+    await cluster.until(lambda: node.membership.addresses.of("n2") == NEW["n2"])
     with pytest.raises(PeerUnreachable, match="does not answer at its address in the cluster map"):
-        await node.transport.forward("n2", kv_pb2.PutRequest(key=b"key"), 1.0, 1)
+        await node.peers.transport.forward("n2", kv_pb2.PutRequest(key=b"key"), 1.0, 1)
     cluster.nodes["n2"].start()
     await settle(cluster)
     assert node.map.epoch == 1
@@ -133,9 +133,9 @@ async def test_an_advertised_address_that_does_not_work_stays_out_of_the_map(
     restart(cluster, {"n2": NEW["n2"]})
     cluster.network.addresses["n2"] = OLD["n2"]
     await asyncio.sleep(10)
-    service = ClusterService(cluster.node("n1"))
-    assert cluster.node("n1").membership.detector.routable("n2")
-    problems = judge(await service.topology(cluster_pb2.TopologyRequest()), {}).problems
+    service = cluster_service(cluster.node("n1"))
+    assert cluster.node("n1").core.detector.routable("n2")
+    problems = judge(await service.topology.topology(cluster_pb2.TopologyRequest()), {}).problems
     assert problems[0].startswith(f"n2 advertises {NEW['n2']}, but the cluster map has {OLD['n2']}")
 
 
@@ -144,8 +144,10 @@ def next_start_of(
 ) -> failure_detection_pb2.HeartbeatRequest:
     """Return the first heartbeat to n1 from a copy of a node's data directory that is started at `address`."""
     node = cluster.node(name)
-    request = failure_detection_pb2.HeartbeatRequest(address=address, lives=[*node.identity.marks, 12345])
-    node.envelopes.seal("n1", request)
+    request = failure_detection_pb2.HeartbeatRequest(
+        address=address, lives=[*node.core.identity.marks, 12345]
+    )
+    node.peers.headers.seal("n1", request)
     request.message.from_incarnation += 1
     return request
 
@@ -158,13 +160,13 @@ async def test_a_copy_that_starts_elsewhere_does_not_displace_the_running_member
     request = next_start_of(cluster, "n2", NEW["n2"])
     node = cluster.node("n1")
     with pytest.raises(Unavailable, match="as soon as it is certain"):
-        await node.endpoint.handle(copy.copy(request))
+        await node.peer_handler.handle(copy.copy(request))
     await asyncio.sleep(1)
     with pytest.raises(OldCopy, match=f"n2 runs at {OLD['n2']}"):
-        await node.endpoint.handle(request)
+        await node.peer_handler.handle(request)
     await asyncio.sleep(5)
-    assert node.membership.detector.routable("n2")
-    assert node.addresses.of("n2") == OLD["n2"]
+    assert node.core.detector.routable("n2")
+    assert node.membership.addresses.of("n2") == OLD["n2"]
 
 
 @on_simulated_cluster()
@@ -172,9 +174,9 @@ async def test_one_lost_heartbeat_does_not_let_a_copy_in(cluster: SimulatedClust
     """The running member was heard a moment ago."""
     node = cluster.node("n1")
     cluster.cut_off("n2")
-    await cluster.until(lambda: node.membership.detector.reachability.links["n2"].is_failing)
+    await cluster.until(lambda: node.core.detector.reachability.links["n2"].is_failing)
     with pytest.raises(Unavailable):
-        await node.endpoint.handle(next_start_of(cluster, "n2", NEW["n2"]))
+        await node.peer_handler.handle(next_start_of(cluster, "n2", NEW["n2"]))
 
 
 @pytest.mark.parametrize(("name", "address"), [("n3", NEW["n3"]), ("n2", "no port")])
@@ -183,9 +185,11 @@ async def test_a_node_may_only_report_a_valid_address_of_its_own(
     cluster: SimulatedCluster, kv: AsyncClient, name: str, address: str
 ) -> None:
     """With TLS the sender's name is bound to its certificate, so no member can move another."""
-    new_address = members_pb2.Admission(name=name, uid=cluster.node(name).identity.uid, address=address)
+    new_address = members_pb2.Admission(name=name, uid=cluster.node(name).core.identity.uid, address=address)
     with pytest.raises(InvalidRequest, match="new_address"):
-        await cluster.node("n2").transport.call("n1", members_pb2.ChangeRequest(new_address=new_address), 1.0)
+        await cluster.node("n2").peers.transport.call(
+            "n1", members_pb2.ChangeRequest(new_address=new_address), 1.0
+        )
 
 
 @on_simulated_cluster()
@@ -194,5 +198,5 @@ async def test_a_map_that_reaches_the_wrong_member_does_not_count_as_delivered(
 ) -> None:
     """n2 answers at the address of n3, as it does while two nodes swap addresses."""
     node = cluster.node("n1")
-    node.transport.set_peers({"n2": OLD["n2"], "n3": OLD["n2"]})
-    assert await node.keeper.exchange() == ["n3"]
+    node.peers.transport.set_peers({"n2": OLD["n2"], "n3": OLD["n2"]})
+    assert await node.membership.controller.exchange() == ["n3"]

@@ -14,11 +14,12 @@ from kvnode.errors import ChangeRefused, NoLeader, OutcomeUnknown
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.workloads.upgrade import FINISH, NEXT
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
+from tests.support.node_services import cluster_service
 
 
 def admin(cluster: SimulatedCluster) -> MembersAdmin:
     """Return the service of n1, which leads shard 0 at first."""
-    return MembersAdmin(cluster.node("n1"), list)
+    return cluster_service(cluster.node("n1")).members
 
 
 @on_in_memory_cluster
@@ -29,7 +30,7 @@ async def test_change_without_a_majority_names_the_silent_voters(cluster: InMemo
     for is_refused, error in ((True, NoLeader), (False, OutcomeUnknown)):
         cluster.cut_off_is_dead = is_refused
         with pytest.raises(error, match=r"n[23], n[23] do not answer.*Start them.*stop n1.*kvnode recover"):
-            await MembersAdmin(cluster.nodes["n1"], list).change(FINISH)
+            await cluster_service(cluster.nodes["n1"]).members.change(FINISH)
 
 
 @on_simulated_cluster()
@@ -42,7 +43,7 @@ async def test_list_shows_invited_and_waiting_nodes_with_the_next_step(
     )
     for name in ("n3", "n5"):
         sender = {"from_node": name, "from_uid": f"empty-{name}"}
-        await cluster.node("n1").keeper.on_introduce(
+        await cluster.node("n1").membership.controller.on_introduce(
             members_pb2.IntroduceRequest(message=sender, address=f"{name}:1")
         )
     listed = await admin(cluster).nodes(cluster_pb2.NodesRequest())
@@ -58,7 +59,7 @@ async def test_upgrade_is_not_finished_while_a_member_is_down(
     prepared: list[int] = []
     monkeypatch.setattr(cluster_version, "newest", lambda: NEXT)
     for name in cluster.nodes:
-        monkeypatch.setattr(cluster.node(name).keeper, "prepare_level", prepared.append)
+        monkeypatch.setattr(cluster.node(name).membership.controller, "_prepare_level", prepared.append)
     cluster.nodes["n3"].kill()
     with pytest.raises(ChangeRefused, match="n3 does not answer"):
         await admin(cluster).change(FINISH)
@@ -72,7 +73,7 @@ async def test_upgrade_is_not_finished_if_a_member_cannot_raise_its_directory(
 ) -> None:
     """The previous release would accept that directory, and then meet entries that it does not know."""
     monkeypatch.setattr(cluster_version, "newest", lambda: NEXT)
-    monkeypatch.setattr(cluster.node(name).keeper, "prepare_level", lambda following: False)
+    monkeypatch.setattr(cluster.node(name).membership.controller, "_prepare_level", lambda following: False)
     with pytest.raises(ChangeRefused, match=f"{name} has no disk space"):
         await admin(cluster).change(FINISH)
     assert cluster.node("n1").map.level == cluster_version.MAX_SUPPORTED

@@ -13,7 +13,7 @@ from kvnode.errors import UnusableDirectory
 from kvnode.membership.unsafe_recovery import Survivor, examine, force_new_cluster
 from kvnode.node import Node
 from kvnode.protocol.placement.cluster_map import successor, validate_map
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from kvnode.runtime.wal_replay import MAP_RECORD
 from kvnode.storage.memory_store import MemoryStore
 from kvnode.storage.records import NodeRecord
@@ -38,14 +38,14 @@ def in_virtual_time(test: Callable[[SimulatedLoop], Awaitable[None]]) -> None:
 
 def opened(node: Node) -> tuple[Wal, Survivor]:
     """What the command finds on the disk of a node that does not run."""
-    log = Wal(node.disk, node.config.storage.segment_size_bytes)
-    return log, examine(log, node.store, "data")
+    log = Wal(node.env.disk, node.config.storage.segment_size_bytes)
+    return log, examine(log, node.env.store, "data")
 
 
 async def started(node: Node) -> Node:
     """The same node's next life, leading all that it has."""
     workers: dict[str, Any] = {"log_worker": node.loop.worker(), "store_worker": node.loop.worker()}  # type: ignore[attr-defined]
-    again = Node(node.config, replace(node.ports, **workers))
+    again = Node(node.config, replace(node.env, **workers))
     again.start()
     await wait_leads(again)
     return again
@@ -80,7 +80,7 @@ def test_survivor_serves_all_that_it_has_as_a_cluster_of_one() -> None:
             ["n1", "n3"],
             [],
         )
-        force_new_cluster(survivor, log, lost.store, NEW_HISTORY, lost.ports.wall_ms(), False)
+        force_new_cluster(survivor, log, lost.env.store, NEW_HISTORY, lost.env.wall_ms(), False)
         log.close()
         nodes.cut_off = {"n1", "n3"}
         alone = await started(lost)
@@ -116,7 +116,7 @@ def test_map_of_one_replaces_every_map_that_the_lost_nodes_know() -> None:
         node = nodes.nodes["n3"]
         log, before = opened(node)
         assert before.cluster_map.history == HISTORY
-        force_new_cluster(before, log, node.store, NEW_HISTORY, node.ports.wall_ms(), False)
+        force_new_cluster(before, log, node.env.store, NEW_HISTORY, node.env.wall_ms(), False)
         log.close()
         _, after = opened(node)
         assert after.cluster_map.epoch > before.cluster_map.epoch + 100
@@ -145,7 +145,7 @@ def test_survivor_that_missed_a_revocation_does_not_revive_the_token() -> None:
         log, survivor = opened(node)
         survivor.cluster_map.access.users.add(name="alice")
         survivor.cluster_map.access.tokens.add(id="a" * 12, user="alice")
-        force_new_cluster(survivor, log, node.store, NEW_HISTORY, node.ports.wall_ms(), False)
+        force_new_cluster(survivor, log, node.env.store, NEW_HISTORY, node.env.wall_ms(), False)
         log.close()
         nodes.cut_off = {"n1", "n2"}
         alone = await started(node)

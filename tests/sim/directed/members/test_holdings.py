@@ -14,7 +14,7 @@ from kvapi.v1 import kv_pb2
 from kvapi.v1.backup_pb2 import BeginBackupRequest
 from kvclient import AsyncClient, Put
 from kvnode.errors import NoLeader, Unavailable
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from kvnode.shard.state import META
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.workloads.backups import backup_stub, read_backup
@@ -27,7 +27,7 @@ async def test_replica_that_comes_back_gives_no_number_twice(
 ) -> None:
     """A write with the number of an earlier one would be acknowledged, and then dropped as its duplicate."""
     node = cluster.node("n3")
-    holdings = node.holdings
+    holdings = node.membership.replica_manager
     context = RequestContext(cluster.loop.now + 60)
     put = kv_pb2.PutRequest(key=b"k", value=b"v", consistency=kv_pb2.CONSISTENCY_EVENTUAL)
     first = await node.kv.put(put, context)
@@ -36,7 +36,7 @@ async def test_replica_that_comes_back_gives_no_number_twice(
     for _ in range(2):  # (Also one that leaves again before it knows.)
         holdings.give_up(0)
         await cluster.until(lambda: 0 in node.replicas or holdings.take(0, ("n1", "n2", "n3")))
-        holdings.serve_if_due(node.replicas[0])
+        node.core.replica_set.serve_if_due(node.replicas[0])
         with pytest.raises(Unavailable, match="has come back"):
             await node.kv.put(put, context)
     node.replicas[0].holder.on_sequenced(node.me, 1)
@@ -56,9 +56,9 @@ async def test_range_whose_shard_leaves_meanwhile_is_told_to_try_again(
     )
     await asyncio.sleep(0.02)
     assert not reading.done()
-    node.holdings.give_up(0)
+    node.membership.replica_manager.give_up(0)
     node.replicas[1].awaits_repair = False
-    node.driver.wake(1)
+    node.storage.driver.wake(1)
     with pytest.raises(NoLeader, match="shard 0 has moved away from n3"):
         await reading
 
@@ -75,9 +75,9 @@ async def test_flush_while_a_shard_leaves_keeps_what_is_not_handed_on(
         await node.kv.put(
             kv_pb2.PutRequest(key=key, value=bytes(600_000), consistency=kv_pb2.CONSISTENCY_EVENTUAL), context
         )
-    node.holdings.give_up(0)
+    node.membership.replica_manager.give_up(0)
     await asyncio.sleep(1)
-    assert await node.flusher.flush()
+    assert await node.storage.flusher.flush()
     cluster.nodes["n3"].lose_power()
     cluster.nodes["n3"].start()
     assert cluster.node("n3").replicas[0].holder.size == 3
@@ -92,11 +92,11 @@ async def test_shard_that_leaves_a_full_disk_keeps_its_rows_until_its_log_is_voi
     machine = cluster.nodes["n3"]
     for _ in range(3):
         await kv.put("k", bytes(600_000))
-    await node.flusher.flush()
+    await node.storage.flusher.flush()
     machine.disk.capacity_bytes = 0
-    while not node.driver.writing_blocked:
+    while not node.storage.driver.writing_blocked:
         await kv.put("k", bytes(100_000))
-    node.holdings.give_up(0)
+    node.membership.replica_manager.give_up(0)
     await asyncio.sleep(0.1)
     machine.lose_power()
     machine.disk.capacity_bytes = 1 << 30
@@ -116,16 +116,16 @@ async def test_snapshot_for_a_shard_that_has_left_meanwhile_is_not_installed(
     cluster.cut_off("n3")
     await kv.put_many({f"k{number}": "v" for number in range(20)})
     for name in ("n1", "n2"):
-        await cluster.node(name).flusher.flush()
-    start_install = node.snapshots._start_install
+        await cluster.node(name).storage.flusher.flush()
+    start_install = node.peers.snapshots._start_install
 
     def leave_and_install(*arguments: Any) -> Any:
-        node.holdings.give_up(0)
+        node.membership.replica_manager.give_up(0)
         return start_install(*arguments)
 
-    monkeypatch.setattr(node.snapshots, "_start_install", leave_and_install)
+    monkeypatch.setattr(node.peers.snapshots, "_start_install", leave_and_install)
     cluster.network.heal()
-    await cluster.until(lambda: 0 not in node.tables)
+    await cluster.until(lambda: 0 not in node.core.replica_set.tables)
     machine.lose_power()
     machine.start()
     await cluster.until(
@@ -141,18 +141,18 @@ async def test_stop_while_the_rows_of_a_shard_go_leaves_no_position_without_them
     node = cluster.node("n3")
     await kv.put("k", "v")
     await cluster.until(lambda: node.replicas[0].machine.version(b"k"))
-    replace = node.store.replace
+    replace = node.env.store.replace
     stopping = []
 
     def replace_and_stop(*arguments: Any) -> None:
         replace(*arguments)
         stopping.extend(task.cancel() for task in asyncio.all_tasks() if task.get_name() == "give up shard 0")
 
-    with patch.object(node.store, "replace", replace_and_stop):
-        node.holdings.give_up(0)
+    with patch.object(node.env.store, "replace", replace_and_stop):
+        node.membership.replica_manager.give_up(0)
         await cluster.until(lambda: stopping)
-    await node.flusher.flush()
-    assert node.store.get(0, META) is None
+    await node.storage.flusher.flush()
+    assert node.env.store.get(0, META) is None
 
 
 @on_simulated_cluster(shards=2)
@@ -170,7 +170,7 @@ async def test_replica_that_was_given_up_is_garbage(cluster: SimulatedCluster, k
     # A compiled replica takes no weak reference, so the test watches a callback that only the replica holds.
     node.replicas[0].on_configured = lambda replica: None
     alive = weakref.ref(node.replicas[0].on_configured)
-    node.holdings.give_up(0)
+    node.membership.replica_manager.give_up(0)
     await asyncio.sleep(15)
     gc.collect()
     assert alive() is None

@@ -39,9 +39,9 @@ async def test_no_table_of_a_node_keeps_an_entry_for_a_removed_member(
     for number in range(16):
         await kv.put(f"key/{number}", "x")
     for sim in cluster.live():
-        await cluster.node(sim.name).flusher.flush()
+        await cluster.node(sim.name).storage.flusher.flush()
     cluster.nodes["n4"].start()
-    await cluster.until(lambda: cluster.node("n4").snapshots.installed)
+    await cluster.until(lambda: cluster.node("n4").peers.snapshots.installed)
     for number in range(16):
         await kv.put(f"key/{number}", "y", consistency="eventual", acks=3)
     await remove(cluster, "n4")

@@ -10,10 +10,10 @@ from structlog.testing import capture_logs
 from kvapi.v1 import cluster_pb2
 from kvclient import AsyncClient
 from kvctl.commands.health import judge
-from kvnode.api.cluster_service import ClusterService
 from kvnode.errors import InvalidRequest
 from kvnode.protocol.raft import leader
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
+from tests.support.node_services import cluster_service
 
 
 def terms(cluster: SimulatedCluster) -> list[int]:
@@ -43,9 +43,11 @@ async def test_an_unreachable_leader_hands_over_once_and_is_reported(
         ("warning", "127.0.0.1:7401"),
         ("warning", "127.0.0.1:7401"),
     ]
-    services = {name: ClusterService(cluster.node(name)) for name in ("n2", "n3")}
-    answers = {name: await service.status(cluster_pb2.StatusRequest()) for name, service in services.items()}
-    problems = judge(await services["n2"].topology(cluster_pb2.TopologyRequest()), answers).problems
+    services = {name: cluster_service(cluster.node(name)) for name in ("n2", "n3")}
+    answers = {
+        name: await service.status.status(cluster_pb2.StatusRequest()) for name, service in services.items()
+    }
+    problems = judge(await services["n2"].topology.topology(cluster_pb2.TopologyRequest()), answers).problems
     assert problems[0].startswith("n1 runs, but n2, n3 cannot call it at 127.0.0.1:7401")
 
 
@@ -55,15 +57,15 @@ async def test_an_unreachable_node_gets_no_leadership_until_it_can_be_called(
 ) -> None:
     """An idle leader has no failed append that would tell it. The transfer is refused, and works after the repair."""
     cluster.network.set_callable("n2", False)
-    detector = cluster.node("n1").membership.detector
+    detector = cluster.node("n1").core.detector
     await cluster.until(lambda: not detector.healthy("n2"))
     assert not detector.routable("n2")
     request = cluster_pb2.TransferLeadershipRequest(shard=0, to="n2")
     with pytest.raises(InvalidRequest, match=r"n2, which cannot be called at 127\.0\.0\.1:7402"):
-        await ClusterService(cluster.node("n1")).transfer_leadership(request)
+        await cluster_service(cluster.node("n1")).shards.transfer_leadership(request)
     cluster.network.set_callable("n2", True)
     await cluster.until(lambda: detector.healthy("n2"))
-    assert (await ClusterService(cluster.node("n1")).transfer_leadership(request)).leader == "n2"
+    assert (await cluster_service(cluster.node("n1")).shards.transfer_leadership(request)).leader == "n2"
 
 
 @on_simulated_cluster()

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from functools import partial
 from types import SimpleNamespace
-from typing import Any
+from unittest.mock import patch
 
 from prometheus_client import Metric
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
@@ -13,13 +14,15 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families
 from kvapi.v1 import kv_pb2
 from kvcommon.credential_expiry import Expiry
 from kvcommon.histogram import Histogram
+from kvnode.metrics import collectors
+from kvnode.metrics.collectors import Sample
+from kvnode.metrics.registry import Metrics, as_text
 from kvnode.node import Node
 from kvnode.observability.gc_pauses import GcPauses
 from kvnode.observability.loop_lag import LoopLag
-from kvnode.observability.metrics.collectors import Sample
-from kvnode.observability.metrics.registry import Metrics, as_text
 from kvnode.security.audit import Audit
 from kvnode.security.authenticator import Authenticator
+from kvnode.server import build_metrics
 
 STRONG = kv_pb2.CONSISTENCY_STRONG
 EVENTUAL = kv_pb2.CONSISTENCY_EVENTUAL
@@ -64,16 +67,18 @@ class Wire:
         self.refusals = {"streams": 0, "memory": 2}
 
 
-def metrics_of(node: Node) -> Metrics:
-    """With every source that there is."""
-    recorded: Any = Recorded()
-    wire: Any = Wire()
-    metrics = Metrics(node, recorded, recorded)
-    metrics.sources.wire, metrics.sources.gc_pauses = wire, GcPauses()
-    metrics.sources.guard = Authenticator(node.config.security, Audit(node.loop))
-    metrics.sources.guard.tls = SimpleNamespace(expiries=lambda now: {"node": Expiry(4e9)})
-    metrics.sources.loop_lag = LoopLag(asyncio.get_running_loop())
-    return metrics
+def metrics_of(node: Node, recorded: Recorded | None = None) -> Metrics:
+    """Return the metrics of a node with every collector. The requests and WAL writes are those of `recorded`."""
+    recorded = recorded or Recorded()
+    guard = Authenticator(node.config.security, Audit(node.loop))
+    guard.tls = SimpleNamespace(expiries=lambda now: {"node": Expiry(4e9)})
+    process_collectors = [
+        partial(collectors.collect_grpc, Wire()),
+        partial(collectors.collect_security, guard),
+        partial(collectors.collect_process, LoopLag(asyncio.get_running_loop()), GcPauses()),
+    ]
+    with patch.multiple(node.env.telemetry, recorder=recorded, times=recorded):
+        return build_metrics(node, process_collectors)
 
 
 def parsed(text: str) -> dict[str, Metric]:

@@ -7,9 +7,9 @@ import math
 
 from kvapi.v1 import kv_pb2
 from kvnode import limits
-from kvnode.observability.metrics.definitions import DURATION_BOUNDS_US, FAMILIES, UNITS
-from kvnode.observability.metrics.registry import Metrics
-from kvnode.routing.context import RequestContext
+from kvnode.metrics.definitions import DURATION_BOUNDS_US, FAMILIES, UNITS
+from kvnode.runtime.request_context import RequestContext
+from kvnode.server import build_metrics
 from tests.sim.directed.observe.exposed import (
     EVENTUAL,
     Recorded,
@@ -20,6 +20,7 @@ from tests.sim.directed.observe.exposed import (
     value,
 )
 from tests.support.in_memory_cluster import EPOCH_MS, SHARDS, InMemoryCluster, on_in_memory_cluster
+from tests.support.node_services import dispatch
 
 LABELS = {
     "shard": {str(shard) for shard in range(SHARDS)},
@@ -142,12 +143,11 @@ async def test_metrics_of_requests_say_how_they_ended(nodes: InMemoryCluster) ->
 @on_in_memory_cluster
 async def test_metrics_of_a_consistency_nobody_knows_make_one_series(nodes: InMemoryCluster) -> None:
     """An enumeration is open: a client may send any number, and all of them count as none."""
-    metrics = metrics_of(nodes.nodes["n1"])
     recorded = Recorded()
+    metrics = metrics_of(nodes.nodes["n1"], recorded)
     for invented in (0, 77, 78):
         recorded.outcomes["put", invented, "INVALID_ARGUMENT"] = 5  # type: ignore[index]
         recorded.latency["put", invented, ""] = histogram(10, 20)  # type: ignore[index]
-    metrics.sources.recorder = recorded
     shown = exposed(metrics.read())
     assert value(shown, "kvnode_requests_total", consistency="unspecified") == 15
     assert value(shown, "kvnode_request_duration_seconds_count", consistency="unspecified") == 6
@@ -155,10 +155,10 @@ async def test_metrics_of_a_consistency_nobody_knows_make_one_series(nodes: InMe
 
 
 @on_in_memory_cluster
-async def test_metrics_without_a_recorder_leave_requests_out(nodes: InMemoryCluster) -> None:
+async def test_metrics_without_a_server_leave_its_calls_out(nodes: InMemoryCluster) -> None:
     """What is not measured has no series, rather than a zero that would be wrong."""
-    shown = exposed(Metrics(nodes.nodes["n1"]).read())
-    assert not {"kvnode_requests", "kvnode_wal_fsync_duration_seconds", "kvnode_grpc_calls"} & shown.keys()
+    shown = exposed(build_metrics(nodes.nodes["n1"]).read())
+    assert "kvnode_grpc_calls" not in shown
     assert "kvnode_shard_leader" in shown
 
 
@@ -177,7 +177,7 @@ async def test_metrics_of_replication_agree_over_the_nodes(nodes: InMemoryCluste
         )
         assert all(value(one, "kvnode_shard_leader_known", shard=shard) == 1 for one in shown.values())
         assert all(value(one, "kvnode_shard_term", shard=shard) >= 1 for one in shown.values())
-    shard = nodes.nodes["n1"].shard_map.shard_of(b"k")
+    shard = nodes.nodes["n1"].core.shard_map.shard_of(b"k")
     leader = nodes.leader(shard)
     before = value(exposed(metrics_of(leader).read()), "kvnode_shard_commit_index", shard=str(shard))
     await nodes.put(b"k")
@@ -191,7 +191,7 @@ async def test_metrics_of_replication_agree_over_the_nodes(nodes: InMemoryCluste
 @on_in_memory_cluster
 async def test_metrics_of_a_node_without_its_peers_show_what_waits(nodes: InMemoryCluster) -> None:
     """Cut off, a leader's writes wait: the queue has their number, the followers lag by them, and its peers fall silent."""
-    shard = nodes.nodes["n1"].shard_map.shard_of(b"k")
+    shard = nodes.nodes["n1"].core.shard_map.shard_of(b"k")
     leader = nodes.leader(shard)
     name = leader.me.node
     now = nodes.loop.time()
@@ -220,21 +220,21 @@ async def test_metrics_of_a_full_disk_say_so(nodes: InMemoryCluster) -> None:
     """Out of space, and therefore not ACTIVE."""
     node = nodes.nodes["n1"]
     assert value(exposed(metrics_of(node).read()), "kvnode_node_state", state="ACTIVE") == 1
-    node.driver.set_out_of_space(True)
+    node.storage.driver.set_out_of_space(True)
     shown = exposed(metrics_of(node).read())
     assert value(shown, "kvnode_out_of_space") == 1
     assert value(shown, "kvnode_node_state", state="ACTIVE") == 0
     assert value(shown, "kvnode_node_state", state="RECOVERING") == 1
-    node.driver.set_out_of_space(False)
+    node.storage.driver.set_out_of_space(False)
 
 
 @on_in_memory_cluster
 async def test_metrics_of_clocks_show_who_is_ahead(nodes: InMemoryCluster) -> None:
     """A stamp ahead moves the clock ahead of the machine's; one too far ahead is only counted."""
     node = nodes.nodes["n1"]
-    wall_ms = node.ports.wall_ms()
-    node.envelopes.observe(wall_ms + 300 << 16)
-    node.envelopes.observe(wall_ms + 9_000 << 16)
+    wall_ms = node.env.wall_ms()
+    node.peers.headers.observe(wall_ms + 300 << 16)
+    node.peers.headers.observe(wall_ms + 9_000 << 16)
     shown = exposed(metrics_of(node).read())
     assert value(shown, "kvnode_clock_ahead_seconds") == 0.3
     assert value(shown, "kvnode_clock_skew_max_seconds") == 9
@@ -245,17 +245,17 @@ async def test_metrics_of_clocks_show_who_is_ahead(nodes: InMemoryCluster) -> No
 @on_in_memory_cluster
 async def test_metrics_of_transactions_count_locks_where_the_shard_is_led(nodes: InMemoryCluster) -> None:
     """A transaction whose end does not come holds its locks at the leader, and ages there."""
-    shard_map = nodes.nodes["n1"].shard_map
+    shard_map = nodes.nodes["n1"].core.shard_map
     keys = {shard_map.shard_of(key): key for key in (b"k%d" % number for number in range(40))}
     first = keys[0]
     second = keys[1]
     for node in nodes.nodes.values():
-        node.two_phase.coordinators.resolve = lambda machine, actions: None  # type: ignore[method-assign]
+        node.serving.two_phase.coordinators.resolve = lambda machine, actions: None  # type: ignore[method-assign]
     operations = [
         kv_pb2.BatchOperation(put=kv_pb2.PutRequest(key=key, value=b"v")) for key in (first, second)
     ]
-    await nodes.nodes["n1"].kv.dispatch(
-        kv_pb2.TxnRequest(then=operations), RequestContext(nodes.loop.time() + 5.0)
+    await dispatch(
+        nodes.nodes["n1"].kv, kv_pb2.TxnRequest(then=operations), RequestContext(nodes.loop.time() + 5.0)
     )
     shown = {name: exposed(metrics_of(node).read()) for name, node in nodes.nodes.items()}
     held = {name: value(one, "kvnode_transactions_prepared") for name, one in shown.items()}
@@ -271,13 +271,13 @@ async def test_metrics_of_transactions_count_locks_where_the_shard_is_led(nodes:
 async def test_metrics_of_flushes_and_superseded_writes_grow(nodes: InMemoryCluster) -> None:
     """A flush is counted with its duration; an eventual write that a strong one beats is superseded on every replica."""
     node = nodes.nodes["n1"]
-    shard = node.shard_map.shard_of(b"k")
+    shard = node.core.shard_map.shard_of(b"k")
     await nodes.put(b"k", consistency=EVENTUAL)
     await nodes.put(b"k")
     await nodes.until(
         lambda: all(one.replicas[shard].machine.superseded_total == 1 for one in nodes.nodes.values())
     )
-    assert await node.flusher.flush()
+    assert await node.storage.flusher.flush()
     shown = exposed(metrics_of(node).read())
     assert value(shown, "kvnode_superseded_writes_total", shard=str(shard)) == 1
     assert value(shown, "kvnode_flush_duration_seconds_count") == 1
@@ -287,17 +287,17 @@ async def test_metrics_of_flushes_and_superseded_writes_grow(nodes: InMemoryClus
 @on_in_memory_cluster
 async def test_metrics_of_snapshots_count_at_both_ends(nodes: InMemoryCluster) -> None:
     """A follower that was away for longer than the log remembers gets a snapshot: sent there, installed here."""
-    shard = nodes.nodes["n1"].shard_map.shard_of(b"k")
+    shard = nodes.nodes["n1"].core.shard_map.shard_of(b"k")
     leader = nodes.leader(shard)
     away = next(node for node in nodes.nodes.values() if node is not leader)
     nodes.cut_off = {away.me.node}
     for _ in range(5):
         await nodes.put(b"k", at=leader.me.node)
-    assert await leader.flusher.flush()
+    assert await leader.storage.flusher.flush()
     nodes.cut_off = set()
     behind = leader.replicas[shard].applied
     await nodes.until(lambda: away.replicas[shard].applied >= behind and not away.replicas[shard].installing)
-    await nodes.until(lambda: leader.snapshots.sent > 0)
+    await nodes.until(lambda: leader.peers.snapshots.sent > 0)
     sent = exposed(metrics_of(leader).read())
     installed = exposed(metrics_of(away).read())
     assert value(sent, "kvnode_snapshots_sent_total", outcome="ok") >= 1
@@ -309,9 +309,8 @@ async def test_metrics_of_snapshots_count_at_both_ends(nodes: InMemoryCluster) -
 @on_in_memory_cluster
 async def test_readings_made_before_do_not_move_afterwards(nodes: InMemoryCluster) -> None:
     """What was read is a copy: text may be made of it later, and elsewhere."""
-    metrics = metrics_of(nodes.nodes["n1"])
-    recorded = metrics.sources.recorder
-    assert recorded is not None
+    recorded = Recorded()
+    metrics = metrics_of(nodes.nodes["n1"], recorded)
     readings = metrics.read()
     recorded.latency["get", EVENTUAL, ""].record(50)
     shown = exposed(readings)
@@ -327,9 +326,9 @@ async def test_metrics_as_text_are_openmetrics_of_the_moment_they_were_asked_for
     metrics = metrics_of(nodes.nodes["n1"])
     making = asyncio.ensure_future(metrics.text())
     await asyncio.sleep(0)
-    nodes.nodes["n1"].driver.set_out_of_space(True)
+    nodes.nodes["n1"].storage.driver.set_out_of_space(True)
     text = await making
-    nodes.nodes["n1"].driver.set_out_of_space(False)
+    nodes.nodes["n1"].storage.driver.set_out_of_space(False)
     assert text.endswith("# EOF\n")
     assert value(parsed(text), "kvnode_out_of_space") == 0
     assert value(parsed(text), "kvnode_node_info", node="n1") == 1

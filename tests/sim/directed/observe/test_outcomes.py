@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 from kvapi.v1 import kv_pb2
-from kvnode.routing.context import time_to_serve
+from kvnode.runtime.request_context import time_to_serve
 from tests.support.in_memory_cluster import InMemoryCluster, on_in_memory_cluster
 
 DEADLINE_S = 0.4
@@ -34,14 +34,14 @@ async def outcomes(
     nodes: InMemoryCluster, method: str, request: Any, cancelled_after: float
 ) -> dict[tuple[str, int, str], int]:
     """Of a request to KEY's leader that cannot be answered, since nobody can be reached, and is cancelled."""
-    node = nodes.leader(nodes.nodes["n1"].shard_map.shard_of(KEY))
+    node = nodes.leader(nodes.nodes["n1"].core.shard_map.shard_of(KEY))
     nodes.cut_off |= set(nodes.nodes)
     serving = asyncio.ensure_future(getattr(node.kv, method)(request, Call()))
     await asyncio.sleep(cancelled_after)
     serving.cancel()
     await asyncio.wait([serving])
     assert serving.cancelled()
-    return node.observer.recorder.outcomes
+    return node.env.telemetry.recorder.outcomes
 
 
 @on_in_memory_cluster

@@ -25,7 +25,7 @@ async def with_writes(nodes: InMemoryCluster) -> Node:
 
 def rows(node: Node) -> int:
     """How many keys the store has."""
-    return sum(len(list(node.store.scan(shard, DATA, bytes([DATA[0] + 1])))) for shard in range(SHARDS))
+    return sum(len(list(node.env.store.scan(shard, DATA, bytes([DATA[0] + 1])))) for shard in range(SHARDS))
 
 
 async def stop(nodes: InMemoryCluster, node: Node, within: float) -> tuple[bool, float, list[str]]:
@@ -62,9 +62,9 @@ def test_stop_with_a_disk_that_hangs_ends_in_time_and_says_what_is_left_out(
     @on_in_memory_cluster
     async def check(nodes: InMemoryCluster) -> None:
         n1 = await with_writes(nodes)
-        worker: Any = getattr(n1.ports, which)
+        worker: Any = getattr(n1.env, which)
         worker.hang()
-        await nodes.until(lambda: which == "store_worker" or n1.driver.disk_wait > 0)
+        await nodes.until(lambda: which == "store_worker" or n1.storage.driver.disk_wait > 0)
         done, took, warnings = await stop(nodes, n1, 0.7)
         assert not done
         assert took == pytest.approx(seconds, abs=0.05)
@@ -83,7 +83,7 @@ async def test_stop_with_connections_that_do_not_close_is_in_good_order_all_the_
     n1 = await with_writes(nodes)
     ended = asyncio.Event()
     nodes.cut_off.add("n1")  # its server has ended
-    n1.transport.close = ended.wait  # type: ignore[method-assign, assignment]
+    n1.peers.transport.close = ended.wait  # type: ignore[method-assign, assignment]
     done, took, warnings = await stop(nodes, n1, 0.7)
     assert done
     assert took == pytest.approx(0.7, abs=0.05)

@@ -65,8 +65,8 @@ async def test_reload_applies_each_setting_that_can_be(nodes: InMemoryCluster) -
     assert {change.setting for change in applied} == set(reload.RELOADABLE)
     assert waiting == []
     assert target.disk.quota_bytes == 1 << 40
-    assert (node.flusher.memtable_size_bytes, node.flusher.interval) == (1 << 20, 7.0)
-    assert node.observer.tracing.settings.sample_ratio == 0.5
+    assert (node.storage.flusher.memtable_size_bytes, node.storage.flusher.interval) == (1 << 20, 7.0)
+    assert node.env.telemetry.tracing.settings.sample_ratio == 0.5
     assert logging.getLogger().level == logging.ERROR
     assert reload.apply(target, wanted) == ([], [])
 

@@ -9,7 +9,7 @@ from tests.support.in_memory_cluster import SHARDS, InMemoryCluster, on_in_memor
 
 def line_of(node: Node) -> str:
     """As `systemctl status` would show it."""
-    return status_line(node.state, node.driver.out_of_space, node.replicas, node.loop.time())
+    return status_line(node.state, node.storage.driver.out_of_space, node.replicas, node.loop.time())
 
 
 @on_in_memory_cluster
@@ -38,6 +38,6 @@ async def test_status_of_a_node_cut_off_names_what_it_lacks(nodes: InMemoryClust
 async def test_status_of_a_node_with_a_full_disk_says_so(nodes: InMemoryCluster) -> None:
     """Before anything else that is wrong."""
     node = nodes.nodes["n1"]
-    node.driver.set_out_of_space(True, "a test's")
+    node.storage.driver.set_out_of_space(True, "a test's")
     assert "disk full: writes are refused" in line_of(node)
-    node.driver.set_out_of_space(False)
+    node.storage.driver.set_out_of_space(False)

@@ -11,7 +11,7 @@ from kvclient import AsyncClient
 from kvnode.errors import NoLeader
 from kvnode.membership.replica_manager import NOTHING
 from kvnode.routing import range_router
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 
 KEYS = 200
@@ -26,15 +26,15 @@ async def test_count_fails_when_a_shard_moves_away(
     monkeypatch.setattr(range_router, "SCAN_ROWS_PER_TURN", 1)
     await kv.put_many({f"k{number}": "v" for number in range(KEYS)})
     node = cluster.node("n3")
-    node.flusher.interval = 0.1
+    node.storage.flusher.interval = 0.1
     await asyncio.sleep(1)  # The rows are flushed to the store.
     request = kv_pb2.RangeRequest(prefix=b"k", count_only=True, consistency=kv_pb2.CONSISTENCY_EVENTUAL)
     assert (await node.kv.range(request, RequestContext(node.loop.time() + 5))).count == KEYS
     counting = asyncio.ensure_future(node.kv.range(request, RequestContext(node.loop.time() + 5)))
     for _ in range(10):
         await asyncio.sleep(0)
-    node.holdings.give_up(shard)
-    node.store.replace(
+    node.membership.replica_manager.give_up(shard)
+    node.env.store.replace(
         shard, NOTHING, ()
     )  # Virtual time stands still during the count, so the store's thread would not run.
     with pytest.raises(NoLeader, match=f"shard {shard} has moved away"):

@@ -47,7 +47,7 @@ async def test_attempt_that_writes_nothing_gives_up_its_turn(
     cluster: SimulatedCluster, kv: AsyncClient, fails: bool
 ) -> None:
     """The next transaction in the key's queue does not have to wait until the turn expires."""
-    turns = cluster.node("n1").local.turns
+    turns = cluster.node("n1").serving.local.turns
     held: list[bool] = []
 
     async def body(transaction: AsyncTransaction) -> None:

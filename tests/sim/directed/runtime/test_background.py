@@ -51,7 +51,7 @@ async def test_peer_that_is_gone_is_not_sent_all_that_it_lacks_again_and_again(
     cluster.cut_off("n3")
     await kv.put_many({f"key/{number}": "1" for number in range(50)})
     await asyncio.sleep(10)
-    transport = cluster.node("n1").transport
+    transport = cluster.node("n1").peers.transport
     with patch.object(transport, "post", wraps=transport.post) as post:
         await asyncio.sleep(10)
     requests = [call.args[1] for call in post.call_args_list if call.args[0] == "n3"]
@@ -66,18 +66,18 @@ async def test_flush_that_finds_space_for_one_shard_keeps_the_other_in_memory_an
     written = {b"key/%d" % number: bytes(2_000) for number in range(50)}
     await kv.put_many(written)
     node = cluster.node("n1")
-    node.flusher.memtable_size_bytes = 256 * 1024
-    commit = node.store.commit
+    node.storage.flusher.memtable_size_bytes = 256 * 1024
+    commit = node.env.store.commit
 
     def only_the_first(rows: Any) -> None:
         if 1 in rows:
             raise OutOfSpace("full")
         commit(rows)
 
-    with patch.object(node.store, "commit", only_the_first):
-        assert not await node.flusher.flush()
+    with patch.object(node.env.store, "commit", only_the_first):
+        assert not await node.storage.flusher.flush()
     assert [replica.flushed for replica in node.replicas.values()] == [node.replicas[0].applied, 0]
-    assert await node.flusher.flush()
+    assert await node.storage.flusher.flush()
     assert {key: (await kv.get(key)).value for key in written} == written
 
 
@@ -93,9 +93,9 @@ async def test_node_that_receives_a_shard_is_given_no_leadership_meanwhile(
     preferred, other, _ = cluster.node("n1").replicas[0].raft.voters
     second = cluster.node(other).replicas[0]
     second.raft.settings = replace(second.raft.settings, rebalance_after=1.0)
-    with patch("kvnode.node.receivers", return_value=[preferred]):
+    with patch("kvnode.peer.leader_balancer.receivers", return_value=[preferred]):
         leader.start_transfer(cluster.node("n1").replicas[0].raft, other, cluster.loop.now)
-        cluster.node("n1").driver.wake(0)
+        cluster.node("n1").storage.driver.wake(0)
         await asyncio.sleep(10)
         assert second.is_leader
     await cluster.until(lambda: not second.is_leader)
@@ -107,14 +107,14 @@ async def test_snapshot_that_the_log_has_outrun_is_followed_by_one_at_full_speed
 ) -> None:
     """At the same pace the shard would lack a copy for as long as its writers go on."""
     sender = cluster.node("n1")
-    receiver = cluster.node("n3").snapshots
+    receiver = cluster.node("n3").peers.snapshots
     install = receiver._install
     sent = []
     installed = []
 
     async def outrun() -> None:
         await kv.put_many({"a": "1", "b": "2"})
-        await sender.flusher.flush()
+        await sender.storage.flusher.flush()
         sender.replicas[0].raft.log.compact(sender.replicas[0].flushed)
 
     async def install_late(*arguments: Any) -> None:
@@ -134,7 +134,7 @@ async def test_snapshot_that_the_log_has_outrun_is_followed_by_one_at_full_speed
     await outrun()
     with (
         patch.object(receiver, "_install", install_late),
-        patch.object(sender.snapshots._background, "on_loop", on_loop),
+        patch.object(sender.peers.snapshots._background, "on_loop", on_loop),
         patch.object(receiver._background, "on_thread", on_thread),
     ):
         cluster.network.heal()
@@ -146,7 +146,7 @@ async def test_snapshot_that_the_log_has_outrun_is_followed_by_one_at_full_speed
 @on_in_memory_cluster
 async def test_sign_of_life_costs_no_sync_of_its_own(nodes: InMemoryCluster) -> None:
     """It is written with the clock's bound: an idle node's disk is not woken twice as often, and a full one's reserve lasts."""
-    driver = nodes.nodes["n1"].driver
+    driver = nodes.nodes["n1"].storage.driver
     await asyncio.sleep(5)
     before = driver.batches_written
     await asyncio.sleep(60)

@@ -12,8 +12,8 @@ from kvnode.errors import OutcomeUnknown, Unavailable
 from kvnode.node import Node
 from kvnode.peer.leadership_transfer import CATCH_UP_WAIT_MAX, LEAVE_MAX
 from kvnode.protocol.raft import leader
-from kvnode.routing.context import RequestContext
 from kvnode.routing.local_replicas import FATE_WAIT_MAX
+from kvnode.runtime.request_context import RequestContext
 from tests.support.in_memory_cluster import SHARDS, InMemoryCluster, on_in_memory_cluster
 
 ACTIVE = message_pb2.NODE_STATE_ACTIVE
@@ -31,7 +31,7 @@ async def lead_all(nodes: InMemoryCluster, name: str) -> Node:
     for shard in range(SHARDS):
         if (other := nodes.leader(shard)) is not node:
             leader.start_transfer(other.replicas[shard].raft, name, nodes.loop.time())
-            other.driver.wake(shard)
+            other.storage.driver.wake(shard)
     await nodes.until(lambda: len(leads(node)) == SHARDS)
     await nodes.led()
     return node
@@ -39,13 +39,13 @@ async def lead_all(nodes: InMemoryCluster, name: str) -> Node:
 
 async def hears(nodes: InMemoryCluster, at: str, peer: str, state: message_pb2.NodeState) -> None:
     """Waits until a node has heard of a peer's state."""
-    await nodes.until(lambda: nodes.nodes[at].membership.detector.state(peer) == state)
+    await nodes.until(lambda: nodes.nodes[at].core.detector.state(peer) == state)
 
 
 async def took(nodes: InMemoryCluster, node: Node) -> float:
     """Has a node leave; the seconds."""
     began = nodes.loop.time()
-    await node.hand_over()
+    await node.drain()
     return nodes.loop.time() - began
 
 
@@ -80,7 +80,7 @@ async def test_node_that_leaves_stays_and_serves_while_a_peer_catches_up(nodes: 
     n3 = nodes.nodes["n3"]
     n3.replicas[0].installing = True
     await hears(nodes, "n1", "n3", RECOVERING)
-    leaving = asyncio.create_task(n1.hand_over())
+    leaving = asyncio.create_task(n1.drain())
     await asyncio.sleep(0.8 * CATCH_UP_WAIT_MAX)
     assert (len(leads(n1)), n1.state) == (SHARDS, ACTIVE)
     await nodes.put(b"k")
@@ -121,10 +121,10 @@ async def test_node_that_leaves_does_not_take_a_leadership_that_comes_then(nodes
     await lead_all(nodes, "n2")
     n1 = nodes.nodes["n1"]
     n2 = nodes.nodes["n2"]
-    await n1.hand_over()
+    await n1.drain()
     began = nodes.loop.time()
     assert leader.start_transfer(n2.replicas[0].raft, "n1", began)
-    n2.driver.wake(0)
+    n2.storage.driver.wake(0)
     await nodes.until(lambda: n2.replicas[0].raft.transfer is None)
     assert nodes.loop.time() - began < 0.05
     assert (leads(n1), len(leads(n2))) == ([], SHARDS)
@@ -138,7 +138,7 @@ async def test_successor_that_died_ends_the_transfer(nodes: InMemoryCluster) -> 
     nodes.cut_off_is_dead = True
     began = nodes.loop.time()
     assert leader.start_transfer(n1.replicas[0].raft, "n2", began)
-    n1.driver.wake(0)
+    n1.storage.driver.wake(0)
     await nodes.until(lambda: n1.replicas[0].raft.transfer is None)
     assert nodes.loop.time() - began < 0.05
     assert 0 in leads(n1)
@@ -178,7 +178,7 @@ async def test_calls_that_wait_at_a_node_that_stops_serving_are_answered_at_once
     await asyncio.sleep(0.5)
     assert not any(one.done() for one in waiting)
     began = nodes.loop.time()
-    n2.local.stop_serving()
+    n2.serving.local.stop_serving()
     for one in [*waiting, *ask()]:
         with pytest.raises(Unavailable, match="is stopping"):
             await one
@@ -197,7 +197,7 @@ async def test_write_whose_fate_a_node_that_stops_will_not_hear_is_unknown_at_on
     for replica in n1.replicas.values():
         replica.raft.step_down(nodes.loop.time())
     began = nodes.loop.time()
-    n1.local.stop_serving()
+    n1.serving.local.stop_serving()
     with pytest.raises(OutcomeUnknown):
         await writing
     assert nodes.loop.time() - began < 0.1
@@ -214,7 +214,7 @@ async def test_write_of_a_leader_that_stops_without_a_majority_is_unknown_before
     writing = asyncio.create_task(nodes.put(b"k"))
     await asyncio.sleep(0.1)
     began = nodes.loop.time()
-    n1.local.stop_serving()
+    n1.serving.local.stop_serving()
     assert len(leads(n1)) == SHARDS
     with pytest.raises(OutcomeUnknown):
         await writing

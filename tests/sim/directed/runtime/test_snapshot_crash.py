@@ -22,16 +22,18 @@ async def crash_before_the_mark(
     cluster.cut_off("n1")
     command = Command(hlc=replica.clock(), put=PutCommand(key=b"uncommitted"))
     leader.propose(replica.raft, [command.SerializeToString()] * 30, cluster.loop.now)
-    n1.driver.wake(0)
+    n1.storage.driver.wake(0)
     await asyncio.sleep(5)
     for number in range(5):
         await kv.put(f"committed/{number}", "1", timeout=30)
     await asyncio.sleep(0.5)
     for name in ("n2", "n3"):
-        await cluster.node(name).flusher.flush()
+        await cluster.node(name).storage.flusher.flush()
     marks: list[Any] = []
     monkeypatch.setattr(
-        n1.driver, "write_snapshot_mark", lambda *mark: marks.append(mark) or cluster.loop.create_future()
+        n1.storage.driver,
+        "write_snapshot_mark",
+        lambda *mark: marks.append(mark) or cluster.loop.create_future(),
     )
     cluster.network.heal()
     await cluster.until(lambda: marks)

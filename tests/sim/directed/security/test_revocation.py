@@ -12,7 +12,7 @@ from kvclient import AsyncClient
 from kvnode.observability.rpc import ACCESS_EPOCH, HOPS
 from kvnode.protocol.placement.cluster_map import successor
 from kvnode.protocol.two_phase_commit.locks import Locks
-from kvnode.routing.context import RequestContext
+from kvnode.runtime.request_context import RequestContext
 from tests.sim.cluster import SimulatedCluster, on_simulated_cluster
 from tests.sim.directed.steps import KEY, advance, future_session, outcome
 from tests.sim.workloads.backups import backup_stub
@@ -107,7 +107,7 @@ async def test_writes_that_wait_for_a_lock_are_never_proposed(
     """This holds on the leader, and for writes that a follower has forwarded."""
     admin = Admin(cluster)
     token = await admin.add_user("app", write=[PREFIX])
-    local = cluster.node("n1").local
+    local = cluster.node("n1").serving.local
     holder = local.locks.age()
     await local.locks.until_free(local.replicas[0], Locks(writes=(KEY,)), RequestContext(0.0), holder, holder)
     put = kv_pb2.PutRequest(key=KEY, value=b"by the revoked token")
@@ -160,9 +160,9 @@ async def test_idle_watch_ends_as_soon_as_the_right_ends(
     await call.write(kv_pb2.WatchRequest(watch=1, prefix=PREFIX))
     await call.read()
     await asyncio.sleep(1)
-    assert cluster.node("n2").watches.count == 1
+    assert cluster.node("n2").serving.watches.count == 1
     await end_right(cluster, admin, token, how)
-    await cluster.until(lambda: call.done() and not cluster.node("n2").watches.count, within=0.1)
+    await cluster.until(lambda: call.done() and not cluster.node("n2").serving.watches.count, within=0.1)
     assert await outcome(call) == "UNAVAILABLE"
 
 
@@ -233,10 +233,10 @@ async def test_node_confirms_a_map_only_when_it_is_durable(
     """The node has the map from a heartbeat already, but a crash would still make it forget the map."""
     node = cluster.node("n3")
     newer = successor(node.map)
-    node.keeper.adopt(newer)
-    batches = node.driver.batches_written
-    await node.keeper.on_introduce(members_pb2.IntroduceRequest(map=newer))
-    assert node.driver.batches_written > batches
+    node.membership.controller.adopt(newer)
+    batches = node.storage.driver.batches_written
+    await node.membership.controller.on_introduce(members_pb2.IntroduceRequest(map=newer))
+    assert node.storage.driver.batches_written > batches
 
 
 @on_simulated_cluster(nodes=4)
@@ -244,7 +244,7 @@ async def test_rules_reach_a_node_that_answers_calls_but_makes_none(
     cluster: SimulatedCluster, kv: AsyncClient
 ) -> None:
     """The link to the leader of shard 0 is cut, so another peer has to send them."""
-    cluster.node("n4").heartbeats.stop()
+    cluster.node("n4").peers.heartbeats.stop()
     cluster.network.partition(["n1"], ["n4"])
     await Admin(cluster).change(set_role={"name": "app"})
     await cluster.until(lambda: cluster.node("n4").map.access.epoch, within=2)
@@ -259,7 +259,7 @@ async def test_strong_read_is_not_served_under_older_rules_than_its_quorum_knows
     admin = Admin(cluster)
     token = await admin.add_user("app", read=[b""])
     key = next(
-        key for number in range(99) if cluster.node("n1").shard_map.shard_of(key := b"%d" % number) == 1
+        key for number in range(99) if cluster.node("n1").core.shard_map.shard_of(key := b"%d" % number) == 1
     )
     await cluster.transfer(1, "n2")
     stub = kv_pb2_grpc.KVStub(admin.channel(node))
@@ -269,11 +269,11 @@ async def test_strong_read_is_not_served_under_older_rules_than_its_quorum_knows
     revoked.access.ClearField("tokens")
     for name in ("n1", "n2", "n3"):
         if name != node:
-            cluster.nodes[name].group.run(cluster.node(name).keeper.adopt, revoked)  # type: ignore[union-attr]
+            cluster.nodes[name].group.run(cluster.node(name).membership.controller.adopt, revoked)  # type: ignore[union-attr]
     cluster.network.cut("n1", node)
     if node == "n3":  # The map must come with the read, so the heartbeats must not be faster.
         for name in ("n2", "n3"):
-            cluster.node(name).heartbeats.on_response = lambda peer, response: None
+            cluster.node(name).peers.heartbeats.on_response = lambda peer, response: None
     assert (
         await outcome(stub.Get(kv_pb2.GetRequest(key=key), metadata=token.metadata, timeout=5))
         == "UNAUTHENTICATED"

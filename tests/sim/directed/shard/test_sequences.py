@@ -101,12 +101,12 @@ async def test_sequential_put_waits_for_a_lock_on_its_full_name(
     node = cluster.node("n1")
     replica = node.replicas[0]
     locked = part(Operation(range=kv_pb2.RangeRequest(prefix=PREFIX + b"ff")))
-    transaction = {"start": node.stamp(), "id": bytes(16)}
+    transaction = {"start": node.core.clock.now(), "id": bytes(16)}
     vote = Command(
-        hlc=node.stamp(), prepare={"transaction": transaction, "participants": [0], "part": locked}
+        hlc=node.core.clock.now(), prepare={"transaction": transaction, "participants": [0], "part": locked}
     )
     replica.propose([(cluster.loop.create_future(), vote.SerializeToString())], cluster.loop.time())
-    node.driver.wake(0)
+    node.storage.driver.wake(0)
     await cluster.until(lambda: replica.machine.transactions.locks)
     applied = replica.applied
     write = (

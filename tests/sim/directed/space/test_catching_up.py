@@ -23,7 +23,7 @@ async def write_behind_its_back(cluster: SimulatedCluster, kv: AsyncClient, keys
     """Write the keys while n3 is cut off, and let the leaders keep all entries, so that n3 is offered the whole backlog."""
     await limit(cluster, SMALL, "n3")
     for name in ("n1", "n2"):
-        cluster.node(name).flusher._entries_retained = 10_000
+        cluster.node(name).storage.flusher._entries_retained = 10_000
     cluster.cut_off("n3")
     for key in keys:
         await kv.put(key, VALUE)
@@ -38,7 +38,7 @@ async def test_follower_takes_a_backlog_that_fits_in_steps(
     """The backlog is larger than a log segment and the reserve, and needs no snapshot."""
     await write_behind_its_back(cluster, kv, keys_of(0, 45))
     assert cluster.node("n3").replicas[0].machine.keys == 45
-    assert not cluster.node("n3").snapshots.installed
+    assert not cluster.node("n3").peers.snapshots.installed
 
 
 @pytest.mark.slow

@@ -68,7 +68,7 @@ async def empty(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str], **o
         await kv.delete(key, **options)
     await eventually(lambda: kv.put("again", VALUE))
     await cluster.until(
-        lambda: all(cluster.node(sim.name).space.has_room(sim.name) for sim in cluster.live())
+        lambda: all(cluster.node(sim.name).storage.space.has_room(sim.name) for sim in cluster.live())
     )
 
 
@@ -158,7 +158,7 @@ async def test_full_store_cuts_its_log_under_endless_deletes(
     """Deletes of missing keys write more to the log than the disk holds, well within one flush interval."""
     await limit(cluster, SMALL)
     await fill(kv)
-    log = cluster.node("n1").log
+    log = cluster.node("n1").core.wal
     first = log.active_segment
     number = 0
     while log.active_segment < first + 3:
@@ -213,7 +213,7 @@ async def test_one_small_node_falls_behind_and_catches_up_after_deletes(
     small = cluster.node("n1")
     assert len(keys) * len(VALUE) > 3.5 * MIB
     assert not small.replicas[0].is_leader
-    assert small.space.used_bytes < small.space.capacity.size_bytes
+    assert small.storage.space.used_bytes < small.storage.space.capacity.size_bytes
     await empty(cluster, kv, keys)
     await cluster.until(lambda: small.replicas[0].machine.keys == 1)
 
@@ -229,9 +229,9 @@ async def test_follower_without_room_for_a_snapshot_installs_one_after_deletes(
     await limit(cluster, SMALL, "n1", "n2")
     keys = await fill(kv)
     cluster.nodes["n3"].start()
-    await cluster.until(lambda: (node := cluster.nodes["n3"].node) and node.space.report.is_stuck)
+    await cluster.until(lambda: (node := cluster.nodes["n3"].node) and node.storage.space.report.is_stuck)
     follower = cluster.node("n3")
-    await cluster.until(lambda: not any(name.startswith("snapshot") for name in follower.disk.names()))
+    await cluster.until(lambda: not any(name.startswith("snapshot") for name in follower.env.disk.names()))
     await empty(cluster, kv, keys)
     await cluster.until(lambda: follower.replicas[0].machine.keys == 1)
 
@@ -248,22 +248,22 @@ async def test_snapshot_that_waits_for_the_log_does_not_block_flushes(
     cluster.cut_off("n3")
     for _ in range(5):
         await kv.put("key", "new")
-    await cluster.node("n1").flusher.flush()
+    await cluster.node("n1").storage.flusher.flush()
     follower = cluster.node("n3")
     has_room = asyncio.Event()
-    write_mark = follower.driver.write_snapshot_mark
+    write_mark = follower.storage.driver.write_snapshot_mark
 
     async def write_mark_late(shard: int, index: int, term: int) -> None:
         await has_room.wait()
         await write_mark(shard, index, term)
 
-    follower.driver.write_snapshot_mark = write_mark_late  # type: ignore[assignment]
+    follower.storage.driver.write_snapshot_mark = write_mark_late  # type: ignore[assignment]
     commits = sim.store.commits
     cluster.network.heal()
     await cluster.until(lambda: follower.replicas[0].installing and sim.store.commits > commits)
-    await asyncio.wait_for(follower.flusher.flush(), 5)
+    await asyncio.wait_for(follower.storage.flusher.flush(), 5)
     has_room.set()
-    await cluster.until(lambda: follower.snapshots.installed)
+    await cluster.until(lambda: follower.peers.snapshots.installed)
     version = follower.replicas[0].machine.version(b"key")
     assert version is not None
     assert version.value == b"new"
@@ -283,7 +283,7 @@ async def test_node_that_restarts_on_an_exhausted_disk_gets_out_by_itself(
     sim.limit_disk(SMALL - sim.disk.free_bytes() + MIB // 4)
     sim.start()
     await cluster.until(lambda: sim.node is not None)
-    log = cluster.node("n1").log
+    log = cluster.node("n1").core.wal
     first = log.active_segment
     while log.active_segment == first:
         await eventually(lambda: kv.delete("x" * 400))
@@ -301,7 +301,7 @@ async def test_deletes_are_accepted_while_flushes_do_not_fit(
     for key in keys:
         await kv.put(key, VALUE)
     await limit(cluster, 2 * MIB + 100_000)
-    space = cluster.node("n1").space
+    space = cluster.node("n1").storage.space
     await cluster.until(lambda: space.has_flush_failed)
     for key in keys:
         await kv.delete(key)
@@ -313,7 +313,7 @@ async def test_node_starts_although_its_log_is_exhausted(cluster: SimulatedClust
     """The running node has written small records until none fitted, and the disk has no byte left."""
     sim = cluster.nodes["n1"]
     await kv.put("key", "value")
-    log = cluster.node("n1").log
+    log = cluster.node("n1").core.wal
     await limit(cluster, 0)
     for size_bytes in (20_000, 1):
         with suppress(OutOfSpace):
@@ -343,7 +343,7 @@ async def test_revocation_waits_for_a_flush_that_is_behind(
     stub = cluster.stub("n1")
     node = cluster.node("n1")
     granted = await stub.Grant(kv_pb2.GrantRequest(key=b"key", ttl_ms=600_000), timeout=2)
-    async with node.flusher.lock:
+    async with node.storage.flusher.lock:
         for number in range(35):
             await kv.put(f"fill/{number}", VALUE)
         await limit(cluster, SMALL)
@@ -359,7 +359,7 @@ async def test_shard_is_given_up_although_its_rows_cannot_be_deleted_at_once(
 ) -> None:
     """LMDB needs free pages even for a delete. The node tries again instead of stopping."""
     store = cluster.nodes["n4"].store
-    holdings = cluster.node("n4").holdings
+    holdings = cluster.node("n4").core.replica_set
     store.size_bytes_max = -1
     removal = asyncio.ensure_future(remove(cluster, "n4"))
     await cluster.until(lambda: not holdings.replicas)
@@ -381,7 +381,7 @@ async def test_node_short_of_space_stages_one_snapshot_at_a_time(
     await asyncio.sleep(3)
     leaders = {cluster.leader(shard).name for shard in range(2)}
     follower = cluster.node(min(set(cluster.nodes) - leaders))
-    assert follower.space.is_full
+    assert follower.storage.space.is_full
 
     async def offer(shard: int) -> list[str]:
         raft = follower.replicas[shard].raft
@@ -389,8 +389,8 @@ async def test_node_short_of_space_stages_one_snapshot_at_a_time(
             shard=shard, term=raft.term, last_index=10_000, data=b"x", crc32c=crc32c(b"x")
         )
         part.message.from_node = raft.leader or ""
-        await follower.snapshots.on_part(part)
-        return [name for name in follower.disk.names() if name.startswith("snapshot")]
+        await follower.peers.snapshots.on_part(part)
+        return [name for name in follower.env.disk.names() if name.startswith("snapshot")]
 
     assert await offer(0) == ["snapshot-0"]
     assert await offer(1) == ["snapshot-0"]
@@ -406,4 +406,4 @@ async def test_leader_hands_over_for_a_write_that_only_the_others_have_room_for(
     await limit(cluster, 3 * MIB, "n1")
     await kv.put("large", bytes(1_000_000))
     await asyncio.sleep(5)
-    assert cluster.node("n1").space.is_full
+    assert cluster.node("n1").storage.space.is_full

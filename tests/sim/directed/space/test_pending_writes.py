@@ -37,9 +37,9 @@ def assert_reserve_is_left(cluster: SimulatedCluster) -> None:
     """Require that every node can log, and has at least a third of its reserve."""
     for name in cluster.nodes:
         node = cluster.node(name)
-        capacity = node.space.capacity
-        assert not node.driver.out_of_space, name
-        assert node.space.used_bytes < capacity.size_bytes - capacity.reserve_bytes // 3, name
+        capacity = node.storage.space.capacity
+        assert not node.storage.driver.out_of_space, name
+        assert node.storage.space.used_bytes < capacity.size_bytes - capacity.reserve_bytes // 3, name
 
 
 async def drain(cluster: SimulatedCluster, kv: AsyncClient, keys: list[str]) -> None:
@@ -132,10 +132,10 @@ async def test_pending_writes_count_once(
     await fill_alone(cluster, "n3", count_max=10)
     node = cluster.node("n3")
     if is_flushed:
-        await node.flusher.flush()
+        await node.storage.flusher.flush()
         assert node.replicas[0].local_rows() == []
     await asyncio.sleep(0.1)
-    assert 10 * len(VALUE) < node.space.used_bytes < 11 * len(VALUE)
+    assert 10 * len(VALUE) < node.storage.space.used_bytes < 11 * len(VALUE)
 
 
 @pytest.mark.slow
@@ -149,7 +149,7 @@ async def test_node_that_is_cut_off_with_an_uncommitted_entry_keeps_its_reserve(
     with pytest.raises(grpc.RpcError):
         await cluster.stub("n1").Put(kv_pb2.PutRequest(key=b"uncommitted"), timeout=1)
     pending = await fill_alone(cluster, "n1")
-    assert not cluster.node("n1").log.is_short
+    assert not cluster.node("n1").core.wal.is_short
     assert_reserve_is_left(cluster)
     cluster.network.heal()
     await drain(cluster, kv, pending)

@@ -21,15 +21,11 @@ from tests.support.sparse_store import make_sparse
 @contextmanager
 def sparse_store(cluster: SimulatedCluster, directory: Path) -> Iterator[tuple[LmdbStore, Compaction]]:
     """Provide a store with partly empty pages, and make it the one that n1 repacks and compacts."""
-    node = cluster.node("n1")
-    worker = cluster.nodes["n1"].store_worker
-    assert worker is not None
+    compaction = cluster.node("n1").storage.compaction
     with closing(LmdbStore(directory, 64 * MIB)) as store:
         make_sparse(store)
-        node.compaction = Compaction(
-            node.driver, node.disk, store, worker, node.space, node.flusher, node.background(1.0)
-        )
-        yield store, node.compaction
+        compaction._store = store
+        yield store, compaction
 
 
 @on_simulated_cluster(nodes=1)
@@ -56,7 +52,7 @@ async def test_flush_uses_the_pages_that_the_previous_commit_freed(
     """The file has room for two copies of the rows, and each flush rewrites all of them."""
     with closing(LmdbStore(tmp_path, 2 * MIB + MIB // 2)) as store:
         store.add_checksums()
-        flusher = cluster.node("n1").flusher
+        flusher = cluster.node("n1").storage.flusher
         cluster.nodes["n1"].store.commit = store.commit  # type: ignore[method-assign]
         for value in (b"a", b"b", b"c"):
             for number in range(10):
@@ -74,7 +70,7 @@ async def test_compaction_repacks_if_the_bytes_in_use_do_not_fit(
         before = store.usage()
         await limit(cluster, SMALL)
         sim.limit_disk(SMALL - sim.disk.free_bytes() + before.used_bytes + MARGIN_BYTES_MIN // 2)
-        compaction.start()
+        compaction.compact()
         await cluster.until(lambda: not compaction.status.running)
         assert not compaction.status.error
         assert store.size_bytes < 0.6 * before.file_bytes
@@ -90,7 +86,7 @@ async def test_compaction_is_abandoned_when_the_disk_fills_up(
     with sparse_store(cluster, tmp_path) as (store, compaction):
         before = store.usage()
         await limit(cluster, 64 * MIB)
-        compaction.start()
+        compaction.compact()
         while not compaction.status.copied_bytes:
             await asyncio.sleep(0.00001)
         sim.limit_disk(64 * MIB - sim.disk.free_bytes())
@@ -98,6 +94,6 @@ async def test_compaction_is_abandoned_when_the_disk_fills_up(
         assert "the store is unchanged: the file system has filled up" in compaction.status.error
         assert (store.usage(), sorted(os.listdir(tmp_path))) == (before, ["data.mdb", "lock.mdb"])
         await limit(cluster, 64 * MIB)
-        compaction.start()
+        compaction.compact()
         await cluster.until(lambda: not compaction.status.running)
         assert not compaction.status.error

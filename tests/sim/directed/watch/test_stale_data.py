@@ -146,6 +146,6 @@ async def test_mirror_that_is_dropped_ends_but_a_task_that_waits_is_kept(
     await asyncio.sleep(1)
     gc.collect()
     await asyncio.sleep(1)
-    assert cluster.node("n1").watches.count == 1
+    assert cluster.node("n1").serving.watches.count == 1
     await kv.put("k", "v")
     await cluster.until(lambda: seen)

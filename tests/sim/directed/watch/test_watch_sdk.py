@@ -142,7 +142,7 @@ async def test_snapshot_that_is_read_slowly_keeps_its_history_within_bounds(
     """Invariant 21: twice the usual memory at most, then it begins again."""
     monkeypatch.setattr(subscription, "CREDIT", 1)
     monkeypatch.setattr(limits, "WATCH_PAGE_EVENTS_MAX", 1)
-    watches = cluster.node("n1").watches
+    watches = cluster.node("n1").serving.watches
     watches.history_size_bytes_max = 100_000
     await kv.put_many({"a1": "", "a2": "", "a3": ""})
     for count, resyncs in ((15, 0), (30, 1)):
@@ -197,7 +197,7 @@ async def test_watch_that_is_closed_lets_its_consumer_go(cluster: SimulatedClust
     await kv.close()
     with pytest.raises(errors.ClientClosed):
         await waiting[1]
-    await cluster.until(lambda: not cluster.node("n1").watches.streams, within=1)
+    await cluster.until(lambda: not cluster.node("n1").serving.watches.streams, within=1)
 
 
 @pytest.mark.parametrize(

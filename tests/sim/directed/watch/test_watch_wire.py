@@ -38,7 +38,7 @@ async def test_event_for_many_is_encoded_once_and_sent_in_turns(
     cluster: SimulatedCluster, kv: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Invariant 21; and watches of other keys are not even looked at."""
-    watches = cluster.node("n1").watches
+    watches = cluster.node("n1").serving.watches
     calls = [cluster.stub("n1").Watch() for _ in range(400)]
     for number, call in enumerate(calls):
         await begin(call, key=b"hot")
@@ -172,10 +172,10 @@ async def test_snapshot_of_a_shard_that_moves_away_is_not_called_complete(
     call = cluster.stub("n3").Watch()
     await begin(call, snapshot=True, credit=1, direct=True)
     await call.read()
-    ticks = node.ticks
-    await cluster.until(lambda: node.ticks > ticks)
-    node.holdings.give_up(0)
-    await cluster.until(lambda: 0 not in node.holdings.tables)
+    ticks = node.lifecycle.ticks
+    await cluster.until(lambda: node.lifecycle.ticks > ticks)
+    node.membership.replica_manager.give_up(0)
+    await cluster.until(lambda: 0 not in node.core.replica_set.tables)
     assert (await begin(call, grant=1 << 20)).error.reason == "WRONG_SHARD"
 
 

@@ -1,8 +1,8 @@
-"""gRPC's standard services as a node serves them: health and reflection.
+"""The standard gRPC health service.
 
-Owns what health says, and the end of the calls that have none of their own: a `Watch` and an open reflection stream last for as
-long as their callers like, and would keep a node that stops waiting for its whole grace. No caller keeps another one waiting,
-nor the node itself, by not reading: the reference implementation of health holds a lock while it writes.
+The reference implementation holds a lock while it writes, so one caller that does not read would block the
+others and the node. This one does not. It also ends its `Watch` streams when the node stops, because they
+would otherwise use up the whole grace period.
 """
 
 from __future__ import annotations
@@ -13,7 +13,10 @@ from typing import Any
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
-from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
+
+KV_SERVICE = "kvapi.v1.KV"
+LEADER_SERVICE = "kvapi.v1.KV.leader"
+"""The health name that is SERVING only while this node leads at least one shard."""
 
 SERVING = health_pb2.HealthCheckResponse.SERVING
 NOT_SERVING = health_pb2.HealthCheckResponse.NOT_SERVING
@@ -72,41 +75,3 @@ class HealthService(health_pb2_grpc.HealthServicer):
                 await context.abort(grpc.StatusCode.UNAVAILABLE, "the node is stopping")
             else:
                 await changed.wait()
-
-
-class Reflection:
-    """See GRPC Server Reflection Protocol."""
-
-    def __init__(self, names: list[str]) -> None:
-        """`names` of the services."""
-        self._servicer: Any = reflection.aio.ReflectionServicer(names)
-        self._over = asyncio.Event()
-
-    def add_to(self, server: Any) -> None:
-        """Registers it on a server with grpc.aio's interface."""
-        register: Any = reflection_pb2_grpc.add_ServerReflectionServicer_to_server
-        register(self, server)
-
-    def end(self) -> None:
-        """Ends every stream, once what it was asked is answered."""
-        self._over.set()
-
-    async def ServerReflectionInfo(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
-        """Answers until the caller has no more questions, or the node stops."""
-        async for response in self._servicer.ServerReflectionInfo(_until(requests, self._over), context):
-            yield response
-
-
-async def _until(requests: AsyncIterator[Any], over: asyncio.Event) -> AsyncIterator[Any]:
-    """The requests that come before it is over."""
-    ended = asyncio.ensure_future(over.wait())
-    try:
-        while True:
-            following = asyncio.ensure_future(anext(requests, None))
-            await asyncio.wait((following, ended), return_when=asyncio.FIRST_COMPLETED)
-            if not following.done() or (request := following.result()) is None:
-                following.cancel()
-                return
-            yield request
-    finally:
-        ended.cancel()

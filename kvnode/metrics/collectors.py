@@ -1,30 +1,50 @@
-"""Where the metrics come from: reads a node's parts, subject by subject, into plain values.
+"""Functions that read the values of the metrics from a node's subsystems.
 
-Owns the reading and nothing that is read. Runs on the node's event loop, so nothing moves meanwhile, and is quick, since
-nothing else runs meanwhile either: values are copied here, and made into text elsewhere (`metrics`).
+`kvnode.server` binds each function to its arguments. They run on the event loop, so they see a consistent
+state and must be quick: they only copy values, and `registry` formats them on another thread.
 """
 
 from __future__ import annotations
 
+import asyncio
 import platform
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple, Protocol
 
 from kvapi.v1 import kv_pb2, message_pb2
 from kvcommon.histogram import Histogram, merged
 from kvnode import __version__, limits
+from kvnode.backup.participant import BackupParticipant
+from kvnode.concurrency.lock_wait_queue import LockWaitQueue
+from kvnode.config.settings import Config
+from kvnode.metrics import definitions as families
+from kvnode.metrics.definitions import Family
 from kvnode.observability.gc_pauses import GcPauses
 from kvnode.observability.loop_lag import LoopLag
-from kvnode.observability.metrics import definitions as families
-from kvnode.observability.metrics.definitions import Family
-from kvnode.protocol.clock import physical_ms
-
-if TYPE_CHECKING:
-    from kvnode.node import Node
-    from kvnode.security.authenticator import Authenticator
+from kvnode.observability.recorder import Recorder
+from kvnode.observability.wal_timings import WalTimings
+from kvnode.peer.scrubber import Scrubber
+from kvnode.peer.snapshots import Snapshots
+from kvnode.protocol.clock import HybridLogicalClock, physical_ms
+from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.routing.router import Router
+from kvnode.runtime.driver import Driver
+from kvnode.runtime.flusher import Flusher
+from kvnode.runtime.node_status import NodeStatus
+from kvnode.runtime.proposal_bytes import ProposalBytes
+from kvnode.runtime.space import Space
+from kvnode.security.authenticator import Authenticator
+from kvnode.shard.replica import Replica
+from kvnode.storage.disk import Disk
+from kvnode.storage.memtable import Table
+from kvnode.storage.store import Store
+from kvnode.storage.wal import Wal
+from kvnode.transactions.coordinators import Coordinators
+from kvnode.transactions.pushes import Pushes
+from kvnode.types import NodeName, Origin, Shard
+from kvnode.watch.manager import WatchManager
 
 CONSISTENCIES = {
     number: name.removeprefix("CONSISTENCY_").lower() for name, number in kv_pb2.Consistency.items()
@@ -42,32 +62,8 @@ class Sample(NamedTuple):
     value: float | Histogram
 
 
-class Recorder(Protocol):
-    """What became of requests, and how long they took."""
-
-    @property
-    def latency(self) -> Mapping[tuple[str, int, str], Histogram]:
-        """By operation, consistency and stage; stage "" is the whole request."""
-
-    @property
-    def outcomes(self) -> Mapping[tuple[str, int, str], int]:
-        """By operation, consistency and "OK" or the error's reason."""
-
-
-class LogTimes(Protocol):
-    """Group commits, measured."""
-
-    @property
-    def write_durations(self) -> Histogram:
-        """The whole write, microseconds."""
-
-    @property
-    def fsync_durations(self) -> Histogram:
-        """The fsync in it, microseconds."""
-
-    @property
-    def batch_sizes(self) -> Histogram:
-        """Records."""
+Collector = Callable[[], Iterator[Sample]]
+Replicas = Mapping[Shard, Replica]
 
 
 class WireServer(Protocol):
@@ -87,57 +83,19 @@ class WireServer(Protocol):
         """Held for all connections."""
 
 
-@dataclass(slots=True)
-class Sources:
-    """What is read; what is None is not there, and its metrics are absent."""
-
-    node: Node
-    recorder: Recorder | None = None
-    log_times: LogTimes | None = None
-    wire: WireServer | None = None
-    loop_lag: LoopLag | None = None
-    gc_pauses: GcPauses | None = None
-    guard: Authenticator | None = None
-
-
-def read_all(sources: Sources) -> Iterator[Sample]:
-    """Everything, in the families' order."""
-    node = sources.node
-    yield from _node(node)
-    yield from _requests(node, sources.recorder)
-    yield from _queues(node)
-    if sources.wire is not None:
-        yield from _wire(sources.wire)
-    yield from _log(node, sources.log_times)
-    yield from _shards(node)
-    yield from _peers(node)
-    yield from _clock(node)
-    yield from _transactions(node)
-    yield from _watches(node)
-    yield from _expiry(node)
-    if sources.guard is not None:
-        yield from _security(sources.guard)
-    yield from _storage(node)
-    if sources.loop_lag is not None:
-        yield Sample(families.LOOP_LAG, (), sources.loop_lag.lags.copy())
-        yield Sample(families.LOOP_LAG_RECENT, (), sources.loop_lag.greatest)
-    if sources.gc_pauses is not None:
-        yield Sample(families.GC_PAUSE, (), sources.gc_pauses.pauses.copy())
-
-
-def _node(node: Node) -> Iterator[Sample]:
-    yield Sample(families.BUILD, (__version__, platform.python_version(), node.config.node.transport), 1)
-    yield Sample(families.NODE, (node.me.node, node.config.cluster.id), 1)
-    yield Sample(families.INCARNATION, (), node.me.incarnation)
-    state = node.state
+def collect_node(me: Origin, config: Config, status: NodeStatus) -> Iterator[Sample]:
+    """Yield the node's build, identity and state."""
+    yield Sample(families.BUILD, (__version__, platform.python_version(), config.node.transport), 1)
+    yield Sample(families.NODE, (me.node, config.cluster.id), 1)
+    yield Sample(families.INCARNATION, (), me.incarnation)
+    state = status.state()
     for number, name in STATES.items():
         yield Sample(families.STATE, (name,), state == number)
 
 
-def _requests(node: Node, recorder: Recorder | None) -> Iterator[Sample]:
-    yield Sample(families.IN_FLIGHT, (), node.kv.in_flight)
-    if recorder is None:
-        return
+def collect_requests(in_flight: Callable[[], int], recorder: Recorder) -> Iterator[Sample]:
+    """Yield the outcomes and durations of requests."""
+    yield Sample(families.IN_FLIGHT, (), in_flight())
     outcomes = Counter[tuple[str, str, str]]()
     for (operation, number, outcome), count in recorder.outcomes.items():
         outcomes[operation, _consistency(number), outcome] += count
@@ -161,24 +119,27 @@ def _consistency(number: int) -> str:
     return CONSISTENCIES.get(number, CONSISTENCIES[0])
 
 
-def _queues(node: Node) -> Iterator[Sample]:
-    replicas = list(node.replicas.values())
-    locks = node.local.locks
-    coordinators = node.two_phase.coordinators
+def collect_queues(
+    hosted: Replicas,
+    locks: LockWaitQueue,
+    router: Router,
+    coordinators: Coordinators,
+    proposal_bytes: ProposalBytes,
+) -> Iterator[Sample]:
+    """Yield the length of each bounded queue, and how full it is."""
+    replicas = list(hosted.values())
     yield from _queue(
         "proposals", [len(replica.waiting) for replica in replicas], limits.PROPOSALS_PER_SHARD_MAX
     )
     yield from _queue("reads", [len(replica.raft.reads) for replica in replicas], limits.READS_PER_SHARD_MAX)
-    yield from _queue(
-        "locks", [locks.waiting(shard) for shard in node.replicas], limits.LOCK_WAITERS_PER_SHARD_MAX
-    )
+    yield from _queue("locks", [locks.waiting(shard) for shard in hosted], limits.LOCK_WAITERS_PER_SHARD_MAX)
     yield from _queue(
         "eventual", [replica.holder.size for replica in replicas], limits.PENDING_EVENTUAL_PER_SHARD_MAX
     )
-    yield from _queue("forwards", [node.router.forwards_in_flight], limits.FORWARDS_IN_FLIGHT_MAX)
-    yield from _queue("leader", [node.router.leader_waits], limits.FORWARDS_IN_FLIGHT_MAX)
+    yield from _queue("forwards", [router.forwards_in_flight], limits.FORWARDS_IN_FLIGHT_MAX)
+    yield from _queue("leader", [router.leader_waits], limits.FORWARDS_IN_FLIGHT_MAX)
     yield from _queue("transactions", [coordinators.under_way], limits.TRANSACTIONS_COORDINATED_MAX)
-    proposed = node.local.intake.proposed_size_bytes
+    proposed = proposal_bytes.total
     yield Sample(families.PROPOSED_BYTES, (), proposed)
     yield Sample(families.QUEUE_FILL, ("proposed_bytes",), proposed / limits.PROPOSED_SIZE_BYTES_MAX)
 
@@ -188,7 +149,8 @@ def _queue(name: str, lengths: Sequence[int], limit: int) -> Iterator[Sample]:
     yield Sample(families.QUEUE_FILL, (name,), max(lengths, default=0) / limit)
 
 
-def _wire(server: WireServer) -> Iterator[Sample]:
+def collect_grpc(server: WireServer) -> Iterator[Sample]:
+    """Yield the connections and calls of the gRPC server."""
     yield Sample(families.CONNECTIONS, (), server.connections)
     yield Sample(families.CONNECTIONS_OPENED, (), server.connections_opened)
     yield Sample(families.CALLS_IN_FLIGHT, (), server.in_flight)
@@ -198,19 +160,20 @@ def _wire(server: WireServer) -> Iterator[Sample]:
     yield Sample(families.BUFFERED, (), server.buffered_bytes)
 
 
-def _log(node: Node, times: LogTimes | None) -> Iterator[Sample]:
-    yield Sample(families.LOG_BATCHES, (), node.driver.batches_written)
-    yield Sample(families.LOG_WAIT, (), node.driver.disk_wait)
-    if times is not None:
-        yield Sample(families.LOG_RECORDS, (), times.batch_sizes.sum_us)
-        yield Sample(families.LOG_BATCH_RECORDS, (), times.batch_sizes.copy())
-        yield Sample(families.WAL_WRITE, (), times.write_durations.copy())
-        yield Sample(families.LOG_FSYNC, (), times.fsync_durations.copy())
+def collect_wal(driver: Driver, times: WalTimings) -> Iterator[Sample]:
+    """Yield the sizes and durations of WAL writes."""
+    yield Sample(families.LOG_BATCHES, (), driver.batches_written)
+    yield Sample(families.LOG_WAIT, (), driver.disk_wait)
+    yield Sample(families.LOG_RECORDS, (), times.batch_sizes.sum_us)
+    yield Sample(families.LOG_BATCH_RECORDS, (), times.batch_sizes.copy())
+    yield Sample(families.WAL_WRITE, (), times.write_durations.copy())
+    yield Sample(families.LOG_FSYNC, (), times.fsync_durations.copy())
 
 
-def _shards(node: Node) -> Iterator[Sample]:
-    now = node.loop.time()
-    for shard, replica in node.replicas.items():
+def collect_shards(driver: Driver, snapshots: Snapshots) -> Iterator[Sample]:
+    """Yield the Raft state of each replica, and the numbers of snapshots."""
+    now = driver.time()
+    for shard, replica in driver.replicas.items():
         raft = replica.raft
         machine = replica.machine
         labels = (str(shard),)
@@ -228,16 +191,16 @@ def _shards(node: Node) -> Iterator[Sample]:
             yield Sample(families.REPLICATION_LAG, (*labels, peer), raft.log.last_index - progress.match)
         yield Sample(families.SUPERSEDED, labels, machine.superseded_total)
         yield Sample(families.SHARD_KEYS, labels, machine.keys)
-    snapshots = node.snapshots
     yield Sample(families.SNAPSHOTS_SENT, ("ok",), snapshots.sent)
     yield Sample(families.SNAPSHOTS_SENT, ("failed",), snapshots.not_sent)
     yield Sample(families.SNAPSHOTS_INSTALLED, ("ok",), snapshots.installed)
     yield Sample(families.SNAPSHOTS_INSTALLED, ("failed",), snapshots.not_installed)
 
 
-def _peers(node: Node) -> Iterator[Sample]:
-    now = node.loop.time()
-    for peer in node.membership.detector.snapshot(now):
+def collect_peers(detector: FailureDetector, loop: asyncio.AbstractEventLoop) -> Iterator[Sample]:
+    """Yield the failure detector's view of each peer."""
+    now = loop.time()
+    for peer in detector.snapshot(now):
         for number, name in STATES.items():
             yield Sample(families.PEER_STATE, (peer.node, name), peer.state == number)
         yield Sample(families.PEER_PHI, (peer.node,), peer.phi)
@@ -246,18 +209,16 @@ def _peers(node: Node) -> Iterator[Sample]:
             yield Sample(families.PEER_SILENCE, (peer.node,), max(0.0, now - peer.last_heard))
 
 
-def _clock(node: Node) -> Iterator[Sample]:
-    clock = node.clock
-    yield Sample(families.CLOCK_AHEAD, (), max(0, physical_ms(clock.last) - node.ports.wall_ms()) / 1000)
+def collect_clock(clock: HybridLogicalClock, wall_ms: Callable[[], int]) -> Iterator[Sample]:
+    """Yield the clock skew that the node has seen."""
+    yield Sample(families.CLOCK_AHEAD, (), max(0, physical_ms(clock.last) - wall_ms()) / 1000)
     yield Sample(families.CLOCK_SKEW_MAX, (), clock.ahead_ms_max / 1000)
     yield Sample(families.CLOCK_REFUSALS, (), clock.refusals)
 
 
-def _transactions(node: Node) -> Iterator[Sample]:
-    pushes = node.two_phase.pushes
-    led = {
-        shard: replica.machine.transactions for shard, replica in node.replicas.items() if replica.is_leader
-    }
+def collect_transactions(replicas: Replicas, pushes: Pushes) -> Iterator[Sample]:
+    """Yield the prepared transactions and locks of the shards that the node leads."""
+    led = {shard: replica.machine.transactions for shard, replica in replicas.items() if replica.is_leader}
     ages = (
         pushes.known_for(shard, txn) for shard, transactions in led.items() for txn in transactions.prepared
     )
@@ -266,8 +227,8 @@ def _transactions(node: Node) -> Iterator[Sample]:
     yield Sample(families.LOCKS, (), sum(transactions.locks.count for transactions in led.values()))
 
 
-def _watches(node: Node) -> Iterator[Sample]:
-    watches = node.watches
+def collect_watches(watches: WatchManager) -> Iterator[Sample]:
+    """Yield the numbers of watches and events, and the delivery delays."""
     yield Sample(families.WATCHES, (), watches.count)
     yield Sample(families.WATCH_STREAMS, (), len(watches.streams))
     yield Sample(families.WATCH_EVENTS, (), watches.events_sent)
@@ -278,18 +239,18 @@ def _watches(node: Node) -> Iterator[Sample]:
     yield Sample(families.WATCH_HISTORY, (), watches.history_size_bytes)
 
 
-def _expiry(node: Node) -> Iterator[Sample]:
-    led = [replica.machine.expiry for replica in node.replicas.values() if replica.is_leader]
+def collect_expiry(replicas: Replicas) -> Iterator[Sample]:
+    """Yield the numbers of leases, expiring keys and tombstones."""
+    led = [replica.machine.expiry for replica in replicas.values() if replica.is_leader]
     yield Sample(families.LEASES, (), sum(len(expiry.leases.living) for expiry in led))
     yield Sample(families.EXPIRING, (), sum(expiry.keys for expiry in led))
-    for shard, replica in node.replicas.items():
+    for shard, replica in replicas.items():
         yield Sample(families.EXPIRED, (str(shard),), replica.machine.expiry.expired_total)
-    yield Sample(
-        families.TOMBSTONES, (), sum(replica.machine.tombstones for replica in node.replicas.values())
-    )
+    yield Sample(families.TOMBSTONES, (), sum(replica.machine.tombstones for replica in replicas.values()))
 
 
-def _security(guard: Authenticator) -> Iterator[Sample]:
+def collect_security(guard: Authenticator) -> Iterator[Sample]:
+    """Yield the remaining lifetimes of certificates, and the audit counters."""
     now = time.time()
     for whose, expiry in guard.expiries(now).items():
         yield Sample(families.CERTIFICATE_EXPIRES, whose, expiry.ends - now)
@@ -300,17 +261,42 @@ def _security(guard: Authenticator) -> Iterator[Sample]:
             yield Sample(family, (event,), count)
 
 
-def _storage(node: Node) -> Iterator[Sample]:
-    yield Sample(families.LOG_SIZE, (), node.log.size_bytes)
-    yield Sample(families.STORE_SIZE, (), node.store.size_bytes)
-    yield Sample(families.STORE_USED, (), node.space.used_bytes)
-    yield Sample(families.STORE_LIMIT, (), node.space.capacity.limit_bytes)
-    yield Sample(families.STORE_FULL, (), not node.space.has_room(node.me.node))
-    yield Sample(families.DISK_FREE, (), node.disk.free_bytes())
-    yield Sample(families.OUT_OF_SPACE, (), node.driver.out_of_space)
-    yield Sample(families.MEMTABLE_SIZE, (), sum(table.size_bytes for table in node.tables.values()))
-    yield Sample(families.SCRUBBED, (), node.repairs.scrubbed_bytes)
-    yield Sample(families.DAMAGED, (), len(node.repairs.damaged))
-    yield Sample(families.REPAIRS, (), node.repairs.repaired)
-    yield Sample(families.CUTS, (), len(node.backups.cuts))
-    yield Sample(families.FLUSH, (), node.flusher.durations.copy())
+def collect_storage(
+    me: NodeName,
+    disk: Disk,
+    wal: Wal,
+    store: Store,
+    tables: Mapping[Shard, Table],
+    driver: Driver,
+    space: Space,
+    flusher: Flusher,
+) -> Iterator[Sample]:
+    """Yield the use of disk space and memtables, and the durations of flushes."""
+    yield Sample(families.LOG_SIZE, (), wal.size_bytes)
+    yield Sample(families.STORE_SIZE, (), store.size_bytes)
+    yield Sample(families.STORE_USED, (), space.used_bytes)
+    yield Sample(families.STORE_LIMIT, (), space.capacity.limit_bytes)
+    yield Sample(families.STORE_FULL, (), not space.has_room(me))
+    yield Sample(families.DISK_FREE, (), disk.free_bytes())
+    yield Sample(families.OUT_OF_SPACE, (), driver.out_of_space)
+    yield Sample(families.MEMTABLE_SIZE, (), sum(table.size_bytes for table in tables.values()))
+    yield Sample(families.FLUSH, (), flusher.durations.copy())
+
+
+def collect_scrubber(scrubber: Scrubber) -> Iterator[Sample]:
+    """Yield the progress of scrubbing, and the numbers of damaged and repaired shards."""
+    yield Sample(families.SCRUBBED, (), scrubber.scrubbed_bytes)
+    yield Sample(families.DAMAGED, (), len(scrubber.damaged))
+    yield Sample(families.REPAIRS, (), scrubber.repaired)
+
+
+def collect_backups(participant: BackupParticipant) -> Iterator[Sample]:
+    """Yield the number of backups that read from this node."""
+    yield Sample(families.CUTS, (), len(participant))
+
+
+def collect_process(loop_lag: LoopLag, gc_pauses: GcPauses) -> Iterator[Sample]:
+    """Yield the delays of the event loop and the pauses of Python's garbage collector."""
+    yield Sample(families.LOOP_LAG, (), loop_lag.lags.copy())
+    yield Sample(families.LOOP_LAG_RECENT, (), loop_lag.greatest)
+    yield Sample(families.GC_PAUSE, (), gc_pauses.pauses.copy())

@@ -1,7 +1,7 @@
 """A node's metrics, for Prometheus: what `/metrics` and `Cluster.Stats` show.
 
 Two steps, so that a scrape holds the event loop up for a fraction of its cost: `Metrics.read` copies values on the event loop
-(`metric_readers`), and `Exposition` makes text of them, wherever there is time. Names and words are in `metric_families`.
+(`collectors`), and `Exposition` makes text of them, wherever there is time. Names and words are in `definitions`.
 """
 
 from __future__ import annotations
@@ -9,8 +9,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import time
-from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Sequence
 
 from prometheus_client import CollectorRegistry, GCCollector, ProcessCollector
 from prometheus_client.core import (
@@ -23,26 +22,23 @@ from prometheus_client.core import (
 from prometheus_client.exposition import choose_encoder
 
 from kvcommon.histogram import Histogram
-from kvnode.observability.metrics import definitions as families
-from kvnode.observability.metrics.collectors import LogTimes, Recorder, Sample, Sources, read_all
-from kvnode.observability.metrics.definitions import FAMILIES, Family
-
-if TYPE_CHECKING:
-    from kvnode.node import Node
+from kvnode.metrics import definitions as families
+from kvnode.metrics.collectors import Collector, Sample
+from kvnode.metrics.definitions import FAMILIES, Family
+from kvnode.types import NodeName
 
 
 class Metrics:
-    """Of one node. What else than the node is read may be added to `sources` as it comes to be."""
+    """The metrics of one node, read from a list of collectors."""
 
-    def __init__(
-        self, node: Node, recorder: Recorder | None = None, log_times: LogTimes | None = None
-    ) -> None:
-        self.sources = Sources(node, recorder, log_times)
+    def __init__(self, node_name: NodeName, collectors: Sequence[Collector]) -> None:
+        self.node_name = node_name
+        self._collectors = collectors
 
     def read(self) -> list[Sample]:
         """All values as they are now. Call it on the node's event loop."""
         began = time.perf_counter()
-        readings = list(read_all(self.sources))
+        readings = [sample for collect in self._collectors for sample in collect()]
         readings.append(Sample(families.READ, (), time.perf_counter() - began))
         return readings
 

@@ -20,9 +20,9 @@ from prometheus_client import make_wsgi_app
 
 from kvcommon.addresses import as_target
 from kvnode.limits import METRICS_CONNECTIONS_MAX as CONNECTIONS_MAX
-from kvnode.observability.metrics.collectors import Sample
-from kvnode.observability.metrics.registry import Exposition, Metrics
-from kvnode.process.startup_errors import cannot_listen
+from kvnode.metrics.collectors import Sample
+from kvnode.metrics.registry import Exposition, Metrics
+from kvnode.startup_errors import cannot_listen
 from kvnode.types import Seconds
 from kvwire.core import addresses
 from kvwire.server.listener import Listener
@@ -67,7 +67,7 @@ class MetricsServer:
         self._listen = listen
         self._metrics = metrics
         self._node_loop = loop
-        self._name = metrics.sources.node.me.node
+        self._name = metrics.node_name
         self._exposition = Exposition()
         self._app = make_wsgi_app(self._exposition.registry)
         self._connections = self._scrapes = 0

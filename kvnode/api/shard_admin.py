@@ -1,0 +1,110 @@
+"""Answers `Cluster.TransferLeadership` and `Cluster.Superseded`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from kvapi.v1 import cluster_pb2
+from kvnode.errors import InvalidRequest, NoLeader, NotLeader
+from kvnode.membership.addresses import Addresses
+from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.protocol.raft import leader
+from kvnode.routing.router import Router
+from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.driver import Driver
+from kvnode.runtime.timeouts import wait_for_change
+from kvnode.shard.replica import Replica
+from kvnode.shard.superseded import operation_id
+from kvnode.shard.waiters import ShardWaiters
+from kvnode.types import Origin, Seconds, Shard
+
+TRANSFER_WAIT_MAX: Seconds = 5.0
+
+
+@dataclass(frozen=True, kw_only=True)
+class ShardAdmin:
+    """Serves operators' requests about the shards that this node hosts."""
+
+    me: Origin
+    loop: asyncio.AbstractEventLoop
+    shard_map: ShardMap
+    replicas: Mapping[Shard, Replica]
+    router: Router
+    driver: Driver
+    detector: FailureDetector
+    addresses: Addresses
+
+    async def transfer_leadership(
+        self, request: cluster_pb2.TransferLeadershipRequest
+    ) -> cluster_pb2.TransferLeadershipResponse:
+        """Hands a shard over and waits until the new leader is known."""
+        replica = self.replicas.get(request.shard)
+        if request.shard >= self.shard_map.shards:
+            raise InvalidRequest(
+                "shard", f"there is no shard {request.shard}, the cluster has {self.shard_map.shards}"
+            )
+        if replica is None or not replica.is_leader:
+            known = self.router.leader_of(request.shard)
+            if not known:
+                raise NoLeader(
+                    f"shard {request.shard} has no leader that {self.me.node} knows of", shard=request.shard
+                )
+            address = self.shard_map.address(known)
+            message = f"shard {request.shard}: {self.me.node} does not lead it; ask {known} at {address}"
+            raise NotLeader(message, shard=request.shard, leader=address)
+        if request.to == self.me.node:
+            return cluster_pb2.TransferLeadershipResponse(leader=self.me.node, term=replica.raft.term)
+        healthy = [peer for peer in replica.raft.progress if self.detector.healthy(peer)]
+        to = request.to or leader.most_advanced_follower(replica.raft, healthy) or ""
+        now = self.loop.time()
+        reachability = self.detector.reachability
+        if to in reachability.links and (
+            reachability.cannot_call(to, now) or reachability.links[to].avoids_leading
+        ):
+            raise InvalidRequest(
+                "to",
+                f"shard {request.shard} is not handed to {to}, which cannot be called at "
+                f"{self.addresses.of(to)}: kvctl health",
+            )
+        if to not in replica.raft.progress or not leader.start_transfer(replica.raft, to, now):
+            raise InvalidRequest(
+                "to",
+                f"shard {request.shard} cannot be handed to {to[:64] or 'anybody'} now; "
+                f"its replicas are {', '.join(replica.raft.voters)}",
+            )
+        self.driver.wake(request.shard)
+        until = now + TRANSFER_WAIT_MAX
+        while self.loop.time() < until and not (replica.raft.leader and replica.raft.leader != self.me.node):
+            await wait_for_change(self.loop.create_future(), until, [replica.waits], ShardWaiters.for_leader)
+            if replica.is_leader and replica.raft.transfer is None:
+                raise NoLeader(
+                    f"shard {request.shard}: {to} did not take over; {self.me.node} leads still",
+                    shard=request.shard,
+                )
+        return cluster_pb2.TransferLeadershipResponse(leader=replica.raft.leader, term=replica.raft.term)
+
+    async def superseded(self, request: cluster_pb2.SupersededRequest) -> cluster_pb2.SupersededResponse:
+        """Eventual writes without effect, of the shards that this node holds."""
+        if request.HasField("shard") and request.shard >= self.shard_map.shards:
+            raise InvalidRequest(
+                "shard", f"there is no shard {request.shard}, the cluster has {self.shard_map.shards}"
+            )
+        wanted = [request.shard] if request.HasField("shard") else list(self.replicas)
+        response = cluster_pb2.SupersededResponse()
+        for replica in (self.replicas[shard] for shard in wanted if shard in self.replicas):
+            response.total += replica.machine.superseded_total
+            for record in reversed(replica.machine.superseded.values()):
+                response.writes.add(
+                    operation_id=operation_id(replica.shard, record.origin, record.sequence)
+                    + self.shard_map.operation_suffix,
+                    key=record.key,
+                    revision=record.revision,
+                    reason=record.outcome.reason,
+                    superseded_by=record.outcome.by,
+                    shard=replica.shard,
+                    hlc=record.hlc,
+                )
+        latest = sorted(response.writes, key=lambda write: -write.hlc)[: request.limit or 100]
+        return cluster_pb2.SupersededResponse(total=response.total, writes=latest)

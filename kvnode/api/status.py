@@ -1,0 +1,117 @@
+"""Answers `Cluster.Status` and `Cluster.Compact`, which concern only the node that is asked."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from kvapi.v1 import cluster_pb2
+from kvcommon.credential_expiry import Urgency
+from kvnode import __version__
+from kvnode.membership.split_restore import SplitRestoreDetector
+from kvnode.peer.scrubber import Scrubber
+from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.routing.responses import ROLES
+from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.compaction import Compaction
+from kvnode.runtime.driver import Driver
+from kvnode.runtime.space import Space
+from kvnode.security.authenticator import Authenticator
+from kvnode.shard.replica import Replica
+from kvnode.storage.disk import Disk
+from kvnode.storage.store import Store
+from kvnode.storage.wal import Wal
+from kvnode.types import NodeName, Origin, Seconds
+
+
+@dataclass(frozen=True, kw_only=True)
+class StatusHandlers:
+    """Reports the state of this node's replicas, disk, peer connections and certificate."""
+
+    me: Origin
+    transport_name: str
+    started_at: Seconds
+    loop: asyncio.AbstractEventLoop
+    own_member: Callable[[], cluster_pb2.Member]
+    shard_map: ShardMap
+    detector: FailureDetector
+    driver: Driver
+    disk: Disk
+    wal: Wal
+    store: Store
+    space: Space
+    compaction: Compaction
+    scrubber: Scrubber
+    split_restore: SplitRestoreDetector
+    authenticator: Authenticator
+
+    async def compact(self, request: cluster_pb2.CompactRequest) -> cluster_pb2.CompactResponse:
+        """Start a compaction of the store, unless one is running."""
+        self.compaction.compact()
+        return cluster_pb2.CompactResponse(incarnation=self.me.incarnation)
+
+    def _unreachable_peers(self) -> dict[NodeName, str]:
+        reachability = self.detector.reachability
+        return {
+            name: link.advertised or self.shard_map.address(name)
+            for name, link in reachability.links.items()
+            if reachability.cannot_call(name, self.loop.time())
+        }
+
+    async def status(self, request: cluster_pb2.StatusRequest) -> cluster_pb2.StatusResponse:
+        """Return the status of this node."""
+        tls = self.authenticator.tls
+        now = time.time()
+        urgency, warning = tls.expiry_warning(now) if tls else (Urgency.OK, None)
+        return cluster_pb2.StatusResponse(
+            node=self.own_member(),
+            unreachable_peers=self._unreachable_peers(),
+            version=__version__,
+            uptime_ms=int((self.loop.time() - self.started_at) * 1000),
+            shards=[self._shard_status(replica) for replica in self.driver.replicas.values()],
+            log_size_bytes=self.wal.size_bytes,
+            store_size_bytes=self.store.size_bytes,
+            store_used_bytes=self.space.used_bytes,
+            store_limit_bytes=self.space.capacity.limit_bytes,
+            store_full=not self.space.has_room(self.me.node),
+            compaction=self.compaction.status,
+            free_bytes=self.disk.free_bytes(),
+            memory_bytes=_memory_bytes(),
+            out_of_space=self.driver.out_of_space,
+            transport=self.transport_name,
+            damaged_shards=self.scrubber.damaged,
+            restoring=self.shard_map.is_restoring,
+            split_restore=self.split_restore.problem,
+            certificate_expires_s=int(min(one.expires for one in tls.path) - now) if tls else None,
+            certificate_warning=warning,
+            certificate_critical=urgency is Urgency.CRITICAL,
+        )
+
+    def _shard_status(self, replica: Replica) -> cluster_pb2.ShardStatus:
+        raft = replica.raft
+        machine = replica.machine
+        return cluster_pb2.ShardStatus(
+            shard=replica.shard,
+            role=ROLES[raft.role],
+            term=raft.term,
+            leader=raft.leader,
+            last_index=raft.log.last_index,
+            commit_index=raft.commit,
+            applied_index=machine.applied,
+            flushed_index=replica.flushed,
+            first_index=raft.log.first_index,
+            state_hash=machine.state_hash,
+            pending_eventual=replica.holder.size,
+            superseded=machine.superseded_total,
+            keys=machine.keys,
+            lag={peer: raft.log.last_index - progress.match for peer, progress in raft.progress.items()},
+        )
+
+
+def _memory_bytes() -> int:
+    """Resident memory of this process."""
+    with open("/proc/self/statm") as statm:
+        return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -1,0 +1,108 @@
+"""Answers `Cluster.Locate`, `Cluster.Topology` and `Cluster.Members`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+
+from kvapi.v1 import cluster_pb2
+from kvnode.errors import InvalidRequest
+from kvnode.peer.header import PeerHeaders
+from kvnode.protocol.failure_detection import FailureDetector
+from kvnode.routing.router import Router
+from kvnode.routing.shard_map import KEY_HASH, ShardMap
+from kvnode.runtime.node_status import NodeStatus
+from kvnode.shard.replica import Replica
+from kvnode.types import Hlc, NodeName, Origin, Shard
+
+
+@dataclass(frozen=True, kw_only=True)
+class TopologyHandlers:
+    """Describes the members, shards and leaders of the cluster as this node sees them."""
+
+    me: Origin
+    advertise: str
+    loop: asyncio.AbstractEventLoop
+    hlc_now: Callable[[], Hlc]
+    shard_map: ShardMap
+    replicas: Mapping[Shard, Replica]
+    router: Router
+    detector: FailureDetector
+    headers: PeerHeaders
+    status: NodeStatus
+
+    async def locate(self, request: cluster_pb2.LocateRequest) -> cluster_pb2.LocateResponse:
+        """Where a key lives. A node that does not hold the shard names the preferred leader."""
+        key = request.key or request.key_text.encode()
+        if not key:
+            raise InvalidRequest("key", "empty; a key has 1 to 400 bytes")
+        shard_map = self.shard_map
+        shard = shard_map.shard_of(key)
+        return cluster_pb2.LocateResponse(
+            shard=shard,
+            leader=shard_map.address(self._leader_of(shard)),
+            replicas=[shard_map.address(name) for name in shard_map.replicas[shard]],
+            epoch=shard_map.epoch,
+        )
+
+    def _leader_of(self, shard: int) -> NodeName:
+        known = self.router.leader_of(shard)
+        return known if known or shard in self.replicas else self.shard_map.replicas[shard][0]
+
+    async def topology(self, request: cluster_pb2.TopologyRequest) -> cluster_pb2.TopologyResponse:
+        """The shard map, with leaders as this node knows them."""
+        shard_map = self.shard_map
+        response = cluster_pb2.TopologyResponse(
+            epoch=shard_map.epoch,
+            cluster_id=self.headers.cluster_id,
+            members=self.list_members(),
+            key_hash=KEY_HASH,
+            hlc=self.hlc_now(),
+        )
+        for shard, replicas in enumerate(shard_map.replicas):
+            replica = self.replicas.get(shard)
+            response.shards.add(
+                shard=shard,
+                leader=self._leader_of(shard),
+                term=replica.raft.term if replica else 0,
+                replicas=replicas,
+            )
+        return response
+
+    async def members(self, request: cluster_pb2.MembersRequest) -> cluster_pb2.MembersResponse:
+        """The members, as this node sees them."""
+        return cluster_pb2.MembersResponse(members=self.list_members(), epoch=self.shard_map.epoch)
+
+    def list_members(self) -> list[cluster_pb2.Member]:
+        """Return this node and its peers, sorted by name."""
+        now = self.loop.time()
+        members = {self.me.node: self.own_member()}
+        links = self.detector.reachability.links
+        for view in self.detector.snapshot(now):
+            if view.node != self.me.node:
+                members[view.node] = cluster_pb2.Member(
+                    name=view.node,
+                    address=self.shard_map.address(view.node),
+                    advertised_address=self._if_not_mapped(view.node, links[view.node].advertised),
+                    state=view.state,
+                    incarnation=view.incarnation,
+                    uid=self.headers.uids.get(view.node, ""),
+                    phi=round(view.phi, 3),
+                    last_heard_ms=int((now - view.last_heard) * 1000) if view.last_heard is not None else 0,
+                )
+        return [members[name] for name in sorted(members)]
+
+    def own_member(self) -> cluster_pb2.Member:
+        """Return the description of this node."""
+        return cluster_pb2.Member(
+            name=self.me.node,
+            address=self.shard_map.address(self.me.node),
+            advertised_address=self._if_not_mapped(self.me.node, self.advertise),
+            state=self.status.state(),
+            incarnation=self.me.incarnation,
+            uid=self.headers.uid,
+        )
+
+    def _if_not_mapped(self, name: NodeName, address: str) -> str:
+        return "" if address == self.shard_map.address(name) else address

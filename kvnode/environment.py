@@ -1,0 +1,47 @@
+"""The interface between a node and the outside world."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+
+from kvnode.observability.telemetry import Telemetry
+from kvnode.peer.transport import Transport
+from kvnode.runtime.worker import Worker
+from kvnode.storage.disk import Disk
+from kvnode.storage.records import Record
+from kvnode.storage.store import Store
+from kvnode.types import Seconds
+
+
+@dataclass(frozen=True, slots=True)
+class Environment:
+    """All sources of I/O, time and randomness of a node.
+
+    `kvnode.process.daemon` provides the real ones, and the simulator provides deterministic ones.
+    """
+
+    loop: asyncio.AbstractEventLoop
+    disk: Disk
+    store: Store
+    log_worker: Worker
+    """The thread that writes and syncs the WAL."""
+    store_worker: Worker
+    """The thread that commits to the store."""
+    transport: Transport
+    wall_ms: Callable[[], int]
+    """Returns the wall clock in Unix milliseconds."""
+    rng: random.Random
+    new_uid: Callable[[], str]
+    """Returns an id for a new data directory."""
+    on_fatal: Callable[[BaseException], None]
+    """Ends the process after an error. The node acknowledges nothing after this call."""
+    on_removed: Callable[[], None]
+    """Ends the process after the cluster has removed this node."""
+    telemetry: Telemetry = field(default_factory=Telemetry)
+    watch_replay: Callable[[Iterator[Record]], Iterator[Record]] = iter
+    """Wraps the records of the WAL during recovery, so that the process can report its progress."""
+    monotonic: Callable[[], Seconds] | None = None
+    """Returns the exact monotonic time, if the event loop caches its own time for a whole iteration."""

@@ -1,0 +1,59 @@
+"""Derives the state and the progress that a node reports about itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from kvapi.v1.failure_detection_pb2 import Progress
+from kvapi.v1.message_pb2 import NODE_STATE_ACTIVE, NODE_STATE_INACTIVE, NODE_STATE_RECOVERING, NodeState
+from kvnode.runtime.driver import Driver
+from kvnode.runtime.space import Space
+from kvnode.shard.replica import Replica
+from kvnode.storage.store import Store
+from kvnode.types import Shard
+
+
+class NodeStatus:
+    """The node's own view of its health, which heartbeats, gossip and the status API report."""
+
+    def __init__(
+        self,
+        serving: Mapping[Shard, Replica],
+        store: Store,
+        driver: Driver,
+        space: Space,
+        ticks: Callable[[], int],
+    ) -> None:
+        self._serving = serving
+        self._store = store
+        self._driver = driver
+        self._space = space
+        self._ticks = ticks
+        self._has_caught_up = False
+        self.is_stopping = False
+
+    def mark_stopping(self) -> None:
+        """Report INACTIVE from now on."""
+        self.is_stopping = True
+
+    def state(self) -> NodeState:
+        """Return INACTIVE while stopping, ACTIVE if the node can serve all its shards, or RECOVERING."""
+        if self.is_stopping:
+            return NODE_STATE_INACTIVE
+        serving = self._serving.values()
+        if any(replica.installing or replica.shard in self._store.damaged for replica in serving):
+            return NODE_STATE_RECOVERING
+        if not self._has_caught_up:
+            self._has_caught_up = all(replica.caught_up for replica in serving)
+        # A node without disk space still serves reads, but clients and leaderships should go elsewhere.
+        is_out_of_space = self._driver.out_of_space or self._space.report.is_stuck
+        return NODE_STATE_ACTIVE if self._has_caught_up and not is_out_of_space else NODE_STATE_RECOVERING
+
+    def progress(self) -> Progress:
+        """Return the counters from which peers can tell that the event loop and the disk make progress."""
+        return Progress(
+            event_loop=self._ticks(),
+            disk=self._driver.batches_written,
+            disk_wait_ms=int(self._driver.disk_wait * 1000),
+            space=self._space.report,
+        )

@@ -1,0 +1,19 @@
+"""Loads a node's TLS credentials, and imports `cryptography` only if the node has any."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from kvnode.config.settings import Config
+
+if TYPE_CHECKING:
+    from kvnode.security.tls import Tls
+
+
+def load_tls(config: Config) -> Tls | None:
+    """Return the configured credentials, if any. Raise `ConfigError` if they are unusable."""
+    if not config.security.credentials:
+        return None
+    from kvnode.security.tls import Tls
+
+    return Tls(config)

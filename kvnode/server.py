@@ -1,0 +1,232 @@
+"""Builds the gRPC services and the metrics from the parts of a node, and serves them on its address."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from grpc_health.v1 import health, health_pb2_grpc
+from grpc_reflection.v1alpha import reflection
+
+from kvapi.v1 import (
+    access_pb2,
+    access_pb2_grpc,
+    backup_pb2,
+    backup_pb2_grpc,
+    cluster_pb2,
+    cluster_pb2_grpc,
+    fault_pb2,
+    fault_pb2_grpc,
+    kv_pb2,
+    kv_pb2_grpc,
+)
+from kvnode.api.access_service import AccessService
+from kvnode.api.backup_service import BackupService
+from kvnode.api.cluster_service import ClusterService
+from kvnode.api.diagnostics import DiagnosticsHandlers
+from kvnode.api.fast_path import FastPath
+from kvnode.api.health import KV_SERVICE, HealthService
+from kvnode.api.listener import Listener
+from kvnode.api.members_admin import MapChangeClient, MembersAdmin
+from kvnode.api.peer_service import PeerService
+from kvnode.api.reflection import Reflection
+from kvnode.api.shard_admin import ShardAdmin
+from kvnode.api.status import StatusHandlers
+from kvnode.api.topology import TopologyHandlers
+from kvnode.api.transaction_admin import TransactionAdmin
+from kvnode.api.validation.malformed import DecodingServer
+from kvnode.metrics import collectors
+from kvnode.metrics.registry import Metrics
+from kvnode.node import Node
+from kvnode.peer.rpcs import PEER_RPCS
+from kvnode.security.authenticator import Authenticator
+from kvnode.types import Seconds
+
+CLOSE_MAX: Seconds = 0.5
+"""How long, after the time of grace, handlers may take to end and callers to read what was written."""
+
+
+def build_metrics(node: Node, process_collectors: Sequence[collectors.Collector] = ()) -> Metrics:
+    """Return the metrics of a node, together with those that only a real process has."""
+    core = node.core
+    env = node.env
+    storage = node.storage
+    serving = node.serving
+    replica_set = core.replica_set
+    node_collectors: list[collectors.Collector] = [
+        partial(collectors.collect_node, node.me, node.config, storage.status),
+        partial(collectors.collect_requests, lambda: serving.kv.in_flight, env.telemetry.recorder),
+        partial(
+            collectors.collect_queues,
+            node.replicas,
+            serving.local.locks,
+            serving.router,
+            serving.two_phase.coordinators,
+            replica_set.proposal_bytes,
+        ),
+        partial(collectors.collect_wal, storage.driver, env.telemetry.times),
+        partial(collectors.collect_shards, storage.driver, node.peers.snapshots),
+        partial(collectors.collect_peers, core.detector, env.loop),
+        partial(collectors.collect_clock, core.clock.hlc, env.wall_ms),
+        partial(collectors.collect_transactions, node.replicas, serving.two_phase.pushes),
+        partial(collectors.collect_watches, serving.watches),
+        partial(collectors.collect_expiry, node.replicas),
+        partial(
+            collectors.collect_storage,
+            node.me.node,
+            env.disk,
+            core.wal,
+            env.store,
+            replica_set.tables,
+            storage.driver,
+            storage.space,
+            storage.flusher,
+        ),
+        partial(collectors.collect_scrubber, node.peers.scrubber),
+        partial(collectors.collect_backups, serving.backup_participant),
+    ]
+    return Metrics(node.me.node, [*node_collectors, *process_collectors])
+
+
+def build_cluster_service(node: Node, authenticator: Authenticator, metrics: Metrics) -> ClusterService:
+    """Return the `Cluster` service of a node."""
+    core = node.core
+    env = node.env
+    storage = node.storage
+    serving = node.serving
+    topology = TopologyHandlers(
+        me=node.me,
+        advertise=node.config.node.advertise,
+        loop=env.loop,
+        hlc_now=core.clock.now,
+        shard_map=core.shard_map,
+        replicas=node.replicas,
+        router=serving.router,
+        detector=core.detector,
+        headers=node.peers.headers,
+        status=storage.status,
+    )
+    return ClusterService(
+        calls=serving.calls,
+        topology=topology,
+        status=StatusHandlers(
+            me=node.me,
+            transport_name=node.config.node.transport,
+            started_at=node.started_at,
+            loop=env.loop,
+            own_member=topology.own_member,
+            shard_map=core.shard_map,
+            detector=core.detector,
+            driver=storage.driver,
+            disk=env.disk,
+            wal=core.wal,
+            store=env.store,
+            space=storage.space,
+            compaction=storage.compaction,
+            scrubber=node.peers.scrubber,
+            split_restore=node.membership.split_restore,
+            authenticator=authenticator,
+        ),
+        shards=ShardAdmin(
+            me=node.me,
+            loop=env.loop,
+            shard_map=core.shard_map,
+            replicas=node.replicas,
+            router=serving.router,
+            driver=storage.driver,
+            detector=core.detector,
+            addresses=node.membership.addresses,
+        ),
+        members=MembersAdmin(
+            controller=node.membership.controller,
+            changes=_map_change_client(node),
+            router=serving.router,
+            list_members=topology.list_members,
+        ),
+        transactions=TransactionAdmin(
+            me=node.me.node,
+            shard_map=core.shard_map,
+            replicas=node.replicas,
+            locks=serving.local.locks,
+            contention=serving.local.turns,
+            pushes=serving.two_phase.pushes,
+        ),
+        diagnostics=DiagnosticsHandlers(
+            me=node.me,
+            started_at=node.started_at,
+            loop=env.loop,
+            wall_ms=env.wall_ms,
+            shard_map=core.shard_map,
+            replicas=node.replicas,
+            event_log=storage.event_log,
+            telemetry=env.telemetry,
+            metrics=metrics,
+        ),
+    )
+
+
+def _map_change_client(node: Node) -> MapChangeClient:
+    return MapChangeClient(
+        me=node.me.node, loop=node.loop, controller=node.membership.controller, detector=node.core.detector
+    )
+
+
+def add_services(
+    server: Any, node: Node, peer: PeerService, authenticator: Authenticator, metrics: Metrics
+) -> None:
+    """Register a node's services on a server with the interface of grpc.aio.
+
+    Every handler gets a deserializer that never raises. On kvwire, the most frequent requests also get inline
+    handlers, which need no task.
+    """
+    safe: Any = DecodingServer(server)
+    access = AccessService(node.membership.controller, _map_change_client(node), node.serving.proposer)
+    kv_pb2_grpc.add_KVServicer_to_server(node.kv, safe)
+    cluster_pb2_grpc.add_ClusterServicer_to_server(build_cluster_service(node, authenticator, metrics), safe)
+    access_pb2_grpc.add_AccessServicer_to_server(access, safe)
+    backup_pb2_grpc.add_BackupServicer_to_server(BackupService(node.serving.backups), safe)
+    peer.add_to(safe)
+    for service, prompts in (*peer.prompts().items(), (KV_SERVICE, FastPath(node.kv).prompts())):
+        server.add_prompts(service, prompts)
+
+
+class Server:
+    """Serves clients and peers on one address."""
+
+    def __init__(
+        self,
+        port: Listener,
+        node: Node,
+        peer: PeerService,
+        authenticator: Authenticator,
+        metrics: Metrics,
+        faults: fault_pb2_grpc.FaultServicer | None = None,
+    ) -> None:
+        self.port = port
+        self._peer = peer
+        self.health = HealthService()
+        health_pb2_grpc.add_HealthServicer_to_server(self.health, port.services)
+        add_services(port.door, node, peer, authenticator, metrics)
+        if faults is not None:
+            fault_pb2_grpc.add_FaultServicer_to_server(faults, port.services)
+        files = (kv_pb2, cluster_pb2, access_pb2, backup_pb2, *((fault_pb2,) if faults is not None else ()))
+        names = [service.full_name for file in files for service in file.DESCRIPTOR.services_by_name.values()]
+        names.extend(dict.fromkeys(rpc.service for rpc in PEER_RPCS.values()))
+        self._reflection = Reflection([*names, health.SERVICE_NAME, reflection.SERVICE_NAME])
+        self._reflection.add_to(port.services)
+
+    def set_health(self, states: Mapping[str, bool]) -> None:
+        """Sets the health of services by name; "" is the server as a whole."""
+        self.health.set(states)
+
+    async def stop(self, grace: Seconds) -> None:
+        """Refuse new calls, end the streams, and wait up to `grace` + `CLOSE_MAX` for calls in flight."""
+        self.health.end()
+        self._reflection.end()
+        self._peer.end_streams()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(grace + CLOSE_MAX):
+                await self.port.server.stop(grace)

@@ -1,0 +1,569 @@
+"""Builds the subsystems of a node in five groups, and passes each subsystem its dependencies.
+
+`kvnode.node` calls the builders in the order of this file. A builder receives the earlier groups as objects.
+Where two subsystems need each other, the one that is built first gets a lambda that looks the other one up
+when it is called. No constructor calls such a lambda.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+
+from kvapi.v1 import gossip_pb2, members_pb2, message_pb2, replication_pb2
+from kvnode import cluster_version
+from kvnode.api.admission import AdmissionController
+from kvnode.api.kv_service import KvService
+from kvnode.api.validation.peer import PeerValidator
+from kvnode.backup.coordinator import BackupCoordinator
+from kvnode.backup.participant import BackupParticipant
+from kvnode.config.settings import Config
+from kvnode.environment import Environment
+from kvnode.leases.lessor import Lessor
+from kvnode.leases.router import LeaseRouter
+from kvnode.membership.addresses import Addresses
+from kvnode.membership.bootstrap import founding
+from kvnode.membership.controller import ClusterMapController
+from kvnode.membership.identity import load_cluster_map, next_incarnation
+from kvnode.membership.replica_manager import ReplicaManager, ReplicaSet
+from kvnode.membership.replica_mover import ReplicaMover
+from kvnode.membership.split_restore import SplitRestoreDetector
+from kvnode.observability.background_spans import BackgroundTracer
+from kvnode.observability.rpc import RpcInstrumentation
+from kvnode.observability.telemetry import Telemetry
+from kvnode.peer.client import PeerClient
+from kvnode.peer.connections import PeerConnections
+from kvnode.peer.handler import PeerHandler
+from kvnode.peer.header import PeerHeaders
+from kvnode.peer.heartbeats import Heartbeats
+from kvnode.peer.leader_balancer import LeaderBalancer
+from kvnode.peer.leadership_transfer import LeadershipTransfer
+from kvnode.peer.liveness import Liveness, StatusPublisher
+from kvnode.peer.outbox import PeerOutbox
+from kvnode.peer.scrubber import Scrubber
+from kvnode.peer.snapshots import Snapshots
+from kvnode.peer.transport import CheckedTransport, Transport
+from kvnode.protocol.failure_detection import FailureDetectionSettings, FailureDetector
+from kvnode.protocol.gossip import Gossip, GossipSettings
+from kvnode.protocol.placement.cluster_map import ClusterMap, peers_in
+from kvnode.routing.leader_client import LeaderClient
+from kvnode.routing.local_replicas import LocalReplicas
+from kvnode.routing.proposer import Proposer
+from kvnode.routing.range_router import RangeRouter
+from kvnode.routing.router import Router
+from kvnode.routing.shard_map import ShardMap
+from kvnode.runtime.clock import ClockBoundWriter, NodeClock
+from kvnode.runtime.compaction import COMPACTION_SHARE, Compaction
+from kvnode.runtime.driver import Driver
+from kvnode.runtime.event_log import ClusterEventLog
+from kvnode.runtime.flusher import Flusher
+from kvnode.runtime.incarnations import IncarnationTracker
+from kvnode.runtime.node_status import NodeStatus
+from kvnode.runtime.pacer import BACKUP_SHARE, FLUSH_SHARE, SNAPSHOT_SHARE, Pacer
+from kvnode.runtime.shard_gc import ShardGc
+from kvnode.runtime.space import Space
+from kvnode.runtime.wal_replay import PEERS_RECORD, Identity, Recovered, replay
+from kvnode.storage import data_format
+from kvnode.storage.disk import OutOfSpace
+from kvnode.storage.records import NodeRecord
+from kvnode.storage.snapshot import remove_leftovers
+from kvnode.storage.wal import Wal
+from kvnode.transactions.two_phase_commit import TwoPhaseCommit
+from kvnode.types import Origin
+from kvnode.watch.manager import WatchManager
+
+
+@dataclass(frozen=True)
+class Core:
+    """The state that all other groups share."""
+
+    config: Config
+    """The configuration at the start. `Node.config` has the reloaded one."""
+    env: Environment
+    first_map: ClusterMap
+    """The cluster map at the start. `Node.map` has the newest one."""
+    identity: Identity
+    me: Origin
+    wal: Wal
+    clock: NodeClock
+    shard_map: ShardMap
+    replica_set: ReplicaSet
+    detector: FailureDetector
+    tracer: BackgroundTracer
+
+    def on_cluster_map(self, cluster_map: ClusterMap) -> None:
+        """Update the shared state that is derived from the cluster map."""
+        self.shard_map.follow(cluster_map)
+        self.wal.level = cluster_map.level
+        self.replica_set.set_level(cluster_map.level)
+
+
+def recover(config: Config, env: Environment, first_map: ClusterMap | None) -> tuple[Core, Recovered]:
+    """Replay the WAL, begin a new incarnation and open the replicas.
+
+    The replayed records are returned separately, so that they can be freed once the node is built.
+    """
+    remove_leftovers(env.disk)
+    wal = Wal(env.disk, config.storage.segment_size_bytes, env.telemetry.clock)
+    recovered = replay(env.watch_replay(wal.recover()))
+    cluster_map = load_cluster_map(config, recovered, first_map, wal, env.disk, env.new_uid)
+    identity = next_incarnation(config, recovered, cluster_map, wal, env.rng.getrandbits(63) or 1)
+    if cluster_map.level >= cluster_version.BACKUP:
+        with suppress(OutOfSpace):  # A later start tries again.
+            env.store.add_checksums()
+    me = Origin(identity.node, identity.incarnation)
+    clock = NodeClock(config.clock.skew_ms_max, env.wall_ms, recovered.clock_bound, wal)
+    shard_map = ShardMap.of(cluster_map)
+    replica_set = ReplicaSet(
+        me, config, env.store, clock.now, env.rng, env.loop, recovered, shard_map, cluster_map.level
+    )
+    wal.level = cluster_map.level
+    replica_set.open_recovered(cluster_map, recovered, wal)
+    detection = FailureDetectionSettings(**config.failure_detection.model_dump())
+    core = Core(
+        config=config,
+        env=env,
+        first_map=cluster_map,
+        identity=identity,
+        me=me,
+        wal=wal,
+        clock=clock,
+        shard_map=shard_map,
+        replica_set=replica_set,
+        detector=FailureDetector(me.node, list(peers_in(cluster_map, me.node)), detection, env.rng),
+        tracer=BackgroundTracer(me.node, env.telemetry, env.loop, replica_set.replicas),
+    )
+    return core, recovered
+
+
+@dataclass(frozen=True)
+class Storage:
+    """The subsystems that drive the replicas and manage the WAL, the store and the disk space."""
+
+    driver: Driver
+    event_log: ClusterEventLog
+    space: Space
+    flusher: Flusher
+    compaction: Compaction
+    shard_gc: ShardGc
+    clock_bound: ClockBoundWriter
+    status: NodeStatus
+
+
+def build_storage(
+    core: Core,
+    recovered: Recovered,
+    *,
+    ticks: Callable[[], int],
+    outbox: Callable[[], PeerOutbox],
+    watches: Callable[[], WatchManager],
+) -> Storage:
+    """Build the driver and the subsystems around the disk."""
+    config = core.config
+    env = core.env
+    replica_set = core.replica_set
+    driver: Driver = Driver(
+        replica_set.replicas,
+        core.wal,
+        env.log_worker,
+        env.loop,
+        env.on_fatal,
+        env.telemetry.times,
+        outbox=outbox,
+        on_space_wanted=lambda: flusher.on_space_wanted(),
+        on_watched=lambda shard: watches().on_watched(shard),
+        on_settled=core.tracer.on_settled,
+        on_disk_moves_again=core.tracer.on_disk_moves_again,
+    )
+    event_log = ClusterEventLog(core.me, driver, env.store, recovered, env.wall_ms)
+    space = Space(
+        core.me.node,
+        config.storage,
+        env.disk,
+        env.store,
+        core.wal,
+        driver,
+        replica_set.tables,
+        core.detector,
+        replica_set.proposal_bytes,
+    )
+    flusher: Flusher = Flusher(
+        driver,
+        replica_set.stored,
+        replica_set.tables,
+        core.wal,
+        env.store,
+        env.disk,
+        env.log_worker,
+        env.store_worker,
+        config.storage.memtable_size_bytes,
+        config.storage.flush_interval_s,
+        config.replication.entries_retained,
+        event_log,
+        core.shard_map.shards,
+        _pacer(env.telemetry, FLUSH_SHARE),
+        space,
+    )
+    pacer = _pacer(env.telemetry, COMPACTION_SHARE)
+    return Storage(
+        driver=driver,
+        event_log=event_log,
+        space=space,
+        flusher=flusher,
+        compaction=Compaction(driver, env.disk, env.store, env.store_worker, space, flusher, pacer),
+        shard_gc=ShardGc(driver, core.detector, space),
+        clock_bound=ClockBoundWriter(core.clock, driver, event_log),
+        status=NodeStatus(replica_set.serving, env.store, driver, space, ticks),
+    )
+
+
+@dataclass(frozen=True)
+class Peers:
+    """The subsystems that talk to other nodes."""
+
+    headers: PeerHeaders
+    validator: PeerValidator
+    transport: CheckedTransport
+    liveness: Liveness
+    status_publisher: StatusPublisher
+    heartbeats: Heartbeats
+    snapshots: Snapshots
+    outbox: PeerOutbox
+    connections: PeerConnections
+    transfer: LeadershipTransfer
+    balancer: LeaderBalancer
+    scrubber: Scrubber
+
+
+def build_peers(
+    core: Core,
+    storage: Storage,
+    recovered: Recovered,
+    *,
+    serving: Callable[[], Serving],
+    membership: Callable[[], Membership],
+) -> Peers:
+    """Build the transport, failure detection, replication and leadership transfer."""
+    config = core.config
+    env = core.env
+    me = core.me.node
+    driver = storage.driver
+    replicas = core.replica_set.replicas
+    times = env.telemetry.times
+    peers = peers_in(core.first_map, me)
+    headers = _build_headers(core, driver, recovered, membership)
+    validator = PeerValidator(me, core.shard_map, replicas)
+    transport = CheckedTransport(
+        env.transport,
+        headers,
+        validator.answer,
+        fetch_map=lambda peer, epoch: membership().controller.fetch(peer, epoch),
+    )
+    liveness = _build_liveness(core, storage, headers, transport)
+    env.telemetry.attach(core.me, liveness.failed_nodes)
+    heartbeats = Heartbeats(
+        driver,
+        replicas,
+        peers,
+        headers,
+        transport,
+        core.detector,
+        config.failure_detection.heartbeat_interval_ms / 1000,
+        storage.status.progress,
+        storage.status.state,
+        liveness.tick,
+        core.identity.marks,
+        on_space_report=storage.space.on_report,
+        on_response=lambda peer, response: membership().controller.on_heartbeat_response(peer, response),
+    )
+    snapshots = Snapshots(
+        driver,
+        replicas,
+        core.replica_set.tables,
+        env.store,
+        env.disk,
+        storage.flusher,
+        env.store_worker,
+        transport,
+        _pacer(env.telemetry, SNAPSHOT_SHARE),
+        lambda peer: peer in liveness.failed_nodes(),
+        storage.space,
+        core.tracer,
+    )
+    make_client = partial(
+        PeerClient,
+        driver=driver,
+        replicas=replicas,
+        transport=transport,
+        replicate_interval=config.eventual.replicate_interval_ms / 1000,
+        times=times,
+        on_held=lambda shard: serving().local.on_held(shard),
+        on_replicated=core.tracer.on_replicated,
+    )
+    outbox = PeerOutbox(make_client, peers, heartbeats, snapshots, env.loop)
+    transfer = LeadershipTransfer(driver, replicas, core.detector, heartbeats)
+    return Peers(
+        headers=headers,
+        validator=validator,
+        transport=transport,
+        liveness=liveness,
+        status_publisher=StatusPublisher(
+            driver, core.detector, liveness.gossip, storage.status, in_flight=lambda: serving().kv.in_flight
+        ),
+        heartbeats=heartbeats,
+        snapshots=snapshots,
+        outbox=outbox,
+        connections=PeerConnections(me, heartbeats, outbox, snapshots, times),
+        transfer=transfer,
+        balancer=LeaderBalancer(
+            me=me,
+            driver=driver,
+            detector=core.detector,
+            space=storage.space,
+            transfer=transfer,
+            cluster_map=lambda: membership().controller.map,
+        ),
+        scrubber=Scrubber(
+            me=me,
+            bytes_per_s=config.storage.scrub_bytes_per_s,
+            driver=driver,
+            store=env.store,
+            store_worker=env.store_worker,
+            flusher=storage.flusher,
+            transport=transport,
+            snapshots=snapshots,
+            transfer=transfer,
+        ),
+    )
+
+
+def _build_headers(
+    core: Core, driver: Driver, recovered: Recovered, membership: Callable[[], Membership]
+) -> PeerHeaders:
+    def save_incarnations() -> None:
+        driver.write_node_record(NodeRecord(PEERS_RECORD, incarnations.encode()))
+
+    incarnations = IncarnationTracker(recovered.lives, save_incarnations)
+    return PeerHeaders(
+        me=core.me.node,
+        cluster_id=core.config.cluster.id,
+        uid=core.identity.uid,
+        incarnation=core.me.incarnation,
+        cluster_map=core.first_map,
+        clock=core.clock.now,
+        observe=core.clock.observe,
+        lives=incarnations,
+        check_start=lambda peer, boot_id, address: membership().addresses.check_start(peer, boot_id, address),
+    )
+
+
+def _build_liveness(core: Core, storage: Storage, headers: PeerHeaders, transport: Transport) -> Liveness:
+    config = core.config
+    member = gossip_pb2.MemberRecord(
+        name=core.me.node,
+        address=config.node.advertise,
+        uid=core.identity.uid,
+        incarnation=core.me.incarnation,
+        state=message_pb2.NODE_STATE_RECOVERING,
+    )
+    peers = list(peers_in(core.first_map, core.me.node))
+    return Liveness(
+        storage.driver,
+        core.replica_set.replicas,
+        headers,
+        transport,
+        core.detector,
+        Gossip(member, peers, GossipSettings(**config.gossip.model_dump()), core.env.rng),
+        config.failure_detection.probe_timeout_ms / 1000,
+        storage.event_log,
+        core.tracer.on_leadership,
+    )
+
+
+@dataclass(frozen=True)
+class Serving:
+    """The subsystems that serve clients' requests."""
+
+    proposer: Proposer
+    local: LocalReplicas
+    router: Router
+    two_phase: TwoPhaseCommit
+    watches: WatchManager
+    lessor: Lessor
+    backup_participant: BackupParticipant
+    backups: BackupCoordinator
+    calls: RpcInstrumentation
+    kv: KvService
+
+
+def build_serving(
+    core: Core,
+    storage: Storage,
+    peers: Peers,
+    *,
+    cluster_map: Callable[[], ClusterMap],
+    waiting_per_user_max: Callable[[], int],
+) -> Serving:
+    """Build routing, transactions, watches, leases, backups and the KV service."""
+    config = core.config
+    env = core.env
+    me = core.me.node
+    now = core.clock.now
+    detector = core.detector
+    transport = peers.transport
+    recorder = env.telemetry.recorder
+    proposer = Proposer(
+        me,
+        storage.driver,
+        now,
+        core.shard_map,
+        storage.space,
+        core.replica_set.proposal_bytes,
+        peers.heartbeats.is_rejected,
+        env.store.damaged,
+    )
+    local: LocalReplicas = LocalReplicas(
+        me,
+        storage.driver,
+        core.replica_set.serving,
+        transport,
+        now,
+        core.shard_map,
+        proposer,
+        answers=lambda peer: not detector.suspected(peer),
+        push=lambda shard, txn: two_phase.pushes.push(shard, txn),
+    )
+    router = Router(me, core.shard_map, local, transport, detector.routable)
+    push_after = config.transactions.push_after_ms / 1000
+    two_phase: TwoPhaseCommit = TwoPhaseCommit(router, transport, now, push_after, env.rng, recorder)
+    calls = RpcInstrumentation(recorder, env.telemetry.tracing)
+    watches = WatchManager(
+        router, transport, recorder, config.watch.history_size_bytes, env.rng, core.tracer.on_delivered
+    )
+    lessor = Lessor(local, storage.space, env.monotonic or env.loop.time)
+    leases = LeaseRouter(router, lessor, storage.space, config.election.clock_drift_max)
+    admission = AdmissionController(me, waiting_per_user_max)
+    participant = BackupParticipant(me, local, core.replica_set.tables, _pacer(env.telemetry, BACKUP_SHARE))
+    return Serving(
+        proposer=proposer,
+        local=local,
+        router=router,
+        two_phase=two_phase,
+        watches=watches,
+        lessor=lessor,
+        backup_participant=participant,
+        backups=BackupCoordinator(
+            me=me,
+            cluster_id=config.cluster.id,
+            cluster_map=cluster_map,
+            participant=participant,
+            proposer=proposer,
+            detector=detector,
+            transport=transport,
+            loop=env.loop,
+            hlc_now=now,
+            wall_ms=env.wall_ms,
+            rng=env.rng,
+        ),
+        calls=calls,
+        kv=KvService(router, RangeRouter(router), two_phase.router, leases, watches, calls, admission),
+    )
+
+
+@dataclass(frozen=True)
+class Membership:
+    """The subsystems that maintain the cluster map and make this node follow it."""
+
+    controller: ClusterMapController
+    addresses: Addresses
+    replica_manager: ReplicaManager
+    mover: ReplicaMover
+    split_restore: SplitRestoreDetector
+
+
+def build_membership(
+    core: Core, storage: Storage, peers: Peers, serving: Serving, on_map: Callable[[ClusterMap], None]
+) -> Membership:
+    """Build the cluster map controller, which calls `on_map` with each newer map, and its followers."""
+    env = core.env
+    me = core.me.node
+    driver = storage.driver
+    transport = peers.transport
+    heartbeats = peers.heartbeats
+    leaders: LeaderClient = LeaderClient(
+        me,
+        core.shard_map,
+        serving.router.leader_of,
+        {members_pb2.ChangeRequest: lambda request, until: controller.on_change(request, until)},
+        transport,
+        env.loop,
+        env.rng,
+    )
+    controller: ClusterMapController = ClusterMapController(
+        core.first_map,
+        founding(core.config),
+        driver=driver,
+        local=serving.local,
+        proposer=serving.proposer,
+        headers=peers.headers,
+        transport=transport,
+        detector=core.detector,
+        leaders=leaders,
+        wall_ms=env.wall_ms,
+        refusing=lambda: heartbeats.refusing,
+        prepare_level=partial(data_format.raise_to, env.disk),
+        on_map=on_map,
+    )
+    return Membership(
+        controller=controller,
+        addresses=Addresses(
+            me, core.identity.uid, core.config, env.loop, core.detector, transport, core.shard_map, controller
+        ),
+        replica_manager=ReplicaManager(
+            me=me,
+            replica_set=core.replica_set,
+            cluster_map=lambda: controller.map,
+            shard_map=core.shard_map,
+            driver=driver,
+            flusher=storage.flusher,
+            store=env.store,
+            store_worker=env.store_worker,
+            transport=transport,
+        ),
+        mover=ReplicaMover(driver, core.replica_set, core.detector, controller),
+        split_restore=SplitRestoreDetector(
+            me, lambda: controller.map, transport, env.loop, serving.proposer.set_refusal, env.on_fatal
+        ),
+    )
+
+
+def build_peer_handler(
+    core: Core, storage: Storage, peers: Peers, serving: Serving, membership: Membership
+) -> PeerHandler:
+    """Build the handler that dispatches each peer request to the subsystem that serves it."""
+    return PeerHandler(
+        storage.driver,
+        core.replica_set.replicas,
+        peers.headers,
+        peers.heartbeats,
+        peers.liveness,
+        peers.snapshots,
+        core.env.telemetry.times,
+        others={
+            **serving.two_phase.participants.handlers,
+            **serving.backup_participant.handlers,
+            replication_pb2.RepairRequest: peers.scrubber.on_repair,
+            members_pb2.IntroduceRequest: membership.controller.on_introduce,
+            members_pb2.ChangeRequest: membership.controller.on_change,
+        },
+        check=peers.validator.request,
+    )
+
+
+def _pacer(telemetry: Telemetry, share: float) -> Pacer:
+    """Return a pacer that limits background work to `share` of the time while requests or WAL writes run."""
+    times = telemetry.times
+    recorder = telemetry.recorder
+    return Pacer(times.clock, lambda: times.writes + recorder.ended, share)
